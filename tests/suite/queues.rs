@@ -414,6 +414,10 @@ async fn handles_that_are_frozen_in_a_queue_hold_up_nobody_for_long() {
         let took = released.elapsed();
         // Whoever is behind them finds out after a poll for each.
         assert!(took <= (frozen + 1) * ANYWAY[1] + 20 * HOLD, "{frozen} frozen: {took:?}");
+        sleep(MS).await;
+        let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
+        // A single one is never passed: the second in a queue asks as well.
+        assert!(frozen == 1 || keys.is_empty(), "they would hold up the next ones: {keys:?}");
     }
 }
 

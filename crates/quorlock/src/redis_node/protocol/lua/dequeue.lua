@@ -19,16 +19,11 @@ for other = place > 0 and place or last, place > 0 and place or first, -1 do
   end
 end
 
-if ARGV[3] == '1' then
-  -- Whoever waits for the nearest of those ahead is notified whenever its place is set.
-  for other = place - 1, first, -1 do
-    local client = redis.call('GET', queue .. other)
-    if client then
-      redis.call('SET', queue .. other, client, 'KEEPTTL')
-      break
-    end
+if ARGV[3] == '1' and deleted == 1 then
+  -- Those ahead lose their places. Whoever of them is alive is notified, and takes a new one.
+  for other = first, place - 1 do
+    redis.call('DEL', queue .. other)
   end
-  first = math.max(first, place + 1)
 end
 while first <= last and redis.call('EXISTS', queue .. first) == 0 do
   first = first + 1
