@@ -114,7 +114,8 @@ async fn g4_commands_delivered_after_their_connection_was_given_up_leave_no_key(
     let (cluster, events) = (proxied(5).await, Events::default());
     let redlock = builder(&cluster).time_limit(TTL / 4).ttl(MINUTE).observer(events.clone());
     let redlock = redlock.build().unwrap();
-    drop(redlock.lock("first").await.unwrap().release().await);
+    // A lock waits for a quorum only, and a node that was never asked needs no release.
+    redlock.connect().await.unwrap();
     (0..5).for_each(|index| cluster.proxy(index).hold());
     assert!(redlock.try_lock("invoice:42").await.is_err());
     events.until_only_gone(&cluster, 0b1_1111).await;
