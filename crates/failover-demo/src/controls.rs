@@ -6,10 +6,7 @@ use std::{
     time::Duration,
 };
 
-use nix::{
-    sys::signal::{Signal, kill},
-    unistd::Pid,
-};
+use quorlock_testkit::platform::{freeze, thaw};
 
 use crate::{
     Result,
@@ -45,7 +42,7 @@ pub(crate) struct Controls {
 #[derive(Debug, Default)]
 struct State {
     /// The workers, as long as their processes are there: later another one may have the number.
-    workers: Vec<(String, Pid)>,
+    workers: Vec<(String, u32)>,
     paused: BTreeSet<String>,
     /// All that were ever paused.
     were_paused: BTreeSet<String>,
@@ -53,7 +50,7 @@ struct State {
 }
 
 impl Controls {
-    pub(crate) fn new(nodes: Arc<Nodes>, workers: Vec<(String, Pid)>) -> Self {
+    pub(crate) fn new(nodes: Arc<Nodes>, workers: Vec<(String, u32)>) -> Self {
         Self { nodes, state: Arc::new(Mutex::new(State { workers, ..State::default() })) }
     }
 
@@ -93,7 +90,7 @@ impl Controls {
                 return "a worker can be paused: f, and h to go on".to_owned();
             }
         };
-        if let Err(error) = kill(pid, if pauses { Signal::SIGSTOP } else { Signal::SIGCONT }) {
+        if let Err(error) = if pauses { freeze(pid) } else { thaw(pid) } {
             return format!("{name}: {error}");
         }
         if pauses {
@@ -112,7 +109,7 @@ impl Controls {
         for (name, pid) in std::mem::take(&mut state.workers) {
             if state.paused.remove(&name) {
                 // It may have been killed by somebody else.
-                kill(pid, Signal::SIGCONT).ok();
+                thaw(pid).ok();
             }
         }
     }

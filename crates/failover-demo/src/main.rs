@@ -21,7 +21,7 @@ mod workers;
 use std::process::ExitCode;
 
 use futures::future::OptionFuture;
-use tokio::signal::unix::{SignalKind, signal};
+use quorlock_testkit::platform::Interrupt;
 
 use crate::{
     demo::Demo,
@@ -51,17 +51,10 @@ async fn main() -> ExitCode {
 
 async fn run(options: Options) -> Result<ExitCode> {
     let page = options.report.as_deref().map(Page::open).transpose()?;
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut interrupted = async || {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    };
+    let mut interrupt = Interrupt::new()?;
     let mut demo = tokio::select! {
         biased;
-        () = interrupted() => return Ok(was_interrupted()),
+        () = interrupt.heard() => return Ok(was_interrupted()),
         demo = Demo::start(&options) => demo?,
     };
     let quit = demo.screen.quit();
@@ -71,7 +64,7 @@ async fn run(options: Options) -> Result<ExitCode> {
     };
     let played = tokio::select! {
         biased;
-        () = interrupted() => None,
+        () = interrupt.heard() => None,
         () = quit.notified() => None,
         played = play => Some(played),
     };

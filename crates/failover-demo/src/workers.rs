@@ -7,10 +7,10 @@ use std::{
     time::Duration,
 };
 
-use nix::unistd::Pid;
 use quorlock_testkit::{
     HostClock,
     history::{Event, Recorder},
+    platform::apart,
 };
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
@@ -78,11 +78,8 @@ impl Workers {
     }
 
     /// Their names and their processes, as long as these run.
-    pub(crate) fn processes(&self) -> Vec<(String, Pid)> {
-        let process = |worker: &Worker| {
-            let pid = worker.process.id().and_then(|pid| i32::try_from(pid).ok())?;
-            Some((worker.name.clone(), Pid::from_raw(pid)))
-        };
+    pub(crate) fn processes(&self) -> Vec<(String, u32)> {
+        let process = |worker: &Worker| Some((worker.name.clone(), worker.process.id()?));
         self.0.iter().filter_map(process).collect()
     }
 
@@ -104,12 +101,13 @@ impl Worker {
         clock: HostClock,
         record: &Record,
     ) -> Result<Self> {
-        let mut process = Command::new(std::env::current_exe()?)
+        let mut command = Command::new(std::env::current_exe()?);
+        // Ctrl-C is for the demo: workers end when it says so.
+        apart(command.as_std_mut());
+        let mut process = command
             .arg("worker")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            // Ctrl-C is for the demo: workers end when it says so.
-            .process_group(0)
             .kill_on_drop(true)
             .spawn()?;
         let (mut input, output) =
