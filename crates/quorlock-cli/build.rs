@@ -1,5 +1,6 @@
-//! Tells the program which commit it was built from, if that is known.
+//! Tells the program how it is built: from which commit, and whether with what only Linux has.
 
+use std::env;
 use std::fs::read_to_string;
 use std::process::Command;
 
@@ -7,6 +8,13 @@ use std::process::Command;
 const PACKAGED: &str = ".cargo_vcs_info.json";
 
 fn main() {
+    // With this variable, Linux builds the `quorlock run` of macOS, so that it can be tested there.
+    println!("cargo::rerun-if-env-changed=POSIX_ONLY");
+    println!("cargo::rustc-check-cfg=cfg(linux)");
+    let is_linux = env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "linux");
+    if is_linux && env::var_os("POSIX_ONLY").is_none() {
+        println!("cargo::rustc-cfg=linux");
+    }
     // A package may lie in a checkout of something else.
     let commit = match read_to_string(PACKAGED) {
         Ok(text) => text.split('"').find(|word| word.len() == 40).map(|hash| hash[..7].to_owned()),

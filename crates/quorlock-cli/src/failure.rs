@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::{fmt, io};
 
 use quorlock::{Error, NodeError, Standing};
-use tokio::signal::unix::SignalKind;
 
 use crate::print::say;
 
@@ -57,6 +56,14 @@ pub(crate) fn end_of_usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() { Code::Misuse } else { Code::Success }.into()
 }
 
+/// A signal that ends a command, by the number that every Unix gives it.
+#[derive(Clone, Copy)]
+pub(crate) enum Signal {
+    Interrupt = 2,
+    Pipe = 13,
+    Terminate = 15,
+}
+
 /// Why a command ends early.
 #[derive(Debug)]
 pub(crate) struct Failure {
@@ -83,9 +90,8 @@ impl Failure {
     }
 
     /// The end by a signal: the exit code is the one that a shell reports for it.
-    pub(crate) fn signal(signal: SignalKind) -> Self {
-        let code = u8::try_from(128 + signal.as_raw_value()).unwrap_or(u8::MAX);
-        Self { code, message: String::new() }
+    pub(crate) fn signal(signal: Signal) -> Self {
+        Self { code: 128 + signal as u8, message: String::new() }
     }
 }
 
@@ -107,7 +113,7 @@ impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
             // The reader has read enough.
-            io::ErrorKind::BrokenPipe => Self::signal(SignalKind::pipe()),
+            io::ErrorKind::BrokenPipe => Self::signal(Signal::Pipe),
             _ => Self::new(Code::Misuse, format!("cannot write: {error}")),
         }
     }

@@ -75,7 +75,11 @@ const RUN_EXIT_STATUS: [(Code, &str); 7] = [
     (Code::NotFound, "There is no such command"),
 ];
 
-const RUN_LIMITS: [(&str, &str); 6] = [
+const RUN_LIMITS: [(&str, &str); 7] = [
+    (
+        "macOS",
+        "Only the process group of the command is ended, not what leaves it: daemons, `setsid`, `timeout`, jobs of an interactive shell, the command of another `quorlock run`. Only Linux finds those, and sets QUORLOCK_VALID_UNTIL",
+    ),
     (
         "Suspended machines",
         "When the machine or container wakes up, the command runs for some milliseconds before it is ended, and another client may have the lock. Where that matters, let the store check the fencing token",
@@ -94,7 +98,7 @@ const RUN_LIMITS: [(&str, &str); 6] = [
     ),
     (
         "kill -9",
-        "If `quorlock` and `ql-keeper` are killed at the same moment, the command is killed too, but not what it has started",
+        "If `quorlock` and `ql-keeper` are killed at the same moment, Linux kills the command too, but not what it has started",
     ),
     (
         "Surroundings",

@@ -74,8 +74,8 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     // Before the lock, since a folder may refuse new files.
     let draft = lease.map(Draft::new).transpose()?;
     on_nodes(&cluster, async |redlock| {
-        #[cfg(target_os = "linux")]
-        crate::linux::lock_info::check_not_nested(redlock, &names).await?;
+        #[cfg(unix)]
+        crate::unix::lock_info::check_not_nested(redlock, &names).await?;
         // All nodes that answer get the lock, not only the first ones: the next command may reach others first.
         let begun = Instant::now();
         let _ = timeout(OTHER_NODES, redlock.connect()).await;

@@ -1,18 +1,20 @@
 //! The command line of `quorlock`, from which the help, the man page and the completions are made.
 
+#![cfg_attr(not(unix), allow(dead_code, reason = "`run` has its options, and refuses"))]
+
 mod config;
 mod confirmed;
 mod doctor;
 mod failure;
 mod help;
 mod lease;
-#[cfg(target_os = "linux")]
-mod linux;
 mod nodes;
 mod print;
 mod run;
 mod status;
 mod text_file;
+#[cfg(unix)]
+mod unix;
 
 use std::process::ExitCode;
 

@@ -6,14 +6,15 @@ use std::time::Duration;
 use clap::Args;
 use quorlock::{Redlock, Standing};
 use serde::{Deserialize, Serialize};
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
-use crate::failure::{Failure, in_own_words};
-#[cfg(target_os = "linux")]
-use crate::linux::lock_info::withheld;
+use crate::failure::{Failure, Signal, in_own_words};
 use crate::print::{is_read, say};
+#[cfg(unix)]
+use crate::unix::lock_info::withheld;
 
 /// How long the last releases may take on nodes that were not needed for them.
 pub(crate) const LAST_RELEASES: Duration = Duration::from_millis(500);
@@ -25,10 +26,10 @@ impl ClusterArgs {
     ///
     /// What is missing or wrong, and what to do, for the user. Shows no password.
     pub(crate) fn resolve(&self) -> Result<Cluster, String> {
-        #[cfg(target_os = "linux")]
+        #[cfg(unix)]
         let caller = withheld();
         // Elsewhere there is no `quorlock run`, which may have withheld some.
-        #[cfg(not(target_os = "linux"))]
+        #[cfg(not(unix))]
         let caller = None;
         let (cluster, notice) = self.resolve_in(environment(), caller)?;
         notice.into_iter().for_each(say);
@@ -48,13 +49,16 @@ pub(crate) fn on_nodes(
     let redlock = cluster.builder().build()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(async {
-        let (interrupt, terminate) = (SignalKind::interrupt(), SignalKind::terminate());
-        let (mut interrupted, mut terminated) = (signal(interrupt)?, signal(terminate)?);
+        #[cfg(unix)]
+        let signals = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        #[cfg(windows)]
+        let signals = (tokio::signal::windows::ctrl_c()?, tokio::signal::windows::ctrl_close()?);
+        let (mut interrupted, mut terminated) = signals;
         let outcome = tokio::select! {
             biased;
             outcome = work(&redlock) => outcome,
-            _ = interrupted.recv() => Err(Failure::signal(interrupt)),
-            _ = terminated.recv() => Err(Failure::signal(terminate)),
+            _ = interrupted.recv() => Err(Failure::signal(Signal::Interrupt)),
+            _ = terminated.recv() => Err(Failure::signal(Signal::Terminate)),
         };
         // An error only means that a node is down: the keys expire there.
         let _ = redlock.close(LAST_RELEASES).await;

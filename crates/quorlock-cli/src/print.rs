@@ -88,6 +88,9 @@ pub(crate) fn say(text: impl Display) {
 /// Whether standard error is a terminal, the journal of systemd, or the log of a container of Kubernetes. `cron` would send by mail what
 /// is no fault.
 pub(crate) fn is_read() -> bool {
+    #[cfg(windows)]
+    let is_journal = || Some(false);
+    #[cfg(unix)]
     let is_journal = || {
         let file = rustix::fs::fstat(stderr()).ok()?;
         let journal = std::env::var("JOURNAL_STREAM").ok()?;

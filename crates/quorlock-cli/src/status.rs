@@ -1,12 +1,11 @@
 //! `quorlock status`: who holds locks, which jobs have succeeded, and whether the nodes grant new locks.
 
-use std::io::{self, stdout};
+use std::io;
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
 use quorlock::{Error, Holder, Holders, NodeErrorKind, Redlock, Standing, Success};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -175,11 +174,19 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
 }
 
 /// Whether the reader of standard output is gone. A write would show it as well, but the next one may be far away.
+#[cfg(unix)]
 fn is_unread() -> bool {
-    let out = stdout();
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
+    let out = io::stdout();
     let mut pipe = [PollFd::new(&out, PollFlags::empty())];
     let polled = poll(&mut pipe, Some(&Timespec::default()));
     polled.is_ok() && pipe.iter().any(|pipe| pipe.revents().contains(PollFlags::ERR))
+}
+
+/// On Windows, only a write shows it.
+#[cfg(windows)]
+fn is_unread() -> bool {
+    false
 }
 
 /// The successes of each name, the latest first.

@@ -9,7 +9,7 @@ use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
 
 use crate::config::settings::{NODES, SETTINGS, Settings};
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 use crate::config::{Withheld, environment};
 use crate::failure::in_own_words;
 use crate::text_file::read;
@@ -89,7 +89,7 @@ impl Cluster {
     }
 
     /// What a command that is started under a lock of this cluster does not inherit.
-    #[cfg(target_os = "linux")]
+    #[cfg(unix)]
     pub(crate) fn withheld(&self) -> Withheld {
         Withheld::new(self.settings.clone(), &environment())
     }
@@ -177,8 +177,11 @@ fn place_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
 
 /// The name of this machine, by which people know where a lock is held.
 fn host_name() -> Option<String> {
-    let system = rustix::system::uname();
-    system.nodename().to_str().ok().filter(|name| !name.is_empty()).map(str::to_owned)
+    #[cfg(unix)]
+    let name = rustix::system::uname().nodename().to_str().map(str::to_owned);
+    #[cfg(windows)]
+    let name = std::env::var("COMPUTERNAME");
+    name.ok().filter(|name| !name.is_empty())
 }
 
 fn flag(text: &str) -> Result<bool, String> {

@@ -21,15 +21,21 @@ use crate::text_file::{line_at, read};
 pub(crate) const PRECEDENCE: &str = "\
 Each setting comes from the first place that has it: --nodes, the file of --config, environment
 variables, the file that QUORLOCK_CONFIG names. Without such a file, it is the first of these that
-exists: $XDG_CONFIG_HOME/quorlock.toml (by default ~/.config/quorlock.toml), /etc/quorlock.toml.
+exists: $XDG_CONFIG_HOME/quorlock.toml (by default ~/.config/quorlock.toml), /etc/quorlock.toml;
+on Windows %APPDATA%/quorlock.toml.
 A place that names other nodes gives neither a login nor a prefix to these.";
 
 /// Names the file, as `--config` does.
 const CONFIG_VARIABLE: &str = "QUORLOCK_CONFIG";
 
 /// What `quorlock run` tells its command: no settings, also if a `quorlock` below sees them.
-const TOLD: [&str; 4] =
-    ["QUORLOCK_NAME", "QUORLOCK_VALID_UNTIL", "QUORLOCK_FENCING_TOKEN", "QUORLOCK_ONCE"];
+const TOLD: [&str; 5] = [
+    "QUORLOCK_NAME",
+    "QUORLOCK_VALID_UNTIL",
+    "QUORLOCK_FENCING_TOKEN",
+    "QUORLOCK_ONCE",
+    "QUORLOCK_KEEPERS",
+];
 
 /// The environment variables whose names are text.
 pub(crate) type Environment = BTreeMap<String, OsString>;
@@ -193,6 +199,9 @@ const NAME: &str = "quorlock.toml";
 /// The places where the file is looked for, the first one first.
 fn usual_places(variable: impl Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
     let folder = |name| variable(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
+    if cfg!(windows) {
+        return folder("APPDATA").map(|folder| folder.join(NAME)).into_iter().collect();
+    }
     let own = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
     own.into_iter().chain([PathBuf::from("/etc")]).map(|folder| folder.join(NAME)).collect()
 }

@@ -274,7 +274,7 @@ pub(crate) fn has_password(urls: &[String]) -> Result<bool, InvalidInput> {
 }
 
 /// These URLs without users and passwords. `None` if one has its password in another place.
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 pub(crate) fn without_logins(urls: &str) -> Option<String> {
     let mut parts = urls.split("://");
     let mut text = parts.next()?.to_owned();
@@ -294,7 +294,7 @@ pub(crate) struct Withheld {
     pub(crate) variables: BTreeMap<String, Option<String>>,
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 impl Withheld {
     /// What a command does not inherit from a program with these settings and this environment.
     pub(crate) fn new(mut settings: Settings, environment: &Environment) -> Self {
@@ -346,11 +346,11 @@ impl Withheld {
 }
 
 /// Stands before the place of a setting that comes from the caller.
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 const ABOVE: &str = "the quorlock run above: ";
 
 /// These URLs, without logins if there is a password. `None` if it cannot be taken out.
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 fn stripped(urls: &str) -> Option<String> {
     match has_password(&[urls.to_owned()]) {
         Ok(false) => Some(urls.to_owned()),

@@ -276,7 +276,7 @@ fn no_error_shows_a_password() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 #[test]
 fn nodes_lose_their_logins_and_nothing_else() {
     for (urls, expected) in [

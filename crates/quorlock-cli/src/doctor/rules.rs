@@ -73,7 +73,7 @@ fn bad_number(_: &Node, facts: &Facts) -> Option<Problem> {
         ),
         _ => return None,
     };
-    let fix = "use three or five nodes: docs/servers.md says how to change the list";
+    let fix = "use three or five nodes: docs/maintenance.md says how to change the list";
     Some(Problem::new("number", weight, what, why, fix))
 }
 

@@ -15,20 +15,20 @@ use std::{env, io};
 
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
-use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getppid, kill_process, set_parent_process_death_signal,
-    wait,
-};
+use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getppid, wait};
 use rustix::stdio::dup2_stdin;
 
 use crate::failure::Code;
-use crate::linux::{another, set_variables, signals};
 use crate::print::{LogFormat, format, say, set_format};
 use crate::run::RunArgs;
 use crate::run::course::Ended;
 use crate::run::link::{hand_over, receive};
 use crate::run::listener::Listener;
 use crate::run::lock::Lock;
+#[cfg(not(linux))]
+use crate::unix::system::Terminal;
+use crate::unix::system::{Tree, another};
+use crate::unix::{set_variables, signals};
 
 /// The name, in the place of the program's own, of the process that becomes the command.
 pub(crate) const NAME: &str = "ql-exec";
@@ -44,7 +44,9 @@ type Told = (BTreeMap<String, Option<String>>, i32, LogFormat);
 
 /// The command and everything that it has started.
 pub(crate) struct Children {
-    command: Pid,
+    pub(crate) tree: Tree,
+    #[cfg(not(linux))]
+    pub(crate) terminal: Terminal,
     /// To the process that becomes the command, and waits for that.
     socket: UnixStream,
     pub(crate) ended: Option<Ended>,
@@ -54,16 +56,24 @@ impl Children {
     /// Prepares a process for the command while the keeper waits for the lock. It ends with the keeper.
     pub(crate) fn prepare(command: &[OsString]) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
-        let mut child = another(NAME);
+        let mut child = another(NAME)?;
         child.arg(std::process::id().to_string()).args(command).stdin(OwnedFd::from(theirs));
-        Ok(Self { command: Pid::from_child(&child.spawn()?), socket, ended: None })
+        let tree = Tree { command: Pid::from_child(&child.spawn()?) };
+        Ok(Self {
+            tree,
+            #[cfg(not(linux))]
+            terminal: Terminal::new(tree),
+            socket,
+            ended: None,
+        })
     }
 
     /// Starts the command.
     pub(crate) fn start(&mut self, stdin: OwnedFd, args: &RunArgs, lock: &Lock) -> io::Result<()> {
+        let (contact, value) = lock.valid_until.command.variable();
         let variables = [
             ("QUORLOCK_NAME", Some(args.names.join(","))),
-            ("QUORLOCK_VALID_UNTIL", Some(lock.valid_until.path.display().to_string())),
+            (contact, Some(value)),
             // Without a value, that of a lock under which this one was taken is removed.
             ("QUORLOCK_FENCING_TOKEN", lock.fencing_token.map(|token| token.to_string())),
             ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
@@ -77,7 +87,7 @@ impl Children {
     /// Passes a signal on. The id cannot belong to another process, since only `reap` frees it.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.ended.is_none() {
-            let _ = kill_process(self.command, signal);
+            self.tree.signal(signal);
         }
     }
 
@@ -87,17 +97,21 @@ impl Children {
         let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
         loop {
             match wait(options) {
-                Ok(Some((pid, status))) if pid == self.command => {
+                Ok(Some((pid, status))) if pid == self.tree.command => {
                     self.ended = self.how(status);
                     if status.continued() {
                         listener.stops.continued();
                     } else if status.stopped() {
+                        #[cfg(not(linux))]
+                        if self.terminal.lend(status.stopping_signal()) {
+                            continue;
+                        }
                         listener.stopped();
                     }
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => return false,
-                Err(_) => return true,
+                Err(_) => return !self.tree.has_orphans(),
             }
         }
     }
@@ -118,7 +132,8 @@ impl Children {
 pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     let keeper = args.next().and_then(|id| id.to_str()?.parse().ok());
     // Outlives exec, but not that of a setuid program.
-    let _ = set_parent_process_death_signal(Some(Signal::KILL));
+    #[cfg(linux)]
+    let _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
     if getppid().map(|parent| parent.as_raw_pid()) != keeper {
         // The keeper has died before that line.
         return Code::Misuse;

@@ -1,4 +1,4 @@
-//! When the command has to end, and why. All times are those of the [boot clock](crate::linux::signals::boot_time).
+//! When the command has to end, and why. All times are those of the [boot clock](crate::unix::signals::boot_time).
 
 use std::fmt;
 use std::time::Duration;

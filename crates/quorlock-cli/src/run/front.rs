@@ -10,19 +10,20 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use rustix::process::getpgrp;
+use rustix::process::{Pid, Signal, getpgrp, kill_process};
 use rustix::termios::{OptionalActions, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::Code;
-use crate::linux::lock_info::ValidUntil;
-use crate::linux::signals::{self, Alarm, Signals, boot_time};
-use crate::linux::{another, close_pipes, prepare, set_variables, tree};
 use crate::print::{format, say};
 use crate::run::course::{FRONT_MARGIN, stood_still, time_to_end};
 use crate::run::link::{Link, Notice, Outcome, Report, hand_over};
 use crate::run::{RunArgs, keeper};
+use crate::unix::lock_info::ValidUntil;
+use crate::unix::signals::{self, boot_time};
+use crate::unix::system::{Alarm, Signals, Tree, another};
+use crate::unix::{close_pipes, prepare, reap_all, set_variables};
 
 /// How long the keeper may take to end before the front. After that, the first process of a container would have to reap it, and some do
 /// not. Only a node that does not answer takes that long.
@@ -56,7 +57,7 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     signals::block()?;
     let valid_until = ValidUntil::new()?;
     let (mut ours, theirs) = UnixStream::pair()?;
-    let mut command = another(keeper::NAME);
+    let mut command = another(keeper::NAME)?;
     set_variables(&mut command, &withheld.variables);
     let mut keeper = command.args(&args.command).stdin(OwnedFd::from(theirs)).spawn()?;
     // It holds a copy of their end, and with it the keeper's death would go unnoticed.
@@ -65,9 +66,10 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     hand_over(&mut ours, [stdin.as_fd(), valid_until.file().as_fd()], &settings)?;
     let runtime = prepare()?;
     close_pipes()?;
+    let process = Pid::from_child(&keeper);
     let outcome = runtime.block_on(async {
         let (names, keeper, signals) = (args.quoted_names(), Link::new(ours)?, Signals::new()?);
-        Front { names, keeper, signals, valid_until }.run().await
+        Front { names, keeper, signals, valid_until }.run(process).await
     });
     let begun = Instant::now();
     while begun.elapsed() < LAST_OF_KEEPER && matches!(keeper.try_wait(), Ok(None)) {
@@ -84,44 +86,50 @@ struct Front {
 }
 
 impl Front {
-    async fn run(mut self) -> io::Result<Outcome> {
+    async fn run(mut self, keeper: Pid) -> io::Result<Outcome> {
         let alarm = Alarm::new()?;
         // The first process of a container gets those that others have left behind.
         let mut child = signal(SignalKind::child())?;
-        let (mut is_under_lock, mut validity) = (false, Duration::ZERO);
+        let (mut under_lock, mut validity) = (None, Duration::ZERO);
         loop {
             let limit = self.limit();
             tokio::select! {
                 biased;
                 report = self.keeper.next() => match report {
-                    Some(Report::Begun) => {
-                        is_under_lock = true;
+                    Some(Report::Begun { command }) => {
+                        under_lock = Pid::from_raw(command).map(|command| Tree { command });
                         validity = self.limit().saturating_sub(boot_time());
                     }
                     Some(Report::Stopped) => {
                         signals::stop();
                         self.keeper.send(&Notice::GoesOn);
                     }
-                    Some(Report::Ended) => is_under_lock = false,
+                    Some(Report::Ended) => under_lock = None,
                     Some(Report::Done(outcome)) => return Ok(outcome),
-                    None if is_under_lock => return Ok(self.end_without_keeper(&alarm).await),
                     None => {
+                        if let Some(tree) = under_lock {
+                            return Ok(self.end_without_keeper(tree, &alarm).await);
+                        }
                         say(format_args!("{}: {KEEPER} was killed before it had it", self.names));
                         return Ok(Outcome::Exit(Code::Misuse as u8));
                     }
                 },
                 _ = child.recv() => {
-                    tree::reap_all();
+                    reap_all();
                 }
                 received = self.signals.next() => self.keeper.send(&Notice::Signal(received)),
                 // Extends have moved the end since then, unless the keeper hangs.
-                () = alarm.at(limit), if is_under_lock => {
+                () = alarm.at(limit), if under_lock.is_some() => {
                     let (now, limit) = (boot_time(), self.limit());
-                    if now > limit + LATE {
-                        return Ok(self.end_all(&stood_still(now, limit, validity)));
-                    } else if now >= limit {
-                        return Ok(self.end_all(&format!("{KEEPER} does not answer")));
-                    }
+                    let Some(tree) = under_lock.filter(|_| now >= limit) else { continue };
+                    // Its socket is open, so the id is still its own.
+                    let _ = kill_process(keeper, Signal::KILL);
+                    let why = if now > limit + LATE {
+                        stood_still(now, limit, validity)
+                    } else {
+                        format!("{KEEPER} does not answer")
+                    };
+                    return Ok(self.end_all(tree, &why));
                 }
             }
         }
@@ -133,20 +141,25 @@ impl Front {
     }
 
     /// The lock is valid until its end, and nobody extends it.
-    async fn end_without_keeper(&self, alarm: &Alarm) -> Outcome {
-        let processes = tree::terminate();
+    async fn end_without_keeper(&self, tree: Tree, alarm: &Alarm) -> Outcome {
+        let processes = tree.terminate();
         let limit = self.limit().saturating_sub(time_to_end(processes));
-        while !tree::reap_all() && boot_time() < limit {
+        while !has_ended(tree) && boot_time() < limit {
             alarm.at(limit.min(boot_time() + Duration::from_millis(2))).await;
         }
-        self.end_all(&format!("{KEEPER} was killed"))
+        self.end_all(tree, &format!("{KEEPER} was killed"))
     }
 
-    fn end_all(&self, why: &str) -> Outcome {
-        tree::destroy(tree::reap_all);
+    fn end_all(&self, tree: Tree, why: &str) -> Outcome {
+        tree.destroy(|| has_ended(tree));
         say(format_args!("{}: the lock is lost; the command was ended. {why}", self.names));
         Outcome::Ended(Code::Lost as u8)
     }
+}
+
+/// Reaps what has ended. Returns whether that is everything.
+fn has_ended(tree: Tree) -> bool {
+    reap_all() && !tree.has_orphans()
 }
 
 /// Remembers the terminal, and returns what makes it so again: the command may be ended while it has

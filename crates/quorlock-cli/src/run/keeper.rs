@@ -14,9 +14,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::{Code, Failure, in_own_words};
-use crate::linux::lock_info::{Published, answer, check_not_nested};
-use crate::linux::signals::Signals;
-use crate::linux::{close_errors, prepare};
 use crate::nodes::{LAST_RELEASES, told};
 use crate::print::{say, set_format};
 use crate::run::command::Children;
@@ -25,6 +22,9 @@ use crate::run::link::{Link, Outcome, Report, receive};
 use crate::run::listener::Listener;
 use crate::run::lock::{Lock, News, handle};
 use crate::run::{RunArgs, watch};
+use crate::unix::lock_info::{Published, answer, check_not_nested};
+use crate::unix::system::Signals;
+use crate::unix::{close_errors, prepare};
 
 /// How long after one machine has started a command the others may start it, if their clocks agree. Within this time, `--hold-at-least`
 /// keeps them from a command that has failed, too; later ones try it again.
@@ -44,6 +44,7 @@ pub(crate) fn run(command: Vec<OsString>) -> Code {
 }
 
 fn keep(command: Vec<OsString>) -> io::Result<()> {
+    #[cfg(linux)]
     std::fs::write("/proc/self/comm", NAME)?;
     let front = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let [stdin, valid_until] = receive(&front)?;
@@ -88,7 +89,7 @@ impl Keeper {
             }
         };
         // Without it, the command only knows less about its lock.
-        let _ = answer(&redlock, &self.withheld);
+        let _ = answer(&valid_until.command, &redlock, &self.withheld);
         let prepared = async {
             // The nodes are connected meanwhile.
             yield_now().await;

@@ -10,6 +10,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -17,9 +18,8 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 
-use crate::linux::signals::Received;
+use crate::unix::signals::Received;
 
 /// What the front tells the keeper.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
@@ -34,7 +34,7 @@ pub(crate) enum Notice {
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum Report {
     /// The lock is held, and the command is started. From now on the front watches the end of the lock.
-    Begun,
+    Begun { command: i32 },
     /// The command was stopped, as by Ctrl-Z. The front stops now, and not before: the shell takes the terminal back then.
     Stopped,
     /// Nothing runs under the lock any more. It may take a while to release it.
@@ -55,15 +55,16 @@ pub(crate) enum Outcome {
 
 /// One end of the socket between the front and the keeper: one message in JSON a line.
 pub(crate) struct Link {
-    lines: Lines<BufReader<OwnedReadHalf>>,
-    out: OwnedWriteHalf,
+    lines: Lines<BufReader<tokio::net::UnixStream>>,
+    /// Written past the runtime, which refuses a write until it has polled the socket once.
+    out: UnixStream,
 }
 
 impl Link {
     pub(crate) fn new(socket: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
-        let (read, out) = tokio::net::UnixStream::from_std(socket)?.into_split();
-        Ok(Self { lines: BufReader::new(read).lines(), out })
+        let read = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
+        Ok(Self { lines: BufReader::new(read).lines(), out: socket })
     }
 
     /// The next message. `None` if the other process is gone.
@@ -80,7 +81,7 @@ impl Link {
     pub(crate) fn send(&self, message: &impl Serialize) {
         if let Ok(mut line) = serde_json::to_vec(message) {
             line.push(b'\n');
-            let _ = self.out.try_write(&line);
+            let _ = (&self.out).write_all(&line);
         }
     }
 }
@@ -110,10 +111,24 @@ pub(crate) fn receive<const N: usize>(from: &UnixStream) -> io::Result<[OwnedFd;
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
-    recvmsg(from, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(from, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::empty())?;
     let descriptors = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(all) => all.collect::<Vec<_>>().try_into().ok(),
         _ => None,
     });
-    descriptors.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    let descriptors: [OwnedFd; N] = descriptors.ok_or(io::ErrorKind::UnexpectedEof)?;
+    descriptors.iter().try_for_each(|it| fcntl_setfd(it, FdFlags::CLOEXEC))?;
+    Ok(descriptors)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_message_that_is_sent_at_once_arrives() {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        Link::new(ours).unwrap().send(&7);
+        assert_eq!(Link::new(theirs).unwrap().next().await, Some(7));
+    }
 }

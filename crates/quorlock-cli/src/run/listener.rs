@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::linux::signals::{Received, Signals};
 use crate::run::link::{Link, Notice, Outcome, Report};
+use crate::unix::signals::Received;
+use crate::unix::system::Signals;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Heard {
@@ -86,11 +87,13 @@ impl Listener {
         }
     }
 
-    /// The front goes on, unless the command was stopped again meanwhile.
-    pub(crate) fn front_goes_on(&mut self) {
-        if self.stops.front_goes_on() {
+    /// The front goes on, unless the command was stopped again meanwhile. Returns whether it does.
+    pub(crate) fn front_goes_on(&mut self) -> bool {
+        let stops = self.stops.front_goes_on();
+        if stops {
             self.report(Report::Stopped);
         }
+        !stops
     }
 
     pub(crate) fn report(&self, report: Report) {
@@ -140,7 +143,7 @@ const REPORTED: Duration = Duration::from_millis(500);
 /// Passes on the signals that the command has not got yet.
 ///
 /// A terminal, a shell or systemd often sends one to all processes at once, and then the command has it
-/// already. The keeper, in the same group, is the witness. All times are those of one clock.
+/// already. The keeper, on Linux in the same group, is the witness. All times are those of one clock.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
     witnessed: Vec<(Received, Duration)>,

@@ -8,10 +8,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, set_some};
 use crate::failure::{Code, Failure};
-use crate::linux::lock_info::Published;
-use crate::linux::signals::boot_time;
 use crate::run::RunArgs;
 use crate::run::once::{done, program_of};
+use crate::unix::lock_info::Published;
+use crate::unix::signals::boot_time;
 
 /// How long nodes have at least to say whether a job has succeeded before, and how long to wait before they are asked again.
 const LOOK: Duration = Duration::from_millis(500);

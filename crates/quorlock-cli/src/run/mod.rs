@@ -6,25 +6,24 @@
 //!    └─ COMMAND command.rs  and whatever it starts, daemons too; `ql-exec` until the lock is held
 //! ```
 //!
-//! All stay in the process group of the caller, so that a terminal works as it does for the command
-//! alone. When something has to end is decided in `course.rs`.
+//! When something has to end is decided in `course.rs`.
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod command;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod course;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod front;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod keeper;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod link;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod listener;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod lock;
 mod once;
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 mod watch;
 
 use std::ffi::OsString;
@@ -140,7 +139,7 @@ impl RunArgs {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
     match args.check().and_then(|()| cluster.resolve()) {
         Ok(resolved) => front::run(&resolved, args, &resolved.withheld()),
@@ -151,17 +150,17 @@ pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
     }
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(unix))]
 pub(crate) fn run(_: &ClusterArgs, _: &RunArgs) -> ExitCode {
     say(
-        "`quorlock run` needs Linux: nothing else can end all that a command has started before its lock ends",
+        "`quorlock run` needs Linux or macOS, whose signals end a command before its lock ends: use it in WSL, or lock with `quorlock hold` and `quorlock release`",
     );
     Code::Misuse.into()
 }
 
 /// Does the work of the keeper, or becomes the command, if this process was started for that: by the
 /// name in the place of the program's own.
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 pub(crate) fn as_part() -> Option<ExitCode> {
     let mut args = std::env::args_os();
     match args.next()?.to_str()? {
@@ -171,8 +170,8 @@ pub(crate) fn as_part() -> Option<ExitCode> {
     }
 }
 
-/// Only Linux has such processes.
-#[cfg(not(target_os = "linux"))]
+/// Windows has no such processes.
+#[cfg(not(unix))]
 pub(crate) fn as_part() -> Option<ExitCode> {
     None
 }

@@ -7,9 +7,8 @@ use std::time::Duration;
 use quorlock::LostReason;
 use rustix::process::{Pid, Signal};
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
 
-use crate::linux::signals::{Alarm, boot_time};
-use crate::linux::{close_pipes, tree};
 use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::command::Children;
@@ -17,6 +16,12 @@ use crate::run::course::{Cause, Course, SHORTEST_VALIDITY, Step};
 use crate::run::link::{Notice, Report};
 use crate::run::listener::{Heard, Listener, Relay};
 use crate::run::lock::Lock;
+use crate::unix::close_pipes;
+use crate::unix::signals::boot_time;
+use crate::unix::system::Alarm;
+
+/// How often to look for processes that have lost their parent. Only Linux reports their end.
+const ORPHANS: Duration = Duration::from_millis(20);
 
 struct Watch<'a> {
     lock: &'a mut Lock,
@@ -48,7 +53,7 @@ pub(crate) async fn run(
     let mut child = signal(SignalKind::child())?;
     let mut course = Course::new(boot_time(), validity, args.max_hold);
     lock.publish();
-    listener.report(Report::Begun);
+    listener.report(Report::Begun { command: children.tree.command.as_raw_pid() });
     course.waits_for_all = args.wait_for_group;
     course.is_once = args.once.label().is_some();
     let mut watch = Watch { lock, listener, children, course, relay: Relay::default() };
@@ -67,6 +72,9 @@ pub(crate) async fn run(
             reason = &mut lost => watch.course.lost(reason),
             _ = news.changed() => {}
             () = alarm.at(time) => {}
+            () = sleep(ORPHANS), if cfg!(not(linux)) && watch.children.ended.is_some() => {
+                watch.reap();
+            }
         }
     }
     // A signal to the whole group may have ended the command before this process has read its own.
@@ -93,7 +101,7 @@ impl Watch<'_> {
                 Step::Terminate(cause) => {
                     self.note_loss();
                     self.course.end(cause);
-                    self.course.asked(tree::terminate());
+                    self.course.asked(self.children.tree.terminate());
                 }
                 Step::Kill => {
                     self.kill();
@@ -119,7 +127,10 @@ impl Watch<'_> {
     fn hear(&mut self, heard: Heard) {
         match heard {
             Heard::Witnessed(received) => {
-                self.relay.witness(received, boot_time());
+                // Elsewhere the keeper has a group of its own, and `pkill quorlock` finds it too.
+                if cfg!(linux) {
+                    self.relay.witness(received, boot_time());
+                }
                 self.note(received.signal());
             }
             Heard::Front(Some(Notice::Signal(received))) => {
@@ -128,7 +139,10 @@ impl Watch<'_> {
             Heard::Front(Some(Notice::GoesOn)) => {
                 // Whether the command goes on as well.
                 self.reap();
-                self.listener.front_goes_on();
+                if self.listener.front_goes_on() {
+                    #[cfg(not(linux))]
+                    self.children.terminal.front_goes_on();
+                }
             }
             Heard::Front(None) => self.course.is_front_gone = true,
         }
@@ -163,7 +177,7 @@ impl Watch<'_> {
     fn kill(&mut self) {
         self.note_loss();
         self.course.end(Cause::Lost(LostReason::Expired));
-        let denied = tree::destroy(|| self.reap());
+        let denied = self.children.tree.destroy(|| self.reap());
         if !denied.is_empty() {
             let ids: Vec<_> = denied.into_iter().map(Pid::as_raw_pid).collect();
             say(format_args!(

@@ -4,7 +4,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::support::{Nodes, Started, text, until};
+use crate::support::{BARE, Nodes, Started, text, until};
 
 /// The exit code and all that was printed.
 fn end(command: &mut Command) -> (Option<i32>, String) {
@@ -71,7 +71,7 @@ fn a_command_that_asks_for_the_lock_it_runs_under_is_told_so_at_once() {
         "\"$QUORLOCK\" run -n -E 0 other nested",
         "\"$QUORLOCK\" run between -- \"$QUORLOCK\" run nested",
         "\"$QUORLOCK\" hold nested; exit; true",
-        "env -i QUORLOCK_NODES=\"$QUORLOCK_NODES\" \"$QUORLOCK\" run nested",
+        &format!("{BARE} QUORLOCK_NODES=\"$QUORLOCK_NODES\" \"$QUORLOCK\" run nested"),
     ] {
         let script = format!("exec \"$QUORLOCK\" run nested and -- sh -c '{inner} -- echo ran'");
         let expected = "quorlock: this command already runs under `nested`\n".to_owned();

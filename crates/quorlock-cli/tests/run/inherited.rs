@@ -2,7 +2,7 @@
 
 use nix::sys::signal::{SigSet, Signal};
 
-use crate::support::{Nodes, Started, text};
+use crate::support::{BARE, Nodes, Started, text};
 
 /// Runs a shell script, and compares what it prints.
 #[track_caller]
@@ -58,6 +58,7 @@ old=$(token); new=$(token); [ \"$new\" -gt \"$old\" ] && echo newer";
 }
 
 #[test]
+#[cfg_attr(not(linux), ignore = "only Linux publishes the end of the lock")]
 fn a_shell_script_can_see_whether_its_lock_is_valid() {
     let valid = "\
 read until <\"$QUORLOCK_VALID_UNTIL\"; read up _ </proc/uptime
@@ -83,6 +84,7 @@ fn neither_the_command_nor_its_parent_has_the_password_in_the_environment() {
 }
 
 #[test]
+#[cfg_attr(not(linux), ignore = "only Linux publishes the end of the lock")]
 fn every_process_below_reads_the_end_of_the_lock_and_inherits_no_file_for_it() {
     let files = "\"$QUORLOCK\" run files -- ls /proc/self/fd | wc -l";
     let alone = Nodes::shared().shell("ls /proc/self/fd | wc -l").output().unwrap();
@@ -122,7 +124,9 @@ fn a_command_has_the_nodes_that_an_option_gave_to_its_caller() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("own.toml");
     std::fs::write(&file, format!("nodes = '{}'", Nodes::shared().urls())).unwrap();
-    let below = "\"$QUORLOCK\" run -n a1 -- echo inherited; env -i \"$QUORLOCK\" run -n a2 -- /bin/echo dropped";
+    let below = format!(
+        "\"$QUORLOCK\" run -n a1 -- echo inherited; {BARE} \"$QUORLOCK\" run -n a2 -- /bin/echo dropped"
+    );
     let mut run =
         Nodes::shared().shell("\"$QUORLOCK\" --config \"$FILE\" run options -- sh -c \"$BELOW\"");
     let other = format!("unix://{}/other", folder.path().display());

@@ -1,6 +1,7 @@
 //! Everything that the command has started has ended before another client can have the lock, whatever happens to the nodes or to
 //! the processes of `run`. Judged by what those processes note themselves.
 
+use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -8,21 +9,21 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::support::{Nodes, Process, Started, rounds, until};
+use crate::support::{DETACH, Nodes, Process, Started, rounds, until};
 
 /// Ignores SIGTERM, and has a daemon that does so too. Both note the time and the end of their lock each millisecond.
 const TICKER: &str = r#"
 trap '' TERM
 tick() {
     exec {never}<> <(:)
-    while read up _ </proc/uptime && read until <"$QUORLOCK_VALID_UNTIL"; do
+    while read up _ </proc/uptime && read until _ <"${QUORLOCK_VALID_UNTIL:-/proc/uptime}"; do
         echo "$up $until"
         read -t 0.001 -u $never
     done >"$1"
 }
 case $1 in
     daemon) tick daemon ;;
-    *) (setsid bash "$0" daemon &); tick command ;;
+    *) ($2 bash "$0" daemon &); tick command ;;
 esac"#;
 
 /// The clock that scripts read has hundredths of a second.
@@ -38,7 +39,7 @@ impl Ticker {
     fn start(nodes: &Nodes, options: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("ticker"), TICKER).unwrap();
-        let args = options.split(' ').chain(["--", "bash", "ticker", "command"]);
+        let args = options.split(' ').chain(["--", "bash", "ticker", "command", DETACH]);
         let run = Started::new(nodes.run(args).current_dir(&folder).stderr(Stdio::null()));
         let ticker = Self { folder, run };
         until("both tick", || ticker.last().is_some().then_some(()));
@@ -81,13 +82,18 @@ fn all_has_ended_in_time_whenever_a_majority_freezes() {
         });
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 1000));
         nodes.freeze_only(&[0, 2, 4]);
+        let frozen = seconds("/proc/uptime");
         let mut next = names.map(|name| next(&nodes, name));
+        // The nodes that still answer extend it, but a majority lets it expire.
+        let expired = frozen + 3.0;
         for (name, ticker) in &mut tickers {
             assert_eq!(ticker.run.wait().code(), Some(124), "{name}");
         }
         nodes.freeze_only(&[]);
         for ((name, ticker), next) in tickers.iter().zip(&mut next) {
             let (last, end) = ticker.last().unwrap();
+            // Only Linux tells the command the exact end.
+            let end = if cfg!(linux) { end } else { expired };
             println!("{name}: the last tick was {:.0} ms before the end", (end - last) * 1000.0);
             assert!(last + RESOLUTION < end, "{name}: {last} {end}");
             assert!(begun(next) > last, "{name}");
@@ -96,6 +102,7 @@ fn all_has_ended_in_time_whenever_a_majority_freezes() {
 }
 
 #[test]
+#[cfg_attr(not(linux), ignore = "only Linux publishes the end of the lock")]
 fn hundreds_of_processes_that_ignore_sigterm_have_ended_in_time() {
     let nodes = Nodes::start();
     let job =
@@ -147,6 +154,15 @@ fn a_killed_front_takes_everything_along_and_the_lock_is_released() {
     assert_eq!(run.line(), "TERM");
     until("all has ended", || (!sleep.is_running()).then_some(()));
     until("the lock is released", || (nodes.keys("front") == 0).then_some(()));
+}
+
+#[test]
+fn sigkill_to_the_group_of_the_caller_takes_everything_along() {
+    let mut run = Nodes::shared().script("job", "sleep 300 & echo $!; wait");
+    let run = Started::new(run.process_group(0).stderr(Stdio::null()));
+    let sleep = Process::sleeping(&run.line());
+    run.process().signal_group(Signal::KILL);
+    until("all has ended", || (!sleep.is_running()).then_some(()));
 }
 
 #[test]

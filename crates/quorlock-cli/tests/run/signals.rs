@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Process, Started, until};
+use crate::support::{DETACH, Nodes, Process, Started, until};
 
 /// Prints each signal that it gets, and ends at SIGUSR2. SIGINT may be ignored where these tests run in the background.
 const PRINTS_SIGNALS: &str = "\
@@ -30,6 +30,9 @@ fn a_signal_to_run_reaches_the_command_each_time() {
 fn every_signal_that_can_be_caught_reaches_the_command() {
     // Ended children, and those that no process can catch.
     let numbers = (1..=64).filter(|number| ![9, 17, 19, 32, 33].contains(number));
+    // Without Linux: nor real-time signals, SIGPIPE, and those that go to the children as well.
+    let others = [1, 2, 3, 13, 20, 21, 22];
+    let numbers = numbers.filter(|it| cfg!(linux) || *it < 32 && !others.contains(it));
     let numbers: Vec<_> = numbers.map(|number: i32| number.to_string()).collect();
     let script = format!(
         "for i in {}; do trap \"echo $i\" $i; done; echo ready; while :; do sleep 0.01; done",
@@ -143,10 +146,12 @@ fn a_daemon_lives_on_after_a_normal_end_without_the_lock() {
 #[test]
 fn with_wait_for_group_the_lock_is_held_until_the_last_daemon_has_ended() {
     let (nodes, folder) = (Nodes::shared(), tempfile::tempdir().unwrap());
-    let script = "(setsid sh -c 'until [ -e end ]; do sleep 0.01; done; echo end' &); echo main";
+    let script =
+        &format!("({DETACH} sh -c 'until [ -e end ]; do sleep 0.01; done; echo end' &); echo main");
     let mut run = nodes.script("--wait-for-group group", script);
     let mut run = Started::new(run.current_dir(&folder));
     assert_eq!(run.line(), "main");
+    std::thread::sleep(Duration::from_millis(200));
     assert!(nodes.keys("group") > 2);
     std::fs::write(folder.path().join("end"), "").unwrap();
     assert_eq!(run.line(), "end");

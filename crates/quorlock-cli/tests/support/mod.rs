@@ -15,6 +15,13 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// The default of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
+/// Begins a command in the background that is as far from its parent as `run` can follow.
+pub(crate) const DETACH: &str = if cfg!(linux) { "setsid" } else { "env" };
+
+/// Begins a command without variables, but for the one by which it finds its caller without Linux.
+pub(crate) const BARE: &str =
+    if cfg!(linux) { "env -i" } else { "env -i QUORLOCK_KEEPERS=$QUORLOCK_KEEPERS" };
+
 /// Five nodes that grant locks, of the kind that `QUORLOCK_BACKEND` chooses.
 pub(crate) struct Nodes {
     cluster: Cluster,

@@ -192,7 +192,7 @@ fn variables_are_checked_as_a_file_is() {
     }
 }
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
 #[test]
 fn a_command_under_a_lock_has_the_settings_of_its_caller_unless_it_names_nodes() {
     let caller = Machine::new().with("QUORLOCK_NODES", "redis://y").with("QUORLOCK_TTL", "20s");

@@ -13,66 +13,73 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, PidfdFlags, Signal, WaitOptions, getpid, kill_process, pidfd_open, pidfd_send_signal, wait,
+    Pid, PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidfd_send_signal,
 };
 
-/// How long the next process may take to end after SIGKILL. One that waits for a disk or a file server ends later.
-const DEATH: Duration = Duration::from_secs(1);
+use crate::unix::signals::DEATH;
+
 /// Fewer than the files that a process may have open.
 const HELD_AT_ONCE: usize = 500;
 
-/// Asks all to end, also those that are stopped. Returns how many there are.
-pub(crate) fn terminate() -> usize {
-    // All are found first: what has lost its parent meanwhile would get SIGKILL alone.
-    let mut families = vec![Family::of(getpid())];
-    let mut known = 0;
-    while known < families.len() {
-        let next = next_generation(&families[known..]);
-        known = families.len();
-        families.extend(next);
-    }
-    families.iter().for_each(|family| drop(family.send(&[Signal::TERM, Signal::CONT])));
-    families.iter().map(|family| family.children.len()).sum()
+/// The command and everything that it has started.
+#[derive(Clone, Copy)]
+pub(crate) struct Tree {
+    pub(crate) command: Pid,
 }
 
-/// Ends all, also those that are started meanwhile, until `reap` returns that the kernel knows of no child. Returns those that
-/// this process may not end, since they belong to another user.
-pub(crate) fn destroy(mut reap: impl FnMut() -> bool) -> Vec<Pid> {
-    let mut end = Instant::now() + DEATH;
-    let mut killed = HashSet::new();
-    let mut denied = HashSet::new();
-    while !reap() && Instant::now() < end {
-        let Family { parent, mut children } = Family::of(getpid());
-        if !children.is_empty() && children.iter().all(|pid| denied.contains(pid)) {
-            break;
-        }
-        let all: HashSet<_> = children.iter().copied().collect();
-        // What has got SIGKILL starts nothing any more. Those below one that ends slowly got it, too, or are found here later.
-        children.retain(|pid| !killed.contains(pid));
-        if !children.is_empty() || all.len() < killed.len() {
-            end = Instant::now() + DEATH;
-        }
-        killed = all;
-        // A look takes longer than a signal, and the processes work on meanwhile.
-        let mut generation = vec![Family { parent, children }];
-        while !generation.is_empty() {
-            denied.extend(generation.iter().flat_map(|family| family.send(&[Signal::KILL])));
-            reap();
-            generation = next_generation(&generation);
-        }
-        std::thread::sleep(Duration::from_millis(1));
+impl Tree {
+    /// Passes a signal on to the command, which must not have been reaped.
+    pub(crate) fn signal(self, signal: Signal) {
+        let _ = kill_process(self.command, signal);
     }
-    denied.into_iter().filter(|pid| is_below(*pid, getpid())).collect()
-}
 
-/// Reaps children whose exit codes do not matter. Returns whether there are none left.
-pub(crate) fn reap_all() -> bool {
-    loop {
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some(_)) => {}
-            Ok(None) => return false,
-            Err(_) => return true,
+    /// Whether a process runs that is not below this one any more: never.
+    pub(crate) fn has_orphans(self) -> bool {
+        false
+    }
+
+    /// Asks all to end, also those that are stopped. Returns how many there are.
+    pub(crate) fn terminate(self) -> usize {
+        // All are found first: what has lost its parent meanwhile would get SIGKILL alone.
+        let mut families = vec![Family::of(getpid())];
+        let mut known = 0;
+        while known < families.len() {
+            let next = next_generation(&families[known..]);
+            known = families.len();
+            families.extend(next);
         }
+        families.iter().for_each(|family| drop(family.send(&[Signal::TERM, Signal::CONT])));
+        families.iter().map(|family| family.children.len()).sum()
+    }
+
+    /// Ends all, also those that are started meanwhile, until `reap` returns that the kernel knows of no child. Returns those that
+    /// this process may not end, since they belong to another user.
+    pub(crate) fn destroy(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
+        let mut end = Instant::now() + DEATH;
+        let mut killed = HashSet::new();
+        let mut denied = HashSet::new();
+        while !reap() && Instant::now() < end {
+            let Family { parent, mut children } = Family::of(getpid());
+            if !children.is_empty() && children.iter().all(|pid| denied.contains(pid)) {
+                break;
+            }
+            let all: HashSet<_> = children.iter().copied().collect();
+            // What has got SIGKILL starts nothing any more. Those below one that ends slowly got it, too, or are found here later.
+            children.retain(|pid| !killed.contains(pid));
+            if !children.is_empty() || all.len() < killed.len() {
+                end = Instant::now() + DEATH;
+            }
+            killed = all;
+            // A look takes longer than a signal, and the processes work on meanwhile.
+            let mut generation = vec![Family { parent, children }];
+            while !generation.is_empty() {
+                denied.extend(generation.iter().flat_map(|family| family.send(&[Signal::KILL])));
+                reap();
+                generation = next_generation(&generation);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        denied.into_iter().filter(|pid| is_below(*pid, getpid())).collect()
     }
 }
 

@@ -1,24 +1,27 @@
-//! What the processes of `quorlock run` need of Linux.
+//! What the processes of `quorlock run` need of the operating system.
+//!
+//! `system` has what differs, under the same names: `linux/` finds every process below the command,
+//! and `posix.rs`, for macOS, works with a process group.
 
+#[cfg(linux)]
+pub(crate) mod linux;
 pub(crate) mod lock_info;
+#[cfg(not(linux))]
+pub(crate) mod posix;
 pub(crate) mod signals;
-pub(crate) mod tree;
 
 use std::fs::File;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use rustix::process::{DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior};
+use rustix::process::{WaitOptions, wait};
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use tokio::runtime::{Builder, Runtime};
 
-/// Starts this program once more.
-pub(crate) fn another(name: &str) -> Command {
-    let mut command = Command::new("/proc/self/exe");
-    command.arg0(name);
-    command
-}
+#[cfg(linux)]
+pub(crate) use self::linux as system;
+#[cfg(not(linux))]
+pub(crate) use self::posix as system;
 
 /// Sets environment variables of a process, or removes those without a value.
 pub(crate) fn set_variables<'a>(
@@ -33,12 +36,22 @@ pub(crate) fn set_variables<'a>(
     }
 }
 
-/// Makes daemons stay below this process, keeps its passwords from other processes of the same user,
-/// and starts its runtime.
+/// Prepares this process to watch those below it, and starts its runtime.
 pub(crate) fn prepare() -> io::Result<Runtime> {
-    set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-    set_child_subreaper(Some(getpid()))?;
+    #[cfg(linux)]
+    system::supervise()?;
     Builder::new_current_thread().enable_all().build()
+}
+
+/// Reaps children whose exit codes do not matter. Returns whether there are none left.
+pub(crate) fn reap_all() -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some(_)) => {}
+            Ok(None) => return false,
+            Err(_) => return true,
+        }
+    }
 }
 
 /// Closes the standard input and output: a pipe ends when the command closes it, not when this
