@@ -123,8 +123,8 @@ fn nonsense_on_the_command_line_is_refused() {
     assert_eq!(demo.end().code(), Some(2));
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn an_interrupted_demo_ends_its_workers_and_says_so() {
     let mut demo = Demo::start(&[]);
     let workers = until("two workers run", || workers_of(demo.0.id()));
@@ -134,8 +134,8 @@ fn an_interrupted_demo_ends_its_workers_and_says_so() {
     until("no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
 }
 
-#[cfg(target_os = "linux")]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn the_workers_of_a_killed_demo_end_by_themselves() {
     let mut demo = Demo::start(&[]);
     let workers = until("two workers run", || workers_of(demo.0.id()));
@@ -150,7 +150,6 @@ fn read(file: &Path) -> serde_json::Value {
 }
 
 /// Both workers of a demo, once both run.
-#[cfg(target_os = "linux")]
 fn workers_of(demo: u32) -> Option<Vec<u32>> {
     let tasks = std::fs::read_dir(format!("/proc/{demo}/task")).ok()?;
     let children =
@@ -165,14 +164,12 @@ fn workers_of(demo: u32) -> Option<Vec<u32>> {
     (workers.len() == 2).then_some(workers)
 }
 
-#[cfg(target_os = "linux")]
 fn command_line(pid: u32) -> String {
     let words = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&words).trim_end_matches('\0').to_owned()
 }
 
 /// Whether a process is there and not only waiting to be buried.
-#[cfg(target_os = "linux")]
 fn runs(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))
