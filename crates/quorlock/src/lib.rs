@@ -198,7 +198,7 @@ pub mod seam {
     pub use crate::error::Failure;
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
-    pub use crate::quorum::question::{Access, Fence, Reply, Verb};
+    pub use crate::quorum::message::{Access, Fence, Reply, Verb};
     pub use crate::redis_node::protocol::scripts as text;
     pub use crate::redis_node::{Abort, Connector, Server, Wire, connections};
     pub use crate::resources::{MARKERS, Name};

@@ -16,7 +16,7 @@ use crate::guard::Guard;
 use crate::guard::kinds::{Fenceable, Fenced, ReadGuard};
 use crate::hold::keeper::AutoExtend;
 use crate::quorum::fencing::{Fencing, FencingToken};
-use crate::quorum::question::Access;
+use crate::quorum::message::Access;
 use crate::resources::{Keys, Resources};
 use crate::settings::{Settings, check_max_hold};
 

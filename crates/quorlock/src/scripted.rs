@@ -12,8 +12,8 @@ use crate::hold::Acquired;
 use crate::observe::EventSink;
 use crate::quorum::Nodes;
 use crate::quorum::fencing::Fencing;
+use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb};
 use crate::quorum::node::{Node, ReplyTo};
-use crate::quorum::question::{Access, Packed, Question, Reply, Verb};
 use crate::quorum::terms::{Terms, Validity};
 use crate::quorum::token::Token;
 use crate::resources::Keys;
@@ -32,18 +32,18 @@ pub(crate) type Plan = Option<(Duration, Reply)>;
 pub(crate) struct Scripted {
     name: Arc<str>,
     pub(crate) plans: Mutex<Vec<(Verb, VecDeque<Plan>)>>,
-    pub(crate) questions: Mutex<Vec<Arc<Question>>>,
+    pub(crate) requests: Mutex<Vec<Arc<NodeRequest>>>,
     unanswered: Mutex<Vec<ReplyTo>>,
 }
 
 impl Scripted {
     pub(crate) fn asked(&self) -> Vec<Verb> {
-        lock(&self.questions).iter().map(|question| question.verb).collect()
+        lock(&self.requests).iter().map(|request| request.verb).collect()
     }
 
     /// The last request.
-    pub(crate) fn last(&self) -> Option<Arc<Question>> {
-        lock(&self.questions).last().cloned()
+    pub(crate) fn last(&self) -> Option<Arc<NodeRequest>> {
+        lock(&self.requests).last().cloned()
     }
 
     pub(crate) fn plan(&self, verb: Verb, plans: impl IntoIterator<Item = Plan>) {
@@ -88,8 +88,8 @@ impl Node for Handle {
     }
 
     fn ask(&self, to: ReplyTo) {
-        let plan = self.0.next(to.question().verb);
-        lock(&self.0.questions).push(Arc::new(to.question().clone()));
+        let plan = self.0.next(to.request().verb);
+        lock(&self.0.requests).push(Arc::new(to.request().clone()));
         match plan {
             Some((Duration::ZERO, reply)) => to.send(reply),
             Some((delay, reply)) => {
@@ -125,8 +125,8 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
     let scripted: Vec<_> = (0..count)
         .map(|i| {
             let name = format!("node-{i}").into();
-            let (plans, questions, unanswered) = Default::default();
-            Arc::new(Scripted { name, plans, questions, unanswered })
+            let (plans, requests, unanswered) = Default::default();
+            Arc::new(Scripted { name, plans, requests, unanswered })
         })
         .collect();
     let list = scripted.iter().map(|node| Box::new(Handle(Arc::clone(node))) as Box<dyn Node>);
@@ -167,8 +167,8 @@ pub(crate) fn token() -> Arc<Token> {
 }
 
 /// A request for a lock on `a` for a second.
-pub(crate) fn question(verb: Verb) -> Question {
-    Question {
+pub(crate) fn request(verb: Verb) -> NodeRequest {
+    NodeRequest {
         verb,
         access: Access::Exclusive,
         keys: Keys::parse("a".into(), "").unwrap(),

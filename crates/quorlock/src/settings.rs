@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::fencing::Fencing;
 use crate::quorum::membership::{Assertion, Durability, Eviction, Membership, marker_of};
-use crate::quorum::question::Access;
+use crate::quorum::message::Access;
 use crate::quorum::terms::{DEFAULT_DRIFT_FACTOR, Terms, Validity, check_drift_factor};
 use crate::quorum::token::Label;
 use crate::quorum::verdict::quorum;

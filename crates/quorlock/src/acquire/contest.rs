@@ -15,7 +15,7 @@ use crate::acquire::round::AcquireFailure;
 use crate::client::Client;
 use crate::error::{Error, NodeError, NodeErrorKind};
 use crate::guard::Guard;
-use crate::quorum::question::Reply;
+use crate::quorum::message::Reply;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
@@ -354,7 +354,7 @@ mod tests {
     mod survey {
         use super::*;
         use crate::acquire::round::AcquireFailure;
-        use crate::quorum::question::Verb;
+        use crate::quorum::message::Verb;
         use crate::runtime::clock::Clock;
         use crate::runtime::clock::SystemClock;
         use crate::scripted::acquire;

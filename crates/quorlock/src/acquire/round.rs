@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use crate::error::{Failure, NodeError, NodeErrorKind, is_for_quarantine, leave_no_quorum};
 use crate::hold::Acquired;
 use crate::quorum::fencing::{Counters, Fencing, FencingToken};
+use crate::quorum::message::{Fence, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::question::{Fence, Question, Reply, Verb};
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{NodeSet, Verdict};
@@ -68,9 +68,9 @@ pub(crate) fn acquire(
         let undo = Undo::arm(nodes, terms, &token);
         let needed = terms.fencing.needed(nodes.quorum());
         let fence = fence(nodes, terms);
-        let question =
-            Question { fence, time_limit, ..terms.question(Verb::Acquire, &token, start) };
-        let mut broadcast = nodes.ask(nodes.all(), question, WakePolicy::Decided { needed });
+        let request =
+            NodeRequest { fence, time_limit, ..terms.request(Verb::Acquire, &token, start) };
+        let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let (ballot, counters) = (Ballot::needing(needed, nodes), Counters::default());
         let mut attempt =
             Attempt { undo, ballot, fence, counters, denied_by: None, held_back: None };
@@ -201,8 +201,8 @@ impl<'a> Undo<'a> {
     fn delete_keys(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
         self.token.retire();
-        let question = self.terms.question(Verb::Undo, self.token, self.nodes.clock.now());
-        self.nodes.ask(touched, question, WakePolicy::Each)
+        let request = self.terms.request(Verb::Undo, self.token, self.nodes.clock.now());
+        self.nodes.ask(touched, request, WakePolicy::Each)
     }
 }
 
@@ -325,10 +325,10 @@ impl Raising<'_> {
         }
     }
 
-    fn raise(&self, granted: u64, to: FencingToken, now: Instant) -> Question {
+    fn raise(&self, granted: u64, to: FencingToken, now: Instant) -> NodeRequest {
         let fence = Some(Fence::Raise { granted, to: to.get() });
-        let question = self.terms.question(Verb::Certify, self.token, now);
-        Question { fence, time_limit: self.time_limit, ..question }
+        let request = self.terms.request(Verb::Certify, self.token, now);
+        NodeRequest { fence, time_limit: self.time_limit, ..request }
     }
 }
 

@@ -24,8 +24,8 @@ use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
 use crate::hold::{HeldLease, no_quorum};
 use crate::observe::Event;
+use crate::quorum::message::{Reply, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::question::{Reply, Verb};
 use crate::quorum::terms::{Terms, Validity};
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{NodeSet, Verdict};
@@ -167,7 +167,7 @@ pub(crate) async fn extend_round(
 ) -> Result<Extended, ExtendFailure> {
     let audit = Audit::begin(baselines, start, old_deadline);
     let wake = WakePolicy::Decided { needed: nodes.quorum() };
-    let mut replies = nodes.ask(nodes.all(), terms.question(Verb::Extend, token, start), wake);
+    let mut replies = nodes.ask(nodes.all(), terms.request(Verb::Extend, token, start), wake);
     let mut ballot = Ballot::new(nodes);
     let mut missing = NodeSet::EMPTY;
     let left = old_deadline.saturating_duration_since(start);
@@ -230,7 +230,7 @@ pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, exte
     // Weak, since the nodes own the requests that own this. If the nodes are gone, so is the lease.
     let lease = Arc::new((Arc::downgrade(nodes), terms.clone(), Arc::clone(token), audit));
     if !missing.is_empty() {
-        let request = terms.question(Verb::Repair, token, nodes.clock.now());
+        let request = terms.request(Verb::Repair, token, nodes.clock.now());
         let lease = Arc::clone(&lease);
         let replies = nodes.ask(missing, request, WakePolicy::Each);
         replies.forward_to(Arc::new(move |index, reply| {

@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 
 use crate::error::{Error, LostReason};
 use crate::hold::{HeldLease, Position};
+use crate::quorum::message::Access;
 use crate::quorum::node::OnGap;
-use crate::quorum::question::Access;
 use crate::quorum::token::Token;
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};

@@ -15,8 +15,8 @@ use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
 use crate::lease::Lease;
 use crate::observe::Event;
 use crate::quorum::fencing::{Fencing, FencingToken};
+use crate::quorum::message::{Access, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::question::{Access, Question, Reply, Verb};
 use crate::quorum::successes::{key_of, record};
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
@@ -335,7 +335,7 @@ fn release<'a>(
     token.retire();
     // The other nodes have no keys to delete, so they count as confirmed.
     let needed = nodes.quorum().saturating_sub(nodes.len() - touched.len());
-    let request = Question { ttl, ..terms.question(verb, token, now) };
+    let request = NodeRequest { ttl, ..terms.request(verb, token, now) };
     let replies = nodes.ask(touched, request, WakePolicy::Decided { needed });
     let end = saturating_add(now, terms.time_limit);
     Releasing { nodes, terms, verb, replies, touched, end }

@@ -15,8 +15,8 @@ use uuid::fmt::Hyphenated;
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::quorum::fencing::retention;
+use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, bar_of};
 use crate::quorum::node::{Forgot, Found, HolderId, Listening, Node, ReplyTo};
-use crate::quorum::question::{Access, Fence, Question, Reply, Verb, bar_of};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
@@ -133,15 +133,15 @@ impl Store {
         since_1970.saturating_add(millis(SystemClock.now().saturating_duration_since(begun)))
     }
 
-    pub(crate) fn reply(&self, question: &Question, to: HandleId) -> Reply {
+    pub(crate) fn reply(&self, request: &NodeRequest, to: HandleId) -> Reply {
         let now = self.now();
         let mut state = lock(&self.state);
         // What is owed is done all the same, as if it were sent later. Nobody can see the difference
         // before the end of the fault.
-        if question.is_revoked() || state.is_down && !question.verb.is_owed() {
+        if request.is_revoked() || state.is_down && !request.verb.is_owed() {
             return down();
         }
-        let (reply, notified) = state.ask(question, to, now);
+        let (reply, notified) = state.ask(request, to, now);
         let is_down = state.is_down;
         drop(state);
         // Without the mutex, since a task that wakes may use the store at once.
@@ -231,31 +231,31 @@ impl Store {
 
 impl State {
     /// The reply, and whom to notify.
-    fn ask(&mut self, question: &Question, by: HandleId, now: i64) -> (Reply, Vec<Arc<Notify>>) {
+    fn ask(&mut self, request: &NodeRequest, by: HandleId, now: i64) -> (Reply, Vec<Arc<Notify>>) {
         self.requests += 1;
         if self.requests > SWEEP_AFTER.max(self.size()) {
             self.sweep(now);
         }
-        let keys = question.keys();
+        let keys = request.keys();
         self.expire(keys, now);
         let mut changed = Vec::new();
-        let reply = match question.verb {
+        let reply = match request.verb {
             Verb::Acquire if self.has_to_wait(keys, by, now) => Reply::Denied,
-            Verb::Acquire => self.acquire(question, now),
+            Verb::Acquire => self.acquire(request, now),
             Verb::Extend => {
                 let access = |key| self.locks.get(key).map(|held| held.access);
                 let is_written = |key| access(key) == Some(Access::Exclusive);
-                if question.access == Access::Shared && keys.iter().any(is_written) {
+                if request.access == Access::Shared && keys.iter().any(is_written) {
                     // Readers that wait are let in: the holder reads from now on.
                     changed = keys.to_vec();
                 }
-                self.extend(question, now)
+                self.extend(request, now)
             }
             Verb::Release | Verb::Undo | Verb::Expire { .. } => {
-                return self.release(question, by, now);
+                return self.release(request, by, now);
             }
             verb @ (Verb::HoldBack | Verb::LetIn) => {
-                keys.iter().for_each(|key| self.hold_back(key, question, now));
+                keys.iter().for_each(|key| self.hold_back(key, request, now));
                 if verb == Verb::HoldBack {
                     Reply::Granted
                 } else {
@@ -269,7 +269,7 @@ impl State {
                 Reply::Found(record.map(|(record, _)| Arc::clone(record)))
             }
             Verb::Record => {
-                let record = (Arc::new(question.token()), now + millis(question.ttl));
+                let record = (Arc::new(request.token()), now + millis(request.ttl));
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted
             }
@@ -282,8 +282,8 @@ impl State {
     }
 
     /// Sets all keys, or none.
-    fn acquire(&mut self, question: &Question, now: i64) -> Reply {
-        let (keys, access) = (question.keys(), question.access);
+    fn acquire(&mut self, request: &NodeRequest, now: i64) -> Reply {
+        let (keys, access) = (request.keys(), request.access);
         let held = |key| self.locks.get(key).filter(|held| !held.by.is_empty());
         let is_shared = |held: &Held| [access, held.access] == [Access::Shared; 2];
         if !keys.iter().filter_map(held).all(is_shared) {
@@ -298,25 +298,25 @@ impl State {
         }
         let counters = keys.iter().filter_map(|key| self.locks.get(key)).map(|held| held.counter.0);
         let highest = counters.max().unwrap_or_default();
-        let number = match question.fence {
+        let number = match request.fence {
             Some(Fence::Count(least)) => Some(least.max(highest + 1)),
             _ => None,
         };
         for key in keys {
             let held = self.locks.entry(key.clone()).or_default();
-            let lease = Lease { until: now + millis(question.ttl), is_lost: false };
-            held.by.insert(question.token().into(), lease);
+            let lease = Lease { until: now + millis(request.ttl), is_lost: false };
+            held.by.insert(request.token().into(), lease);
             held.access = access;
             if let Some(number) = number {
-                held.counter = (number, now + millis(retention(question.ttl)));
+                held.counter = (number, now + millis(retention(request.ttl)));
             }
         }
         number.map_or(Reply::Granted, Reply::Counted)
     }
 
     /// Moves the expiry of all keys, or of none. A writer that asks as a reader is one from then on.
-    fn extend(&mut self, question: &Question, now: i64) -> Reply {
-        let (keys, token) = (question.keys(), &*question.token());
+    fn extend(&mut self, request: &NodeRequest, now: i64) -> Reply {
+        let (keys, token) = (request.keys(), &*request.token());
         let mut found = i64::MAX;
         for key in keys {
             let held = self.locks.get(key).filter(|held| !held.by.is_empty());
@@ -328,12 +328,12 @@ impl State {
         }
         for key in keys {
             let Some(held) = self.locks.get_mut(key) else { continue };
-            held.access = question.access;
+            held.access = request.access;
             if let Some(lease) = held.by.get_mut(token) {
-                lease.until = lease.until.max(now + millis(question.ttl));
+                lease.until = lease.until.max(now + millis(request.ttl));
             }
-            if question.fence.is_some() {
-                held.counter.1 = held.counter.1.max(now + millis(retention(question.ttl)));
+            if request.fence.is_some() {
+                held.counter.1 = held.counter.1.max(now + millis(retention(request.ttl)));
             }
         }
         Reply::Kept { found: left(found, 0) }
@@ -342,17 +342,17 @@ impl State {
     /// Deletes the keys that the client holds, or shortens their time.
     fn release(
         &mut self,
-        question: &Question,
+        request: &NodeRequest,
         by: HandleId,
         now: i64,
     ) -> (Reply, Vec<Arc<Notify>>) {
-        let (keys, token) = (question.keys(), &*question.token());
+        let (keys, token) = (request.keys(), &*request.token());
         let (mut deleted, mut others) = (0, Vec::new());
         for key in keys {
             let Some(held) = self.locks.get_mut(key).filter(|held| !held.by.is_empty()) else {
                 continue;
             };
-            match (held.by.get_mut(token), question.verb) {
+            match (held.by.get_mut(token), request.verb) {
                 (Some(lease), Verb::Expire { within_ms }) => {
                     let within = i64::try_from(within_ms).unwrap_or(i64::MAX);
                     lease.until = lease.until.min(now.saturating_add(within));
@@ -363,7 +363,7 @@ impl State {
                     deleted += 1;
                 }
                 // The others that read are in nobody's way.
-                (None, _) if [question.access, held.access] == [Access::Shared; 2] => {}
+                (None, _) if [request.access, held.access] == [Access::Shared; 2] => {}
                 (None, _) => others.push(held.client()),
             }
         }
@@ -377,7 +377,7 @@ impl State {
             notified.extend(waiting.into_values());
         }
         let reply = match others.first() {
-            Some(client) if question.verb == Verb::Undo && deleted == 0 => {
+            Some(client) if request.verb == Verb::Undo && deleted == 0 => {
                 Reply::Occupied { by: client.clone().into_bytes(), is_foreign: false }
             }
             _ => Reply::Released { deleted, others: others.len() },
@@ -386,9 +386,9 @@ impl State {
     }
 
     /// Sets the bar of a writer that waits for those who read, or lifts it.
-    fn hold_back(&mut self, key: &Name, question: &Question, now: i64) {
-        let (name, token, ttl) = (bar_of(key), question.token(), millis(question.ttl));
-        if question.verb == Verb::LetIn {
+    fn hold_back(&mut self, key: &Name, request: &NodeRequest, now: i64) {
+        let (name, token, ttl) = (bar_of(key), request.token(), millis(request.ttl));
+        if request.verb == Verb::LetIn {
             if let Some(bar) = self.bars.get_mut(&name) {
                 bar.writers.remove(&*token);
                 if bar.writers.is_empty() {
@@ -524,7 +524,7 @@ impl Node for MemoryNode {
     }
 
     fn ask(&self, to: ReplyTo) {
-        let reply = self.store.reply(to.question(), self.handle);
+        let reply = self.store.reply(to.request(), self.handle);
         to.send(reply);
     }
 

@@ -3,8 +3,8 @@
 
 pub(crate) mod fencing;
 pub(crate) mod membership;
+pub(crate) mod message;
 pub(crate) mod node;
-pub(crate) mod question;
 pub(crate) mod successes;
 pub(crate) mod terms;
 pub(crate) mod token;
@@ -19,8 +19,8 @@ use std::time::Instant;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use self::message::{NodeRequest, Reply};
 use self::node::{FIRST_CONNECTIONS, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
-use self::question::{Question, Reply};
 use self::token::Token;
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
 use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
@@ -80,10 +80,10 @@ impl Nodes {
     pub(crate) fn ask(
         self: &Arc<Self>,
         which: NodeSet,
-        question: Question,
+        request: NodeRequest,
         wake: WakePolicy,
     ) -> Broadcast {
-        let inbox = Arc::new(Inbox::new(question, which.len(), wake));
+        let inbox = Arc::new(Inbox::new(request, which.len(), wake));
         for (index, node) in self.list.iter().enumerate() {
             if which.contains(index) {
                 node.ask(ReplyTo::inbox(&inbox, index));
@@ -189,15 +189,15 @@ impl Broadcast {
     }
 
     /// Sends one more request to one node. Its reply arrives among the others.
-    pub(crate) fn also(&mut self, index: usize, question: Question) {
-        let another = Arc::new(self.inbox.another(question));
+    pub(crate) fn also(&mut self, index: usize, request: NodeRequest) {
+        let another = Arc::new(self.inbox.another(request));
         self.nodes.list[index].ask(ReplyTo::inbox(&another, index));
     }
 
     /// Sends the same request again to some nodes. Replies that are still to come are not lost.
     pub(crate) fn again(&mut self, which: NodeSet) {
         for index in (0..self.nodes.len()).filter(|index| which.contains(*index)) {
-            self.also(index, self.inbox.question().clone());
+            self.also(index, self.inbox.request().clone());
         }
     }
 

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::Holder;
-use crate::quorum::question::{Question, Reply};
+use crate::quorum::message::{NodeRequest, Reply};
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
@@ -33,8 +33,8 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// `host:port/db`, without credentials.
     fn name(&self) -> &Arc<str>;
 
-    /// Queues [the request](ReplyTo::question) for the node before it returns. Requests for the same keys are sent in the order
-    /// of the calls. A [revoked](crate::quorum::question::Question::is_revoked) request is not sent; a release is sent until the
+    /// Queues [the request](ReplyTo::request) for the node before it returns. Requests for the same keys are sent in the order
+    /// of the calls. A [revoked](crate::quorum::message::NodeRequest::is_revoked) request is not sent; a release is sent until the
     /// node has confirmed it.
     fn ask(&self, to: ReplyTo);
 
@@ -208,7 +208,7 @@ opaque_debug!(OnGap Inbox);
 
 /// One request and the replies to it, in the order of arrival. All nodes share it, so that a request is one allocation.
 pub(crate) struct Inbox {
-    question: Question,
+    request: NodeRequest,
     replies: Replies,
 }
 
@@ -244,27 +244,27 @@ enum Receiver {
 
 impl Inbox {
     /// For the replies of `count` nodes.
-    pub(crate) fn new(question: Question, count: usize, wake: WakePolicy) -> Self {
+    pub(crate) fn new(request: NodeRequest, count: usize, wake: WakePolicy) -> Self {
         let tally = match wake {
             WakePolicy::Each => None,
             WakePolicy::Decided { needed } => Some(Tally::new(needed.min(count), count)),
         };
         let (arrived, waiter, receiver) = (SmallVec::new(), None, Receiver::Waiter);
         let state = State { arrived, outstanding: count, tally, waiter, receiver };
-        Self { question, replies: Replies::Own(Mutex::new(state)) }
+        Self { request, replies: Replies::Own(Mutex::new(state)) }
     }
 
     /// For one more request to one node, whose reply arrives in this inbox. From now on every reply wakes the waiting task.
-    pub(crate) fn another(self: &Arc<Self>, question: Question) -> Self {
+    pub(crate) fn another(self: &Arc<Self>, request: NodeRequest) -> Self {
         let mut state = self.state();
         state.outstanding += 1;
         state.tally = None;
         drop(state);
-        Self { question, replies: Replies::Of(Arc::clone(self)) }
+        Self { request, replies: Replies::Of(Arc::clone(self)) }
     }
 
-    pub(crate) fn question(&self) -> &Question {
-        &self.question
+    pub(crate) fn request(&self) -> &NodeRequest {
+        &self.request
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -312,7 +312,7 @@ impl Inbox {
         for (index, reply) in &arrived {
             if reply.is_denial() {
                 // `on_gap` need not be called: the keeper looks for gaps when it takes over the new lease.
-                self.question.token.note_gap(*index);
+                self.request.token.note_gap(*index);
             }
         }
         drop(waiter);
@@ -350,8 +350,8 @@ impl Inbox {
                 if reply.is_denial() {
                     let OnGap(notify) = on_gap.clone();
                     drop(state);
-                    self.question.token.note_gap(index);
-                    notify(&self.question.token);
+                    self.request.token.note_gap(index);
+                    notify(&self.request.token);
                 }
                 return;
             }
@@ -395,8 +395,8 @@ impl ReplyTo {
     }
 
     /// The request.
-    pub(crate) fn question(&self) -> &Question {
-        self.inbox.question()
+    pub(crate) fn request(&self) -> &NodeRequest {
+        self.inbox.request()
     }
 
     /// Delivers the reply.

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::error::NodeError;
 use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
+use crate::quorum::message::{Access, NodeRequest, Packed, Reply, TRIED_FOR, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::question::{Access, Packed, Question, Reply, TRIED_FOR, Verb};
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Nodes};
@@ -122,8 +122,8 @@ impl Nodes {
         let end = saturating_add(self.clock.now(), time_limit);
         let mut ballot = Ballot::new(self);
         let (mut record, mut with, mut without) = (None, NodeSet::EMPTY, NodeSet::EMPTY);
-        let question = self.about(Verb::Look, key, None, time_limit);
-        let mut replies = self.ask(self.all(), question, WakePolicy::Each);
+        let request = self.about(Verb::Look, key, None, time_limit);
+        let mut replies = self.ask(self.all(), request, WakePolicy::Each);
         replies
             .until(end, |index, reply| {
                 let failure = match reply {
@@ -161,11 +161,11 @@ impl Nodes {
         time_limit: Duration,
         on_pending: impl FnOnce(&[NodeError]),
     ) -> Result<(), Vec<NodeError>> {
-        let question = self.about(Verb::Record, key, Some(record), time_limit);
-        let [end, last] = [time_limit, TRIED_FOR].map(|span| saturating_add(question.asked, span));
+        let request = self.about(Verb::Record, key, Some(record), time_limit);
+        let [end, last] = [time_limit, TRIED_FOR].map(|span| saturating_add(request.asked, span));
         let mut ballot = Ballot::new(self);
         let wake = WakePolicy::Decided { needed: self.quorum() };
-        self.ask(self.all(), question, wake)
+        self.ask(self.all(), request, wake)
             .until(end, |index, reply| {
                 let failure = (!reply.is_success()).then(|| reply.into_failure());
                 ballot.record(index, failure)
@@ -191,8 +191,8 @@ impl Nodes {
         key: &Keys,
         record: Option<Arc<String>>,
         time_limit: Duration,
-    ) -> Question {
-        Question {
+    ) -> NodeRequest {
+        NodeRequest {
             verb,
             access: Access::Exclusive,
             keys: key.clone(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::fencing::Fencing;
-use crate::quorum::question::{Access, Fence, Packed, Question, Verb};
+use crate::quorum::message::{Access, Fence, NodeRequest, Packed, Verb};
 use crate::quorum::token::Token;
 use crate::resources::Keys;
 use crate::runtime::clock::{millis, saturating_add};
@@ -39,13 +39,13 @@ impl Terms {
         self.validity.covering(self.hold_at_least).ttl()
     }
 
-    pub(crate) fn question(&self, verb: Verb, token: &Arc<Token>, asked: Instant) -> Question {
+    pub(crate) fn request(&self, verb: Verb, token: &Arc<Token>, asked: Instant) -> NodeRequest {
         let lift = match verb {
             // A node that has lost its fence counters gets them back from the holder.
             Verb::Extend | Verb::Repair => self.fencing.token(),
             _ => None,
         };
-        Question {
+        NodeRequest {
             verb,
             access: self.access,
             keys: self.keys.clone(),

@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
+use crate::quorum::message::Reply;
 use crate::quorum::node::{CONNECT_LIMIT, ReplyTo};
-use crate::quorum::question::Reply;
 use crate::redis_node::eligibility::{Step, keep_checked, report_eligibility, report_eviction};
 use crate::redis_node::exchange::{Identity, Opened, Session};
 use crate::redis_node::inquiry::NEWCOMER;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
+use crate::quorum::message::Verb;
 use crate::quorum::node::CONNECT_LIMIT;
-use crate::quorum::question::Verb;
 use crate::redis_node::{Link, Shared};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use redis::ProtocolVersion;
 
 use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
-use crate::quorum::question::{Question, Reply, Verb};
 use crate::redis_node::eligibility::Step;
 use crate::redis_node::login::{Connection, Greeting, words};
 use crate::redis_node::outbox::{MAX_UNANSWERED, Outbox, ReleaseState, SLACK};
@@ -38,23 +38,23 @@ impl Shared {
     /// that is in the outbox already.
     fn submit(&self, to: ReplyTo, form: Option<Form>, release: Option<u64>) {
         let mut state = lock(&self.state);
-        let question = to.question();
+        let request = to.request();
         // It would set keys whose release is queued already (invariant 2).
-        if question.is_revoked() {
+        if request.is_revoked() {
             drop(state);
             return to.send(Reply::Failed(NodeErrorKind::Down.into()));
         }
-        if release.is_none() && state.has_no_key_of(question) {
+        if release.is_none() && state.has_no_key_of(request) {
             drop(state);
             return to.send(Reply::Released { deleted: 0, others: 0 });
         }
         let State { link, outbox, early_acquires, .. } = &mut *state;
         let release = match release {
-            None if question.verb.is_owed() => Some(outbox.add(Arc::clone(to.shared()))),
+            None if request.verb.is_owed() => Some(outbox.add(Arc::clone(to.shared()))),
             known => known,
         };
         let failure = match link {
-            Link::Up(session) => match session.refusal(question, &*self.clock) {
+            Link::Up(session) => match session.refusal(request, &*self.clock) {
                 Some(failure) => failure,
                 None => {
                     let ended = self.send(session, to, form, release);
@@ -64,7 +64,7 @@ impl Shared {
                 }
             },
             Link::Connecting
-                if question.verb == Verb::Acquire
+                if request.verb == Verb::Acquire
                     && (early_acquires.len() as u64) < MAX_UNANSWERED =>
             {
                 return early_acquires.push(to);
@@ -110,10 +110,10 @@ impl Shared {
         if let Some(session) = &mut session {
             session.received += arrived.len() as u64;
         }
-        for (request, outcome) in &mut *arrived {
-            match (outcome, request.release, &mut session) {
+        for (sent, outcome) in &mut *arrived {
+            match (outcome, sent.release, &mut session) {
                 // Needs rights of its own, so it says nothing about those that a lock needs.
-                _ if matches!(request.to.question().verb, Verb::Look | Verb::Enqueue { .. }) => {}
+                _ if matches!(sent.to.request().verb, Verb::Look | Verb::Enqueue { .. }) => {}
                 // A counter of another program stays, as a non-lock key does.
                 (Outcome::Reply(Reply::Failed(failure)), None, _) if is_for_counter(failure) => {}
                 (Outcome::Reply(Reply::Failed(failure)), None, _) => {
@@ -124,14 +124,14 @@ impl Shared {
                     let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
                     if let Some(server) = last_server
                         && is_granted
-                        && request.check.is_some()
+                        && sent.check.is_some()
                         && session.is_some()
                     {
-                        server.asked = request.to.question().asked;
+                        server.asked = sent.to.request().asked;
                     }
                 }
                 (Outcome::Reply(reply), Some(number), session) => {
-                    let release = (number, request.to.question());
+                    let release = (number, sent.to.request());
                     match self.follow_up(outbox, session.as_deref(), release, reply) {
                         ReleaseState::Pending => continue,
                         ReleaseState::Confirmed => {}
@@ -139,7 +139,7 @@ impl Shared {
                     }
                     is_any_over = true;
                 }
-                (Outcome::FormRefused, _, Some(session)) => session.note_refused(request.form),
+                (Outcome::FormRefused, _, Some(session)) => session.note_refused(sent.form),
                 _ => {}
             }
         }
@@ -148,8 +148,8 @@ impl Shared {
             self.confirmed.notify_waiters();
         }
         self.report_dropped(dropped);
-        for (request, outcome) in arrived.drain(..) {
-            self.respond(origin, request, outcome);
+        for (sent, outcome) in arrived.drain(..) {
+            self.respond(origin, sent, outcome);
         }
     }
 
@@ -159,7 +159,7 @@ impl Shared {
         &self,
         outbox: &mut Outbox,
         session: Option<&Session>,
-        (number, release): (u64, &Question),
+        (number, release): (u64, &NodeRequest),
         reply: &Reply,
     ) -> ReleaseState {
         let overlap_end = session.and_then(|session| session.overlap_end(release));
@@ -194,8 +194,8 @@ impl Shared {
     }
 
     /// Gives the reply to the caller, or sends the request once more in its next form.
-    fn respond(&self, origin: &Origin, request: InFlight, outcome: Outcome) {
-        let InFlight { to, form, release, check } = request;
+    fn respond(&self, origin: &Origin, sent: InFlight, outcome: Outcome) {
+        let InFlight { to, form, release, check } = sent;
         match (outcome, check) {
             (Outcome::Reply(reply), Some(check)) => {
                 to.send(check.apply(reply, &origin.invalidations));
@@ -321,9 +321,9 @@ impl Session {
     }
 
     /// Why the request is not sent; `None` if it is.
-    fn refusal(&self, question: &Question, clock: &dyn Clock) -> Option<Failure> {
-        let is_full = || self.is_full() && !question.verb.is_owed();
-        let refusal = self.check.eligibility.refusal(question.verb, || clock.now());
+    fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
+        let is_full = || self.is_full() && !request.verb.is_owed();
+        let refusal = self.check.eligibility.refusal(request.verb, || clock.now());
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
     }
 
@@ -335,18 +335,18 @@ impl Session {
         form: Option<Form>,
         release: Option<u64>,
     ) -> Result<(), InFlight> {
-        let question = to.question();
-        let (verb, is_eligible) = (question.verb, self.check.eligibility.is_eligible());
-        debug_assert!(!verb.is_release() || question.token.is_retired(), "invariant 2: {verb:?}");
+        let request = to.request();
+        let (verb, is_eligible) = (request.verb, self.check.eligibility.is_eligible());
+        debug_assert!(!verb.is_release() || request.token.is_retired(), "invariant 2: {verb:?}");
         debug_assert!(!verb.is_owed() || release.is_some(), "invariant 3: {verb:?}");
         debug_assert!(verb.is_owed() || !self.is_full(), "invariant 4: {verb:?}");
         debug_assert!(verb != Verb::Acquire || is_eligible, "invariant 5");
-        let form = form.unwrap_or_else(|| Form::first(question, self.plain_release));
-        self.time_limit = self.time_limit.max(question.time_limit);
+        let form = form.unwrap_or_else(|| Form::first(request, self.plain_release));
+        self.time_limit = self.time_limit.max(request.time_limit);
         self.sent += 1;
         let invalidations = &self.connection.invalidations;
         let check =
-            (question.verb == Verb::Acquire).then(|| self.check.view.grant_check(invalidations));
+            (request.verb == Verb::Acquire).then(|| self.check.view.grant_check(invalidations));
         self.connection.pipeline.push(InFlight { to, form, release, check })
     }
 
@@ -383,7 +383,7 @@ impl Session {
     }
 
     /// Until when an older connection may set the keys of this release again, if one may.
-    fn overlap_end(&self, release: &Question) -> Option<Instant> {
+    fn overlap_end(&self, release: &NodeRequest) -> Option<Instant> {
         let since = self.overlap_since.filter(|_| release.is_release());
         since.map(|since| saturating_add(since, release.ttl))
     }

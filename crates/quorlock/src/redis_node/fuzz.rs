@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use uuid::Uuid;
 
 use crate::error::invalid_input::InvalidInput;
-use crate::quorum::question::{Access, Fence, Question, Reply, Verb};
+use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
 use crate::quorum::token::Token;
 use crate::redis_node::pipeline::decoder::Decoder;
 use crate::redis_node::protocol::address::parse_addresses;
@@ -109,8 +109,8 @@ fn read(
     let now = SystemClock.now();
     let answer = redis::parse_redis_value(bytes);
     let read = requests.map(|((verb, fence, access), form)| {
-        let question = Question { access, fence, ..terms.question(verb, &token, now) };
-        let reply = match reply::read(&question, form, None, answer.clone()) {
+        let request = NodeRequest { access, fence, ..terms.request(verb, &token, now) };
+        let reply = match reply::read(&request, form, None, answer.clone()) {
             Outcome::Reply(reply) => Some(reply),
             Outcome::TryNextForm | Outcome::FormRefused => None,
         };

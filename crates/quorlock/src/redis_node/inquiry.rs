@@ -1,4 +1,4 @@
-//! Questions to a node that are no request for a lock: who holds one, when that changes, which
+//! Inquiries, which only read a node: who holds a lock, when that changes, which
 //! clients are connected, and what a tool wants to know.
 //!
 //! Of the key of a lock they read only as much as names the holder: the rest is secret, and a
@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::Holder;
+use crate::quorum::message::Verb;
 use crate::quorum::node::{Found, HolderId, Listening};
-use crate::quorum::question::Verb;
 use crate::quorum::token::Label;
 use crate::redis_node::eligibility::Eligibility;
 use crate::redis_node::login::{Connection, Greeting, read, words};

@@ -14,7 +14,7 @@
 //! 3. A release is in the outbox before it is sent, and leaves it only when the node has confirmed it. A new connection first
 //!    closes the old one on the server, then sends the whole outbox, and only then anything else.
 //! 4. The pipeline takes whatever is pushed, so the bounds are in front of it. At most `MAX_UNANSWERED` requests wait for an
-//!    answer, not counting releases, of which there are no more than locks. As many questions of other kinds may wait
+//!    answer, not counting releases, of which there are no more than locks. As many inquiries may wait
 //!    (`inquiry.rs`). Where calls wait for a lock, one of them at a time adds three commands for each of its keys, to be notified
 //!    of a change (`inquiry.rs`).
 //! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership record did not change
@@ -66,8 +66,8 @@ pub use self::transport::{Abort, Connector, Wire};
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::observe::{Event, EventSink};
+use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{Acted, Forgot, Listening, Mode, Node, ReplyTo};
-use crate::quorum::question::Question;
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -407,8 +407,8 @@ impl State {
 
     /// Whether this is a release and the node cannot have its keys: only this handle could have set them, and it has sent
     /// nothing.
-    pub(crate) fn has_no_key_of(&self, question: &Question) -> bool {
-        question.is_release() && !self.has_sent() && !question.token.is_from_elsewhere()
+    pub(crate) fn has_no_key_of(&self, request: &NodeRequest) -> bool {
+        request.is_release() && !self.has_sent() && !request.token.is_from_elsewhere()
     }
 
     /// Returns the old link.

@@ -47,7 +47,7 @@ struct PendingRelease {
 impl PendingRelease {
     /// When its keys must have expired on a node that runs.
     fn expiry(&self) -> Instant {
-        saturating_add(saturating_add(self.since, self.release.question().is_owed_for()), SLACK)
+        saturating_add(saturating_add(self.since, self.release.request().is_owed_for()), SLACK)
     }
 }
 
@@ -67,7 +67,7 @@ impl Outbox {
     pub(crate) fn add(&mut self, release: Arc<Inbox>) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
-        let since = release.question().asked;
+        let since = release.request().asked;
         self.pending.push_back(PendingRelease { number, release, since, is_refused: false });
         number
     }
@@ -102,7 +102,7 @@ impl Outbox {
             self.remove(number);
             return ReleaseState::Dropped;
         }
-        pending.since = saturating_add(now, pending.release.question().ttl);
+        pending.since = saturating_add(now, pending.release.request().ttl);
         ReleaseState::Pending
     }
 
@@ -194,14 +194,14 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::quorum::message::{NodeRequest, Verb};
     use crate::quorum::node::WakePolicy;
-    use crate::quorum::question::{Question, Verb};
     use crate::runtime::clock::{Clock, SystemClock};
-    use crate::scripted::question;
+    use crate::scripted::request;
 
     fn release(ttl_millis: u64, asked: Instant) -> Arc<Inbox> {
         let ttl = Duration::from_millis(ttl_millis);
-        let release = Question { ttl, asked, ..question(Verb::Release) };
+        let release = NodeRequest { ttl, asked, ..request(Verb::Release) };
         Arc::new(Inbox::new(release, 1, WakePolicy::Each))
     }
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use crate::quorum::Nodes;
+use crate::quorum::message::{NodeRequest, Verb, bar_of};
 use crate::quorum::node::{Found, Listening, WakePolicy};
-use crate::quorum::question::{Question, Verb, bar_of};
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
 use crate::resources::{Keys, Name};
@@ -147,8 +147,8 @@ fn span(terms: &Terms) -> Duration {
 }
 
 fn ask(nodes: &Arc<Nodes>, terms: &Terms, verb: Verb, token: &Arc<Token>, ttl: Duration) {
-    let question = Question { ttl, ..terms.question(verb, token, nodes.clock.now()) };
-    drop(nodes.ask(nodes.all(), question, WakePolicy::Each));
+    let request = NodeRequest { ttl, ..terms.request(verb, token, nodes.clock.now()) };
+    drop(nodes.ask(nodes.all(), request, WakePolicy::Each));
 }
 
 /// The bar of one call, which is taken back when this is dropped.

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use futures::future::{BoxFuture, pending};
 use uuid::Uuid;
 
+use crate::quorum::message::{Reply, Verb};
 use crate::quorum::node::{Found, Listening, WakePolicy};
-use crate::quorum::question::{Reply, Verb};
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
 use crate::quorum::verdict::NodeSet;
@@ -205,12 +205,12 @@ impl Ticket {
     }
 
     fn ask(&self, node: usize, verb: Verb) -> Broadcast {
-        let mut question = self.terms.question(verb, &self.token, self.nodes.clock.now());
+        let mut request = self.terms.request(verb, &self.token, self.nodes.clock.now());
         // A place that is given up is owed to the node for no longer than the lock, so that `close` need not wait until it ends.
-        if !question.is_release() {
-            question.ttl = LASTS;
+        if !request.is_release() {
+            request.ttl = LASTS;
         }
-        self.nodes.ask(NodeSet::EMPTY.with(node), question, WakePolicy::Each)
+        self.nodes.ask(NodeSet::EMPTY.with(node), request, WakePolicy::Each)
     }
 }
 

@@ -140,7 +140,7 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
     }
 }
 
-/// A client that is stopped between the question and its look at the answers, which wait in its buffers.
+/// A client that is stopped between the request and its look at the answers, which wait in its buffers.
 #[tokio::test(start_paused = true)]
 async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_wait_for_it() {
     let (nodes, scripted) = nodes(3);
@@ -224,9 +224,9 @@ mod certify {
     use crate::hold::Acquired;
     use crate::quorum::Nodes;
     use crate::quorum::fencing::Fencing;
-    use crate::quorum::question::Fence;
-    use crate::quorum::question::Reply;
-    use crate::quorum::question::Verb;
+    use crate::quorum::message::Fence;
+    use crate::quorum::message::Reply;
+    use crate::quorum::message::Verb;
     use crate::quorum::terms::Terms;
     use crate::runtime::clock::Clock;
     use crate::runtime::clock::SystemClock;
@@ -268,8 +268,8 @@ mod certify {
     /// From where to where each node was asked to raise its counters.
     fn raises(scripted: &[Arc<Scripted>]) -> Vec<Option<(u64, u64)>> {
         let raise = |node: &Arc<Scripted>| {
-            let asked = node.questions.lock().unwrap();
-            asked.iter().find_map(|question| match question.fence {
+            let asked = node.requests.lock().unwrap();
+            asked.iter().find_map(|request| match request.fence {
                 Some(Fence::Raise { granted, to }) => Some((granted, to)),
                 _ => None,
             })

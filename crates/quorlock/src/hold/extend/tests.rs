@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use crate::error::{NodeError, NodeErrorKind};
 use crate::observe::{EventSink, Observer};
-use crate::quorum::question::Verb;
+use crate::quorum::message::Verb;
 use crate::quorum::terms::Validity;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::{Clock, SystemClock};

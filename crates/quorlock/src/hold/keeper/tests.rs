@@ -10,7 +10,7 @@ use crate::error::{LostReason, NodeErrorKind};
 use crate::hold::Acquired;
 use crate::observe::{Event, EventSink, Observer};
 use crate::quorum::Nodes;
-use crate::quorum::question::{Reply, Verb};
+use crate::quorum::message::{Reply, Verb};
 use crate::quorum::terms::{Terms, Validity};
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::Entropy;

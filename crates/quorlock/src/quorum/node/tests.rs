@@ -4,8 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures::task::{ArcWake, waker};
 
-use crate::quorum::question::Verb;
-use crate::scripted::question;
+use crate::quorum::message::Verb;
+use crate::scripted::request;
 
 use super::*;
 
@@ -33,7 +33,7 @@ impl ArcWake for Bell {
 
 /// Which of the replies wake a task that takes all replies whenever it is woken.
 fn woken(count: usize, wake: WakePolicy, replies: &[Reply]) -> Vec<bool> {
-    let inbox = Arc::new(Inbox::new(question(Verb::Acquire), count, wake));
+    let inbox = Arc::new(Inbox::new(request(Verb::Acquire), count, wake));
     let bell = Arc::new(Bell::default());
     let wakes = waker(Arc::clone(&bell));
     let cx = Context::from_waker(&wakes);
@@ -65,7 +65,7 @@ fn the_waiting_task_is_woken_when_the_replies_may_decide_and_not_before() {
 
 #[test]
 fn a_reply_that_has_woken_no_task_can_be_taken() {
-    let inbox = Arc::new(Inbox::new(question(Verb::Acquire), 2, WakePolicy::Decided { needed: 2 }));
+    let inbox = Arc::new(Inbox::new(request(Verb::Acquire), 2, WakePolicy::Decided { needed: 2 }));
     let cx = Context::from_waker(Waker::noop());
     assert!(inbox.poll_next(&cx).is_pending());
     ReplyTo::inbox(&inbox, 1).send(Reply::Granted);
@@ -75,7 +75,7 @@ fn a_reply_that_has_woken_no_task_can_be_taken() {
     let failed = inbox.poll_next(&cx);
     assert!(matches!(failed, Poll::Ready(Some((0, Reply::Failed(_))))), "{failed:?}");
     assert!(matches!(inbox.poll_next(&cx), Poll::Ready(None)));
-    let another = Arc::new(inbox.another(question(Verb::Certify)));
+    let another = Arc::new(inbox.another(request(Verb::Certify)));
     assert!(!inbox.is_done() && inbox.poll_next(&cx).is_pending());
     ReplyTo::inbox(&another, 1).send(Reply::Granted);
     assert!(matches!(inbox.poll_next(&cx), Poll::Ready(Some((1, Reply::Granted)))));
@@ -84,7 +84,7 @@ fn a_reply_that_has_woken_no_task_can_be_taken() {
 
 #[test]
 fn a_handler_receives_all_replies_and_is_freed_after_the_last() {
-    let inbox = Arc::new(Inbox::new(question(Verb::Extend), 3, WakePolicy::Each));
+    let inbox = Arc::new(Inbox::new(request(Verb::Extend), 3, WakePolicy::Each));
     let bell = Arc::new(Bell::default());
     let wakes = waker(Arc::clone(&bell));
     assert!(inbox.poll_next(&Context::from_waker(&wakes)).is_pending());

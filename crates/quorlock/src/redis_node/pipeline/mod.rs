@@ -23,8 +23,8 @@ use tokio::io::AsyncWrite;
 use self::batch::{Awaited, Batchable, KEPT_ANSWERS, MAX_BATCH, Queue};
 use self::decoder::Decoder;
 use crate::error::NodeErrorKind;
+use crate::quorum::message::Reply;
 use crate::quorum::node::ReplyTo;
-use crate::quorum::question::Reply;
 use crate::redis_node::protocol::command::{ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{Outcome, is_read_only};
 use crate::redis_node::protocol::{command, reply};
@@ -325,7 +325,7 @@ pub(crate) struct InFlight {
 impl InFlight {
     /// Reads the server's answer to it.
     pub(crate) fn read(self, answer: RedisResult<Value>) -> (Self, Outcome) {
-        let answer = reply::read(self.to.question(), self.form, self.compared(), answer);
+        let answer = reply::read(self.to.request(), self.form, self.compared(), answer);
         (self, answer)
     }
 
@@ -336,7 +336,7 @@ impl InFlight {
 
 impl Batchable for InFlight {
     fn pack(&self, out: &mut Vec<u8>) {
-        command::pack(self.to.question(), self.form, self.compared(), out);
+        command::pack(self.to.request(), self.form, self.compared(), out);
     }
 
     fn answers(&self) -> usize {
@@ -355,15 +355,15 @@ impl Batchable for InFlight {
     }
 
     fn pack_batch(batch: &[Self], out: &mut Vec<u8>) {
-        command::pack_together(batch.iter().map(|release| release.to.question()), out);
+        command::pack_together(batch.iter().map(|release| release.to.request()), out);
     }
 
     fn shares_key_with(&self, other: &Self) -> bool {
-        self.to.question().keys.meet(&other.to.question().keys)
+        self.to.request().keys.meet(&other.to.request().keys)
     }
 
     fn key_marks(&self) -> u64 {
-        self.to.question().keys.marks()
+        self.to.request().keys.marks()
     }
 }
 

@@ -8,8 +8,8 @@ use redis::{Cmd, RedisWrite, ToRedisArgs};
 
 use crate::quorum::fencing::{counter_of, retention};
 use crate::quorum::membership::{Assertion, Durability};
+use crate::quorum::message::{Access, Fence, NodeRequest, Verb, bar_of};
 use crate::quorum::node::Mode;
-use crate::quorum::question::{Access, Fence, Question, Verb, bar_of};
 use crate::quorum::token::Token;
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::scripts::{Script, loaded};
@@ -46,11 +46,11 @@ impl Form {
     }
 
     /// The first form of a request on a connection where plain releases have the form `plain_release`.
-    pub(crate) fn first(question: &Question, plain_release: Self) -> Self {
+    pub(crate) fn first(request: &NodeRequest, plain_release: Self) -> Self {
         // An undo is sent by itself, since its reply has to say whether a key never expires.
-        let is_plain_release = question.verb == Verb::Release
-            && question.access == Access::Exclusive
-            && question.keys().len() == 1;
+        let is_plain_release = request.verb == Verb::Release
+            && request.access == Access::Exclusive
+            && request.keys().len() == 1;
         if is_plain_release { plain_release } else { Self::SetOrEvalsha }
     }
 
@@ -170,13 +170,13 @@ fn call(cmd: &mut Cmd, script: &Script, form: Form) {
 }
 
 /// The script that carries a request, if it is not a plain `SET`.
-fn script_of(question: &Question, expected: Option<&ExpectedRecord>) -> Option<&'static Script> {
-    if question.access == Access::Shared {
-        return Some(if question.is_release() { &loaded::LEAVE } else { &loaded::READ });
+fn script_of(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Option<&'static Script> {
+    if request.access == Access::Shared {
+        return Some(if request.is_release() { &loaded::LEAVE } else { &loaded::READ });
     }
-    match question.verb {
-        Verb::Acquire if question.fence.is_some() => Some(&loaded::ACQUIRE_FENCED),
-        Verb::Acquire if question.keys().len() == 1 && expected.is_none() => None,
+    match request.verb {
+        Verb::Acquire if request.fence.is_some() => Some(&loaded::ACQUIRE_FENCED),
+        Verb::Acquire if request.keys().len() == 1 && expected.is_none() => None,
         Verb::Look | Verb::Record => None,
         Verb::Acquire => Some(&loaded::ACQUIRE),
         Verb::Certify => Some(&loaded::CERTIFY),
@@ -191,21 +191,21 @@ fn script_of(question: &Question, expected: Option<&ExpectedRecord>) -> Option<&
 }
 
 /// Whether a script carries the request, unless its form is native.
-pub(crate) fn is_by_script(question: &Question, expected: Option<&ExpectedRecord>) -> bool {
-    script_of(question, expected).is_some()
+pub(crate) fn is_by_script(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> bool {
+    script_of(request, expected).is_some()
 }
 
 /// Writes the command for one request. Only an acquire has an `expected` record.
-fn write(cmd: &mut Cmd, question: &Question, form: Form, expected: Option<&ExpectedRecord>) {
-    let (keys, token) = (question.keys(), &question.token.bytes()[..]);
+fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&ExpectedRecord>) {
+    let (keys, token) = (request.keys(), &request.token.bytes()[..]);
     if let Form::Native(delete) = form {
         let condition = (delete == NativeDelete::Delex).then_some("IFEQ");
         cmd.arg(delete.name()).arg(keys).arg(condition).arg(token);
         return;
     }
-    let ttl = millis(question.ttl);
-    let Some(script) = script_of(question, expected) else {
-        match (question.verb, &question.record) {
+    let ttl = millis(request.ttl);
+    let Some(script) = script_of(request, expected) else {
+        match (request.verb, &request.record) {
             (Verb::Look, _) => cmd.arg("GET").arg(keys),
             (_, Some(record)) => cmd.arg("SET").arg(keys).arg(&**record).arg("PX").arg(ttl),
             _ => cmd.arg("SET").arg(keys).arg(token).arg("NX").arg("PX").arg(ttl),
@@ -213,15 +213,15 @@ fn write(cmd: &mut Cmd, question: &Question, form: Form, expected: Option<&Expec
         return;
     };
     call(cmd, script, form);
-    let beside: Vec<_> = match question.verb {
+    let beside: Vec<_> = match request.verb {
         Verb::HoldBack | Verb::LetIn => keys.iter().map(bar_of).collect(),
-        Verb::Acquire if question.access == Access::Shared => keys.iter().map(bar_of).collect(),
-        _ if question.fence.is_some() => keys.iter().map(counter_of).collect(),
+        Verb::Acquire if request.access == Access::Shared => keys.iter().map(bar_of).collect(),
+        _ if request.fence.is_some() => keys.iter().map(counter_of).collect(),
         _ => Vec::new(),
     };
     cmd.arg(keys.len() + beside.len() + usize::from(expected.is_some()));
     cmd.arg(keys).arg(beside).arg(expected.map(|record| &record.key)).arg(token);
-    match question.verb {
+    match request.verb {
         Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
         Verb::Enqueue { place } => _ = cmd.arg(ttl).arg(place),
@@ -229,19 +229,19 @@ fn write(cmd: &mut Cmd, question: &Question, form: Form, expected: Option<&Expec
         Verb::LetIn => _ = cmd.arg(0),
         Verb::Certify | Verb::Release | Verb::Undo | Verb::Look | Verb::Record => {}
     }
-    if question.access == Access::Shared && !question.is_release() {
-        cmd.arg(match question.verb {
+    if request.access == Access::Shared && !request.is_release() {
+        cmd.arg(match request.verb {
             Verb::Extend => "extend",
             Verb::Repair => "repair",
             _ => "acquire",
         });
     }
-    if let Some(fence) = question.fence {
+    if let Some(fence) = request.fence {
         match fence {
             Fence::Count(number) | Fence::Lift(number) => cmd.arg(number),
             Fence::Raise { granted, to } => cmd.arg(granted).arg(to),
         };
-        cmd.arg(millis(retention(question.ttl)));
+        cmd.arg(millis(retention(request.ttl)));
     }
     cmd.arg(expected.map(|record| &record.value));
     cmd.arg(expected.filter(|record| record.info_follows).map(|_| "behind"));
@@ -263,19 +263,19 @@ fn with_own<T: Default, R>(
 
 /// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is packed only once.
 pub(crate) fn pack(
-    question: &Question,
+    request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
     out: &mut Vec<u8>,
 ) {
     let write = |cmd: &mut Cmd| {
         cmd.clear();
-        write(cmd, question, form, expected);
+        write(cmd, request, form, expected);
         cmd.get_packed_command()
     };
     match (form, expected) {
         (Form::SetOrEvalsha, None) => {
-            out.extend_from_slice(question.packed.get_or_pack(|| with_own(&BUILDER, write)));
+            out.extend_from_slice(request.packed.get_or_pack(|| with_own(&BUILDER, write)));
         }
         _ => out.extend_from_slice(&with_own(&BUILDER, write)),
     }
@@ -286,7 +286,7 @@ pub(crate) fn pack(
 
 /// Appends the one command for several plain releases to `out`.
 pub(crate) fn pack_together<'a>(
-    releases: impl ExactSizeIterator<Item = &'a Question> + Clone,
+    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     out: &mut Vec<u8>,
 ) {
     with_own(&LAST_TOGETHER, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
@@ -304,7 +304,7 @@ struct PackedReleases {
 impl PackedReleases {
     fn bytes_of<'a>(
         &mut self,
-        releases: impl ExactSizeIterator<Item = &'a Question> + Clone,
+        releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     ) -> &[u8] {
         let tokens = || releases.clone().map(|release| &release.token);
         let is_same = releases.len() == self.tokens.len()

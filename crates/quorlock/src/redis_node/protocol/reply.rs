@@ -6,7 +6,7 @@ use std::time::Duration;
 use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::quorum::question::{Access, Fence, Question, Reply, Verb};
+use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
 use crate::redis_node::protocol::command::{ANSWERS_WITH_INFO, ExpectedRecord, Form, is_by_script};
 
 /// What follows from a server's answer.
@@ -21,13 +21,13 @@ pub(crate) enum Outcome {
 
 /// Reads the answer to a request; only an acquire has an `expected` record. Anything unexpected is a failure, never a grant.
 pub(crate) fn read(
-    question: &Question,
+    request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
     answer: RedisResult<Value>,
 ) -> Outcome {
     if form == Form::Together {
-        return read_together(answer, question);
+        return read_together(answer, request);
     }
     let answer = match (answer, expected) {
         (answer, Some(record)) if record.info_follows => checked_by_info(record, answer),
@@ -42,7 +42,7 @@ pub(crate) fn read(
         // The native command does not say what the key holds instead; the script does.
         Ok(Value::Int(0)) if form.is_native() => Outcome::TryNextForm,
         Ok(value) => {
-            let reply = meaning(question, form, expected, &value);
+            let reply = meaning(request, form, expected, &value);
             Outcome::Reply(reply.unwrap_or_else(|| Reply::Failed(unexpected(&value))))
         }
         Err(error) if form.is_native() && is_without_native(&error) => Outcome::FormRefused,
@@ -50,40 +50,40 @@ pub(crate) fn read(
         Err(error)
             if error.code() == Some("NOSCRIPT")
                 && form == Form::SetOrEvalsha
-                && is_by_script(question, expected) =>
+                && is_by_script(request, expected) =>
         {
             Outcome::TryNextForm
         }
         // Who may not use the queue has no place there.
         Err(error)
-            if matches!(question.verb, Verb::Dequeue { .. }) && error.code() == Some("NOPERM") =>
+            if matches!(request.verb, Verb::Dequeue { .. }) && error.code() == Some("NOPERM") =>
         {
             Outcome::Reply(Reply::Released { deleted: 0, others: 0 })
         }
         Err(error) => {
-            Outcome::Reply(Reply::Failed(request_failure(error, &question.token.secret_text())))
+            Outcome::Reply(Reply::Failed(request_failure(error, &request.token.secret_text())))
         }
     }
 }
 
 /// What a value means as the answer to a request; `None` if it is no answer to it.
 fn meaning(
-    question: &Question,
+    request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
     value: &Value,
 ) -> Option<Reply> {
-    if question.access == Access::Shared && !question.is_release() {
-        return shared(question.verb, value);
+    if request.access == Access::Shared && !request.is_release() {
+        return shared(request.verb, value);
     }
-    let by_script = is_by_script(question, expected);
-    let reply = match (question.verb, value) {
+    let by_script = is_by_script(request, expected);
+    let reply = match (request.verb, value) {
         (Verb::Acquire | Verb::Record, Value::Okay) if !by_script => Reply::Granted,
         (Verb::Acquire, Value::Nil) if !by_script => Reply::Denied,
         (Verb::Acquire, Value::Int(-2)) if expected.is_some() => {
             Reply::Failed(NodeErrorKind::Forgot.into())
         }
-        (Verb::Acquire, _) if question.fence.is_some() => return fenced(question.fence?, value),
+        (Verb::Acquire, _) if request.fence.is_some() => return fenced(request.fence?, value),
         (Verb::Acquire | Verb::Certify | Verb::Repair | Verb::HoldBack, Value::Int(1))
             if by_script =>
         {
@@ -112,7 +112,7 @@ fn meaning(
                 [deleted, others, _] => Reply::Released { deleted, others },
             }
         }
-        (Verb::Release | Verb::Undo, Value::Int(1)) if question.keys().len() == 1 => {
+        (Verb::Release | Verb::Undo, Value::Int(1)) if request.keys().len() == 1 => {
             Reply::Released { deleted: 1, others: 0 }
         }
         (Verb::LetIn, Value::Int(1)) => Reply::Released { deleted: 0, others: 0 },
@@ -189,7 +189,7 @@ fn fenced(fence: Fence, value: &Value) -> Option<Reply> {
 }
 
 /// Reads the answer to one of the releases that were sent together: its own number, or an error that all of them share.
-fn read_together(answer: RedisResult<Value>, release: &Question) -> Outcome {
+fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
     let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
     let error = match answer.and_then(Value::extract_error) {
         Ok(Value::Int(1)) => return released(1, 0),

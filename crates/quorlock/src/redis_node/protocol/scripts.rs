@@ -1,7 +1,7 @@
 //! The Lua scripts that the nodes run, as they are sent.
 //!
 //! A new script takes three steps: write `lua/NAME.lua`, whose head says what it does and returns; add its text here, and to
-//! `loaded!` if it runs often; call it in `command.rs`. A new kind of request also needs a `Verb` (`quorum/question.rs`), and what
+//! `loaded!` if it runs often; call it in `command.rs`. A new kind of request also needs a `Verb` (`quorum/message.rs`), and what
 //! its answers mean (`reply.rs`).
 
 use std::sync::LazyLock;

@@ -3,30 +3,30 @@
 use std::time::Duration;
 
 use crate::resources::Keys;
-use crate::scripted::question;
+use crate::scripted::request;
 
 use super::*;
 
-fn ask(verb: Verb, resources: &[&str]) -> Question {
+fn ask(verb: Verb, resources: &[&str]) -> NodeRequest {
     let keys = Keys::parse(resources.into(), "").unwrap();
-    Question { keys, ttl: Duration::from_secs(10), ..question(verb) }
+    NodeRequest { keys, ttl: Duration::from_secs(10), ..request(verb) }
 }
 
-fn packed(question: &Question, form: Form) -> String {
+fn packed(request: &NodeRequest, form: Form) -> String {
     let mut packed = Vec::new();
-    pack(question, form, None, &mut packed);
+    pack(request, form, None, &mut packed);
     String::from_utf8(packed).unwrap()
 }
 
-fn words(question: &Question, form: Form) -> Vec<String> {
-    packed(question, form).split("\r\n").skip(2).step_by(2).map(str::to_owned).collect()
+fn words(request: &NodeRequest, form: Form) -> Vec<String> {
+    packed(request, form).split("\r\n").skip(2).step_by(2).map(str::to_owned).collect()
 }
 
 #[test]
 fn one_resource_is_taken_by_the_published_command() {
-    let question = ask(Verb::Acquire, &["a"]);
-    let token = question.token.text();
-    assert_eq!(words(&question, Form::SetOrEvalsha), ["SET", "a", &token, "NX", "PX", "10000"]);
+    let request = ask(Verb::Acquire, &["a"]);
+    let token = request.token.text();
+    assert_eq!(words(&request, Form::SetOrEvalsha), ["SET", "a", &token, "NX", "PX", "10000"]);
 }
 
 #[test]
@@ -39,13 +39,13 @@ fn several_resources_are_acquired_by_one_script_call() {
 
 #[test]
 fn a_release_carries_no_ttl() {
-    let question = ask(Verb::Release, &["a"]);
-    assert_eq!(words(&question, Form::SetOrEvalsha).last().unwrap(), &question.token.text());
+    let request = ask(Verb::Release, &["a"]);
+    assert_eq!(words(&request, Form::SetOrEvalsha).last().unwrap(), &request.token.text());
 }
 
 #[test]
 fn the_fence_counters_stand_behind_the_keys() {
-    let fenced = |verb, fence| Question { fence: Some(fence), ..ask(verb, &["a", "b"]) };
+    let fenced = |verb, fence| NodeRequest { fence: Some(fence), ..ask(verb, &["a", "b"]) };
     let counters = ["quorlock:fence:a", "quorlock:fence:b"];
     let acquire = words(&fenced(Verb::Acquire, Fence::Count(7)), Form::SetOrEvalsha);
     assert_eq!(acquire[2..7], ["4", "a", "b", counters[0], counters[1]]);
@@ -59,11 +59,11 @@ fn the_fence_counters_stand_behind_the_keys() {
 
 #[test]
 fn a_held_lock_on_one_resource_is_released_natively_where_the_server_can() {
-    let question = ask(Verb::Release, &["a"]);
-    let token = question.token.text();
-    let form = |delete| Form::first(&question, Form::plain_release(Some(delete)));
-    assert_eq!(words(&question, form(NativeDelete::Delex)), ["DELEX", "a", "IFEQ", &token]);
-    assert_eq!(words(&question, form(NativeDelete::Delifeq)), ["DELIFEQ", "a", &token]);
+    let request = ask(Verb::Release, &["a"]);
+    let token = request.token.text();
+    let form = |delete| Form::first(&request, Form::plain_release(Some(delete)));
+    assert_eq!(words(&request, form(NativeDelete::Delex)), ["DELEX", "a", "IFEQ", &token]);
+    assert_eq!(words(&request, form(NativeDelete::Delifeq)), ["DELIFEQ", "a", &token]);
     assert_eq!(form(NativeDelete::Delex).fallback(), Form::SetOrEvalsha);
     assert_eq!(form(NativeDelete::Delex).after_refusal(), Form::Together);
     assert_eq!(Form::Together.after_refusal(), Form::SetOrEvalsha);
@@ -86,13 +86,13 @@ fn only_plain_releases_are_sent_together_and_one_alone_by_itself() {
 
 #[test]
 fn releases_together_name_their_keys_and_then_their_tokens() {
-    let release = |number: u8| Question {
+    let release = |number: u8| NodeRequest {
         token: Arc::new(Token::new(uuid::Uuid::nil(), [number; 16])),
         ..ask(Verb::Release, &[["a", "b", "c"][usize::from(number)]])
     };
     let [a, b, c] = [0, 1, 2].map(release);
     let [ta, tb, tc] = [&a, &b, &c].map(|release| release.token.text());
-    let packed = |releases: &[&Question]| {
+    let packed = |releases: &[&NodeRequest]| {
         let mut packed = b"before".to_vec();
         pack_together(releases.iter().copied(), &mut packed);
         let packed = String::from_utf8(packed).unwrap();
@@ -112,8 +112,8 @@ fn releases_together_name_their_keys_and_then_their_tokens() {
 
 #[test]
 fn a_node_that_does_not_know_a_script_is_sent_its_text() {
-    let question = ask(Verb::Extend, &["a"]);
-    let packed = packed(&question, Form::Eval);
+    let request = ask(Verb::Extend, &["a"]);
+    let packed = packed(&request, Form::Eval);
     assert!(packed.contains("EVAL") && packed.contains("PEXPIRE"));
     assert!(!packed.contains("EVALSHA"));
 }

@@ -2,14 +2,14 @@
 
 use crate::redis_node::protocol::command::NativeDelete;
 use crate::resources::Keys;
-use crate::scripted::question;
+use crate::scripted::request;
 
 use super::*;
 
 #[test]
 fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
     let fence = Some(Fence::Count(1_764_000_000_000_000));
-    let acquire = Question { fence, ..question(Verb::Acquire) };
+    let acquire = NodeRequest { fence, ..request(Verb::Acquire) };
     let reply_to = |value| match read(&acquire, Form::SetOrEvalsha, None, Ok(value)) {
         Outcome::Reply(reply) => reply,
         Outcome::TryNextForm | Outcome::FormRefused => panic!("the script is loaded"),
@@ -29,7 +29,7 @@ fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
 const VERBS: [Verb; 5] = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo];
 
 fn reply(verb: Verb, value: Value) -> Reply {
-    match read(&question(verb), Form::Eval, None, Ok(value)) {
+    match read(&request(verb), Form::Eval, None, Ok(value)) {
         Outcome::Reply(reply) => reply,
         Outcome::TryNextForm | Outcome::FormRefused => {
             panic!("`EVAL` is the last form")
@@ -113,7 +113,8 @@ fn anything_else_is_a_failure_and_never_a_grant() {
     assert!(matches!(reply(Verb::Repair, Value::Okay), Reply::Failed(_)));
     for verb in [Verb::Release, Verb::Undo] {
         assert!(matches!(reply(verb, Value::Int(0)), Reply::Failed(_)));
-        let two = Question { keys: Keys::parse(["a", "b"].into(), "").unwrap(), ..question(verb) };
+        let two =
+            NodeRequest { keys: Keys::parse(["a", "b"].into(), "").unwrap(), ..request(verb) };
         let read = read(&two, Form::SetOrEvalsha, None, Ok(Value::Int(1)));
         assert!(
             matches!(read, Outcome::Reply(Reply::Failed(_))),
@@ -179,7 +180,7 @@ fn every_error_of_the_table_has_its_class() {
 #[test]
 fn where_the_native_command_deletes_nothing_the_script_has_to_say_why() {
     let form = Form::Native(NativeDelete::Delifeq);
-    let read = |value| read(&question(Verb::Release), form, None, Ok(value));
+    let read = |value| read(&request(Verb::Release), form, None, Ok(value));
     let deleted = read(Value::Int(1));
     assert!(matches!(deleted, Outcome::Reply(Reply::Released { deleted: 1, others: 0, .. })));
     assert!(matches!(read(Value::Int(0)), Outcome::TryNextForm));
@@ -195,7 +196,7 @@ fn where_the_native_command_deletes_nothing_the_script_has_to_say_why() {
 
 #[test]
 fn releases_together_without_a_usable_reply_are_sent_again_one_by_one() {
-    let read = |answer| read(&question(Verb::Release), Form::Together, None, answer);
+    let read = |answer| read(&request(Verb::Release), Form::Together, None, answer);
     let deleted = read(Ok(Value::Int(1)));
     assert!(matches!(deleted, Outcome::Reply(Reply::Released { deleted: 1, others: 0, .. })));
     let gone = read(Ok(Value::Int(0)));

@@ -102,7 +102,7 @@ pub enum Fence {
 
 /// The content of a request, the same for all nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct Question {
+pub(crate) struct NodeRequest {
     pub(crate) verb: Verb,
     pub(crate) access: Access,
     pub(crate) keys: Keys,
@@ -130,7 +130,7 @@ impl Packed {
 
 opaque_debug!(Packed);
 
-impl Question {
+impl NodeRequest {
     /// The lock keys.
     pub(crate) fn keys(&self) -> &[Name] {
         self.keys.as_slice()
