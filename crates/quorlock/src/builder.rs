@@ -249,7 +249,7 @@ impl Builder {
     ///
     /// The setting is read when a node is connected, not when its configuration changes later.
     pub fn refuse_evicting_nodes(mut self) -> Self {
-        self.settings.eviction = Eviction::Refused;
+        self.settings.eviction = Eviction::Refuse;
         self
     }
 

@@ -18,7 +18,7 @@ use crate::hold::keeper::{AutoExtend, Keeper};
 use crate::hold::{HeldLease, no_quorum};
 use crate::holders::Holders;
 use crate::quorum::Nodes;
-use crate::quorum::node::{Acted, Forgot, Mode};
+use crate::quorum::node::{Acted, Mode, OnDataLoss};
 use crate::quorum::successes::Success;
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Label;
@@ -65,8 +65,8 @@ impl Client {
     ) -> Self {
         let keeper = Keeper::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
         nodes.on_gap = Some(keeper.on_gap());
-        let extend_all: Forgot = Arc::new(keeper.on_forgot());
-        nodes.list.iter().for_each(|node| node.tell_when_it_forgot(Arc::clone(&extend_all)));
+        let extend_all: OnDataLoss = Arc::new(keeper.on_data_loss());
+        nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
         Self {
             id,
             label,
@@ -87,7 +87,7 @@ impl Client {
         if self.closing.is_closed() {
             return Err(Error::Closed);
         }
-        if self.nodes.coalescer.home().is_elsewhere() { Err(Error::Forked) } else { Ok(()) }
+        if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
     }
 
     /// Connects every node that can be reached, and lets those grant locks that can prove that they have forgotten none.
@@ -155,12 +155,12 @@ impl Client {
         if self.keeper.keeps_any() || !may_be_new {
             return false;
         }
-        let (seen, failures) = self.bootstrap_each(Mode::Look).await;
+        let (seen, failures) = self.bootstrap_each(Mode::DryRun).await;
         failures.is_empty() && seen.iter().all(|acted| *acted == Acted::Done)
     }
 
     async fn try_bootstrap(&self) -> Result<(), Error> {
-        let (seen, mut failures) = self.bootstrap_each(Mode::Look).await;
+        let (seen, mut failures) = self.bootstrap_each(Mode::DryRun).await;
         let done_before = seen.iter().filter(|acted| **acted == Acted::Before).count();
         if done_before >= self.nodes.quorum() {
             return Ok(());
@@ -173,7 +173,7 @@ impl Client {
         if done_before > 0 || !failures.is_empty() {
             return Err(Error::NotNew { failures });
         }
-        let (done, failures) = self.bootstrap_each(Mode::Act).await;
+        let (done, failures) = self.bootstrap_each(Mode::Apply).await;
         if done.len() < self.nodes.quorum() {
             return Err(Error::NotNew { failures });
         }
@@ -197,7 +197,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        if self.nodes.coalescer.home().is_elsewhere() {
+        if self.nodes.coalescer.home().is_forked_child() {
             // A thread that only the parent has may have locked any mutex of these, and never unlocks the copy of it.
             std::mem::forget(Arc::clone(&self.nodes));
             self.keeper.forget();

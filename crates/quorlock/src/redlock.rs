@@ -386,7 +386,7 @@ impl Redlock {
     /// The handle is closed at the first poll. Dropping the future only ends the wait.
     pub async fn close(&self, limit: Duration) -> Result<(), Error> {
         let nodes = &self.client.nodes;
-        if nodes.coalescer.home().is_elsewhere() {
+        if nodes.coalescer.home().is_forked_child() {
             // The locks and releases are those of the parent process.
             return Ok(());
         }
@@ -399,8 +399,8 @@ impl Redlock {
             _ = drained => return Ok(()),
             () = nodes.clock.sleep_until(saturating_add(nodes.clock.now(), limit)) => {}
         }
-        let owing = nodes.list.iter().filter(|node| node.owed() > 0);
-        let nodes: Vec<_> = owing.map(|node| node.name().to_string()).collect();
+        let pending = nodes.list.iter().filter(|node| node.pending_releases() > 0);
+        let nodes: Vec<_> = pending.map(|node| node.name().to_string()).collect();
         if nodes.is_empty() { Ok(()) } else { Err(Error::Undrained { nodes }) }
     }
 

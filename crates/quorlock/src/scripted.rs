@@ -111,7 +111,7 @@ impl Node for Handle {
         Box::pin(std::future::ready(true))
     }
 
-    fn owed(&self) -> usize {
+    fn pending_releases(&self) -> usize {
         0
     }
 

@@ -70,7 +70,7 @@ impl Default for Settings {
             quarantine: Quarantine::On,
             max_ttl: DEFAULT_MAX_TTL,
             durability: Durability::MayForget,
-            eviction: Eviction::Told,
+            eviction: Eviction::Warn,
             node_names: None,
         }
     }

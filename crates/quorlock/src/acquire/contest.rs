@@ -159,7 +159,7 @@ impl Client {
             let (Next::Look(at) | Next::Attempt(at)) = next else { return Ok(None) };
             clock.sleep_until(at).await;
             // The others may be far away: their answers count when they come.
-            undo.again(survey.answered);
+            undo.ask_again(survey.answered);
             if matches!(next, Next::Attempt(_)) {
                 return Ok(Some(undo));
             }
@@ -430,7 +430,7 @@ mod tests {
             let mut look = async || {
                 let end = SystemClock.now() + Duration::from_millis(8);
                 let survey = Survey::take(&nodes, 2, &mut undo, end, Survey::knows_all).await;
-                undo.again(survey.answered);
+                undo.ask_again(survey.answered);
                 survey.is_held()
             };
             while !look().await {

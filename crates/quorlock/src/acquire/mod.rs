@@ -151,7 +151,7 @@ impl Client {
                     if !new.is_denied() {
                         waiting.trigger = Trigger::Time;
                     }
-                    if cut >= time_limit || !new.says_less(pacing.is_untried) {
+                    if cut >= time_limit || !new.is_less_informative(pacing.is_untried) {
                         failure = new;
                     }
                 }
@@ -274,7 +274,7 @@ impl Client {
         let (validity, auto_extend) = if lease.is_kept {
             (validity, AutoExtend::Extended)
         } else {
-            (validity.nothing(), AutoExtend::OneTtl)
+            (validity.zero(), AutoExtend::OneTtl)
         };
         // Even a lease at the end of its maximum hold time needs a quorum: that another process held it proves nothing here.
         if let Err(error) = held.extend_on_quorum(validity).await {

@@ -252,7 +252,7 @@ impl AcquireFailure {
 
     /// Whether the failure of the attempt before this one is the better reason to report: this one had less than its time limit,
     /// and has found out nothing new. `is_untried`: there was no attempt before, since other calls were waiting.
-    pub(crate) fn says_less(&self, is_untried: bool) -> bool {
+    pub(crate) fn is_less_informative(&self, is_untried: bool) -> bool {
         let Self::NoQuorum(failures) = self else { return false };
         let is_expected = |failure: &NodeError| {
             matches!(failure.kind(), NodeErrorKind::NoAnswer | NodeErrorKind::HeldByAnother)
@@ -298,7 +298,7 @@ impl Raising<'_> {
         let now = clock.now();
         for (index, counter) in self.counters.below(highest) {
             ballot.take_back_grant(index);
-            broadcast.also(index, self.raise(counter, highest, now));
+            broadcast.ask_one(index, self.raise(counter, highest, now));
         }
         let end = saturating_add(now, self.time_limit).min(latest);
         let mut timer = clock.sleep_until(end);
@@ -311,7 +311,7 @@ impl Raising<'_> {
             let Some((index, reply)) = reply else { return };
             let failure = match reply {
                 Reply::Counted(counter) if counter < highest.get() => {
-                    broadcast.also(index, self.raise(counter, highest, clock.now()));
+                    broadcast.ask_one(index, self.raise(counter, highest, clock.now()));
                     continue;
                 }
                 Reply::Counted(counter) if counter == highest.get() => None,

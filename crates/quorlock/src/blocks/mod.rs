@@ -366,7 +366,7 @@ impl OwnThread {
     /// Works on every thread, also on one that runs tasks: the future is polled here, and all that it waits for happens on the
     /// other thread.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Option<F::Output> {
-        if self.home.is_elsewhere() {
+        if self.home.is_forked_child() {
             return None;
         }
         let _timers = self.runtime.enter();

@@ -20,7 +20,7 @@ const MISSING_RIGHT: &str =
 pub struct Failure {
     kind: NodeErrorKind,
     /// Whether a script may have done something before it failed, whatever the kind says.
-    is_half_way: bool,
+    is_partially_applied: bool,
     /// Whether the node has accepted the same from this handle before.
     was_accepted: bool,
     source: Option<Arc<dyn StdError + Send + Sync>>,
@@ -178,8 +178,8 @@ impl Failure {
     }
 
     /// The same failure, in the middle of a script.
-    pub(crate) fn half_way(self) -> Self {
-        Self { is_half_way: true, ..self }
+    pub(crate) fn partially_applied(self) -> Self {
+        Self { is_partially_applied: true, ..self }
     }
 
     /// The same failure, at a node that has accepted the same from this handle before.
@@ -195,7 +195,7 @@ impl Failure {
             NodeErrorKind::Disconnected | NodeErrorKind::NoAnswer => NodeErrorKind::Down,
             kind => kind,
         };
-        Self { kind, is_half_way: false, ..self }
+        Self { kind, is_partially_applied: false, ..self }
     }
 
     /// The same failure with another text.
@@ -218,11 +218,11 @@ impl Failure {
     pub(crate) fn is_not_applied(&self) -> bool {
         use NodeErrorKind::{Down, Overloaded, Quarantined, Refused};
         let is_refused = matches!(self.kind, Down | Overloaded | Refused | Quarantined);
-        !self.is_half_way && (is_refused || self.kind.is_for_setting())
+        !self.is_partially_applied && (is_refused || self.kind.is_for_setting())
     }
 
     /// Whether the node itself answered so, on a connection that goes on.
-    pub(crate) fn is_said(&self) -> bool {
+    pub(crate) fn is_server_reply(&self) -> bool {
         use NodeErrorKind::{Misconfigured, Refused, Unclear};
         matches!(self.kind, Refused | Misconfigured | Unclear)
     }
@@ -235,7 +235,7 @@ impl Failure {
 
 impl From<NodeErrorKind> for Failure {
     fn from(kind: NodeErrorKind) -> Self {
-        Self { kind, is_half_way: false, was_accepted: false, source: None }
+        Self { kind, is_partially_applied: false, was_accepted: false, source: None }
     }
 }
 

@@ -86,7 +86,7 @@ impl Guard {
     ///
     /// `Lost` in a process that was forked from the holder.
     fn check_owner(&self) -> Result<(), Error> {
-        let is_ours = !self.owner.is_another();
+        let is_ours = !self.owner.is_forked_child();
         if is_ours { Ok(()) } else { Err(self.held().life.error_of(LostReason::Forked)) }
     }
 
@@ -110,19 +110,19 @@ impl Guard {
 
     /// How long the lock is still valid if it is not extended. Zero once it is lost.
     pub fn valid_for(&self) -> Duration {
-        if self.owner.is_another() { Duration::ZERO } else { self.held().life.valid_for() }
+        if self.owner.is_forked_child() { Duration::ZERO } else { self.held().life.valid_for() }
     }
 
     /// The deadline of the lock on this process's monotonic clock. `None` once the lock is lost.
     ///
     /// Each extend moves it, and the time for which the machine was suspended brings it closer. It may have passed.
     pub fn valid_until(&self) -> Option<Instant> {
-        if self.owner.is_another() { None } else { self.held().valid_until() }
+        if self.owner.is_forked_child() { None } else { self.held().valid_until() }
     }
 
     /// Whether the lock is valid now. Reads the clock and sends nothing.
     pub fn is_valid(&self) -> bool {
-        !self.owner.is_another() && self.held().life.is_valid()
+        !self.owner.is_forked_child() && self.held().life.is_valid()
     }
 
     /// Waits for the end of the lock: resolves when it is lost, or with [`LostReason::Released`] when the guard is released,
@@ -136,9 +136,9 @@ impl Guard {
     /// Safe: call it again for another one.
     pub fn lost(&self) -> Lost {
         let (ended, owner) = (self.registration.ended(), self.owner);
-        Lost(Box::pin(
-            async move { if owner.is_another() { LostReason::Forked } else { ended.await } },
-        ))
+        Lost(Box::pin(async move {
+            if owner.is_forked_child() { LostReason::Forked } else { ended.await }
+        }))
     }
 
     /// Runs `work` while the lock is held, and drops it if the lock is lost. The guard keeps the lock afterwards.
@@ -249,7 +249,7 @@ impl Guard {
 
     /// Extends the lock on all nodes, and its deadline by nothing.
     pub(crate) async fn confirm(&self) -> Result<(), Error> {
-        self.held().extend_on_quorum(self.held().terms().validity.nothing()).await
+        self.held().extend_on_quorum(self.held().terms().validity.zero()).await
     }
 
     /// Turns the lock into data without releasing it, so that another process can resume it with
@@ -332,7 +332,7 @@ impl Drop for Guard {
         if !self.armed {
             return;
         }
-        if self.owner.is_another() {
+        if self.owner.is_forked_child() {
             self.registration.forget();
         } else if self.leave() {
             self.held().release_on_drop();

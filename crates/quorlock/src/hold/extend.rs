@@ -61,7 +61,7 @@ impl HeldLease {
     /// Extends the lease for its keeper, and repairs it on the nodes that are known not to hold it.
     pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
         let validity = self.terms.validity;
-        let validity = if self.is_only_repaired() { validity.nothing() } else { validity };
+        let validity = if self.is_only_repaired() { validity.zero() } else { validity };
         let gaps = self.token.take_gaps();
         if gaps.is_empty() {
             self.failed_repairs.store(0, Ordering::Relaxed);

@@ -70,7 +70,7 @@ impl Keeper {
 
     /// The callback for when a node may have lost its keys. It extends every lease at once, which repairs the node, or finds out
     /// that too many nodes have lost the lease.
-    pub(crate) fn on_forgot(&self) -> impl Fn() + Send + Sync + 'static {
+    pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::clone(&self.schedules));
         move || {
             let schedules = lock(&schedules).clone();
@@ -528,8 +528,8 @@ impl Leases {
     fn due(&self, now: Instant) -> Vec<Arc<HeldLease>> {
         let mut due = Vec::new();
         for ((moment, _), entry) in &self.by_position {
-            let goes_along = || !due.is_empty() && entry.is_nearly_due(now);
-            if due.len() == MOST_AT_ONCE || *moment > now && !goes_along() {
+            let can_join_batch = || !due.is_empty() && entry.is_nearly_due(now);
+            if due.len() == MOST_AT_ONCE || *moment > now && !can_join_batch() {
                 break;
             }
             due.push(Arc::clone(&entry.held));

@@ -51,7 +51,7 @@ pub(crate) struct Acquired {
 impl Acquired {
     /// A lease that continues another one until `until`, on the nodes that may have its keys.
     pub(crate) fn continued(token: &Token, at: Instant, until: Instant, touched: NodeSet) -> Self {
-        let (token, granted) = (Arc::new(token.again()), NodeSet::EMPTY);
+        let (token, granted) = (Arc::new(token.reissue()), NodeSet::EMPTY);
         let (took, votes, margin, fencing, rounds) = Default::default();
         Self { token, at, until, touched, granted, took, votes, margin, fencing, rounds }
     }
@@ -219,7 +219,7 @@ impl HeldLease {
         };
         Ok(Lease {
             resources,
-            token: self.token.again(),
+            token: self.token.reissue(),
             ttl: self.terms.validity.ttl(),
             lasts: lock(&self.footprint).ttl,
             until: until.map_or(wall, on_the_wall),

@@ -16,7 +16,7 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, bar_of};
-use crate::quorum::node::{Forgot, Found, HolderId, Listening, Node, ReplyTo};
+use crate::quorum::node::{Found, HolderId, Listening, Node, OnDataLoss, ReplyTo};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
@@ -121,7 +121,7 @@ impl Store {
     }
 
     /// Calls `extend_all` when a lock was taken from its holder, as long as the caller keeps it.
-    pub(crate) fn tell(&self, extend_all: &Forgot) {
+    pub(crate) fn subscribe(&self, extend_all: &OnDataLoss) {
         let mut state = lock(&self.state);
         state.handles.retain(|handle| handle.strong_count() > 0);
         state.handles.push(Arc::downgrade(extend_all));
@@ -138,7 +138,7 @@ impl Store {
         let mut state = lock(&self.state);
         // What is owed is done all the same, as if it were sent later. Nobody can see the difference
         // before the end of the fault.
-        if request.is_revoked() || state.is_down && !request.verb.is_owed() {
+        if request.is_revoked() || state.is_down && !request.verb.needs_confirmation() {
             return down();
         }
         let (reply, notified) = state.ask(request, to, now);
@@ -508,7 +508,7 @@ pub(crate) struct MemoryNode {
     store: Arc<Store>,
     handle: HandleId,
     /// Kept here, so that the store keeps nothing of a handle that was dropped.
-    extend_all: OnceLock<Forgot>,
+    extend_all: OnceLock<OnDataLoss>,
 }
 
 impl MemoryNode {
@@ -552,14 +552,14 @@ impl Node for MemoryNode {
         Box::pin(ready(self.store.holders(keys)))
     }
 
-    fn tell_when_it_forgot(&self, forgot: Forgot) {
-        self.store.tell(&forgot);
+    fn on_data_loss(&self, callback: OnDataLoss) {
+        self.store.subscribe(&callback);
         // Called once, when the handle is made.
-        let _ = self.extend_all.set(forgot);
+        let _ = self.extend_all.set(callback);
     }
 
     /// None: a release is done before the request returns.
-    fn owed(&self) -> usize {
+    fn pending_releases(&self) -> usize {
         0
     }
 

@@ -40,10 +40,10 @@ impl Observer for TracingObserver {
             }
             Event::Extended { resources, valid_for } => {
                 debug!(target: "quorlock", %resources, ?valid_for, "extended");
-                tell_end(resources);
+                log_end(resources);
             }
             Event::ExtendFailed { resources, valid_for, failures } => {
-                tell_failure(resources, *valid_for, failures);
+                log_failure(resources, *valid_for, failures);
             }
             Event::Repaired { resources, node } => {
                 info!(target: "quorlock", %resources, %node, "repaired");
@@ -52,18 +52,18 @@ impl Observer for TracingObserver {
                 warn!(target: "quorlock", %node, %resources, ?missing, "clock anomaly");
             }
             Event::Lost { resources, reason, stood_still } => {
-                tell_loss(resources, *reason, *stood_still);
+                log_loss(resources, *reason, *stood_still);
             }
             Event::Released { resources, valid_for, free_in } => {
                 debug!(target: "quorlock", %resources, ?valid_for, ?free_in, "released");
-                tell_end(resources);
+                log_end(resources);
             }
             Event::SuccessPending { resources, label, failures } => {
                 warn!(target: "quorlock", %resources, label, failures = list(failures), "success pending");
             }
             Event::HandedOver { resources } => {
                 debug!(target: "quorlock", %resources, "transferred");
-                tell_end(resources);
+                log_end(resources);
             }
             Event::TakenUp { resources, valid_for } => {
                 debug!(target: "quorlock", %resources, ?valid_for, "resumed");
@@ -92,7 +92,7 @@ impl Observer for TracingObserver {
 }
 
 /// Only the first failure in a row is a warning.
-fn tell_failure(resources: &Resources, valid_for: Duration, failures: &[NodeError]) {
+fn log_failure(resources: &Resources, valid_for: Duration, failures: &[NodeError]) {
     let failures = list(failures);
     match fail(resources) {
         0 => warn!(target: "quorlock", %resources, ?valid_for, failures, "extend failed"),
@@ -100,14 +100,14 @@ fn tell_failure(resources: &Resources, valid_for: Duration, failures: &[NodeErro
     }
 }
 
-fn tell_loss(resources: &Resources, reason: LostReason, stood_still: Option<Duration>) {
+fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Duration>) {
     let failed = Some(end(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
 }
 
 /// Reports that the extends of a lock no longer fail, if they did.
-fn tell_end(resources: &Resources) {
+fn log_end(resources: &Resources) {
     match end(resources) {
         0 => {}
         failed => warn!(target: "quorlock", %resources, failed, "extends no longer fail"),

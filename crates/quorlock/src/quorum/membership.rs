@@ -142,9 +142,9 @@ pub(crate) enum Durability {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
     /// The node grants locks, and an event reports the risk.
-    Told,
+    Warn,
     /// The node is refused.
-    Refused,
+    Refuse,
 }
 
 /// The key of the marker. Each key prefix has a marker of its own, since its locks are independent of all others.
@@ -191,7 +191,7 @@ mod tests {
             nodes: of(&["localhost:7001/0", "b:1/0"]),
             max_ttl: Duration::from_secs(60),
             durability: Durability::MayForget,
-            eviction: Eviction::Told,
+            eviction: Eviction::Warn,
         };
         for (marker, said) in [
             (

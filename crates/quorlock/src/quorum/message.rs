@@ -64,7 +64,7 @@ impl Verb {
     }
 
     /// Whether it is sent until the node has confirmed it.
-    pub fn is_owed(self) -> bool {
+    pub fn needs_confirmation(self) -> bool {
         self.is_release() || self == Self::Record
     }
 }
@@ -146,7 +146,7 @@ impl NodeRequest {
     }
 
     /// For how long it matters that the node has not confirmed it: until the keys of a release have expired.
-    pub(crate) fn is_owed_for(&self) -> Duration {
+    pub(crate) fn pending_for(&self) -> Duration {
         if self.verb == Verb::Record { TRIED_FOR } else { self.ttl }
     }
 

@@ -189,15 +189,15 @@ impl Broadcast {
     }
 
     /// Sends one more request to one node. Its reply arrives among the others.
-    pub(crate) fn also(&mut self, index: usize, request: NodeRequest) {
+    pub(crate) fn ask_one(&mut self, index: usize, request: NodeRequest) {
         let another = Arc::new(self.inbox.another(request));
         self.nodes.list[index].ask(ReplyTo::inbox(&another, index));
     }
 
     /// Sends the same request again to some nodes. Replies that are still to come are not lost.
-    pub(crate) fn again(&mut self, which: NodeSet) {
+    pub(crate) fn ask_again(&mut self, which: NodeSet) {
         for index in (0..self.nodes.len()).filter(|index| which.contains(*index)) {
-            self.also(index, self.inbox.request().clone());
+            self.ask_one(index, self.inbox.request().clone());
         }
     }
 

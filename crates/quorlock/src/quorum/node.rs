@@ -26,7 +26,7 @@ pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 pub(crate) const FIRST_CONNECTIONS: Duration = Duration::from_millis(2500);
 
 /// Called when a node may have lost its keys.
-pub(crate) type Forgot = Arc<dyn Fn() + Send + Sync>;
+pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
 
 /// One node, as the rounds see it.
 pub(crate) trait Node: fmt::Debug + Send + Sync {
@@ -84,13 +84,13 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
-    /// Calls `forgot` whenever the node is connected again after a restart or without its data: held locks can be repaired then.
-    fn tell_when_it_forgot(&self, forgot: Forgot) {
-        drop(forgot);
+    /// Calls `callback` whenever the node is connected again after a restart or without its data: held locks can be repaired then.
+    fn on_data_loss(&self, callback: OnDataLoss) {
+        drop(callback);
     }
 
     /// How many releases are pending: the node has not confirmed them, so their keys may still exist.
-    fn owed(&self) -> usize;
+    fn pending_releases(&self) -> usize;
 
     /// Resolves when no release is pending.
     fn drained(&self) -> BoxFuture<'static, ()>;
@@ -169,9 +169,9 @@ impl Found {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The node says what would happen and changes nothing.
-    Look,
+    DryRun,
     /// The node makes the change.
-    Act,
+    Apply,
 }
 
 /// The outcome of a change.

@@ -101,7 +101,7 @@ impl Validity {
 
     /// The TTL in milliseconds of keys that keep others out for `left`.
     pub(crate) fn ttl_for(self, left: Duration) -> u64 {
-        millis(self.nothing().covering(left).ttl)
+        millis(self.zero().covering(left).ttl)
     }
 
     /// How long the holder may trust the lease, from the start of the round.
@@ -110,7 +110,7 @@ impl Validity {
     }
 
     /// Zero, so that [`covering`](Self::covering) a lease extends it no further than its present deadline.
-    pub(crate) fn nothing(self) -> Self {
+    pub(crate) fn zero(self) -> Self {
         Self { ttl: Duration::ZERO, drift: Duration::ZERO, ..self }
     }
 
@@ -277,7 +277,7 @@ mod tests {
             prop_assert!(covering.length() >= left);
             prop_assert!(covering == validity || covering.length() <= left + Duration::from_millis(2));
             // So that the longest `hold_at_least` needs no TTL above `max_ttl`.
-            prop_assert_eq!(validity.nothing().covering(validity.length()), validity);
+            prop_assert_eq!(validity.zero().covering(validity.length()), validity);
         }
     }
 }

@@ -71,7 +71,7 @@ impl Token {
     }
 
     /// A copy for the next holder of the lease. It is not retired when the original is.
-    pub(crate) fn again(&self) -> Self {
+    pub(crate) fn reissue(&self) -> Self {
         let token = Self::new(self.client, self.secret.into_bytes()).labelled(self.label.clone());
         Self { is_from_elsewhere: true, ..token }
     }
@@ -201,7 +201,7 @@ mod tests {
             let labelled =
                 Token::new(Uuid::nil(), [0xab; 16]).labelled(Label::parse(label).unwrap());
             assert_eq!(labelled.text(), format!("{plain}:{label}"));
-            assert_eq!(labelled.again().text(), labelled.text());
+            assert_eq!(labelled.reissue().text(), labelled.text());
             assert_eq!(labelled.secret_text(), plain);
         }
     }

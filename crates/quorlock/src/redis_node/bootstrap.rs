@@ -40,7 +40,7 @@ pub(crate) async fn bootstrap(node: &Shared, mode: Mode) -> Result<Acted, Failur
     };
     let Some(joining) = &node.joining else { return Ok(Acted::Before) };
     let acted = async {
-        if joining.bootstrap(&pipeline, Mode::Look).await? == Acted::Before {
+        if joining.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Before {
             check_now(node, None).await;
             return Ok(Acted::Before);
         }

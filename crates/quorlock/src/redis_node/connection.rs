@@ -248,7 +248,7 @@ fn up(node: &Arc<Shared>, mut opened: Opened) -> (Origin, NodeDriver) {
     node.settled.set(true);
     node.settled.notify();
     if has_forgotten {
-        node.report_forgot();
+        node.report_data_loss();
     }
     if before.is_none() || !eligibility.is_replica() {
         node.events.emit(|| Event::NodeConnected { node: Arc::clone(&node.name), owed });

@@ -167,7 +167,7 @@ async fn check(node: &Shared, own_record: Option<&str>) {
     let after = (session.check.eligibility.clone(), session.check.eviction_policy.clone());
     drop(state);
     if has_forgotten {
-        node.report_forgot();
+        node.report_data_loss();
     }
     report_eligibility(node, Some(&before.0), &after.0);
     report_eviction(node, before.1.as_deref(), after.1.as_deref());

@@ -50,7 +50,7 @@ impl Shared {
         }
         let State { link, outbox, early_acquires, .. } = &mut *state;
         let release = match release {
-            None if request.verb.is_owed() => Some(outbox.add(Arc::clone(to.shared()))),
+            None if request.verb.needs_confirmation() => Some(outbox.add(Arc::clone(to.shared()))),
             known => known,
         };
         let failure = match link {
@@ -175,7 +175,7 @@ impl Shared {
                 }
                 (outbox.renew(number, now), now, release.ttl.saturating_add(SLACK))
             }
-            (Reply::Failed(failure), _) if failure.is_said() => {
+            (Reply::Failed(failure), _) if failure.is_server_reply() => {
                 let now = self.clock.now();
                 let delay = jittered(RESEND[0], RESEND[1], &self.entropy);
                 let last = overlap_end.unwrap_or(now).max(now);
@@ -322,7 +322,7 @@ impl Session {
 
     /// Why the request is not sent; `None` if it is.
     fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
-        let is_full = || self.is_full() && !request.verb.is_owed();
+        let is_full = || self.is_full() && !request.verb.needs_confirmation();
         let refusal = self.check.eligibility.refusal(request.verb, || clock.now());
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
     }
@@ -338,8 +338,8 @@ impl Session {
         let request = to.request();
         let (verb, is_eligible) = (request.verb, self.check.eligibility.is_eligible());
         debug_assert!(!verb.is_release() || request.token.is_retired(), "invariant 2: {verb:?}");
-        debug_assert!(!verb.is_owed() || release.is_some(), "invariant 3: {verb:?}");
-        debug_assert!(verb.is_owed() || !self.is_full(), "invariant 4: {verb:?}");
+        debug_assert!(!verb.needs_confirmation() || release.is_some(), "invariant 3: {verb:?}");
+        debug_assert!(verb.needs_confirmation() || !self.is_full(), "invariant 4: {verb:?}");
         debug_assert!(verb != Verb::Acquire || is_eligible, "invariant 5");
         let form = form.unwrap_or_else(|| Form::first(request, self.plain_release));
         self.time_limit = self.time_limit.max(request.time_limit);

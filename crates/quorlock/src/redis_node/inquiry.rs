@@ -200,11 +200,12 @@ async fn others(pipeline: &NodePipeline, own: &str, harmless: &str) -> Others {
         };
     };
     let mut names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
-    if names.any(|name| is_another(name, own, harmless)) { Others::Connected } else { Others::None }
+    let has_others = names.any(|name| is_other_client(name, own, harmless));
+    if has_others { Others::Connected } else { Others::None }
 }
 
 /// Whether a connection with this name belongs to another client, and does not end as those that are `harmless`.
-fn is_another(name: &str, own: &str, harmless: &str) -> bool {
+fn is_other_client(name: &str, own: &str, harmless: &str) -> bool {
     name.starts_with(CLIENTS) && !name.starts_with(own) && !name.ends_with(harmless)
 }
 
@@ -316,7 +317,7 @@ mod tests {
     #[test]
     fn only_another_client_counts_and_not_one_that_says_that_it_does_no_harm() {
         let own = "quorlock:11111111";
-        let counted = |name: &str| [NEWCOMER, OUTSIDER].map(|end| is_another(name, own, end));
+        let counted = |name: &str| [NEWCOMER, OUTSIDER].map(|end| is_other_client(name, own, end));
         assert_eq!(counted("quorlock:22222222"), [true, true]);
         assert_eq!(counted("quorlock:22222222:new"), [false, true]);
         assert_eq!(counted("quorlock:22222222:other:new"), [false, false]);

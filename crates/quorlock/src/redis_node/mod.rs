@@ -67,7 +67,7 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
-use crate::quorum::node::{Acted, Forgot, Listening, Mode, Node, ReplyTo};
+use crate::quorum::node::{Acted, Listening, Mode, Node, OnDataLoss, ReplyTo};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -118,7 +118,7 @@ impl RedisNode {
             confirmed: Notify::new(),
             earlier_resend: Notify::new(),
             reports: Arc::new(Semaphore::new(MAX_UNANSWERED as usize)),
-            on_forgot: OnceLock::new(),
+            on_data_loss: OnceLock::new(),
         };
         let alive = watch::Sender::new(());
         Self { shared: Arc::new(shared), services: parts.services, alive }
@@ -227,18 +227,18 @@ impl Node for RedisNode {
         Box::pin(async move { inquiry::inquire(&shared, command).await })
     }
 
-    fn tell_when_it_forgot(&self, forgot: Forgot) {
+    fn on_data_loss(&self, callback: OnDataLoss) {
         // Called once, by the handle that the node belongs to.
-        drop(self.shared.on_forgot.set(forgot));
+        drop(self.shared.on_data_loss.set(callback));
     }
 
-    fn owed(&self) -> usize {
+    fn pending_releases(&self) -> usize {
         lock(&self.shared.state).outbox.count(self.shared.clock.now())
     }
 
     fn drained(&self) -> BoxFuture<'static, ()> {
         // There is no connection if the runtime that kept it up has ended.
-        if self.owed() > 0 {
+        if self.pending_releases() > 0 {
             self.start();
         }
         let shared = Arc::clone(&self.shared);
@@ -276,7 +276,7 @@ pub(crate) struct Shared {
     /// A permit for each command that asks who holds locks: until it is answered, whether or not a caller still waits.
     reports: Arc<Semaphore>,
     /// Called when the node may have forgotten locks.
-    on_forgot: OnceLock<Forgot>,
+    on_data_loss: OnceLock<OnDataLoss>,
 }
 
 impl Shared {
@@ -286,9 +286,9 @@ impl Shared {
         }
     }
 
-    fn report_forgot(&self) {
-        if let Some(on_forgot) = self.on_forgot.get() {
-            on_forgot();
+    fn report_data_loss(&self) {
+        if let Some(on_data_loss) = self.on_data_loss.get() {
+            on_data_loss();
         }
     }
 

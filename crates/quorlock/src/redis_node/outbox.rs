@@ -47,7 +47,7 @@ struct PendingRelease {
 impl PendingRelease {
     /// When its keys must have expired on a node that runs.
     fn expiry(&self) -> Instant {
-        saturating_add(saturating_add(self.since, self.release.request().is_owed_for()), SLACK)
+        saturating_add(saturating_add(self.since, self.release.request().pending_for()), SLACK)
     }
 }
 

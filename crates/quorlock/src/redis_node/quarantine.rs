@@ -271,7 +271,7 @@ impl Joining {
                 return because(NodeErrorKind::ConfigMismatch, why);
             }
         }
-        if joined.may_evict() && self.assertion.eviction == Eviction::Refused {
+        if joined.may_evict() && self.assertion.eviction == Eviction::Refuse {
             return because(NodeErrorKind::MayEvict, joined.policy.clone());
         }
         let left = self.assertion.max_ttl.saturating_sub(joined.span);

@@ -176,7 +176,7 @@ impl Future for Task {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         // A forked process shares the sockets of its parent: it must not read the parent's replies, nor write.
-        if self.coalescer.home().is_elsewhere() {
+        if self.coalescer.home().is_forked_child() {
             return Poll::Pending;
         }
         if self.is_second_half {
@@ -210,7 +210,7 @@ impl Drop for Task {
             // Services that have arrived since belong to the next task.
             return;
         }
-        if self.coalescer.home().is_elsewhere() {
+        if self.coalescer.home().is_forked_child() {
             // Closing the sockets would remove them from the parent's epoll set, which a forked process shares.
             return std::mem::forget(std::mem::take(&mut self.services));
         }

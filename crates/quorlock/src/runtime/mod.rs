@@ -85,7 +85,7 @@ impl Home {
     ///
     /// Reads the process id with a system call, since nothing else shows a fork without unsafe code. The call is cheap, and it is
     /// made only where dearer ones follow: for each lock, each dropped guard, and each turn that reads and writes sockets.
-    pub(crate) fn is_elsewhere(&self) -> bool {
+    pub(crate) fn is_forked_child(&self) -> bool {
         let home = self.0.load(Ordering::Relaxed);
         home != NONE && home != process::id()
     }
@@ -105,7 +105,7 @@ pub(crate) struct Owner(u32);
 
 impl Owner {
     /// Whether that is another process than this one.
-    pub(crate) fn is_another(self) -> bool {
+    pub(crate) fn is_forked_child(self) -> bool {
         self.0 != process::id()
     }
 }
@@ -156,13 +156,13 @@ mod tests {
     #[test]
     fn connections_belong_to_the_process_that_serves_them_and_otherwise_to_any() {
         let home = Home::default();
-        assert!(!home.is_elsewhere() && !home.owner().is_another());
+        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
         home.enter();
-        assert!(!home.is_elsewhere() && !home.owner().is_another());
+        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
         home.fork();
-        assert!(home.is_elsewhere() && home.owner().is_another());
+        assert!(home.is_forked_child() && home.owner().is_forked_child());
         home.leave();
-        assert!(!home.is_elsewhere() && !home.owner().is_another());
+        assert!(!home.is_forked_child() && !home.owner().is_forked_child());
     }
 
     #[test]

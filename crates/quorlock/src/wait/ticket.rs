@@ -165,7 +165,7 @@ impl Ticket {
                     self.place = place;
                     (u32::try_from(ahead).unwrap_or(u32::MAX), nearest)
                 }
-                Some((_, Reply::Failed(failure))) if failure.is_said() => {
+                Some((_, Reply::Failed(failure))) if failure.is_server_reply() => {
                     // The script reads before it writes, so it has done nothing.
                     self.is_requested = self.place > 0;
                     return false;
@@ -199,7 +199,7 @@ impl Ticket {
             self.token.retire();
             let has_passed = self.has_won && self.has_passed;
             drop(self.ask(node, Verb::Dequeue { place: self.place, has_passed }));
-            (self.token, self.place) = (Arc::new(self.token.again()), 0);
+            (self.token, self.place) = (Arc::new(self.token.reissue()), 0);
             (self.asked, self.nearest) = (None, None);
         }
     }

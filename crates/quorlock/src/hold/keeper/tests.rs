@@ -82,7 +82,7 @@ async fn a_lease_that_outlives_its_handle_is_extended_when_a_node_has_forgotten(
     let (nodes, scripted) = nodes(5);
     let held = Arc::new(held(&nodes, terms(), None).await);
     let keeper = keeper(&nodes);
-    let forgot = keeper.on_forgot();
+    let forgot = keeper.on_data_loss();
     let _kept = keeper.keep(held, AutoExtend::Extended, SystemClock.now());
     drop(keeper);
     forgot();

@@ -151,7 +151,7 @@ pub(crate) fn join(
 pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::BOOTSTRAP);
-    with_record(&mut eval, assertion).arg(db).arg(if mode == Mode::Look { "look" } else { "" });
+    with_record(&mut eval, assertion).arg(db).arg(if mode == Mode::DryRun { "look" } else { "" });
     eval
 }
 

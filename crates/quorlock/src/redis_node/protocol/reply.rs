@@ -333,7 +333,7 @@ pub(crate) fn is_for_counter(failure: &Failure) -> bool {
 
 /// Whether the server takes no writes, not even from a script: it is a replica, or has become one.
 pub(crate) fn is_read_only(failure: &Failure) -> bool {
-    failure.is_said() && failure.reason().contains("READONLY ")
+    failure.is_server_reply() && failure.reason().contains("READONLY ")
 }
 
 /// The failure of a command without secrets.
@@ -418,7 +418,7 @@ fn classified(error: RedisError) -> Failure {
         false => NodeErrorKind::Unclear,
     };
     let failure = Failure::with_source(kind, format!("{code} {detail}").trim_end());
-    if is_in_script { failure.half_way() } else { failure }
+    if is_in_script { failure.partially_applied() } else { failure }
 }
 
 #[cfg(test)]
