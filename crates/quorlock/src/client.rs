@@ -237,8 +237,8 @@ impl Won {
         lock(&self.0).as_ref().and_then(|guard| guard.lease().upgrade())
     }
 
-    /// Gives the lease up for tasks that have not asked for theirs by now.
-    pub(crate) fn give_up(&self) {
+    /// Releases the lease for tasks that have not asked for theirs by now.
+    pub(crate) fn release(&self) {
         let guard = lock(&self.0).take();
         drop(guard);
     }

@@ -120,7 +120,7 @@ impl Redlock {
         Request::new(RequestOptions::new(&self.client, resources.into()))
     }
 
-    /// Resumes a lock that another process has let go of with [`Guard::into_lease`](crate::Guard::into_lease).
+    /// Resumes a lock that another process has transferred with [`Guard::into_lease`](crate::Guard::into_lease).
     ///
     /// The lock is held once a quorum of nodes has extended it before its deadline. This handle needs the same nodes and the
     /// same prefix.
@@ -151,7 +151,7 @@ impl Redlock {
         self.client.take_up(lease).await
     }
 
-    /// Releases a lock that another process has let go of with [`Guard::into_lease`](crate::Guard::into_lease), also if it has
+    /// Releases a lock that another process has transferred with [`Guard::into_lease`](crate::Guard::into_lease), also if it has
     /// expired.
     ///
     /// Nodes that cannot be reached are sent the release when they are back, as with [`Guard::release`](crate::Guard::release).
@@ -164,7 +164,7 @@ impl Redlock {
     ///
     /// Once the nodes are connected, the release goes on in the background if the future is dropped.
     pub async fn give_back(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
-        self.client.give_back(lease).await
+        self.client.release_lease(lease).await
     }
 
     /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token, for services whose store checks one with

@@ -1,7 +1,7 @@
 //! Decides who gets a lock that several clients ask for in the same moment: each may get some of
 //! the nodes, and none a quorum.
 //!
-//! Every denied client gives its nodes back, and attempts again after a random time. Until then it
+//! Every denied client undoes its attempt, and makes another after a random time. Until then it
 //! looks who has them, by the replies to its undo, so that all others hear of the first one that
 //! gets a quorum. All times are in units of the longest reply: what a client cannot know sooner
 //! than that differs with its distance from the nodes.

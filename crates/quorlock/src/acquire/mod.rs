@@ -131,7 +131,7 @@ impl Client {
             if timing.is_over {
                 drop(waiting);
                 let started = pacing.limit.started();
-                return Box::pin(self.give_up(params, failure, started, timing.latest)).await;
+                return Box::pin(self.time_out(params, failure, started, timing.latest)).await;
             }
             let poll_at = timing.at(timing.poll, clock.now());
             if let Some(error) = self.non_lock_key(params, &mut failure, poll_at).await {
@@ -211,7 +211,7 @@ impl Client {
 
     /// Waits until the caller's limit is over (`end`), and returns the error of the call that began at `started`. If the lock was denied
     /// although no client holds it, others ask for it at the same moment: then it is decided first who gets it.
-    pub(crate) async fn give_up(
+    pub(crate) async fn time_out(
         self: &Arc<Self>,
         params: &LockParams,
         mut failure: AcquireFailure,
@@ -292,7 +292,7 @@ impl Client {
     }
 
     /// Releases the lease.
-    pub(crate) async fn give_back(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
+    pub(crate) async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         let (held, _) = self.adopt(lease).await?;
         Ok(held.releasing(self.nodes.clock.now()).report().await)
     }

@@ -123,7 +123,7 @@ impl Attempt<'_> {
             other => Some(other.into_failure()),
         };
         if failure.as_ref().is_some_and(Failure::is_not_applied) {
-            self.undo.spare(index);
+            self.undo.exclude(index);
         }
         self.ballot.record(index, failure)
     }
@@ -184,7 +184,7 @@ impl<'a> Undo<'a> {
     }
 
     /// This node has certainly set nothing.
-    fn spare(&mut self, index: usize) {
+    fn exclude(&mut self, index: usize) {
         self.touched = self.touched.without(index);
     }
 
@@ -194,11 +194,7 @@ impl<'a> Undo<'a> {
     }
 
     /// Retires the token, so that no key is set to it any more, and puts the request to delete onto the queue of each node.
-    fn send(mut self) -> Broadcast {
-        self.delete_keys()
-    }
-
-    fn delete_keys(&mut self) -> Broadcast {
+    fn send(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
         self.token.retire();
         let request = self.terms.request(Verb::Undo, self.token, self.nodes.clock.now());
@@ -209,7 +205,7 @@ impl<'a> Undo<'a> {
 impl Drop for Undo<'_> {
     fn drop(&mut self) {
         if !self.touched.is_empty() {
-            drop(self.delete_keys());
+            drop(self.send());
             // The thread may block next, and the requests are still on the queues.
             self.nodes.spawner.let_run();
         }

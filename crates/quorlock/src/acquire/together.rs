@@ -152,7 +152,7 @@ impl Client {
         self.nodes.spawner.spawn(Box::pin(async move {
             clock.sleep_until(saturating_add(clock.now(), time_limit)).await;
             if let Some(won) = won.upgrade() {
-                won.give_up();
+                won.release();
             }
         }));
         Some(self.share(held))

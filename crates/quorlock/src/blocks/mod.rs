@@ -220,7 +220,7 @@ impl BlockingRedlock {
         self.lock(resources).lead(work)
     }
 
-    /// Resumes a lock that another process has let go of with `into_lease`. See [`Redlock::take_up`].
+    /// Resumes a lock that another process has transferred with `into_lease`. See [`Redlock::take_up`].
     ///
     /// # Errors
     ///
@@ -229,7 +229,7 @@ impl BlockingRedlock {
         Ok(self.with(wait(&self.thread, self.plain.take_up(lease))?))
     }
 
-    /// Releases a lock that another process has let go of with `into_lease`. See [`Redlock::give_back`].
+    /// Releases a lock that another process has transferred with `into_lease`. See [`Redlock::give_back`].
     ///
     /// # Errors
     ///

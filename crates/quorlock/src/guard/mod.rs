@@ -263,7 +263,7 @@ impl Guard {
     /// [`Error::Lost`] if the lock was not valid any more. Its keys are deleted.
     pub fn into_lease(mut self) -> Result<Lease, Error> {
         self.check_owner()?;
-        match self.held().hand_over() {
+        match self.held().transfer() {
             Ok(lease) => {
                 self.leave();
                 Ok(lease)
@@ -297,7 +297,7 @@ impl Guard {
             };
         }
         let (was, releasing) = held.release();
-        self.registration.let_go();
+        self.registration.unregister();
         let report = releasing.report().await;
         match was {
             Ok(()) => Ok(report),

@@ -209,7 +209,7 @@ impl Registration {
     }
 
     /// Ends the work of the keeper, and not the lease.
-    pub(crate) fn let_go(&self) {
+    pub(crate) fn unregister(&self) {
         self.schedule.remove(&self.held);
     }
 }
@@ -217,7 +217,7 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         if !self.is_forgotten && !self.held.has_guards() {
-            self.let_go();
+            self.unregister();
         }
     }
 }

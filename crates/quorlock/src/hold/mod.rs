@@ -1,4 +1,4 @@
-//! A held lease, and how it is let go: released, turned into that of a reader, or kept for another
+//! A held lease, and how it ends: released, turned into that of a reader, or kept for another
 //! process.
 
 pub(crate) mod extend;
@@ -206,7 +206,7 @@ impl HeldLease {
     /// # Errors
     ///
     /// How the lease was lost, if it was.
-    pub(crate) fn hand_over(&self) -> Result<Lease, LostReason> {
+    pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
         // The time of day is read first: a delay after it can only make the written deadline earlier than the true one.
         let (wall, now) = (self.nodes.clock.wall(), self.now());
         let until = self.life.held_until();

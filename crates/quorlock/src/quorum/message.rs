@@ -1,4 +1,7 @@
-//! One request to the nodes, and what a node replies.
+//! The messages between a client and a node: a [`NodeRequest`], and the [`Reply`] to it.
+//!
+//! Three verbs remove lock keys. A *release* ends a lease that was held, an *undo* cleans up after
+//! an attempt that failed, and an *expire* is a release that takes effect later.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};

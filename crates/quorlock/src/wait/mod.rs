@@ -330,7 +330,7 @@ impl<'a> Turn<'a> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            self.place.hand_on(ticket);
+            self.place.pass_ticket(ticket);
         }
     }
 }

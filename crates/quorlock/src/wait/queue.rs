@@ -175,7 +175,7 @@ impl Place<'_> {
     }
 
     /// Leaves that place to the next call, unless this handle has had its turn.
-    pub(crate) fn hand_on(&self, mut ticket: Ticket) {
+    pub(crate) fn pass_ticket(&self, mut ticket: Ticket) {
         self.with(|queue| {
             ticket.has_won = queue.contention.has_held();
             let is_used = queue.waiting.len() > 1 && !ticket.has_won;

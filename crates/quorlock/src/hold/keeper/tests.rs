@@ -292,7 +292,7 @@ async fn the_keeper_ends_with_the_release_and_sends_nothing_after_it() {
     assert!(was.is_ok());
     assert!(releasing.report().await.is_confirmed());
     assert_eq!(ended.now_or_never(), Some(LostReason::Released));
-    held.kept.let_go();
+    held.kept.unregister();
     assert_eq!(Arc::strong_count(&held.kept.held), 1, "the keeper has dropped it");
     tokio::time::sleep(5_000 * MS).await;
     assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));

@@ -152,7 +152,7 @@ impl<R: Batchable> Queue<R> {
     /// Moves everything that is queued into `sending`, which is empty, and behind what is `awaited`. Returns whether there was
     /// anything.
     #[inline]
-    pub(crate) fn hand_over(
+    pub(crate) fn drain_into(
         &mut self,
         sending: &mut Vec<u8>,
         awaited: &mut VecDeque<Awaited<R>>,
@@ -180,7 +180,7 @@ impl<R: Batchable> Queue<R> {
         true
     }
 
-    /// Has the next [`hand_over`](Self::hand_over) shrink the buffers if a burst has enlarged them. Returns whether it has to.
+    /// Has the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged them. Returns whether it has to.
     pub(crate) fn shrink(&mut self) -> bool {
         self.shrinks |= std::mem::take(&mut self.is_large);
         self.shrinks

@@ -293,7 +293,7 @@ impl<R: Batchable> Driver<R> {
     fn take_queued(&mut self) -> bool {
         self.sending.clear();
         self.sent = 0;
-        lock(&self.pipeline.queue).hand_over(&mut self.sending, &mut self.awaited)
+        lock(&self.pipeline.queue).drain_into(&mut self.sending, &mut self.awaited)
     }
 }
 
