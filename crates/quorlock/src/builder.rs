@@ -22,7 +22,7 @@ use crate::quorum::token::Label;
 #[cfg(feature = "tls")]
 use crate::redis_node::Certificates;
 use crate::redis_node::{
-    Address, AskCredentials, Connector, Joining, Parts, RedisNode, Servers, Sockets,
+    Address, AskCredentials, Checker, Connector, Parts, RedisNode, Servers, Sockets,
     parse_addresses,
 };
 #[cfg(feature = "redis-1")]
@@ -397,7 +397,7 @@ impl Builder {
         let coalescer = WriteCoalescer::default();
         let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
         let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
-            let joining = assertion.clone().map(|assertion| Joining {
+            let checker = assertion.clone().map(|assertion| Checker {
                 assertion,
                 servers: Arc::clone(&servers),
                 index,
@@ -406,7 +406,7 @@ impl Builder {
             Box::new(RedisNode::new(Parts {
                 name,
                 address,
-                joining,
+                checker,
                 client_name: client_name(client),
                 credentials: credentials.clone(),
                 connector: Arc::clone(&connector),

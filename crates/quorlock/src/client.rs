@@ -254,7 +254,7 @@ pub(crate) enum Failed {
 }
 
 /// What tasks with the same names and settings share.
-pub(crate) struct Reading {
+pub(crate) struct SharedRead {
     common: Common,
     /// The last lease, and until when others may join it.
     pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
@@ -264,7 +264,7 @@ pub(crate) struct Reading {
     pub(crate) wait: Option<WeakShared<BoxFuture<'static, ()>>>,
 }
 
-impl Reading {
+impl SharedRead {
     fn is_over(&self) -> bool {
         let has_lease = self.lease.as_ref().is_some_and(|(lease, _)| lease.strong_count() > 0);
         let has_attempt = self.attempt.as_ref().is_some_and(|(it, ..)| it.upgrade().is_some());
@@ -274,11 +274,11 @@ impl Reading {
 
 /// What the tasks of a handle read.
 #[derive(Default)]
-pub(crate) struct Reads(Mutex<ByKeys>);
+pub(crate) struct Reads(Mutex<ReadsByKeys>);
 
 #[derive(Default)]
-struct ByKeys {
-    reads: BTreeMap<Arc<[Name]>, Vec<Reading>>,
+struct ReadsByKeys {
+    reads: BTreeMap<Arc<[Name]>, Vec<SharedRead>>,
     /// How many were left when they were tidied last.
     tidied: usize,
 }
@@ -289,7 +289,7 @@ impl Reads {
         &self,
         keys: &Keys,
         common: Common,
-        f: impl FnOnce(&mut Reading) -> T,
+        f: impl FnOnce(&mut SharedRead) -> T,
     ) -> T {
         let mut all = lock(&self.0);
         if all.reads.len() >= TIDY_FROM.max(2 * all.tidied) {
@@ -303,7 +303,7 @@ impl Reads {
         let index = of_keys.iter().position(|reading| reading.common == common);
         let index = index.unwrap_or_else(|| {
             of_keys.retain(|reading| !reading.is_over());
-            of_keys.push(Reading { common, lease: None, attempt: None, wait: None });
+            of_keys.push(SharedRead { common, lease: None, attempt: None, wait: None });
             of_keys.len() - 1
         });
         f(&mut of_keys[index])

@@ -223,11 +223,11 @@ fn check(name: &Name, key: &Name) -> Result<(), InvalidInput> {
 
 /// A lock name or a lock key. It is the bytes that count: names with equal bytes are equal, however they were given.
 #[derive(Clone)]
-pub struct Name(Form);
+pub struct Name(Repr);
 
 /// As large as a `String`: nearly every name is text, and costs nothing more.
 #[derive(Clone)]
-enum Form {
+enum Repr {
     Text(String),
     NoText(Box<NoText>),
 }
@@ -243,10 +243,10 @@ struct NoText {
 impl Name {
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         Self(match std::str::from_utf8(bytes) {
-            Ok(text) => Form::Text(text.to_owned()),
+            Ok(text) => Repr::Text(text.to_owned()),
             Err(_) => {
                 let escaped = bytes.escape_ascii().to_string();
-                Form::NoText(Box::new(NoText { bytes: bytes.to_owned(), escaped }))
+                Repr::NoText(Box::new(NoText { bytes: bytes.to_owned(), escaped }))
             }
         })
     }
@@ -254,22 +254,22 @@ impl Name {
     /// The name as the nodes know it.
     pub fn as_bytes(&self) -> &[u8] {
         match &self.0 {
-            Form::Text(text) => text.as_bytes(),
-            Form::NoText(name) => &name.bytes,
+            Repr::Text(text) => text.as_bytes(),
+            Repr::NoText(name) => &name.bytes,
         }
     }
 
     /// The name for people. Bytes that are no text are escaped.
     pub fn as_str(&self) -> &str {
         match &self.0 {
-            Form::Text(text) => text,
-            Form::NoText(name) => &name.escaped,
+            Repr::Text(text) => text,
+            Repr::NoText(name) => &name.escaped,
         }
     }
 
     #[cfg(any(test, feature = "serde"))]
     pub(crate) fn is_text(&self) -> bool {
-        matches!(self.0, Form::Text(_))
+        matches!(self.0, Repr::Text(_))
     }
 
     /// The key that consists of `prefix` and this name.
@@ -281,10 +281,10 @@ impl Name {
     pub(crate) fn between(&self, prefix: &str, suffix: &str) -> Self {
         let text = format!("{prefix}{}{suffix}", self.as_str());
         Self(match &self.0 {
-            Form::Text(_) => Form::Text(text),
-            Form::NoText(name) => {
+            Repr::Text(_) => Repr::Text(text),
+            Repr::NoText(name) => {
                 let bytes = [prefix.as_bytes(), &name.bytes, suffix.as_bytes()].concat();
-                Form::NoText(Box::new(NoText { bytes, escaped: text }))
+                Repr::NoText(Box::new(NoText { bytes, escaped: text }))
             }
         })
     }
@@ -292,15 +292,15 @@ impl Name {
 
 impl From<String> for Name {
     fn from(text: String) -> Self {
-        Self(Form::Text(text))
+        Self(Repr::Text(text))
     }
 }
 
 impl fmt::Debug for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Form::Text(text) => fmt::Debug::fmt(text, f),
-            Form::NoText(name) => write!(f, "b\"{}\"", name.escaped),
+            Repr::Text(text) => fmt::Debug::fmt(text, f),
+            Repr::NoText(name) => write!(f, "b\"{}\"", name.escaped),
         }
     }
 }
@@ -308,8 +308,8 @@ impl fmt::Debug for Name {
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Form::Text(text) => fmt::Display::fmt(&text.escape_debug(), f),
-            Form::NoText(name) => f.write_str(&name.escaped),
+            Repr::Text(text) => fmt::Display::fmt(&text.escape_debug(), f),
+            Repr::NoText(name) => f.write_str(&name.escaped),
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::quorum::token::Token;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
 use crate::standing::{Standing, may_vote_sooner, nobody_can_lock, quarantine_left};
-use crate::wait::Turn;
+use crate::wait::Waiter;
 use crate::wait::readers::Bar;
 use crate::wait::timing::WaitLimit;
 
@@ -210,9 +210,9 @@ impl Client {
     }
 
     /// A place in the queue of the calls on this handle that wait for these keys.
-    pub(crate) fn turn<'a>(&'a self, params: &'a LockParams) -> Turn<'a> {
+    pub(crate) fn turn<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
         let keys = &params.terms.keys;
-        Turn {
+        Waiter {
             nodes: &self.nodes,
             entropy: &self.entropy,
             closing: &self.closing,

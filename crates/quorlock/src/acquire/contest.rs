@@ -36,7 +36,7 @@ const LONGEST_ATTEMPT: Duration = Duration::from_millis(500);
 
 /// What a client does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Next {
+enum Move {
     /// Looks again who has the nodes.
     Look(Instant),
     /// Attempts to get the lock.
@@ -46,7 +46,7 @@ enum Next {
 }
 
 /// One client between two attempts. Pure.
-struct Turn {
+struct Backoff {
     /// The longest reply so far.
     reply: Duration,
     /// When the next attempt is made.
@@ -57,26 +57,26 @@ struct Turn {
     blocked: Option<Instant>,
 }
 
-impl Turn {
+impl Backoff {
     /// `spread`: within how long the next attempt is made. `unit`: random, from 0 to below 1.
     fn new(now: Instant, reply: Duration, spread: Duration, patience: Duration, unit: f64) -> Self {
         Self { reply, due: saturating_add(now, spread.mul_f64(unit)), patience, blocked: None }
     }
 
     /// After a look that began at `looked`.
-    fn next(&mut self, looked: Instant, now: Instant, is_open: bool) -> Next {
+    fn next(&mut self, looked: Instant, now: Instant, is_open: bool) -> Move {
         if is_open {
             self.blocked = None;
             let next_look = saturating_add(looked, self.reply).max(now);
             let has_time = saturating_add(next_look, self.reply) <= self.due;
-            return if has_time { Next::Look(next_look) } else { Next::Attempt(self.due) };
+            return if has_time { Move::Look(next_look) } else { Move::Attempt(self.due) };
         }
         let span = now.saturating_duration_since(*self.blocked.get_or_insert(now));
         if span >= self.patience {
-            return Next::Blocked;
+            return Move::Blocked;
         }
         // More seldom with time: a near node may be held by a client that is far from all others.
-        Next::Look(saturating_add(now, self.reply.max(span / 4)))
+        Move::Look(saturating_add(now, self.reply.max(span / 4)))
     }
 }
 
@@ -139,7 +139,7 @@ impl Client {
         let reply_limit = self.patience(took, time_limit);
         // An attempt that no votes have decided has lasted for its whole time limit.
         let patience = took.map_or(Duration::ZERO, |_| LONGEST_ATTEMPT.min(time_limit));
-        let mut turn = None;
+        let mut backoff = None;
         loop {
             let looked = clock.now();
             let survey =
@@ -149,18 +149,18 @@ impl Client {
                 return Ok(None);
             }
             let now = clock.now();
-            let turn = turn.get_or_insert_with(|| {
+            let backoff = backoff.get_or_insert_with(|| {
                 let reply =
                     slot(took.unwrap_or_default().max(now.saturating_duration_since(looked)));
                 let spread = spread(reply, before, end.saturating_duration_since(now));
-                Turn::new(now, reply, spread, patience, self.entropy.unit())
+                Backoff::new(now, reply, spread, patience, self.entropy.unit())
             });
-            let next = turn.next(looked, now, survey.is_open());
-            let (Next::Look(at) | Next::Attempt(at)) = next else { return Ok(None) };
+            let next = backoff.next(looked, now, survey.is_open());
+            let (Move::Look(at) | Move::Attempt(at)) = next else { return Ok(None) };
             clock.sleep_until(at).await;
             // The others may be far away: their answers count when they come.
             undo.ask_again(survey.answered);
-            if matches!(next, Next::Attempt(_)) {
+            if matches!(next, Move::Attempt(_)) {
                 return Ok(Some(undo));
             }
         }
@@ -299,21 +299,21 @@ mod tests {
     #[test]
     fn a_client_looks_until_its_next_attempt_is_due() {
         let now = SystemClock.now();
-        let mut turn = Turn::new(now, REPLY, 4 * REPLY, LONGEST_ATTEMPT, 0.75);
-        assert_eq!(turn.next(now - REPLY, now, true), Next::Look(now));
+        let mut backoff = Backoff::new(now, REPLY, 4 * REPLY, LONGEST_ATTEMPT, 0.75);
+        assert_eq!(backoff.next(now - REPLY, now, true), Move::Look(now));
         assert_eq!(
-            turn.next(now, after(now, 30), true),
-            Next::Look(after(now, 80)),
+            backoff.next(now, after(now, 30), true),
+            Move::Look(after(now, 80)),
             "a reply apart"
         );
         // Its answers would come after the attempt is due.
         assert_eq!(
-            turn.next(after(now, 81), after(now, 161), true),
-            Next::Attempt(after(now, 240))
+            backoff.next(after(now, 81), after(now, 161), true),
+            Move::Attempt(after(now, 240))
         );
         assert_eq!(
-            turn.next(after(now, 81), after(now, 300), true),
-            Next::Attempt(after(now, 240))
+            backoff.next(after(now, 81), after(now, 300), true),
+            Move::Attempt(after(now, 240))
         );
     }
 
@@ -335,20 +335,20 @@ mod tests {
     #[test]
     fn keys_that_keep_everybody_out_are_waited_for_as_long_as_an_attempt_may_last() {
         let now = SystemClock.now();
-        let mut turn =
-            Turn::new(now, Duration::from_millis(1), Duration::ZERO, LONGEST_ATTEMPT, 0.0);
+        let mut backoff =
+            Backoff::new(now, Duration::from_millis(1), Duration::ZERO, LONGEST_ATTEMPT, 0.0);
         let (mut at, mut looks) = (now, 0);
-        while let Next::Look(next) = turn.next(at, at, false) {
+        while let Move::Look(next) = backoff.next(at, at, false) {
             (at, looks) = (next, looks + 1);
         }
         assert!(at - now >= LONGEST_ATTEMPT && at - now < 2 * LONGEST_ATTEMPT, "{:?}", at - now);
         assert!(looks < 40, "{looks} looks");
         assert_eq!(
-            turn.next(at, at, true),
-            Next::Attempt(now),
+            backoff.next(at, at, true),
+            Move::Attempt(now),
             "one of them was an attempt after all"
         );
-        assert_eq!(turn.next(at, at, false), Next::Look(after(at, 1)), "and others are");
+        assert_eq!(backoff.next(at, at, false), Move::Look(after(at, 1)), "and others are");
     }
 
     mod survey {

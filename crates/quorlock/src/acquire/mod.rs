@@ -26,7 +26,7 @@ use crate::release_report::ReleaseReport;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
-use crate::wait::{Trigger, Turn, nth};
+use crate::wait::{Trigger, Waiter, nth};
 
 /// How many times as long as an acquire the nodes have at least to report who holds the lock, also if the limit of the caller is
 /// over before.
@@ -47,7 +47,7 @@ pub(crate) struct LockParams {
 #[derive(Default)]
 struct Waiting<'a> {
     /// Its place in the queue, where another client holds the lock.
-    turn: Option<Turn<'a>>,
+    turn: Option<Waiter<'a>>,
     /// Why the last attempt was made.
     trigger: Trigger,
 }

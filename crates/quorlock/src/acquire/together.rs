@@ -22,7 +22,7 @@ use crate::wait::timing::Timing;
 const OF_MAX_HOLD: u32 = 20;
 
 /// What a task finds that wants to read.
-enum Found {
+enum Joinable {
     Lease(Arc<HeldLease>),
     /// With when it began, and when its time limit is over.
     Attempt(Attempt, Instant, Instant),
@@ -40,8 +40,8 @@ impl Client {
         loop {
             let now = clock.now();
             let (attempt, began, ends) = match self.find(params, now, end) {
-                Found::Lease(held) => return Ok(self.share(held)),
-                Found::Attempt(attempt, began, ends) => (attempt, began, ends),
+                Joinable::Lease(held) => return Ok(self.share(held)),
+                Joinable::Attempt(attempt, began, ends) => (attempt, began, ends),
             };
             let outcome = tokio::select! {
                 biased;
@@ -78,7 +78,7 @@ impl Client {
         AcquireFailure::NoQuorum(failures.collect())
     }
 
-    fn find(self: &Arc<Self>, params: &LockParams, now: Instant, end: Instant) -> Found {
+    fn find(self: &Arc<Self>, params: &LockParams, now: Instant, end: Instant) -> Joinable {
         self.reads.with(&params.terms.keys, self.common(params), |reading| {
             if let Some((lease, until)) = &reading.lease
                 && now < *until
@@ -86,18 +86,18 @@ impl Client {
                 && held.life.is_valid()
                 && held.join(Joining::Late)
             {
-                return Found::Lease(held);
+                return Joinable::Lease(held);
             }
             if let Some((attempt, began, ends)) = &reading.attempt
                 && let Some(attempt) = attempt.upgrade().filter(|it| it.peek().is_none())
             {
-                return Found::Attempt(attempt, *began, *ends);
+                return Joinable::Attempt(attempt, *began, *ends);
             }
             let time_limit = end.saturating_duration_since(now);
             let attempt = Arc::clone(self).attempt_for_all(params.clone(), time_limit, now);
             let attempt = attempt.boxed().shared();
             reading.attempt = attempt.downgrade().map(|it| (it, now, end));
-            Found::Attempt(attempt, now, end)
+            Joinable::Attempt(attempt, now, end)
         })
     }
 

@@ -175,8 +175,8 @@ impl Registration {
         }
         let added = schedule.add(&held, extend_at);
         if added == Added::Unserved {
-            let service = Service { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
-            spawner.spawn(Box::pin(service.run()));
+            let task = KeeperTask { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
+            spawner.spawn(Box::pin(task.run()));
         }
         // After `add`, so that no gap is missed that is reported at this moment.
         schedule.repair_soon(&held, now);
@@ -223,20 +223,20 @@ impl Drop for Registration {
 }
 
 /// The task that serves a schedule. If it ends early, because its runtime has, the leases are kept no longer.
-struct Service {
+struct KeeperTask {
     schedule: Arc<Schedule>,
     clock: Arc<dyn Clock>,
 }
 
-impl Service {
+impl KeeperTask {
     async fn run(self) {
         let mut extends = FuturesUnordered::new();
         let mut now = self.clock.now();
         loop {
             let timer = match self.schedule.next(now) {
-                Next::At(moment) => self.clock.sleep_until(moment),
-                Next::Wait => pending().boxed(),
-                Next::End => return,
+                Wake::At(moment) => self.clock.sleep_until(moment),
+                Wake::Wait => pending().boxed(),
+                Wake::End => return,
             };
             let mut extended: Option<(Arc<HeldLease>, _)> = tokio::select! {
                 biased;
@@ -260,7 +260,7 @@ impl Service {
     }
 }
 
-impl Drop for Service {
+impl Drop for KeeperTask {
     fn drop(&mut self) {
         self.schedule.abandon();
     }
@@ -310,7 +310,7 @@ pub(crate) struct Schedule {
 
 #[derive(Default)]
 struct Leases {
-    by_position: BTreeMap<Position, Entry>,
+    by_position: BTreeMap<Position, Scheduled>,
     /// How many positions have been given out.
     positions: u64,
     /// When the task looks at the schedule next, by its timer or by a notification that is under way.
@@ -320,7 +320,7 @@ struct Leases {
     is_closed: bool,
 }
 
-struct Entry {
+struct Scheduled {
     held: Arc<HeldLease>,
     /// When to extend the lease next; `None` while an extend is under way, and for a lease that the keeper does not extend.
     extend_at: Option<Instant>,
@@ -339,7 +339,7 @@ pub(crate) enum Added {
 }
 
 /// What the task has to do next.
-pub(crate) enum Next {
+pub(crate) enum Wake {
     /// To look again at this moment, or after a change.
     At(Instant),
     /// To wait for a change.
@@ -359,7 +359,7 @@ impl Schedule {
 
     pub(crate) fn add(&self, held: &Arc<HeldLease>, extend_at: Option<Instant>) -> Added {
         let Some(notice) = held.life.notice_at() else { return Added::Nothing };
-        let entry = Entry { held: Arc::clone(held), extend_at, then_extend_at: None };
+        let entry = Scheduled { held: Arc::clone(held), extend_at, then_extend_at: None };
         let mut leases = lock(&self.leases);
         let is_first = leases.insert(entry, notice);
         let was_served = std::mem::replace(&mut leases.is_served, true);
@@ -420,15 +420,15 @@ impl Schedule {
     ///
     /// It keeps the moment for which it was going to wake, even if that lease is gone. Otherwise, where locks follow one another,
     /// each new one would be due first and wake the task.
-    pub(crate) fn next(&self, now: Instant) -> Next {
+    pub(crate) fn next(&self, now: Instant) -> Wake {
         let mut leases = lock(&self.leases);
         if leases.is_closed && leases.by_position.is_empty() {
-            return Next::End;
+            return Wake::End;
         }
         let first = leases.by_position.first_key_value().map(|((moment, _), _)| *moment);
         let before = leases.wakes_at.filter(|wakes_at| *wakes_at > now);
         leases.wakes_at = first.into_iter().chain(before).min();
-        leases.wakes_at.map_or(Next::Wait, Next::At)
+        leases.wakes_at.map_or(Wake::Wait, Wake::At)
     }
 
     /// Sets when to extend a lease next, after an extend. Does nothing if the lease was removed in the meantime.
@@ -506,7 +506,7 @@ impl Schedule {
 impl Leases {
     /// `notice` is when the loss of the lease is reported, unless it is extended before. Returns whether the lease is due before
     /// the task wakes: then the task has to be notified.
-    fn insert(&mut self, entry: Entry, notice: Instant) -> bool {
+    fn insert(&mut self, entry: Scheduled, notice: Instant) -> bool {
         let moment = entry.extend_at.map_or(notice, |extend_at| extend_at.min(notice));
         let position = (moment, self.positions);
         self.positions += 1;
@@ -519,7 +519,7 @@ impl Leases {
         is_first
     }
 
-    fn remove(&mut self, held: &HeldLease) -> Option<Entry> {
+    fn remove(&mut self, held: &HeldLease) -> Option<Scheduled> {
         let position = lock(&held.position).take()?;
         self.by_position.remove(&position)
     }
@@ -538,7 +538,7 @@ impl Leases {
     }
 }
 
-impl Entry {
+impl Scheduled {
     fn is_nearly_due(&self, now: Instant) -> bool {
         let nearly = self.held.terms().validity.third() / NEARLY;
         self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, nearly))

@@ -39,15 +39,15 @@ pub(crate) type HandleId = usize;
 pub(crate) struct Store {
     /// When it was made, and the same in milliseconds since 1970.
     begun: (Instant, i64),
-    state: Mutex<State>,
+    state: Mutex<Keyspace>,
 }
 
 /// All moments are in milliseconds since 1970.
 #[derive(Default)]
-struct State {
+struct Keyspace {
     locks: BTreeMap<Name, Held>,
     /// By the name of a bar, as on a server.
-    bars: BTreeMap<Name, Bar>,
+    bars: BTreeMap<Name, StoredBar>,
     /// The records of successes, each with its expiry.
     records: BTreeMap<Name, (Arc<String>, i64)>,
     /// How many requests have come since expired keys were removed.
@@ -66,20 +66,20 @@ struct State {
 #[derive(Default)]
 struct Held {
     /// One writer, or all readers, by token.
-    by: BTreeMap<Arc<str>, Lease>,
+    by: BTreeMap<Arc<str>, Grant>,
     access: Access,
     /// The fencing counter, and until when it is kept.
     counter: (u64, i64),
 }
 
-struct Lease {
+struct Grant {
     until: i64,
     /// Taken from its holder, who still has to release it.
     is_lost: bool,
 }
 
 /// Keeps new readers out while writers wait.
-struct Bar {
+struct StoredBar {
     writers: BTreeSet<Arc<str>>,
     let_in_at: i64,
     until: i64,
@@ -229,7 +229,7 @@ impl Store {
     }
 }
 
-impl State {
+impl Keyspace {
     /// The reply, and whom to notify.
     fn ask(&mut self, request: &NodeRequest, by: HandleId, now: i64) -> (Reply, Vec<Arc<Notify>>) {
         self.requests += 1;
@@ -304,7 +304,7 @@ impl State {
         };
         for key in keys {
             let held = self.locks.entry(key.clone()).or_default();
-            let lease = Lease { until: now + millis(request.ttl), is_lost: false };
+            let lease = Grant { until: now + millis(request.ttl), is_lost: false };
             held.by.insert(request.token().into(), lease);
             held.access = access;
             if let Some(number) = number {
@@ -397,7 +397,7 @@ impl State {
             }
         } else if self.locks.get(key).is_some_and(|held| held.access == Access::Shared) {
             let until = now + SPANS_OF_A_BAR * ttl;
-            let new = || Bar { writers: BTreeSet::new(), let_in_at: now, until };
+            let new = || StoredBar { writers: BTreeSet::new(), let_in_at: now, until };
             let bar = self.bars.entry(name).or_insert_with(new);
             bar.let_in_at = bar.let_in_at.max((now + ttl).min(bar.until - ttl));
             bar.writers.insert(token.into());
@@ -471,7 +471,7 @@ fn left(until: i64, now: i64) -> Duration {
 /// Who holds the lock, by the parts of its tokens that are not secret. A client that reads several
 /// times is one holder.
 fn holders(key: &Name, held: &Held, now: i64) -> Vec<Holder> {
-    let holder = |(token, lease): (&Arc<str>, &Lease)| {
+    let holder = |(token, lease): (&Arc<str>, &Grant)| {
         let mut parts = token.splitn(3, ':');
         Holder {
             resource: key.as_str().to_owned(),

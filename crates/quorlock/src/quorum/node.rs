@@ -214,12 +214,12 @@ pub(crate) struct Inbox {
 
 #[expect(clippy::large_enum_variant, reason = "the small one is rare")]
 enum Replies {
-    Own(Mutex<State>),
+    Own(Mutex<InboxState>),
     /// The replies go into the inbox of an earlier request.
     Of(Arc<Inbox>),
 }
 
-struct State {
+struct InboxState {
     arrived: SmallVec<[(usize, Reply); USUAL_NODES]>,
     /// How many replies are still to come.
     outstanding: usize,
@@ -229,11 +229,11 @@ struct State {
     /// a wrong clock or a low fence counter. To count without verdicts would wake the task for replies that cannot decide.
     tally: Option<Tally>,
     waiter: Option<Waker>,
-    receiver: Receiver,
+    recipient: Recipient,
 }
 
 /// Who receives the replies that arrive from now on.
-enum Receiver {
+enum Recipient {
     /// The waiting task.
     Waiter,
     Handler(OnReply),
@@ -249,8 +249,8 @@ impl Inbox {
             WakePolicy::Each => None,
             WakePolicy::Decided { needed } => Some(Tally::new(needed.min(count), count)),
         };
-        let (arrived, waiter, receiver) = (SmallVec::new(), None, Receiver::Waiter);
-        let state = State { arrived, outstanding: count, tally, waiter, receiver };
+        let (arrived, waiter, recipient) = (SmallVec::new(), None, Recipient::Waiter);
+        let state = InboxState { arrived, outstanding: count, tally, waiter, recipient };
         Self { request, replies: Replies::Own(Mutex::new(state)) }
     }
 
@@ -267,7 +267,7 @@ impl Inbox {
         &self.request
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, InboxState> {
         match &self.replies {
             Replies::Own(state) => lock(state),
             Replies::Of(other) => other.state(),
@@ -300,10 +300,10 @@ impl Inbox {
     /// handler; `on_gap` is called for denials.
     pub(crate) fn close(&self, on_gap: Option<&OnGap>) {
         let mut state = self.state();
-        if matches!(state.receiver, Receiver::Waiter) {
-            state.receiver = match on_gap {
-                Some(on_gap) if state.outstanding > 0 => Receiver::OnGap(on_gap.clone()),
-                _ => Receiver::Nobody,
+        if matches!(state.recipient, Recipient::Waiter) {
+            state.recipient = match on_gap {
+                Some(on_gap) if state.outstanding > 0 => Recipient::OnGap(on_gap.clone()),
+                _ => Recipient::Nobody,
             };
         }
         // A pending release may keep the inbox for long.
@@ -322,7 +322,7 @@ impl Inbox {
     pub(crate) fn forward_to(&self, handler: OnReply) {
         let mut state = self.state();
         if state.outstanding > 0 {
-            state.receiver = Receiver::Handler(Arc::clone(&handler));
+            state.recipient = Recipient::Handler(Arc::clone(&handler));
         }
         let (arrived, waiter) = (std::mem::take(&mut state.arrived), state.waiter.take());
         drop(state);
@@ -335,18 +335,18 @@ impl Inbox {
     fn deliver(&self, index: usize, reply: Reply) {
         let mut state = self.state();
         state.outstanding = state.outstanding.saturating_sub(1);
-        match &state.receiver {
-            Receiver::Waiter => {}
-            Receiver::Handler(handler) => {
+        match &state.recipient {
+            Recipient::Waiter => {}
+            Recipient::Handler(handler) => {
                 let handler = Arc::clone(handler);
                 if state.outstanding == 0 {
                     // Frees the handler after the last reply.
-                    state.receiver = Receiver::Nobody;
+                    state.recipient = Recipient::Nobody;
                 }
                 drop(state);
                 return handler(index, reply);
             }
-            Receiver::OnGap(on_gap) => {
+            Recipient::OnGap(on_gap) => {
                 if reply.is_denial() {
                     let OnGap(notify) = on_gap.clone();
                     drop(state);
@@ -355,7 +355,7 @@ impl Inbox {
                 }
                 return;
             }
-            Receiver::Nobody => return,
+            Recipient::Nobody => return,
         }
         if let Some(tally) = &mut state.tally {
             tally.record(if reply.is_success() { Vote::Granted } else { Vote::Failed });

@@ -17,8 +17,8 @@ use crate::redis_node::login::{read, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::reply::failure;
-use crate::redis_node::quarantine::{Joining, text};
-use crate::redis_node::{Link, Shared};
+use crate::redis_node::quarantine::{Checker, text};
+use crate::redis_node::{Link, NodeCore};
 use crate::runtime::lock;
 
 /// The clients of a server that has restarted are connected again after this time: they try at least once a second.
@@ -27,7 +27,7 @@ const CLIENTS_RETURN: Duration = Duration::from_secs(4);
 const FORGOT: &str = "it was a node before it restarted or lost its data";
 
 /// Makes the node grant locks, if it is brand-new, and checks it after that.
-pub(crate) async fn bootstrap(node: &Shared, mode: Mode) -> Result<Acted, Failure> {
+pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Failure> {
     let (pipeline, has_forgotten) = {
         let state = lock(&node.state);
         match &state.link {
@@ -38,9 +38,9 @@ pub(crate) async fn bootstrap(node: &Shared, mode: Mode) -> Result<Acted, Failur
             Link::Idle | Link::Connecting => return Err(NodeErrorKind::Down.into()),
         }
     };
-    let Some(joining) = &node.joining else { return Ok(Acted::Before) };
+    let Some(checker) = &node.checker else { return Ok(Acted::Before) };
     let acted = async {
-        if joining.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Before {
+        if checker.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Before {
             check_now(node, None).await;
             return Ok(Acted::Before);
         }
@@ -49,7 +49,7 @@ pub(crate) async fn bootstrap(node: &Shared, mode: Mode) -> Result<Acted, Failur
         }
         node.sleep(CLIENTS_RETURN.saturating_sub(uptime(&pipeline).await)).await;
         refuse_other_clients(&pipeline, &node.client_name).await?;
-        let acted = joining.bootstrap(&pipeline, mode).await;
+        let acted = checker.bootstrap(&pipeline, mode).await;
         check_now(node, None).await;
         acted
     };
@@ -84,7 +84,7 @@ async fn refuse_other_clients(pipeline: &NodePipeline, client_name: &str) -> Res
     }
 }
 
-impl Joining {
+impl Checker {
     /// Runs the script that makes the node grant locks if none of its keys can be a lock.
     async fn bootstrap(&self, pipeline: &NodePipeline, mode: Mode) -> Result<Acted, Failure> {
         let answer = pipeline.ask(command::bootstrap(mode, &self.assertion, self.db)).await;

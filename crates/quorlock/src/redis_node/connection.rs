@@ -30,7 +30,7 @@ use crate::redis_node::protocol::scripts;
 use crate::redis_node::quarantine::NodeCheck;
 use crate::redis_node::tracking::{Invalidations, Receiver};
 use crate::redis_node::transport::{Abort, ReadLimited};
-use crate::redis_node::{Link, Shared};
+use crate::redis_node::{Link, NodeCore};
 use crate::retry::Retry;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -42,10 +42,10 @@ const STABLE: Duration = Duration::from_millis(50);
 
 /// Keeps a connection up until the handle is dropped (`alive`) and no release is pending.
 pub(crate) fn keep_up(
-    node: &Arc<Shared>,
+    node: &Arc<NodeCore>,
     alive: watch::Receiver<()>,
 ) -> impl Future<Output = ()> + Send + use<> {
-    let service = Service(Arc::clone(node));
+    let service = IdleOnDrop(Arc::clone(node));
     async move {
         let node = &service.0;
         let mut unwanted: Unwanted<'_> = Box::pin(unwanted(node, alive));
@@ -68,7 +68,7 @@ pub(crate) fn keep_up(
 /// Resolves when no request will come any more, and no release is pending.
 type Unwanted<'a> = BoxFuture<'a, ()>;
 
-async fn unwanted(node: &Shared, mut alive: watch::Receiver<()>) {
+async fn unwanted(node: &NodeCore, mut alive: watch::Receiver<()>) {
     // Nothing is ever sent: an error means that the handle was dropped.
     while alive.changed().await.is_ok() {}
     node.drained().await;
@@ -76,9 +76,9 @@ async fn unwanted(node: &Shared, mut alive: watch::Receiver<()>) {
 
 /// Marks the node as idle when the future of [`keep_up`] is dropped, so that the next request starts another. The runtime
 /// may end before that future was ever polled.
-struct Service(Arc<Shared>);
+struct IdleOnDrop(Arc<NodeCore>);
 
-impl Drop for Service {
+impl Drop for IdleOnDrop {
     fn drop(&mut self) {
         let mut state = lock(&self.0.state);
         let old = state.replace_link(Link::Idle);
@@ -100,7 +100,7 @@ enum Ended {
 }
 
 /// One connection from its opening to its end.
-async fn serve(node: &Arc<Shared>, unwanted: &mut Unwanted<'_>) -> Ended {
+async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     let abort = Abort::default();
     let opened = tokio::select! {
         biased;
@@ -143,7 +143,7 @@ async fn serve(node: &Arc<Shared>, unwanted: &mut Unwanted<'_>) -> Ended {
 }
 
 /// Reads and writes until the connection ends.
-async fn drive(node: &Arc<Shared>, origin: &Origin, driver: &mut NodeDriver) -> NodeErrorKind {
+async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -> NodeErrorKind {
     let mut arrived = Vec::new();
     poll_fn(|cx| {
         loop {
@@ -162,7 +162,7 @@ async fn drive(node: &Arc<Shared>, origin: &Origin, driver: &mut NodeDriver) -> 
     .await
 }
 
-async fn open(node: &Shared, abort: &Abort) -> Result<Opened, Failure> {
+async fn open(node: &NodeCore, abort: &Abort) -> Result<Opened, Failure> {
     let previous = lock(&node.state).identity.clone();
     tokio::select! {
         biased;
@@ -184,7 +184,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 ///
 /// When it finds the connection idle, it also gives back the memory of the last burst. Doing that after each burst would
 /// cost a busy client a good part of its time.
-async fn silent(node: &Shared, pipeline: &NodePipeline) {
+async fn silent(node: &NodeCore, pipeline: &NodePipeline) {
     let awaited = || match &lock(&node.state).link {
         Link::Up(session) => session.awaited(),
         _ => None,
@@ -217,7 +217,7 @@ async fn silent(node: &Shared, pipeline: &NodePipeline) {
 }
 
 /// Publishes a new connection. All pending releases are queued before anything else (invariant 3).
-fn up(node: &Arc<Shared>, mut opened: Opened) -> (Origin, NodeDriver) {
+fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     let mut state = lock(&node.state);
     let before = state.replaced_replica();
     let has_forgotten = state.note_check(&mut opened.check);
@@ -263,11 +263,11 @@ fn up(node: &Arc<Shared>, mut opened: Opened) -> (Origin, NodeDriver) {
 
 /// Publishes that there is no connection. If the next attempt follows at once (`reconnects`), the node is reported as down only
 /// when that fails.
-fn down(node: &Shared, why: &Failure, reconnects: bool) {
+fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
     // What a setting may mend is shown to callers as it is.
     let kind = if why.kind().is_for_setting() { why.kind() } else { NodeErrorKind::Down };
-    if let Some(joining) = &node.joining {
-        joining.servers.forget(joining.index);
+    if let Some(checker) = &node.checker {
+        checker.servers.forget(checker.index);
     }
     let mut state = lock(&node.state);
     let failure = state.accepted.judge(Step::Login, Failure::with_source(kind, why.reason()));
@@ -293,7 +293,7 @@ fn down(node: &Shared, why: &Failure, reconnects: bool) {
 ///
 /// Why the stream, the login or the handshake failed. If the server hangs up at every greeting, why it did at the first.
 pub(crate) async fn handshake(
-    node: &Shared,
+    node: &NodeCore,
     previous: Option<&Identity>,
     abort: Abort,
 ) -> Result<Opened, Failure> {
@@ -316,7 +316,7 @@ pub(crate) async fn handshake(
 }
 
 async fn connect_and_log_in(
-    node: &Shared,
+    node: &NodeCore,
     previous: Option<&Identity>,
     abort: Abort,
     login: &RedisConnectionInfo,
@@ -325,7 +325,7 @@ async fn connect_and_log_in(
     let server = &node.address.server;
     let wire = node.connector.connect(server.clone(), abort).await;
     let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
-    let record = node.joining.as_ref().map(|joining| joining.assertion.marker.clone());
+    let record = node.checker.as_ref().map(|checker| checker.assertion.marker.clone());
     let invalidations = Arc::new(Invalidations::new(record));
     let receiver = Receiver(Arc::clone(&invalidations));
     let on_push = move |push| receiver.receive(&push);
@@ -349,9 +349,9 @@ async fn connect_and_log_in(
         };
         let connection =
             Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, greeting };
-        let check = match &node.joining {
+        let check = match &node.checker {
             None => NodeCheck::default(),
-            Some(joining) => joining.check(&connection, node, None).await,
+            Some(checker) => checker.check(&connection, node, None).await,
         };
         Ok((connection, introduced, check))
     });
@@ -372,7 +372,7 @@ async fn connect_and_log_in(
 }
 
 /// The name of a new connection.
-fn name(node: &Shared) -> String {
+fn name(node: &NodeCore) -> String {
     let end = if lock(&node.state).has_sent() { "" } else { NEWCOMER };
     format!("{}{end}", node.client_name)
 }

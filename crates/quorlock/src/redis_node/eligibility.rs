@@ -8,7 +8,7 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::message::Verb;
 use crate::quorum::node::CONNECT_LIMIT;
-use crate::redis_node::{Link, Shared};
+use crate::redis_node::{Link, NodeCore};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
@@ -100,7 +100,7 @@ impl Step {
 ///
 /// Resolves when the connection has to be replaced: the check is not answered, or the server is a replica. After a failover the
 /// node's name leads to another server, while this one may run on for long.
-pub(crate) async fn keep_checked(node: &Shared) -> NodeErrorKind {
+pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
     loop {
         let now = node.clock.now();
         let session = match &lock(&node.state).link {
@@ -113,7 +113,7 @@ pub(crate) async fn keep_checked(node: &Shared) -> NodeErrorKind {
             _ => None,
         };
         let Some((invalidations, next_check)) = session else { return pending().await };
-        if node.joining.is_none() {
+        if node.checker.is_none() {
             // Without a membership record only a read-only server requests a check. The next connection may lead to another
             // one.
             invalidations.check_needed().await;
@@ -145,13 +145,13 @@ pub(crate) async fn keep_checked(node: &Shared) -> NodeErrorKind {
 }
 
 /// Checks the node on the connection that is up.
-async fn check(node: &Shared, own_record: Option<&str>) {
-    let Some(joining) = &node.joining else { return };
+async fn check(node: &NodeCore, own_record: Option<&str>) {
+    let Some(checker) = &node.checker else { return };
     let (number, connection) = match &lock(&node.state).link {
         Link::Up(session) => (session.number, session.connection.clone()),
         _ => return,
     };
-    let mut check = joining.check(&connection, node, own_record).await;
+    let mut check = checker.check(&connection, node, own_record).await;
     let mut state = lock(&node.state);
     if !matches!(&state.link, Link::Up(session) if session.number == number) {
         return;
@@ -175,7 +175,7 @@ async fn check(node: &Shared, own_record: Option<&str>) {
 
 /// Checks the node at once. [`keep_checked`] checks it once more after that: it does not know this result, nor until when it
 /// holds.
-pub(crate) async fn check_now(node: &Shared, own_record: Option<&str>) {
+pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) {
     check(node, own_record).await;
     if let Link::Up(session) = &lock(&node.state).link {
         session.connection.invalidations.request_check();
@@ -184,7 +184,7 @@ pub(crate) async fn check_now(node: &Shared, own_record: Option<&str>) {
 
 /// Has the quarantine counted from the start of the server process, if this client wrote the membership record when it first
 /// connected to the node. Returns whether it did.
-pub(crate) async fn count_from_start(node: &Shared) -> bool {
+pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
         Link::Up(session) => (session.take_own_record(), session.wrote_record),
         _ => return false,
@@ -199,7 +199,11 @@ pub(crate) async fn count_from_start(node: &Shared) -> bool {
     wrote_record
 }
 
-pub(crate) fn report_eligibility(node: &Shared, before: Option<&Eligibility>, after: &Eligibility) {
+pub(crate) fn report_eligibility(
+    node: &NodeCore,
+    before: Option<&Eligibility>,
+    after: &Eligibility,
+) {
     use Eligibility::{Eligible, Quarantined, Refused};
     let name = || Arc::clone(&node.name);
     match (before, after) {
@@ -218,7 +222,7 @@ pub(crate) fn report_eligibility(node: &Shared, before: Option<&Eligibility>, af
 }
 
 /// Reports another eviction policy, and the end of the last one.
-pub(crate) fn report_eviction(node: &Shared, before: Option<&str>, after: Option<&str>) {
+pub(crate) fn report_eviction(node: &NodeCore, before: Option<&str>, after: Option<&str>) {
     let name = || Arc::clone(&node.name);
     match after {
         _ if after == before => {}

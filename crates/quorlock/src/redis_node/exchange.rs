@@ -17,7 +17,7 @@ use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply::{Outcome, is_for_counter};
 use crate::redis_node::quarantine::NodeCheck;
-use crate::redis_node::{Link, Shared, State};
+use crate::redis_node::{Link, NodeCore, NodeState};
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, saturating_add};
 use crate::runtime::lock;
@@ -28,7 +28,7 @@ const RESEND: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)
 /// is not its end.
 const MIN_PATIENCE: Duration = Duration::from_millis(100);
 
-impl Shared {
+impl NodeCore {
     /// Queues the request, or replies at once.
     pub(crate) fn exchange(&self, to: ReplyTo) {
         self.submit(to, None, None);
@@ -48,7 +48,7 @@ impl Shared {
             drop(state);
             return to.send(Reply::Released { deleted: 0, others: 0 });
         }
-        let State { link, outbox, early_acquires, .. } = &mut *state;
+        let NodeState { link, outbox, early_acquires, .. } = &mut *state;
         let release = match release {
             None if request.verb.needs_confirmation() => Some(outbox.add(Arc::clone(to.shared()))),
             known => known,
@@ -102,7 +102,7 @@ impl Shared {
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
         let (mut is_any_over, mut dropped) = (false, 0);
         let mut state = lock(&self.state);
-        let State { link, outbox, accepted, last_server, .. } = &mut *state;
+        let NodeState { link, outbox, accepted, last_server, .. } = &mut *state;
         let mut session = match link {
             Link::Up(session) if session.number == origin.number => Some(session),
             _ => None,

@@ -21,7 +21,7 @@ use crate::redis_node::login::{Connection, Greeting, read, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::reply::{failure, unexpected};
 use crate::redis_node::protocol::scripts;
-use crate::redis_node::{Link, Shared};
+use crate::redis_node::{Link, NodeCore};
 use crate::resources::Name;
 use crate::runtime::lock;
 
@@ -30,7 +30,7 @@ const HOLDER: &str = "35";
 
 /// Sends a command, unless `refusal` has something against the node.
 pub(crate) async fn ask(
-    node: &Shared,
+    node: &NodeCore,
     command: Cmd,
     refusal: impl FnOnce(&Eligibility) -> Option<Failure>,
 ) -> Result<Value, Failure> {
@@ -57,7 +57,7 @@ pub(crate) async fn ask(
 
 /// Sends a command to any node that is connected. Returns the texts of the answer in their order: one for a text, two for each
 /// pair of a map, none for "nothing".
-pub(crate) async fn inquire(node: &Shared, command: Vec<String>) -> Result<Vec<String>, Failure> {
+pub(crate) async fn inquire(node: &NodeCore, command: Vec<String>) -> Result<Vec<String>, Failure> {
     let command: Vec<_> = command.iter().map(String::as_str).collect();
     let answer = ask(node, words(&command), |_| None).await?;
     let mut texts = Vec::new();
@@ -85,7 +85,7 @@ fn flatten(answer: Value, texts: &mut Vec<String>) {
 }
 
 /// The holder of each of `keys` that the node has.
-pub(crate) async fn holders(node: &Shared, keys: Vec<Name>) -> Result<Vec<Holder>, Failure> {
+pub(crate) async fn holders(node: &NodeCore, keys: Vec<Name>) -> Result<Vec<Holder>, Failure> {
     let clock = &node.clock;
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::HOLDERS).arg(keys.len()).arg(&keys);
@@ -179,7 +179,7 @@ pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) ->
 
 /// Whether another client is connected that may have the `max_ttl` of the membership record. This one has another: unless it may
 /// hold a lock, its name says so to clients that look at the same time.
-pub(crate) async fn clients_that_agree(connection: &Connection, node: &Shared) -> Others {
+pub(crate) async fn clients_that_agree(connection: &Connection, node: &NodeCore) -> Others {
     if connection.greeting == Greeting::Minimal {
         return Others::Unknown;
     }

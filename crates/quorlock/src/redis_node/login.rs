@@ -10,7 +10,7 @@ use redis::{
 };
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::redis_node::Shared;
+use crate::redis_node::NodeCore;
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unexpected};
@@ -55,7 +55,7 @@ impl Greeting {
 }
 
 /// The login as the URL has it, with the user and password of the program's callback where there is one.
-pub(crate) async fn credentials(node: &Shared) -> Result<RedisConnectionInfo, Failure> {
+pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, Failure> {
     let login = node.address.login.clone();
     let Some(ask) = &node.credentials else { return Ok(login) };
     // In a task of its own, since one task serves all nodes: a secret store may be slow, and the callback may panic.

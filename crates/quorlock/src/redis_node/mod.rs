@@ -57,7 +57,7 @@ use self::outbox::{MAX_UNANSWERED, Outbox};
 pub use self::protocol::address::{Address, Server, connections, parse_addresses};
 #[cfg(feature = "redis-1")]
 pub(crate) use self::protocol::address::{RedisClient, take_over};
-pub(crate) use self::quarantine::{Joining, Servers};
+pub(crate) use self::quarantine::{Checker, Servers};
 use self::quarantine::{LastServer, NodeCheck, names_other_data};
 pub(crate) use self::transport::Sockets;
 #[cfg(feature = "tls")]
@@ -78,7 +78,7 @@ use crate::standing::Standing;
 pub(crate) struct Parts {
     pub(crate) name: String,
     pub(crate) address: Address,
-    pub(crate) joining: Option<Joining>,
+    pub(crate) checker: Option<Checker>,
     pub(crate) client_name: String,
     pub(crate) credentials: Option<AskCredentials>,
     pub(crate) connector: Arc<dyn Connector>,
@@ -92,7 +92,7 @@ pub(crate) struct Parts {
 
 /// The handle of one node. It is connected from the first request on, until the handle is dropped.
 pub(crate) struct RedisNode {
-    shared: Arc<Shared>,
+    core: Arc<NodeCore>,
     services: Arc<EventLoop>,
     /// Dropped with the handle, which ends the connection once no release is pending.
     alive: watch::Sender<()>,
@@ -100,10 +100,10 @@ pub(crate) struct RedisNode {
 
 impl RedisNode {
     pub(crate) fn new(parts: Parts) -> Self {
-        let shared = Shared {
+        let core = NodeCore {
             name: parts.name.into(),
             address: parts.address,
-            joining: parts.joining,
+            checker: parts.checker,
             client_name: parts.client_name,
             credentials: parts.credentials,
             connector: parts.connector,
@@ -121,18 +121,18 @@ impl RedisNode {
             on_data_loss: OnceLock::new(),
         };
         let alive = watch::Sender::new(());
-        Self { shared: Arc::new(shared), services: parts.services, alive }
+        Self { core: Arc::new(core), services: parts.services, alive }
     }
 
     fn start(&self) {
-        if self.shared.settled.is_settled() {
+        if self.core.settled.is_settled() {
             return;
         }
-        let mut state = lock(&self.shared.state);
+        let mut state = lock(&self.core.state);
         if matches!(state.link, Link::Idle) {
             state.link = Link::Connecting;
             drop(state);
-            let service = connection::keep_up(&self.shared, self.alive.subscribe());
+            let service = connection::keep_up(&self.core, self.alive.subscribe());
             self.services.run(Box::pin(service));
         }
     }
@@ -140,29 +140,29 @@ impl RedisNode {
 
 impl Node for RedisNode {
     fn name(&self) -> &Arc<str> {
-        &self.shared.name
+        &self.core.name
     }
 
     fn ask(&self, to: ReplyTo) {
         self.start();
-        self.shared.exchange(to);
+        self.core.exchange(to);
     }
 
     fn is_settled(&self) -> bool {
-        self.shared.settled.is_settled()
+        self.core.settled.is_settled()
     }
 
     fn connected(&self) -> BoxFuture<'static, bool> {
         self.start();
-        let shared = Arc::clone(&self.shared);
+        let core = Arc::clone(&self.core);
         Box::pin(async move {
             loop {
                 // First, so that no later change is missed.
-                let changed = shared.settled.changed.notified();
-                match shared.is_connected() {
+                let changed = core.settled.changed.notified();
+                match core.is_connected() {
                     None => changed.await,
                     Some(false) => return false,
-                    Some(true) => match shared.next_check() {
+                    Some(true) => match core.next_check() {
                         None => return true,
                         // Only this one: another may always be due, if the record changes all the time.
                         Some(checked) => tokio::select! {
@@ -177,8 +177,8 @@ impl Node for RedisNode {
     }
 
     fn standing(&self) -> Standing {
-        let error = |failure: &Failure| NodeError::new(&self.shared.name, failure.clone());
-        let state = lock(&self.shared.state);
+        let error = |failure: &Failure| NodeError::new(&self.core.name, failure.clone());
+        let state = lock(&self.core.state);
         match &state.link {
             Link::Idle | Link::Connecting => Standing::Connecting,
             Link::Down(failure) if state.replaced_replica().is_some() => {
@@ -188,7 +188,7 @@ impl Node for RedisNode {
             Link::Up(session) => match &session.check.eligibility {
                 Eligibility::Eligible => Standing::Voting,
                 Eligibility::Quarantined { until, .. } => {
-                    let ends_in = until.saturating_duration_since(self.shared.clock.now());
+                    let ends_in = until.saturating_duration_since(self.core.clock.now());
                     Standing::Quarantined { ends_in }
                 }
                 Eligibility::Refused(failure) => Standing::Refused(error(failure)),
@@ -197,8 +197,8 @@ impl Node for RedisNode {
     }
 
     fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
-        let is_tracking = self.shared.joining.is_some();
-        match &lock(&self.shared.state).link {
+        let is_tracking = self.core.checker.is_some();
+        match &lock(&self.core.state).link {
             Link::Up(session) if session.reports_changes() => {
                 Box::pin(listen(session.connection.clone(), keys.to_vec(), is_tracking))
             }
@@ -207,33 +207,33 @@ impl Node for RedisNode {
     }
 
     fn holders(&self, keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
-        let (shared, keys) = (Arc::clone(&self.shared), keys.to_vec());
-        Box::pin(async move { holders(&shared, keys).await })
+        let (core, keys) = (Arc::clone(&self.core), keys.to_vec());
+        Box::pin(async move { holders(&core, keys).await })
     }
 
     fn count_from_start(&self) -> BoxFuture<'static, bool> {
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move { count_from_start(&shared).await })
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { count_from_start(&core).await })
     }
 
     fn bootstrap(&self, mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move { bootstrap(&shared, mode).await })
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { bootstrap(&core, mode).await })
     }
 
     fn inquire(&self, command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
-        let shared = Arc::clone(&self.shared);
+        let core = Arc::clone(&self.core);
         let command = command.iter().map(|&word| word.to_owned()).collect();
-        Box::pin(async move { inquiry::inquire(&shared, command).await })
+        Box::pin(async move { inquiry::inquire(&core, command).await })
     }
 
     fn on_data_loss(&self, callback: OnDataLoss) {
         // Called once, by the handle that the node belongs to.
-        drop(self.shared.on_data_loss.set(callback));
+        drop(self.core.on_data_loss.set(callback));
     }
 
     fn pending_releases(&self) -> usize {
-        lock(&self.shared.state).outbox.count(self.shared.clock.now())
+        lock(&self.core.state).outbox.count(self.core.clock.now())
     }
 
     fn drained(&self) -> BoxFuture<'static, ()> {
@@ -241,22 +241,22 @@ impl Node for RedisNode {
         if self.pending_releases() > 0 {
             self.start();
         }
-        let shared = Arc::clone(&self.shared);
-        Box::pin(async move { shared.drained().await })
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { core.drained().await })
     }
 }
 
 impl fmt::Debug for RedisNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("RedisNode").field(&self.shared.name).finish()
+        f.debug_tuple("RedisNode").field(&self.core.name).finish()
     }
 }
 
 /// What is shared by the handle and the service that keeps the connection up.
-pub(crate) struct Shared {
+pub(crate) struct NodeCore {
     name: Arc<str>,
     address: Address,
-    joining: Option<Joining>,
+    checker: Option<Checker>,
     client_name: String,
     credentials: Option<AskCredentials>,
     connector: Arc<dyn Connector>,
@@ -265,7 +265,7 @@ pub(crate) struct Shared {
     spawner: Arc<dyn Spawner>,
     events: EventSink,
     coalescer: WriteCoalescer,
-    state: Mutex<State>,
+    state: Mutex<NodeState>,
     settled: Settled,
     /// Notified when an idle connection gets a request.
     busy: Notify,
@@ -279,7 +279,7 @@ pub(crate) struct Shared {
     on_data_loss: OnceLock<OnDataLoss>,
 }
 
-impl Shared {
+impl NodeCore {
     fn report_dropped(&self, releases: usize) {
         for _ in 0..releases {
             self.events.emit(|| Event::OwedReleaseDropped { node: Arc::clone(&self.name) });
@@ -363,7 +363,7 @@ impl Settled {
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub(crate) struct NodeState {
     pub(crate) link: Link,
     /// The last connection was of use, and the next attempt to connect follows at once: the node does not count as down yet.
     pub(crate) reconnects: bool,
@@ -399,7 +399,7 @@ pub(crate) enum Link {
     Down(Failure),
 }
 
-impl State {
+impl NodeState {
     /// Whether a request was ever sent.
     pub(crate) fn has_sent(&self) -> bool {
         self.has_sent || matches!(&self.link, Link::Up(session) if session.has_sent())

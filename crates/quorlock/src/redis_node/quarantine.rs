@@ -24,14 +24,14 @@ use redis::{ProtocolVersion, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Assertion, Durability, Eviction};
-use crate::redis_node::Shared;
+use crate::redis_node::NodeCore;
 use crate::redis_node::eligibility::Eligibility;
 use crate::redis_node::inquiry::{Others, clients_that_agree};
 use crate::redis_node::login::{Connection, Greeting, read, words};
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
-use crate::redis_node::protocol::reply::{is_forbidden_in_scripts, joining_failure, names_process};
+use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, names_process};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
@@ -65,7 +65,7 @@ impl Servers {
 
 /// What a node is checked against.
 #[derive(Debug)]
-pub(crate) struct Joining {
+pub(crate) struct Checker {
     pub(crate) assertion: Assertion,
     pub(crate) servers: Arc<Servers>,
     /// The position of the node in the list.
@@ -109,14 +109,14 @@ enum Tracking {
     Late,
 }
 
-impl Joining {
+impl Checker {
     /// Checks the node on `connection`, and has the server report the next change of its membership record.
     ///
     /// `own_record` is the record as this client wrote it, to have the quarantine counted from the start of the process.
     pub(crate) async fn check(
         &self,
         connection: &Connection,
-        node: &Shared,
+        node: &NodeCore,
         own_record: Option<&str>,
     ) -> NodeCheck {
         // The next try finds what an earlier one wrote.
@@ -172,7 +172,7 @@ impl Joining {
     }
 
     /// Whether this client has found another server here since the record was written.
-    fn is_outdated(&self, joined: &Joined, node: &Shared) -> bool {
+    fn is_outdated(&self, joined: &Joined, node: &NodeCore) -> bool {
         let (now, durability) = (node.clock.now(), self.assertion.durability);
         joined.is_accepted()
             && lock(&node.state)
@@ -213,7 +213,7 @@ impl Joining {
             answer = self.join_without_info(pipeline, claim).await;
             tracking = Some(Tracking::UnsupportedWithoutInfo);
         }
-        let joined = Joined::read(&answer.map_err(joining_failure)?)?;
+        let joined = Joined::read(&answer.map_err(check_failure)?)?;
         let tracking = tracking.unwrap_or_else(|| match tracked {
             None => Tracking::Unsupported,
             Some(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,

@@ -223,12 +223,12 @@ impl Drop for Task {
     }
 }
 
-/// Shared by the operations and the task that serves the connections.
+/// CoalescerState by the operations and the task that serves the connections.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WriteCoalescer(Arc<Shared>);
+pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct CoalescerState {
     home: Home,
     /// How many operations wait for a verdict. To count the replies that are still to come would not do: the last ones of
     /// a lock would delay its release by a turn.

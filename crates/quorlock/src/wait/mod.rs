@@ -38,7 +38,7 @@ pub(crate) enum Trigger {
 }
 
 /// What the first call of a handle does until it sends its next request.
-enum State {
+enum Phase {
     /// Leaves the lock to other handles for this long, and then reads the keys.
     BackingOff(Duration, Since),
     /// Reads the keys on one node, and waits for a change there if another client holds the lock.
@@ -57,7 +57,7 @@ enum Since {
 }
 
 /// A call that waits while another client holds the lock.
-pub(crate) struct Turn<'a> {
+pub(crate) struct Waiter<'a> {
     pub(crate) nodes: &'a Arc<Nodes>,
     pub(crate) entropy: &'a Entropy,
     pub(crate) closing: &'a Closing,
@@ -74,7 +74,7 @@ pub(crate) struct Turn<'a> {
     pub(crate) place: Place<'a>,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> Waiter<'a> {
     /// Counts a denied request. `by`: the node that denied it first, and so will be the first to know of a release.
     /// That node is the nearest: a request that follows its notification reaches every other node after the release.
     pub(crate) fn note_denial(&self, by: Option<usize>, trigger: Trigger) {
@@ -108,22 +108,22 @@ impl<'a> Turn<'a> {
         if !back_off.is_zero() {
             self.queue_up(timing);
         }
-        let mut state = State::BackingOff(back_off, since);
+        let mut state = Phase::BackingOff(back_off, since);
         loop {
             state = match state {
-                State::BackingOff(Duration::ZERO, since) => State::Watching(since),
-                State::BackingOff(pause, since) => {
+                Phase::BackingOff(Duration::ZERO, since) => Phase::Watching(since),
+                Phase::BackingOff(pause, since) => {
                     let end = saturating_add(self.now(), pause).min(anyway);
                     if self.falls_behind(pending(), end, timing).await {
                         return None;
                     }
-                    self.unless_due(anyway, || State::Watching(since))
+                    self.unless_due(anyway, || Phase::Watching(since))
                 }
-                State::Watching(since) => match self.look(anyway, timing.slot).await {
+                Phase::Watching(since) => match self.look(anyway, timing.slot).await {
                     Some((Found::Free, _)) => self.after_free(since, timing),
                     // A key of another program, perhaps: a request finds out.
                     Some((Found::Held { left: None, .. }, _)) if timing.is_untried => {
-                        State::Asking(Trigger::Time)
+                        Phase::Asking(Trigger::Time)
                     }
                     Some((Found::Held { by, left }, changed)) => {
                         let is_read = by.are_readers();
@@ -135,7 +135,7 @@ impl<'a> Turn<'a> {
                         // Every extend of a reader is a change: the lock is asked for only when the key is gone.
                         self.unless_due(anyway, || {
                             if is_read {
-                                State::Watching(Since::Change)
+                                Phase::Watching(Since::Change)
                             } else {
                                 self.after_change(timing)
                             }
@@ -143,11 +143,11 @@ impl<'a> Turn<'a> {
                     }
                     None => {
                         self.sleep_until(poll).await;
-                        State::Asking(Trigger::Time)
+                        Phase::Asking(Trigger::Time)
                     }
                 },
-                State::Asking(Trigger::Time) => return Some(Trigger::Time),
-                State::Asking(Trigger::Free) => {
+                Phase::Asking(Trigger::Time) => return Some(Trigger::Time),
+                Phase::Asking(Trigger::Free) => {
                     self.nodes.clock.sleep_until(timing.earliest.min(timing.latest)).await;
                     return Some(Trigger::Free);
                 }
@@ -231,22 +231,22 @@ impl<'a> Turn<'a> {
     }
 
     /// The next state, unless a request is due by now or the handle is closed.
-    fn unless_due(&self, due: Instant, next: impl FnOnce() -> State) -> State {
+    fn unless_due(&self, due: Instant, next: impl FnOnce() -> Phase) -> Phase {
         if self.now() >= due || self.closing.is_closed() {
-            return State::Asking(Trigger::Time);
+            return Phase::Asking(Trigger::Time);
         }
         next()
     }
 
-    fn after_free(&self, since: Since, timing: &Timing) -> State {
+    fn after_free(&self, since: Since, timing: &Timing) -> Phase {
         let back_off = self.back_off(timing);
         if since == Since::Nothing && !back_off.is_zero() {
-            return State::BackingOff(back_off, Since::BackOff);
+            return Phase::BackingOff(back_off, Since::BackOff);
         }
-        State::Asking(Trigger::Free)
+        Phase::Asking(Trigger::Free)
     }
 
-    fn after_change(&self, timing: &Timing) -> State {
+    fn after_change(&self, timing: &Timing) -> Phase {
         let mut back_off = self.back_off(timing);
         if self.choice.is_empty() && self.terms.keys.as_slice().len() > 1 {
             // Its keys are deleted one after the other, on each node.
@@ -256,9 +256,9 @@ impl<'a> Turn<'a> {
         let is_known = self.choice.is_empty()
             && !self.place.contention(|contention| contention.should_probe());
         if back_off.is_zero() && is_known {
-            return State::Asking(Trigger::Free);
+            return Phase::Asking(Trigger::Free);
         }
-        State::BackingOff(back_off, Since::Change)
+        Phase::BackingOff(back_off, Since::Change)
     }
 
     /// How long to leave a lock that is free, or may be, to other handles.
@@ -327,7 +327,7 @@ impl<'a> Turn<'a> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         if let Some(ticket) = self.ticket.take() {
             self.place.pass_ticket(ticket);

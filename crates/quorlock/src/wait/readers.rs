@@ -65,12 +65,12 @@ impl<'a> Reader<'a> {
                 return self.sleep_until(timing.at(timing.poll, now)).await;
             };
             let now = self.nodes.clock.now();
-            let blocking = blocking(found);
-            let is_held = matches!(blocking, Blocking::Holder(_));
-            let end = match blocking {
-                Blocking::Nobody => None,
-                Blocking::Writer => let_in,
-                Blocking::Holder(left) => {
+            let blocker = blocker(found);
+            let is_held = matches!(blocker, Blocker::Holder(_));
+            let end = match blocker {
+                Blocker::Nobody => None,
+                Blocker::Writer => let_in,
+                Blocker::Holder(left) => {
                     Some(left.map_or(anyway, |left| saturating_add(now, left)))
                 }
             };
@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
 
 /// What keeps a new reader from a lock.
 #[derive(Debug, PartialEq, Eq)]
-enum Blocking {
+enum Blocker {
     Nobody,
     /// A client that holds a key alone, for so long; `None` without an expiry.
     Holder(Option<Duration>),
@@ -112,12 +112,12 @@ enum Blocking {
 }
 
 /// `found` is the state of the lock keys, then that of their bars.
-fn blocking(mut found: Vec<Found>) -> Blocking {
+fn blocker(mut found: Vec<Found>) -> Blocker {
     let bars = found.split_off(found.len() / 2);
     match Found::longest(found.into_iter().filter(|found| !found.is_read())) {
-        Found::Held { left, .. } => Blocking::Holder(left),
-        Found::Free if bars.iter().all(|bar| *bar == Found::Free) => Blocking::Nobody,
-        Found::Free => Blocking::Writer,
+        Found::Held { left, .. } => Blocker::Holder(left),
+        Found::Free if bars.iter().all(|bar| *bar == Found::Free) => Blocker::Nobody,
+        Found::Free => Blocker::Writer,
     }
 }
 
@@ -238,8 +238,8 @@ mod tests {
         let readers = || held(&format!("{}\n9 token", Uuid::nil()));
         let (holder, bar) = (|| held(&"a".repeat(69)), || held("1700000000000"));
         let free = || Found::Free;
-        assert_eq!(blocking(vec![free(), readers(), free(), free()]), Blocking::Nobody);
-        assert_eq!(blocking(vec![free(), readers(), free(), bar()]), Blocking::Writer);
-        assert_eq!(blocking(vec![holder(), readers(), bar(), free()]), Blocking::Holder(left));
+        assert_eq!(blocker(vec![free(), readers(), free(), free()]), Blocker::Nobody);
+        assert_eq!(blocker(vec![free(), readers(), free(), bar()]), Blocker::Writer);
+        assert_eq!(blocker(vec![holder(), readers(), bar(), free()]), Blocker::Holder(left));
     }
 }

@@ -48,7 +48,7 @@ pub(crate) trait Batchable: Sized {
 }
 
 /// What has been queued since the driver took the last.
-pub(crate) struct Queue<R> {
+pub(crate) struct SendQueue<R> {
     /// Packed commands.
     out: Vec<u8>,
     /// What the answers to them belong to, in the order of the commands.
@@ -75,7 +75,7 @@ pub(crate) enum Awaited<R> {
     Several(usize),
 }
 
-impl<R: Batchable> Queue<R> {
+impl<R: Batchable> SendQueue<R> {
     pub(crate) fn new() -> Self {
         Self {
             out: Vec::new(),

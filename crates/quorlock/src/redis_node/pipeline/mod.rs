@@ -20,7 +20,7 @@ use futures::task::AtomicWaker;
 use redis::{Cmd, PushInfo, RedisError, RedisResult, Value};
 use tokio::io::AsyncWrite;
 
-use self::batch::{Awaited, Batchable, KEPT_ANSWERS, MAX_BATCH, Queue};
+use self::batch::{Awaited, Batchable, KEPT_ANSWERS, MAX_BATCH, SendQueue};
 use self::decoder::Decoder;
 use crate::error::NodeErrorKind;
 use crate::quorum::message::Reply;
@@ -39,7 +39,7 @@ pub(crate) const ANSWERS_PER_POLL: usize = KEPT_ANSWERS - MAX_BATCH;
 
 /// Where commands are queued. `R` is a request that comes back with its answer.
 pub(crate) struct Pipeline<R> {
-    queue: Mutex<Queue<R>>,
+    queue: Mutex<SendQueue<R>>,
     /// Wakes the driver.
     driver: AtomicWaker,
 }
@@ -137,7 +137,7 @@ impl<R: Batchable> Driver<R> {
         coalescer: WriteCoalescer,
         on_push: impl Fn(PushInfo) + Send + 'static,
     ) -> (Arc<Pipeline<R>>, Self) {
-        let (queue, driver) = (Mutex::new(Queue::new()), AtomicWaker::new());
+        let (queue, driver) = (Mutex::new(SendQueue::new()), AtomicWaker::new());
         let pipeline = Arc::new(Pipeline { queue, driver });
         let driver = Self {
             wire,

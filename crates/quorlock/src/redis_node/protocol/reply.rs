@@ -343,7 +343,7 @@ pub(crate) fn failure(error: RedisError) -> Failure {
 
 /// The failure of the script that looks at a node before it may grant locks; no lock was requested. A replica that has lost its
 /// master answers `MASTERDOWN` to everything.
-pub(crate) fn joining_failure(error: RedisError) -> Failure {
+pub(crate) fn check_failure(error: RedisError) -> Failure {
     let failure = failure(error).not_sent();
     match failure.reason() {
         text if text.starts_with("MASTERDOWN") => {

@@ -245,14 +245,14 @@ impl Names {
 type Fetch<T> = Shared<BoxFuture<'static, Result<T, Arc<io::Error>>>>;
 
 /// A value that one thread at a time fetches: all who need it meanwhile wait for the same fetch.
-pub(crate) struct LastGood<T: Clone>(Mutex<State<T>>);
+pub(crate) struct LastGood<T: Clone>(Mutex<Cache<T>>);
 
-struct State<T: Clone> {
+struct Cache<T: Clone> {
     last: Option<T>,
     fetching: Option<Fetch<T>>,
 }
 
-impl<T: Clone> State<T> {
+impl<T: Clone> Cache<T> {
     fn end(&mut self, fetch: &Fetch<T>, fetched: &Result<T, Arc<io::Error>>) {
         if self.fetching.as_ref().is_some_and(|fetching| fetching.ptr_eq(fetch)) {
             self.fetching = None;
@@ -311,7 +311,7 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
 
 impl<T: Clone> Default for LastGood<T> {
     fn default() -> Self {
-        Self(Mutex::new(State { last: None, fetching: None }))
+        Self(Mutex::new(Cache { last: None, fetching: None }))
     }
 }
 
