@@ -41,9 +41,10 @@ async fn compete(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
 async fn hold_once(redlock: &Redlock, options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     // A set of resources is taken by a script, a single one by the command that all libraries use.
     let beside = format!("{}:beside", options.resource);
-    let guard = match one_in(2) {
-        true => redlock.lock([options.resource.as_str(), beside.as_str()]).await?,
-        false => redlock.lock(options.resource.as_str()).await?,
+    let guard = if one_in(2) {
+        redlock.lock([options.resource.as_str(), beside.as_str()]).await?
+    } else {
+        redlock.lock(options.resource.as_str()).await?
     };
     match File::create_new(&options.inside) {
         Ok(mut file) => writeln!(file, "{NAME}")?,

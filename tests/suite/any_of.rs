@@ -82,9 +82,10 @@ async fn the_last_free_one_of_many_is_found_by_one_look() {
         sleep(MS).await;
         let (before, begun) = (commands(&nodes), Instant::now());
         let request = other.any_of(slots(32));
-        let name = match is_fenced {
-            true => request.fenced().await.unwrap().resources().to_string(),
-            false => request.await.unwrap().resources().to_string(),
+        let name = if is_fenced {
+            request.fenced().await.unwrap().resources().to_string()
+        } else {
+            request.await.unwrap().resources().to_string()
         };
         assert_eq!(name, "`import#17`");
         // One denied request with its undo, the look at 32 keys with three commands each, one that is granted.

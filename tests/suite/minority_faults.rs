@@ -230,9 +230,10 @@ async fn g3_a_dead_minority_does_not_slow_the_median() {
 async fn frozen_majority(new: bool) -> (Vec<EmbeddedNode>, PipeNet, Redlock) {
     let (nodes, net, builder) = pipes(5);
     let builder = builder.time_limit(LIMIT);
-    let redlock = match new {
-        true => builder.build().expect("the settings are good"),
-        false => connected(builder, 5).await.0,
+    let redlock = if new {
+        builder.build().expect("the settings are good")
+    } else {
+        connected(builder, 5).await.0
     };
     nodes[1..4].iter().for_each(EmbeddedNode::pause);
     (nodes, net, redlock)

@@ -334,9 +334,8 @@ async fn a_node_that_froze_first_loses_its_old_connection_then_gets_what_it_is_o
 #[tokio::test(start_paused = true)]
 async fn a_node_that_restarted_with_its_keys_gets_what_it_is_owed_and_nobody_is_killed() {
     for owed in [1, 3, 100] {
-        let restart = |node: &EmbeddedNode, away| match away {
-            true => node.crash_intact(),
-            false => node.restart().expect("pipes need no port"),
+        let restart = |node: &EmbeddedNode, away| {
+            if away { node.crash_intact() } else { node.restart().expect("pipes need no port") }
         };
         for log in commands_after(restart, owed).await {
             // Client ids start again after a restart: the id of old would be somebody's.

@@ -288,9 +288,10 @@ impl Connector for Hiccup {
             (1..=self.hang_ups).contains(&self.connections.fetch_add(1, Ordering::SeqCst));
         let proxy = self.proxy;
         Box::pin(async move {
-            Ok(match hangs_up {
-                true => Box::new(tokio::io::duplex(1).0) as Box<dyn Wire>,
-                false => Box::new(TcpStream::connect(proxy).await?),
+            Ok(if hangs_up {
+                Box::new(tokio::io::duplex(1).0) as Box<dyn Wire>
+            } else {
+                Box::new(TcpStream::connect(proxy).await?)
             })
         })
     }

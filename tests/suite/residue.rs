@@ -148,9 +148,10 @@ async fn attempt(deed: Deed, plight: Plight, polls: usize) -> bool {
         Plight::NeverConnected => builder.build().expect("the settings are good"),
         _ => connected(builder, 5).await.0,
     };
-    let guard = match deed.needs_guard() {
-        true => Some(redlock.lock(["a", "b"]).await.expect("all is well")),
-        false => None,
+    let guard = if deed.needs_guard() {
+        Some(redlock.lock(["a", "b"]).await.expect("all is well"))
+    } else {
+        None
     };
     plight.befall(&nodes);
     let done = drop_after(polls, deed.begin(&redlock, guard)).await;
@@ -185,9 +186,10 @@ async fn g4_a_future_dropped_at_any_await_leaves_no_key() {
         let mut polls = 0;
         while polls < 1_000 {
             let redlock = handle(&cluster).await;
-            let guard = match deed.needs_guard() {
-                true => Some(redlock.lock(["a", "b"]).await.unwrap()),
-                false => None,
+            let guard = if deed.needs_guard() {
+                Some(redlock.lock(["a", "b"]).await.unwrap())
+            } else {
+                None
             };
             let done = drop_after(polls, deed.begin(&redlock, guard)).await;
             assert_no_residue(&redlock, &cluster).await;

@@ -148,10 +148,12 @@ impl Clients<'_> {
         let Some(found) = node.extend(a, attempt.asks, token) else { return false };
         let (asked, is_kept) = (&mut node.asked[a], found.is_some());
         let is_void = found.is_some_and(|found| self.may_be_late(attempt, asked.known, found));
-        asked.extend = match is_kept {
-            true if is_void => Extend::Not,
-            true => Extend::Kept,
-            false => Extend::Missing,
+        asked.extend = if !is_kept {
+            Extend::Missing
+        } else if is_void {
+            Extend::Not
+        } else {
+            Extend::Kept
         };
         let counts = is_kept && !is_void;
         asked.known = if counts { self.known(attempt.round.unwrap_or(attempt.left)) } else { 0 };

@@ -327,9 +327,10 @@ impl Floor {
             state.token.replace_range(16.., &format!("{:016x}", state.turn));
         }
         let Task { name, token, .. } = state;
-        let command = match acquiring {
-            true => encoded(&["SET", name, token, "NX", "PX", &self.ttl]),
-            false => encoded(&["EVALSHA", &self.hash, "1", name, token]),
+        let command = if acquiring {
+            encoded(&["SET", name, token, "NX", "PX", &self.ttl])
+        } else {
+            encoded(&["EVALSHA", &self.hash, "1", name, token])
         };
         state.since = Instant::now();
         for wire in &mut self.wires {

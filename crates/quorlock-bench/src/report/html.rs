@@ -180,16 +180,15 @@ impl Axis {
         let most = spreads.iter().map(|spread| spread.max).max_by(f64::total_cmp)?;
         let step = step(most);
         let logarithmic = least > 0.0 && most / least > FAR_APART;
-        Some(match logarithmic {
-            true => Self {
+        Some(if logarithmic {
+            Self {
                 logarithmic,
                 from: 10_f64.powf(least.log10().floor()),
                 to: 10_f64.powf(most.log10().ceil()),
                 step,
-            },
-            false => {
-                Self { logarithmic, from: 0.0, to: step * (most / step).ceil().max(1.0), step }
             }
+        } else {
+            Self { logarithmic, from: 0.0, to: step * (most / step).ceil().max(1.0), step }
         })
     }
 
@@ -203,9 +202,10 @@ impl Axis {
     }
 
     fn x(&self, value: f64) -> f64 {
-        let share = match self.logarithmic {
-            true => (value / self.from).log10() / (self.to / self.from).log10(),
-            false => value / self.to,
+        let share = if self.logarithmic {
+            (value / self.from).log10() / (self.to / self.from).log10()
+        } else {
+            value / self.to
         };
         LEFT + share.clamp(0.0, 1.0) * (WIDTH - LEFT - RIGHT)
     }

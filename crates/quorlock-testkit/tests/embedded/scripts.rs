@@ -147,10 +147,7 @@ async fn values_are_converted_as_in_the_server() {
         ),
         ("return math.max(unpack({1, 5, 3}))", int(5)),
     ] {
-        let expected = match body.contains("KEYS") {
-            true => Reply::Array(vec![]),
-            false => expected,
-        };
+        let expected = if body.contains("KEYS") { Reply::Array(vec![]) } else { expected };
         assert_eq!(node.run(&["EVAL", body, "0"]), expected, "{body}");
     }
 }

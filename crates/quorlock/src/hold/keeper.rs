@@ -145,7 +145,9 @@ impl Registration {
     /// Gives the lease up. Returns whether no other guard has it: then it has to be released.
     pub(crate) fn leave(&self) -> bool {
         let is_last = self.held.leave();
-        self.left.iter().for_each(|left| left.close());
+        if let Some(left) = &self.left {
+            left.close();
+        }
         is_last
     }
 

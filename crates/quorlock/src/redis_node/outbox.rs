@@ -114,14 +114,13 @@ impl Outbox {
         if !std::mem::replace(&mut pending.is_refused, true) {
             pending.since = pending.since.max(last);
         }
-        let state = match pending.expiry() > now {
-            false => ReleaseState::Confirmed,
-            // Not the oldest, as in `trim`: the answer to that one may be on its way.
-            true if is_full => ReleaseState::Dropped,
-            true => return ReleaseState::Pending,
-        };
+        let has_expired = pending.expiry() <= now;
+        if !has_expired && !is_full {
+            return ReleaseState::Pending;
+        }
+        // A full outbox drops this one and not the oldest, whose answer may be on its way.
         self.remove(number);
-        state
+        if has_expired { ReleaseState::Confirmed } else { ReleaseState::Dropped }
     }
 
     /// Has `number` sent again at `at`. Returns whether that is earlier than all other resends.

@@ -408,14 +408,14 @@ fn classified(error: RedisError) -> Failure {
         is_forbidden || is_about_script && contains_any(detail, &["script:", "@user_script"]);
     let begins =
         |texts: &[&str]| code == "ERR" && texts.iter().any(|text| detail.starts_with(text));
-    let kind = match is_in_script {
-        true if is_forbidden => NodeErrorKind::Misconfigured,
-        true => NodeErrorKind::Unclear,
-        false if TEMPORARY.contains(&code) || begins(&TEMPORARY_ERR) => NodeErrorKind::Refused,
-        false if PERMANENT.contains(&code) || begins(&PERMANENT_ERR) => {
-            NodeErrorKind::Misconfigured
-        }
-        false => NodeErrorKind::Unclear,
+    let kind = if is_in_script {
+        if is_forbidden { NodeErrorKind::Misconfigured } else { NodeErrorKind::Unclear }
+    } else if TEMPORARY.contains(&code) || begins(&TEMPORARY_ERR) {
+        NodeErrorKind::Refused
+    } else if PERMANENT.contains(&code) || begins(&PERMANENT_ERR) {
+        NodeErrorKind::Misconfigured
+    } else {
+        NodeErrorKind::Unclear
     };
     let failure = Failure::with_source(kind, format!("{code} {detail}").trim_end());
     if is_in_script { failure.partially_applied() } else { failure }
