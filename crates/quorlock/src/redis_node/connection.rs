@@ -18,7 +18,7 @@ use crate::observe::Event;
 use crate::quorum::message::Reply;
 use crate::quorum::node::{CONNECT_LIMIT, ReplyTo};
 use crate::redis_node::eligibility::{Step, keep_checked, report_eligibility, report_eviction};
-use crate::redis_node::exchange::{Identity, Opened, Session};
+use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
 use crate::redis_node::inquiry::NEWCOMER;
 use crate::redis_node::login::{Connection, Greeting, credentials, log_in, read, words};
 use crate::redis_node::pipeline::{
@@ -243,7 +243,7 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     let early_acquires = std::mem::take(&mut state.early_acquires);
     drop(state);
     for acquire in early_acquires {
-        node.exchange(acquire);
+        node.submit(acquire, Submission::First);
     }
     node.settled.set(true);
     node.settled.notify();

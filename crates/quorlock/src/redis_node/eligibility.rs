@@ -186,7 +186,7 @@ pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) {
 /// connected to the node. Returns whether it did.
 pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
-        Link::Up(session) => (session.take_own_record(), session.wrote_record),
+        Link::Up(session) => (session.own_record.take(), session.wrote_record),
         _ => return false,
     };
     if let Some(own_record) = own_record {

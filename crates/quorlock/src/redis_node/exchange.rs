@@ -1,5 +1,15 @@
-//! The way of a request to the node and back: it is queued in order, its answer is read, and a release is followed until the
-//! node has confirmed it. No caller has to wait for any of that. The invariants are those of `redis_node/mod.rs`.
+//! The way of a request to one node and back.
+//!
+//! 1. [`NodeCore::submit`] queues it on the [`Session`], which is the connection that is up, or
+//!    replies with the reason why it cannot.
+//! 2. [`NodeCore::receive`] gets the answer from the task that reads the connection, and passes the
+//!    reply to the caller. If the server did not know the command or script, the request is
+//!    submitted again in its next [`Form`].
+//! 3. A release also stands in the [`Outbox`], under a number, until the node has confirmed it.
+//!    [`NodeCore::follow_up`] removes it there, or plans to send it again.
+//!
+//! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
+//! `redis_node/mod.rs`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,15 +38,20 @@ const RESEND: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)
 /// is not its end.
 const MIN_PATIENCE: Duration = Duration::from_millis(100);
 
+/// Why a request is submitted.
+#[derive(Clone, Copy)]
+pub(crate) enum Submission {
+    /// A caller has just made it.
+    First,
+    /// The node did not take it in an earlier form. `release` is its number in the outbox, if any.
+    NextForm { form: Form, release: Option<u64> },
+    /// It is the release with this number in the outbox, and still unconfirmed.
+    Resend(u64),
+}
+
 impl NodeCore {
     /// Queues the request, or replies at once.
-    pub(crate) fn exchange(&self, to: ReplyTo) {
-        self.submit(to, None, None);
-    }
-
-    /// `form` is the next form of a request that the node did not take in an earlier one; `release` is the number of a release
-    /// that is in the outbox already.
-    fn submit(&self, to: ReplyTo, form: Option<Form>, release: Option<u64>) {
+    pub(crate) fn submit(&self, to: ReplyTo, submission: Submission) {
         let mut state = lock(&self.state);
         let request = to.request();
         // It would set keys whose release is queued already (invariant 2).
@@ -44,25 +59,30 @@ impl NodeCore {
             drop(state);
             return to.send(Reply::Failed(NodeErrorKind::Down.into()));
         }
-        if release.is_none() && state.has_no_key_of(request) {
-            drop(state);
-            return to.send(Reply::Released { deleted: 0, others: 0 });
-        }
-        let NodeState { link, outbox, early_acquires, .. } = &mut *state;
-        let release = match release {
-            None if request.verb.needs_confirmation() => Some(outbox.add(Arc::clone(to.shared()))),
-            known => known,
+        let (form, release) = match submission {
+            Submission::First if state.has_no_key_of(request) => {
+                drop(state);
+                return to.send(Reply::Released { deleted: 0, others: 0 });
+            }
+            Submission::First if request.verb.needs_confirmation() => {
+                (None, Some(state.outbox.add(Arc::clone(to.shared()))))
+            }
+            Submission::First => (None, None),
+            Submission::NextForm { form, release } => (Some(form), release),
+            Submission::Resend(number) => (None, Some(number)),
         };
+        let NodeState { link, outbox, early_acquires, .. } = &mut *state;
         let failure = match link {
             Link::Up(session) => match session.refusal(request, &*self.clock) {
                 Some(failure) => failure,
                 None => {
-                    let ended = self.send(session, to, form, release);
+                    let unsent = self.send(session, to, form, release);
                     // Not under the mutex: dropping a request sends its caller a reply, and the caller may do anything.
                     drop(state);
-                    return drop(ended);
+                    return drop(unsent);
                 }
             },
+            // Submitted again when the first attempt to connect has ended.
             Link::Connecting
                 if request.verb == Verb::Acquire
                     && (early_acquires.len() as u64) < MAX_UNANSWERED =>
@@ -100,9 +120,10 @@ impl NodeCore {
     /// Takes the answers that have arrived on a connection, in their order. All of them are noted before the first caller is
     /// woken, so that the mutex is locked only once.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
-        let (mut is_any_over, mut dropped) = (false, 0);
+        let (mut has_outbox_shrunk, mut dropped) = (false, 0);
         let mut state = lock(&self.state);
         let NodeState { link, outbox, accepted, last_server, .. } = &mut *state;
+        // `None` if the answers are the last ones of a connection that has been replaced.
         let mut session = match link {
             Link::Up(session) if session.number == origin.number => Some(session),
             _ => None,
@@ -111,14 +132,17 @@ impl NodeCore {
             session.received += arrived.len() as u64;
         }
         for (sent, outcome) in &mut *arrived {
+            let request = sent.to.request();
             match (outcome, sent.release, &mut session) {
-                // Needs rights of its own, so it says nothing about those that a lock needs.
-                _ if matches!(sent.to.request().verb, Verb::Look | Verb::Enqueue { .. }) => {}
+                // These need rights of their own, so they prove nothing about those of a lock.
+                _ if matches!(request.verb, Verb::Look | Verb::Enqueue { .. }) => {}
                 // A counter of another program stays, as a non-lock key does.
                 (Outcome::Reply(Reply::Failed(failure)), None, _) if is_for_counter(failure) => {}
+                // A failure: whether it is final depends on what the node has accepted before.
                 (Outcome::Reply(Reply::Failed(failure)), None, _) => {
                     *failure = accepted.judge(Step::Request, failure.clone());
                 }
+                // A regular reply. A grant also shows that this server was still the node.
                 (Outcome::Reply(reply), None, session) => {
                     *accepted = Step::Request;
                     let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
@@ -127,24 +151,24 @@ impl NodeCore {
                         && sent.check.is_some()
                         && session.is_some()
                     {
-                        server.asked = sent.to.request().asked;
+                        server.asked = request.asked;
                     }
                 }
+                // The reply to a release.
                 (Outcome::Reply(reply), Some(number), session) => {
-                    let release = (number, sent.to.request());
-                    match self.follow_up(outbox, session.as_deref(), release, reply) {
+                    match self.follow_up(outbox, session.as_deref(), number, request, reply) {
                         ReleaseState::Pending => continue,
                         ReleaseState::Confirmed => {}
                         ReleaseState::Dropped => dropped += 1,
                     }
-                    is_any_over = true;
+                    has_outbox_shrunk = true;
                 }
                 (Outcome::FormRefused, _, Some(session)) => session.note_refused(sent.form),
                 _ => {}
             }
         }
         drop(state);
-        if is_any_over {
+        if has_outbox_shrunk {
             self.confirmed.notify_waiters();
         }
         self.report_dropped(dropped);
@@ -159,7 +183,8 @@ impl NodeCore {
         &self,
         outbox: &mut Outbox,
         session: Option<&Session>,
-        (number, release): (u64, &NodeRequest),
+        number: u64,
+        release: &NodeRequest,
         reply: &Reply,
     ) -> ReleaseState {
         let overlap_end = session.and_then(|session| session.overlap_end(release));
@@ -175,6 +200,7 @@ impl NodeCore {
                 }
                 (outbox.renew(number, now), now, release.ttl.saturating_add(SLACK))
             }
+            // The server has refused it, for example while it loads its data.
             (Reply::Failed(failure), _) if failure.is_server_reply() => {
                 let now = self.clock.now();
                 let delay = jittered(RESEND[0], RESEND[1], &self.entropy);
@@ -202,7 +228,7 @@ impl NodeCore {
             }
             (Outcome::Reply(reply), None) => to.send(reply),
             (Outcome::TryNextForm | Outcome::FormRefused, _) => {
-                self.submit(to, Some(form.fallback()), release);
+                self.submit(to, Submission::NextForm { form: form.fallback(), release });
             }
         }
     }
@@ -217,7 +243,7 @@ impl NodeCore {
                 () = self.sleep_until(next) => {
                     let due = lock(&self.state).outbox.take_resends(self.clock.now());
                     for (number, release) in due {
-                        self.submit(ReplyTo::nobody(release), None, Some(number));
+                        self.submit(ReplyTo::nobody(release), Submission::Resend(number));
                     }
                 }
             }
@@ -263,10 +289,12 @@ pub(crate) struct Session {
     /// The membership record, if this client wrote it on its first connection to the node, and may still have the quarantine
     /// counted from the start of the process. A client that knew the node before cannot vouch that its name still leads to the
     /// same server.
-    own_record: Option<String>,
+    pub(crate) own_record: Option<String>,
     /// Whether there was such a record.
     pub(crate) wrote_record: bool,
+    /// How many requests were queued.
     sent: u64,
+    /// How many of them were answered.
     pub(crate) received: u64,
     /// The longest time limit of a request.
     time_limit: Duration,
@@ -305,10 +333,6 @@ impl Session {
             self.check = check;
             self.connection.invalidations.note_checked();
         }
-    }
-
-    pub(crate) fn take_own_record(&mut self) -> Option<String> {
-        self.own_record.take()
     }
 
     /// Whether callers can wait here for a lock: the node grants locks, and the server reports changes of their keys.
@@ -364,7 +388,7 @@ impl Session {
         }
     }
 
-    /// How many answers have arrived, and how long the node may take for the next; `None` if the connection owes none.
+    /// How many answers have arrived, and how long the node may take for the next; `None` if no request waits for one.
     pub(crate) fn awaited(&self) -> Option<(u64, Duration)> {
         let patience = self.time_limit.saturating_mul(2).max(MIN_PATIENCE);
         (!self.is_idle()).then_some((self.received, patience))

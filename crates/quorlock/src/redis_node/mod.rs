@@ -50,7 +50,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use self::bootstrap::bootstrap;
 use self::eligibility::{Eligibility, Step, count_from_start};
-use self::exchange::{Identity, Session};
+use self::exchange::{Identity, Session, Submission};
 use self::inquiry::{holders, listen};
 pub(crate) use self::login::AskCredentials;
 use self::outbox::{MAX_UNANSWERED, Outbox};
@@ -145,7 +145,7 @@ impl Node for RedisNode {
 
     fn ask(&self, to: ReplyTo) {
         self.start();
-        self.core.exchange(to);
+        self.core.submit(to, Submission::First);
     }
 
     fn is_settled(&self) -> bool {
