@@ -1,5 +1,15 @@
-//! When a call that waits for a lock sends its next request to the nodes: after a release, or when
-//! the lock has expired.
+//! When a call that waits for a lock sends its next request: after a release, or when the lock has
+//! expired.
+//!
+//! [`Waiter::wait`] has three stages, so that a release causes few requests however many calls
+//! wait:
+//!
+//! 1. Wait to be the first call of this handle (`queue.rs`).
+//! 2. Wait for this handle to be one of the first two in the queue that a node keeps (`ticket.rs`).
+//! 3. Watch the keys on one node, and back off while it is the turn of other handles ([`Phase`]).
+//!
+//! Each stage also ends when a request is due in any case (`timing.rs`), since notifications can
+//! get lost and those ahead can be stuck.
 
 pub(crate) mod queue;
 pub(crate) mod readers;
@@ -25,14 +35,14 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy};
 
 /// A handle that has waited for less takes no place in the queue of a node: few wait then, and they are faster without it.
-const NOT_FEW_AFTER: Duration = Duration::from_millis(100);
+const JOIN_QUEUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Why the next request is sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Trigger {
     /// The lock was free when a node was last read.
     Free,
-    /// Its time has come.
+    /// A timer has fired.
     #[default]
     Time,
 }
@@ -90,7 +100,7 @@ impl<'a> Waiter<'a> {
     pub(crate) async fn wait(&mut self, timing: &Timing) -> Trigger {
         self.free = None;
         loop {
-            if !self.becomes_first(timing).await || !self.comes_up(timing).await {
+            if !self.wait_in_handle(timing).await || !self.wait_in_node_queue(timing).await {
                 return Trigger::Time;
             }
             if let Some(trigger) = self.contend(timing).await {
@@ -99,53 +109,67 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Waits until the next request makes sense; `None` if other handles turn out to go first.
+    /// Stage 1: waits until this call is the first of its handle. `false`: a request is due before that.
+    async fn wait_in_handle(&mut self, timing: &Timing) -> bool {
+        let mut departure = LastDeparture::default();
+        loop {
+            let Rank::Behind(others) = self.place.rank() else { return !self.closing.is_closed() };
+            let now = self.now();
+            let stuck_since = departure.of(others, now);
+            let due = timing.at(timing.poll_behind.saturating_mul(others), stuck_since);
+            if now >= due || self.closing.is_closed() {
+                return false;
+            }
+            // Only a call that becomes first or second is notified, and the tasks of those ahead may not be running.
+            let check_at = timing.at(timing.poll_behind, now).min(due);
+            tokio::select! {
+                biased;
+                () = self.place.moved() => {}
+                () = self.sleep_until(check_at) => {}
+            }
+        }
+    }
+
+    /// Stage 2: waits until at most one other handle goes first, or until those ahead may be gone, since none has left for long. `false`: a
+    /// request is due before that.
+    async fn wait_in_node_queue(&mut self, timing: &Timing) -> bool {
+        self.ticket = self.ticket.take().or_else(|| self.place.take_ticket());
+        let Some(ticket) = self.ticket.as_mut().filter(|ticket| ticket.is_behind()) else {
+            return true;
+        };
+        self.place.contention(Contention::note_queued);
+        while ticket.is_behind() {
+            tokio::select! {
+                biased;
+                () = self.closing.closed() => return false,
+                () = self.nodes.clock.sleep_until(timing.latest) => return false,
+                () = ticket.moved(timing.poll_anyway) => {}
+            }
+        }
+        true
+    }
+
+    /// Stage 3: waits until the lock may be free for this handle; `None` if other handles turn out to go first.
     async fn contend(&mut self, timing: &Timing) -> Option<Trigger> {
         let now = self.now();
-        let [poll, anyway] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
+        let [poll, due] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
         let back_off = self.place.contention(|contention| contention.back_off(now, timing.slot));
         let since = if back_off.is_zero() { Since::Nothing } else { Since::BackOff };
         if !back_off.is_zero() {
-            self.queue_up(timing);
+            self.join_node_queue(timing);
         }
-        let mut state = Phase::BackingOff(back_off, since);
+        let mut phase = Phase::BackingOff(back_off, since);
         loop {
-            state = match state {
+            phase = match phase {
                 Phase::BackingOff(Duration::ZERO, since) => Phase::Watching(since),
                 Phase::BackingOff(pause, since) => {
-                    let end = saturating_add(self.now(), pause).min(anyway);
+                    let end = saturating_add(self.now(), pause).min(due);
                     if self.falls_behind(pending(), end, timing).await {
                         return None;
                     }
-                    self.unless_due(anyway, || Phase::Watching(since))
+                    self.unless_due(due, || Phase::Watching(since))
                 }
-                Phase::Watching(since) => match self.look(anyway, timing.slot).await {
-                    Some((Found::Free, _)) => self.after_free(since, timing),
-                    // A key of another program, perhaps: a request finds out.
-                    Some((Found::Held { left: None, .. }, _)) if timing.is_untried => {
-                        Phase::Asking(Trigger::Time)
-                    }
-                    Some((Found::Held { by, left }, changed)) => {
-                        let is_read = by.are_readers();
-                        self.note_holder(by, since, timing);
-                        let expiry = left.map_or(anyway, |left| saturating_add(self.now(), left));
-                        if self.falls_behind(changed, expiry.min(anyway), timing).await {
-                            return None;
-                        }
-                        // Every extend of a reader is a change: the lock is asked for only when the key is gone.
-                        self.unless_due(anyway, || {
-                            if is_read {
-                                Phase::Watching(Since::Change)
-                            } else {
-                                self.after_change(timing)
-                            }
-                        })
-                    }
-                    None => {
-                        self.sleep_until(poll).await;
-                        Phase::Asking(Trigger::Time)
-                    }
-                },
+                Phase::Watching(since) => self.watch(since, poll, due, timing).await?,
                 Phase::Asking(Trigger::Time) => return Some(Trigger::Time),
                 Phase::Asking(Trigger::Free) => {
                     self.nodes.clock.sleep_until(timing.earliest.min(timing.latest)).await;
@@ -155,23 +179,47 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// This client, as other clients see it.
-    fn own(&self) -> HolderId {
-        HolderId::of_value(self.client.hyphenated().to_string().as_bytes())
+    /// Reads the keys, and waits for a change if the lock is held, until `due` at most. Where no node notifies of changes, it sleeps until `poll`. `None` if other handles turn out to go first.
+    async fn watch(
+        &mut self,
+        since: Since,
+        poll: Instant,
+        due: Instant,
+        timing: &Timing,
+    ) -> Option<Phase> {
+        let Some((found, changed)) = self.read_keys(due, timing.slot).await else {
+            self.sleep_until(poll).await;
+            return Some(Phase::Asking(Trigger::Time));
+        };
+        let Found::Held { by, left } = found else { return Some(self.after_free(since, timing)) };
+        if left.is_none() && timing.is_untried {
+            // A key of another program, perhaps: a request finds out.
+            return Some(Phase::Asking(Trigger::Time));
+        }
+        let has_readers = by.are_readers();
+        self.note_holder(by, since, timing);
+        let expiry = left.map_or(due, |left| saturating_add(self.now(), left));
+        if self.falls_behind(changed, expiry.min(due), timing).await {
+            return None;
+        }
+        // Every extend of a reader is a change: the lock is asked for only when the key is gone.
+        Some(self.unless_due(due, || {
+            if has_readers { Phase::Watching(Since::Change) } else { self.after_change(timing) }
+        }))
     }
 
     /// Takes a place among the handles that wait.
-    fn queue_up(&mut self, timing: &Timing) {
+    fn join_node_queue(&mut self, timing: &Timing) {
         if self.ticket.is_none() {
             let is_crowded = self.place.contention(|contention| contention.is_crowded());
-            let pause = if is_crowded { Duration::ZERO } else { NOT_FEW_AFTER };
+            let pause = if is_crowded { Duration::ZERO } else { JOIN_QUEUE_AFTER };
             let from = saturating_add(timing.started, pause);
             let new = || Ticket::new(self.nodes, self.terms, self.client, self.entropy, from);
             self.ticket = Some(self.place.take_ticket().unwrap_or_else(new));
         }
     }
 
-    /// Waits for `change`, and until `end` at the latest. Returns `true` if other handles turn out to go first.
+    /// Waits for `change` or `end`. Returns `true` if other handles turn out to go first.
     async fn falls_behind(
         &mut self,
         change: impl Future<Output = ()>,
@@ -195,25 +243,6 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Waits until at most one other handle goes first, or until those ahead may be gone, since none has left for long. `false`: a
-    /// request is due before that.
-    async fn comes_up(&mut self, timing: &Timing) -> bool {
-        self.ticket = self.ticket.take().or_else(|| self.place.take_ticket());
-        let Some(ticket) = self.ticket.as_mut().filter(|ticket| ticket.is_behind()) else {
-            return true;
-        };
-        self.place.contention(Contention::note_queued);
-        while ticket.is_behind() {
-            tokio::select! {
-                biased;
-                () = self.closing.closed() => return false,
-                () = self.nodes.clock.sleep_until(timing.latest) => return false,
-                () = ticket.moved(timing.poll_anyway) => {}
-            }
-        }
-        true
-    }
-
     fn now(&self) -> Instant {
         self.nodes.clock.now()
     }
@@ -230,7 +259,7 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// The next state, unless a request is due by now or the handle is closed.
+    /// The next phase, unless a request is due by now or the handle is closed.
     fn unless_due(&self, due: Instant, next: impl FnOnce() -> Phase) -> Phase {
         if self.now() >= due || self.closing.is_closed() {
             return Phase::Asking(Trigger::Time);
@@ -238,6 +267,7 @@ impl<'a> Waiter<'a> {
         next()
     }
 
+    /// The lock is free: asks for it, unless a back-off has to come first.
     fn after_free(&self, since: Since, timing: &Timing) -> Phase {
         let back_off = self.back_off(timing);
         if since == Since::Nothing && !back_off.is_zero() {
@@ -246,6 +276,7 @@ impl<'a> Waiter<'a> {
         Phase::Asking(Trigger::Free)
     }
 
+    /// The keys have changed: asks at once, or backs off and reads them again.
     fn after_change(&self, timing: &Timing) -> Phase {
         let mut back_off = self.back_off(timing);
         if self.choice.is_empty() && self.terms.keys.as_slice().len() > 1 {
@@ -253,9 +284,9 @@ impl<'a> Waiter<'a> {
             back_off = back_off.max(timing.slot);
         }
         // After a denied request the keys are read first, and to find out which of several locks is free.
-        let is_known = self.choice.is_empty()
+        let can_skip_read = self.choice.is_empty()
             && !self.place.contention(|contention| contention.should_probe());
-        if back_off.is_zero() && is_known {
+        if back_off.is_zero() && can_skip_read {
             return Phase::Asking(Trigger::Free);
         }
         Phase::BackingOff(back_off, Since::Change)
@@ -271,9 +302,10 @@ impl<'a> Waiter<'a> {
 
     /// Another client, or another task of this one, holds the lock.
     fn note_holder(&mut self, by: HolderId, since: Since, timing: &Timing) {
-        let rival = (by != self.own()).then_some(by.clone());
+        let own = HolderId::of_value(self.client.hyphenated().to_string().as_bytes());
+        let rival = (by != own).then_some(by.clone());
         if rival.is_some() {
-            self.queue_up(timing);
+            self.join_node_queue(timing);
             if let Some(ticket) = &mut self.ticket {
                 ticket.note_held();
             }
@@ -285,30 +317,9 @@ impl<'a> Waiter<'a> {
         self.place.contention(|contention| contention.note_held(rival, notified));
     }
 
-    /// Waits until this call is the first of its handle. `false`: a request is due before that.
-    async fn becomes_first(&mut self, timing: &Timing) -> bool {
-        let mut departure = LastDeparture::default();
-        loop {
-            let Rank::Behind(others) = self.place.rank() else { return !self.closing.is_closed() };
-            let now = self.now();
-            let stuck_since = departure.of(others, now);
-            let due = timing.at(timing.poll_behind.saturating_mul(others), stuck_since);
-            if now >= due || self.closing.is_closed() {
-                return false;
-            }
-            // Only a call that becomes first or second is notified, and the tasks of those ahead may not be running.
-            let look = timing.at(timing.poll_behind, now).min(due);
-            tokio::select! {
-                biased;
-                () = self.place.moved() => {}
-                () = self.sleep_until(look) => {}
-            }
-        }
-    }
-
     /// The state of the lock, or of the locks that the call can choose from, and what resolves when it may have changed; `None`
     /// where no node notifies of changes.
-    async fn look(
+    async fn read_keys(
         &mut self,
         end: Instant,
         slot: Duration,
@@ -321,9 +332,9 @@ impl<'a> Waiter<'a> {
         if self.choice.is_empty() {
             return Some((Found::longest(found), changed));
         }
-        let look = Look::new(self.choice, &self.terms.keys, &found, self.entropy.unit());
-        self.free = look.free;
-        Some((look.found, changed))
+        let choice = Choice::new(self.choice, &self.terms.keys, &found, self.entropy.unit());
+        self.free = choice.free;
+        Some((choice.found, changed))
     }
 }
 
@@ -337,14 +348,14 @@ impl Drop for Waiter<'_> {
 
 /// What a node says about the locks of a choice.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct Choice {
     /// `Free` if one of them is; else the state of the one that ends first.
     pub(crate) found: Found,
     /// One of those that are free.
     pub(crate) free: Option<usize>,
 }
 
-impl Look {
+impl Choice {
     /// `found` is the state of each key of `all`, which has the keys of every lock in `choice`. `unit`: random, from 0 to below 1,
     /// so that clients that look at the same moment ask for different locks.
     pub(crate) fn new(choice: &[Keys], all: &Keys, found: &[Found], unit: f64) -> Self {
@@ -357,7 +368,7 @@ impl Look {
     }
 }
 
-/// The state of each lock in `choice`; the arguments are those of [`Look::new`].
+/// The state of each lock in `choice`; the arguments are those of [`Choice::new`].
 pub(crate) fn states(choice: &[Keys], all: &Keys, found: &[Found]) -> Vec<Found> {
     let state = |lock: &Keys| {
         let keys = lock.as_slice().iter();
@@ -400,7 +411,7 @@ mod tests {
         let choice = [keys(&["c"]), keys(&["a"]), keys(&["b"]), keys(&["d"])];
         let found = [held(Some(1)), Found::Free, Found::Free, held(None)];
         let chosen = [0.0, 0.49, 0.5, 0.99].map(|unit| {
-            let look = Look::new(&choice, &keys(&["a", "b", "c", "d"]), &found, unit);
+            let look = Choice::new(&choice, &keys(&["a", "b", "c", "d"]), &found, unit);
             assert_eq!(look.found, Found::Free);
             look.free.unwrap()
         });
@@ -410,10 +421,14 @@ mod tests {
     #[test]
     fn a_lock_on_several_names_is_free_only_if_all_of_them_are() {
         let choice = [keys(&["a", "b"]), keys(&["c"])];
-        let look = |found: [Found; 3]| Look::new(&choice, &keys(&["a", "b", "c"]), &found, 0.9);
+        let look = |found: [Found; 3]| Choice::new(&choice, &keys(&["a", "b", "c"]), &found, 0.9);
         assert_eq!(look([Found::Free, Found::Free, held(None)]).free, Some(0));
         let all_held = look([Found::Free, held(Some(9)), held(Some(5))]);
-        assert_eq!(all_held, Look { found: held(Some(5)), free: None }, "the one that ends first");
+        assert_eq!(
+            all_held,
+            Choice { found: held(Some(5)), free: None },
+            "the one that ends first"
+        );
         assert_eq!(look([held(None), Found::Free, held(Some(5))]).found, held(Some(5)));
         assert_eq!(look([held(None), Found::Free, held(None)]).found, held(None));
     }
