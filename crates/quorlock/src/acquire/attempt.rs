@@ -210,7 +210,7 @@ impl Client {
     }
 
     /// A place in the queue of the calls on this handle that wait for these keys.
-    pub(crate) fn turn<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
+    pub(crate) fn waiter<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
         let keys = &params.terms.keys;
         Waiter {
             nodes: &self.nodes,

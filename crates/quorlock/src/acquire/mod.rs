@@ -1,12 +1,19 @@
 //! How a lock is acquired: attempts until one succeeds or the caller's limit is over.
+//!
+//! - [`Client::lock`] makes the first attempt, which is all that a free lock needs.
+//!   [`Client::wait_and_retry`] is the loop for all later ones, and [`Client::time_out`] its end.
+//! - [`Client::try_lock`] makes one attempt. After a denial, `contest.rs` finds out whether another
+//!   client holds the lock or only asked at the same moment.
+//! - For `any_of`, [`Client::choose`] picks the lock that each attempt asks for.
 
 mod attempt;
 mod contest;
 pub(crate) mod round;
+mod take_up;
 mod together;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::join;
 
@@ -15,22 +22,16 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::hold::keeper::AutoExtend;
-use crate::hold::{Acquired, HeldLease};
 use crate::holders::Holder;
-use crate::lease::Lease;
-use crate::observe::Event;
 use crate::quorum::message::Access;
-use crate::quorum::node::FIRST_CONNECTIONS;
-use crate::quorum::terms::{Terms, Validity};
-use crate::release_report::ReleaseReport;
+use crate::quorum::terms::Terms;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
 use crate::wait::{Trigger, Waiter, nth};
 
-/// How many times as long as an acquire the nodes have at least to report who holds the lock, also if the limit of the caller is
-/// over before.
-const PATIENCE: u32 = 2;
+/// The nodes get this many round trips to report who holds the lock, even past the caller's limit.
+const REPORT_ROUND_TRIPS: u32 = 2;
 
 /// A request for a lock whose input has been checked.
 #[derive(Clone, Debug)]
@@ -43,17 +44,26 @@ pub(crate) struct LockParams {
     pub(crate) auto_extend: AutoExtend,
 }
 
+impl LockParams {
+    /// The locks of which one will do.
+    pub(crate) fn locks(&self) -> &[Keys] {
+        self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.terms.keys))
+    }
+}
+
 /// How a call waits between its attempts.
 #[derive(Default)]
 struct Waiting<'a> {
     /// Its place in the queue, where another client holds the lock.
-    turn: Option<Waiter<'a>>,
+    waiter: Option<Waiter<'a>>,
     /// Why the last attempt was made.
     trigger: Trigger,
 }
 
 impl Client {
     /// Acquires a lock, and waits for it while another client holds it.
+    ///
+    /// The first attempt stands outside of the loop, so that a free lock sets up nothing for waiting.
     pub(crate) async fn lock(self: &Arc<Self>, params: &LockParams) -> Result<Guard, Error> {
         let started = self.nodes.clock.now();
         self.check_open()?;
@@ -64,13 +74,11 @@ impl Client {
         let is_contended =
             !is_reader && self.queues.is_contended(&params.terms.keys, started, slot(round_trip));
         if is_contended && self.has_time_to_queue(params, round_trip) {
+            // An attempt now would overtake those that wait.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
         }
-        let chosen = if params.choice.is_some() {
-            self.choose(params, self.usual_choice(params))
-        } else {
-            None
-        };
+        let choose = |_| self.choose(params, self.usual_choice(params));
+        let chosen = params.choice.as_ref().and_then(choose);
         let asked = chosen.as_deref().unwrap_or(params);
         let first = if self.nodes.are_settled() {
             self.attempt(asked, asked.terms.time_limit, started).await
@@ -140,9 +148,10 @@ impl Client {
             self.wait(params, &failure, &timing, poll_at, &mut waiting).await?;
             self.check_open()?;
             let now = clock.now();
-            let cut = pacing.limit.cut(time_limit, now);
-            let chosen = self.choose(params, waiting.turn.as_ref().and_then(|turn| turn.free));
-            match self.attempt(chosen.as_deref().unwrap_or(params), cut, now).await {
+            // Near the caller's limit, an attempt gets only the time that is left.
+            let time = pacing.limit.cut(time_limit, now);
+            let chosen = self.choose(params, waiting.waiter.as_ref().and_then(|it| it.free));
+            match self.attempt(chosen.as_deref().unwrap_or(params), time, now).await {
                 Ok(guard) => {
                     self.note_acquired(params);
                     return Ok(guard);
@@ -151,7 +160,7 @@ impl Client {
                     if !new.is_denied() {
                         waiting.trigger = Trigger::Time;
                     }
-                    if cut >= time_limit || !new.is_less_informative(pacing.is_untried) {
+                    if time >= time_limit || !new.is_less_informative(pacing.is_untried) {
                         failure = new;
                     }
                 }
@@ -171,47 +180,22 @@ impl Client {
     ) -> Result<(), Error> {
         let AcquireFailure::Denied { by, held_back, .. } = *failure else {
             // Only a lock that another client holds is waited for in turn.
-            waiting.turn = None;
+            waiting.waiter = None;
             return self.unless_closed(self.nodes.clock.sleep_until(poll_at)).await;
         };
         if params.terms.access == Access::Shared {
             self.wait_together(params, timing, by, held_back).await;
         } else {
-            let turn = waiting.turn.get_or_insert_with(|| self.turn(params));
-            turn.note_denial(by, waiting.trigger);
-            waiting.trigger = turn.wait(timing).await;
+            let waiter = waiting.waiter.get_or_insert_with(|| self.waiter(params));
+            waiter.note_denial(by, waiting.trigger);
+            waiting.trigger = waiter.wait(timing).await;
         }
         Ok(())
     }
 
-    /// Acquires a lock if it is free; `None` if another client holds it.
-    pub(crate) async fn try_lock(
-        self: &Arc<Self>,
-        params: &LockParams,
-    ) -> Result<Option<Guard>, Error> {
-        self.check_open()?;
-        self.connect(self.needed(params), None).await;
-        self.try_connected(params).await
-    }
-
-    /// The same where the nodes are connected.
-    async fn try_connected(self: &Arc<Self>, params: &LockParams) -> Result<Option<Guard>, Error> {
-        if params.choice.is_some() {
-            return Box::pin(self.try_any(params)).await;
-        }
-        let now = self.nodes.clock.now();
-        match self.attempt(params, params.terms.time_limit, now).await {
-            Ok(guard) => Ok(Some(guard)),
-            // The tasks that read have made this attempt together, and its undo is done.
-            Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
-            // Boxed: most locks are free.
-            Err(failure) => self.unless_closed(Box::pin(self.contest(params, failure))).await?,
-        }
-    }
-
     /// Waits until the caller's limit is over (`end`), and returns the error of the call that began at `started`. If the lock was denied
     /// although no client holds it, others ask for it at the same moment: then it is decided first who gets it.
-    pub(crate) async fn time_out(
+    async fn time_out(
         self: &Arc<Self>,
         params: &LockParams,
         mut failure: AcquireFailure,
@@ -246,8 +230,9 @@ impl Client {
         Err(error)
     }
 
+    /// Who holds the lock, for [`Error::Held`]. Empty if the nodes do not report it in time.
     async fn holders_for_error(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
-        let patience = slot(self.round_trip.average().saturating_mul(PATIENCE));
+        let patience = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
         // The average may be that of locks with a far longer TTL, on slower nodes.
         let patience = patience.min(params.terms.time_limit);
         let end = saturating_add(self.nodes.clock.now(), patience).max(end);
@@ -255,68 +240,29 @@ impl Client {
         holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
     }
 
-    /// Holds the lease once a quorum has extended it.
-    pub(crate) async fn take_up(&self, lease: &Lease) -> Result<Guard, Error> {
-        let were_settled = self.nodes.are_settled();
-        let end = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
-        match self.try_take_up(lease).await {
-            // The nodes that hold the lease may be among those that were still connecting.
-            Err(Error::NoQuorum { .. }) if !were_settled => {
-                self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
-                self.try_take_up(lease).await
-            }
-            outcome => outcome,
-        }
-    }
-
-    async fn try_take_up(&self, lease: &Lease) -> Result<Guard, Error> {
-        let (held, validity) = self.adopt(lease).await?;
-        let (validity, auto_extend) = if lease.is_kept {
-            (validity, AutoExtend::Extended)
-        } else {
-            (validity.zero(), AutoExtend::OneTtl)
-        };
-        // Even a lease at the end of its maximum hold time needs a quorum: that another process held it proves nothing here.
-        if let Err(error) = held.extend_on_quorum(validity).await {
-            if matches!(error, Error::Lost { .. }) {
-                // Some nodes may just have extended it, and no process will resume it any more.
-                drop(held.releasing(self.nodes.clock.now()));
-            }
-            return Err(error);
-        }
-        let (resources, valid_for) = (held.life.resources().clone(), held.life.valid_for());
-        let now = self.nodes.clock.now();
-        let guard = self.guard(Arc::new(held), auto_extend, now);
-        self.nodes.events.emit(|| Event::TakenUp { resources, valid_for });
-        Ok(guard)
-    }
-
-    /// Releases the lease.
-    pub(crate) async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
-        let (held, _) = self.adopt(lease).await?;
-        Ok(held.releasing(self.nodes.clock.now()).report().await)
-    }
-
-    /// The lease as if it had been acquired here and not extended yet.
-    async fn adopt(&self, lease: &Lease) -> Result<(HeldLease, Validity), Error> {
+    /// Acquires a lock if it is free; `None` if another client holds it.
+    pub(crate) async fn try_lock(
+        self: &Arc<Self>,
+        params: &LockParams,
+    ) -> Result<Option<Guard>, Error> {
         self.check_open()?;
-        self.connect(self.nodes.quorum(), None).await;
-        let nodes = &self.nodes;
-        let mut terms = self.settings.terms(lease.resources.clone(), Some(lease.ttl))?;
-        let validity = terms.validity;
-        let (now, wall) = (nodes.clock.now(), nodes.clock.wall());
-        let left = |until: SystemTime| until.duration_since(wall).unwrap_or_default();
-        // As much as was left when it was written: the time of day may have been set since, or differ between the machines.
-        let free_in = lease.free_in.or_else(|| lease.free_at.map(left));
-        terms.hold_at_least = free_in.unwrap_or_default().min(lease.lasts);
-        // The wall clocks of two machines may differ, but no lease is valid for longer than its TTL allows.
-        let until = saturating_add(now, left(lease.until).min(validity.length()));
-        let acquired = Acquired::continued(&lease.token, now, until, nodes.all());
-        let acquired = Acquired { fencing: lease.fencing, ..acquired };
-        let max_hold = lease.hold_until.map(left);
-        let held = HeldLease::new(nodes, terms, acquired, max_hold, &self.entropy);
-        held.outlast(lease.lasts);
-        Ok((held, validity))
+        self.connect(self.needed(params), None).await;
+        self.try_connected(params).await
+    }
+
+    /// The same where the nodes are connected.
+    async fn try_connected(self: &Arc<Self>, params: &LockParams) -> Result<Option<Guard>, Error> {
+        if params.choice.is_some() {
+            return Box::pin(self.try_any(params)).await;
+        }
+        let now = self.nodes.clock.now();
+        match self.attempt(params, params.terms.time_limit, now).await {
+            Ok(guard) => Ok(Some(guard)),
+            // The tasks that read have made this attempt together, and its undo is done.
+            Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
+            // Boxed: most locks are free.
+            Err(failure) => self.unless_closed(Box::pin(self.contest(params, failure))).await?,
+        }
     }
 
     /// The request for one of the locks that the call can choose from: for `preferred`, or any. `None` where there is no choice.
@@ -377,11 +323,4 @@ impl Client {
 /// Whether one of these clients holds a name of `lock`.
 pub(crate) fn is_held(lock: &Keys, holders: &[Holder]) -> bool {
     lock.resources().names().any(|name| holders.iter().any(|holder| holder.resource == name))
-}
-
-impl LockParams {
-    /// The locks of which one will do.
-    pub(crate) fn locks(&self) -> &[Keys] {
-        self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.terms.keys))
-    }
 }
