@@ -1,20 +1,28 @@
 //! The check of a server: may this node grant new locks? It is made on each connect, and again
 //! whenever the answer may have changed.
 //!
+//! # The membership record
+//!
 //! A node that has restarted or lost its data may have forgotten locks that are still held. The
 //! membership record, a key on the node, shows it: the record names the server process and its
 //! data, and since when the node has known every lock. If it names another process, the node is in
 //! quarantine for `max_ttl`, after which no forgotten lock can still be valid.
+//!
+//! # The check
+//!
+//! [`Checker::check`] runs the script, [`Joined`] is its answer, and [`Checker::judge`] decides.
 //!
 //! A script makes the check and writes the record (`join.lua`), so that two clients cannot record
 //! two different starts. After the check the record is tracked: the server reports its next change,
 //! and a grant counts only if none was reported before it. Where the server cannot report changes,
 //! each acquire has the node compare the record (`same_process.lua`), or the client does.
 //!
+//! # A name that changes its server
+//!
 //! The name of a node can lead from server A to B and back to A, which never stopped. The
 //! membership record of A is still its own, so A seems to know every lock, but it knows none that B
 //! has granted. Only clients that knew B can notice this. Servers' clocks may differ, so a client
-//! compares spans: for how long A has had its record, and for how long B has not been heard of.
+//! compares spans: for how long A has had its record, and for how long B has not been heard of ([`LastServer::came_after`]).
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -36,34 +44,12 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
 /// How often the record is read before its changes are left to the node: if it changes all the time, each acquire compares it.
-const TRIES: usize = 3;
+const MAX_TRIES: usize = 3;
 
 /// How the last part of the answer begins if the node may have forgotten locks.
 const FORGOT: &str = "forgot ";
 
-/// The server process that serves each node of a handle. One process must not serve two nodes (how-it-works.md H12).
-#[derive(Debug, Default)]
-pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
-
-impl Servers {
-    /// Notes the process of node `index`. Returns false if it serves another node already.
-    fn claim(&self, index: usize, run_id: &str) -> bool {
-        let mut all = lock(&self.0);
-        all.retain(|(known, _)| *known != index);
-        let is_free = all.iter().all(|(_, known)| known != run_id);
-        if is_free {
-            all.push((index, run_id.to_owned()));
-        }
-        is_free
-    }
-
-    /// Node `index` is served by no process any more.
-    pub(crate) fn forget(&self, index: usize) {
-        lock(&self.0).retain(|(known, _)| *known != index);
-    }
-}
-
-/// What a node is checked against.
+/// Checks one node against the settings of this client.
 #[derive(Debug)]
 pub(crate) struct Checker {
     pub(crate) assertion: Assertion,
@@ -112,6 +98,8 @@ enum Tracking {
 impl Checker {
     /// Checks the node on `connection`, and has the server report the next change of its membership record.
     ///
+    /// The script runs again if this client has a [`Claim`] on the record that it found, or if the record may have changed meanwhile.
+    ///
     /// `own_record` is the record as this client wrote it, to have the quarantine counted from the start of the process.
     pub(crate) async fn check(
         &self,
@@ -119,7 +107,7 @@ impl Checker {
         node: &NodeCore,
         own_record: Option<&str>,
     ) -> NodeCheck {
-        // The next try finds what an earlier one wrote.
+        // Kept over all tries, since a later one finds the record that an earlier one wrote.
         let (mut written, mut has_forgotten) = (None, false);
         let mut claim = own_record.map(|record| Claim::Own(record.to_owned()));
         // Who may use a record with another `max_ttl`.
@@ -127,8 +115,9 @@ impl Checker {
         let mut tries = 0;
         loop {
             let (asked, changes) = (node.clock.now(), connection.invalidations.changes());
-            let (check, is_late) = match self.join(connection, claim.as_ref()).await {
+            let (check, is_late) = match self.run_script(connection, claim.as_ref()).await {
                 Err(failure) => (NodeCheck::failed(failure, changes), false),
+                // A record with another `max_ttl` may be replaced if none of its clients is left.
                 Ok((joined, _)) if users.is_none() && self.has_other_max_ttl(&joined) => {
                     users = Some(clients_that_agree(connection, node).await);
                     if users == Some(Others::None) {
@@ -136,6 +125,7 @@ impl Checker {
                     }
                     continue;
                 }
+                // Another server has been this node in between: the quarantine begins anew.
                 Ok((joined, _)) if self.is_outdated(&joined, node) => {
                     claim = Some(Claim::Outdated(joined.record));
                     continue;
@@ -149,15 +139,13 @@ impl Checker {
                         written = Some(joined.record.clone());
                     }
                     let is_late = tracking == Tracking::Late && joined.is_accepted();
-                    let eligibility = self.judge(&joined, users, node.clock.now());
+                    let server = || Box::new(LastServer { record: joined.record.clone(), asked });
                     let check = NodeCheck {
-                        eligibility,
+                        eligibility: self.judge(&joined, users, node.clock.now()),
                         eviction_policy: joined.may_evict().then(|| joined.policy.clone()),
                         wrote_record: written.as_ref() == Some(&joined.record),
                         has_forgotten,
-                        server: joined
-                            .is_accepted()
-                            .then(|| Box::new(LastServer { record: joined.record.clone(), asked })),
+                        server: joined.is_accepted().then(server),
                         view: self.view(joined, tracking, changes),
                     };
                     (check, is_late)
@@ -165,7 +153,7 @@ impl Checker {
             };
             tries += 1;
             let is_current = !is_late && connection.invalidations.changes() == changes;
-            if is_current || tries == TRIES {
+            if is_current || tries == MAX_TRIES {
                 return check;
             }
         }
@@ -182,35 +170,35 @@ impl Checker {
     }
 
     /// Runs the script and reads the record behind it with tracking on: one round trip, if the server knows the script.
-    async fn join(
+    async fn run_script(
         &self,
         connection: &Connection,
         claim: Option<&Claim>,
     ) -> Result<(Joined, Tracking), Failure> {
         let pipeline = &connection.pipeline;
         let join = |form| pipeline.ask(command::join(form, &self.assertion, claim, None));
-        // What the server will report a change of.
+        // The record as it was read with tracking on, if the server tracks it.
         let mut tracked = None;
         let mut answer = if connection.greeting == Greeting::Minimal {
             join(Form::SetOrEvalsha).await
         } else {
-            let tracking = pipeline.ask(words(&["CLIENT", "TRACKING", "ON", "OPTIN"]));
+            let enable = pipeline.ask(words(&["CLIENT", "TRACKING", "ON", "OPTIN"]));
             let record = read_tracked(pipeline, &self.assertion.marker);
-            let (tracking, answer, record) =
-                join3(tracking, join(Form::SetOrEvalsha), record).await;
-            // With the older protocol a server accepts the order, and reports nothing.
-            if tracking.is_ok() && connection.protocol != ProtocolVersion::RESP2 {
+            let (enabled, answer, record) = join3(enable, join(Form::SetOrEvalsha), record).await;
+            // With the older protocol a server accepts the command, and reports nothing.
+            if enabled.is_ok() && connection.protocol != ProtocolVersion::RESP2 {
                 tracked = record.ok();
             }
             answer
         };
+        // Set where the script has to be sent again, after the record was read.
         let mut tracking = None;
         if answer.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
             answer = join(Form::Eval).await;
             tracking = Some(Tracking::Late);
         }
         if answer.as_ref().is_err_and(is_forbidden_in_scripts) {
-            answer = self.join_without_info(pipeline, claim).await;
+            answer = self.run_script_without_info(pipeline, claim).await;
             tracking = Some(Tracking::UnsupportedWithoutInfo);
         }
         let joined = Joined::read(&answer.map_err(check_failure)?)?;
@@ -224,7 +212,7 @@ impl Checker {
 
     /// The check where no script may read `INFO`: the script gets what the client has read. Then the client reads it again,
     /// to be sure that the same process has run the script.
-    async fn join_without_info(
+    async fn run_script_without_info(
         &self,
         pipeline: &NodePipeline,
         claim: Option<&Claim>,
@@ -248,6 +236,7 @@ impl Checker {
         self.assertion.other_max_ttl(&joined.record).is_some()
     }
 
+    /// Whether the node is refused, in quarantine, or may grant locks. `users`: the clients that may still use a record with another `max_ttl`.
     fn judge(&self, joined: &Joined, users: Option<Others>, now: Instant) -> Eligibility {
         let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
         let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
@@ -283,6 +272,7 @@ impl Checker {
         Eligibility::Quarantined { until, reason }
     }
 
+    /// What later grants on this connection are checked against.
     fn view(&self, joined: Joined, tracking: Tracking, changes: u64) -> RecordView {
         let record = joined.is_accepted().then(|| {
             Arc::new(ExpectedRecord {
@@ -311,7 +301,7 @@ struct Joined {
     /// The eviction policy.
     policy: String,
     /// Whether the server's memory is limited.
-    has_limit: bool,
+    has_maxmemory: bool,
     record: String,
     /// For how long the node has known every lock, or if the record expires, how long until it is replaced.
     span: Duration,
@@ -336,17 +326,15 @@ impl Joined {
         };
         let text = |value| text(value).ok_or_else(unclear);
         let from = text(from)?;
-        let (has_forgotten, from) = match from.strip_prefix(FORGOT) {
-            Some(from) => (true, from),
-            None => (false, &*from),
-        };
+        let has_forgotten = from.starts_with(FORGOT);
+        let from = from.strip_prefix(FORGOT).unwrap_or(&from);
         Ok(Self {
             state: text(state)?,
             run_id: text(run_id)?,
             policy: Some(text(policy)?)
                 .filter(|policy| !policy.is_empty())
                 .unwrap_or_else(|| "which `INFO` does not tell".to_owned()),
-            has_limit: text(memory)? != "0",
+            has_maxmemory: text(memory)? != "0",
             record: text(record)?,
             span: Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?),
             uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
@@ -386,7 +374,7 @@ impl Joined {
 
     /// Whether the server can delete locks to make room.
     fn may_evict(&self) -> bool {
-        self.has_limit && self.policy != "noeviction"
+        self.has_maxmemory && self.policy != "noeviction"
     }
 }
 
@@ -395,6 +383,28 @@ pub(crate) fn text(value: &Value) -> Option<String> {
         Value::BulkString(bytes) => String::from_utf8(bytes.clone()).ok(),
         Value::SimpleString(text) => Some(text.clone()),
         _ => None,
+    }
+}
+
+/// The server process that serves each node of a handle. One process must not serve two nodes (how-it-works.md H12).
+#[derive(Debug, Default)]
+pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
+
+impl Servers {
+    /// Notes the process of node `index`. Returns false if it serves another node already.
+    fn claim(&self, index: usize, run_id: &str) -> bool {
+        let mut all = lock(&self.0);
+        all.retain(|(known, _)| *known != index);
+        let is_free = all.iter().all(|(_, known)| known != run_id);
+        if is_free {
+            all.push((index, run_id.to_owned()));
+        }
+        is_free
+    }
+
+    /// Node `index` is served by no process any more.
+    pub(crate) fn forget(&self, index: usize) {
+        lock(&self.0).retain(|(known, _)| *known != index);
     }
 }
 
@@ -418,13 +428,13 @@ impl LastServer {
         now: Instant,
         durability: Durability,
     ) -> bool {
-        let (Some((before, since)), Some((process, again))) = (parts(&self.record), parts(record))
+        let (Some((own, own_since)), Some((other, since))) = (parts(&self.record), parts(record))
         else {
             return false;
         };
         // A restart with all data changes the process in the record, but not the moment.
-        let has_restarted = durability == Durability::AllOrNothing && since == again;
-        run_id(before) != run_id(process)
+        let has_restarted = durability == Durability::AllOrNothing && own_since == since;
+        run_id(own) != run_id(other)
             && !has_restarted
             && known_for > now.saturating_duration_since(self.asked)
     }
@@ -435,7 +445,7 @@ impl LastServer {
 pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
     match (parts(before), parts(record)) {
         // An earlier moment only means that the quarantine was shortened.
-        (Some((process, since)), Some((same, again))) => process != same || again > since,
+        (Some((old, old_since)), Some((new, new_since))) => old != new || new_since > old_since,
         _ => true,
     }
 }
