@@ -1,4 +1,16 @@
-//! The requests that callers configure and await, with their settings and the checks of these.
+//! The requests that callers configure and await.
+//!
+//! Every kind of request holds [`RequestOptions`]. Its setters change them, and awaiting it calls
+//! [`RequestOptions::send`], which checks them and calls `Client::lock` or `Client::try_lock`.
+//!
+//! A request has only the setters that make sense for it. Macros write them, so that plain, fenced
+//! and blocking requests share one text:
+//!
+//! | macro | methods | for requests that |
+//! |---|---|---|
+//! | `common_setters!` | `ttl`, `max_hold`, `without_keeper` | are of any kind |
+//! | `hold_at_least_setter!` | `hold_at_least` | exclude all other clients |
+//! | `wait_for_setter!` | `wait_for` | wait |
 
 use std::fmt;
 use std::future::ready;
@@ -70,12 +82,76 @@ impl<T> Fenceable for Request<T> {
     type Token = ();
 }
 
+macro_rules! common_setters {
+    () => {
+        /// Sets the time to live of the lock on the nodes. Default: the handle's [`ttl`](crate::Builder::ttl).
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn ttl(mut self, ttl: Duration) -> Self {
+            self.options().ttl = Some(ttl);
+            self
+        }
+
+        /// Sets the longest time for which the lock is held, extends included, for work that may hang. Then the lock is lost.
+        /// Default: the handle's [`max_hold`](crate::Builder::max_hold). Zero is refused.
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn max_hold(mut self, max_hold: Duration) -> Self {
+            self.options().max_hold = Some(max_hold);
+            self
+        }
+
+        /// Does not extend the lock in the background: it is lost after one TTL unless [`Guard::extend`](crate::Guard::extend) is
+        /// called.
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn without_keeper(mut self) -> Self {
+            self.options().auto_extend = AutoExtend::OneTtl;
+            self
+        }
+    };
+}
+
+macro_rules! hold_at_least_setter {
+    () => {
+        /// Keeps other clients from the lock for at least this long, even if it is released earlier: for a short job that several
+        /// machines start, each a moment after the other. Default: zero, so that a released lock is free at once. Refused if
+        /// [`max_ttl`](crate::Builder::max_ttl) does not allow it.
+        ///
+        /// The time counts from when the lock was acquired, on a clock that no change of the time of day moves. A lock that is
+        /// released, dropped or [downgraded](crate::Guard::downgrade) before its end expires then, also if this process dies. A lock
+        /// that is [transferred](crate::Guard::into_lease) may stay for longer, by as long as that took.
+        /// [`Guard::release_now`](crate::Guard::release_now) frees it at once, for work that failed.
+        ///
+        /// It does not replace a record of what was done: a node that restarts forgets the lock, and grants it again one
+        /// `max_ttl` later.
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn hold_at_least(mut self, time: Duration) -> Self {
+            self.options().hold_at_least = time;
+            self
+        }
+    };
+}
+
+macro_rules! wait_for_setter {
+    () => {
+        /// Sets how long to wait while another client holds the lock, or too few nodes can be reached. Default: the handle's
+        /// [`wait_for`](crate::Builder::wait_for).
+        ///
+        /// At least one request is sent, and has its full time limit, even if this is shorter; on a new handle the nodes are
+        /// also connected first. Zero sends one request, [`Duration::MAX`] waits without limit.
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn wait_for(mut self, limit: Duration) -> Self {
+            self.options().wait_for = Some(limit);
+            self
+        }
+    };
+}
+
+#[cfg(feature = "blocking")]
+pub(crate) use {common_setters, hold_at_least_setter, wait_for_setter};
+
 impl LockRequest {
-    settings_of_all!();
-
-    settings_of_one_holder!();
-
-    settings_of_waiting!();
+    common_setters!();
+    hold_at_least_setter!();
+    wait_for_setter!();
 
     /// Requests a [fencing token](FencingToken) with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -125,9 +201,8 @@ impl IntoFuture for LockRequest {
 }
 
 impl TryLockRequest {
-    settings_of_all!();
-
-    settings_of_one_holder!();
+    common_setters!();
+    hold_at_least_setter!();
 
     /// Requests a [fencing token](FencingToken) with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -174,9 +249,8 @@ impl IntoFuture for TryLockRequest {
 }
 
 impl ReadRequest {
-    settings_of_all!();
-
-    settings_of_waiting!();
+    common_setters!();
+    wait_for_setter!();
 
     /// Acquires the lock for reading, runs `work` while it is held, releases it, and returns the output of `work`. See
     /// [`LockRequest::run`](crate::LockRequest::run).
@@ -212,7 +286,7 @@ impl IntoFuture for ReadRequest {
 }
 
 impl TryReadRequest {
-    settings_of_all!();
+    common_setters!();
 
     /// Runs `work` while the lock is held for reading, if no other client holds it alone, and returns the output. Else `None`:
     /// `work` was not started.
@@ -248,11 +322,9 @@ impl<T> Fenced<Request<T>> {
 }
 
 impl Fenced<LockRequest> {
-    settings_of_all!();
-
-    settings_of_one_holder!();
-
-    settings_of_waiting!();
+    common_setters!();
+    hold_at_least_setter!();
+    wait_for_setter!();
 
     /// Acquires the lock, calls `work` with its fencing token, and releases the lock when the returned future has ended. Returns
     /// the output of that future.
@@ -297,9 +369,8 @@ impl IntoFuture for Fenced<LockRequest> {
 }
 
 impl Fenced<TryLockRequest> {
-    settings_of_all!();
-
-    settings_of_one_holder!();
+    common_setters!();
+    hold_at_least_setter!();
 
     /// Calls `work` with the fencing token if the lock is free, runs the future that it returns, and returns its output. `None`
     /// if another client holds the lock: `work` was not called.
@@ -442,69 +513,3 @@ fn check_hold_at_least(
     }
     Ok(hold_at_least)
 }
-
-macro_rules! settings_of_all {
-    () => {
-        /// Sets the time to live of the lock on the nodes. Default: the handle's [`ttl`](crate::Builder::ttl).
-        #[must_use = "a request does nothing until it is sent"]
-        pub fn ttl(mut self, ttl: Duration) -> Self {
-            self.options().ttl = Some(ttl);
-            self
-        }
-
-        /// Sets the longest time for which the lock is held, extends included, for work that may hang. Then the lock is lost.
-        /// Default: the handle's [`max_hold`](crate::Builder::max_hold). Zero is refused.
-        #[must_use = "a request does nothing until it is sent"]
-        pub fn max_hold(mut self, max_hold: Duration) -> Self {
-            self.options().max_hold = Some(max_hold);
-            self
-        }
-
-        /// Does not extend the lock in the background: it is lost after one TTL unless [`Guard::extend`](crate::Guard::extend) is
-        /// called.
-        #[must_use = "a request does nothing until it is sent"]
-        pub fn without_keeper(mut self) -> Self {
-            self.options().auto_extend = AutoExtend::OneTtl;
-            self
-        }
-    };
-}
-pub(crate) use settings_of_all;
-
-macro_rules! settings_of_one_holder {
-    () => {
-        /// Keeps other clients from the lock for at least this long, even if it is released earlier: for a short job that several
-        /// machines start, each a moment after the other. Default: zero, so that a released lock is free at once. Refused if
-        /// [`max_ttl`](crate::Builder::max_ttl) does not allow it.
-        ///
-        /// The time counts from when the lock was acquired, on a clock that no change of the time of day moves. A lock that is
-        /// released, dropped or [downgraded](crate::Guard::downgrade) before its end expires then, also if this process dies. A lock
-        /// that is [transferred](crate::Guard::into_lease) may stay for longer, by as long as that took.
-        /// [`Guard::release_now`](crate::Guard::release_now) frees it at once, for work that failed.
-        ///
-        /// It does not replace a record of what was done: a node that restarts forgets the lock, and grants it again one
-        /// `max_ttl` later.
-        #[must_use = "a request does nothing until it is sent"]
-        pub fn hold_at_least(mut self, time: Duration) -> Self {
-            self.options().hold_at_least = time;
-            self
-        }
-    };
-}
-pub(crate) use settings_of_one_holder;
-
-macro_rules! settings_of_waiting {
-    () => {
-        /// Sets how long to wait while another client holds the lock, or too few nodes can be reached. Default: the handle's
-        /// [`wait_for`](crate::Builder::wait_for).
-        ///
-        /// At least one request is sent, and has its full time limit, even if this is shorter; on a new handle the nodes are
-        /// also connected first. Zero sends one request, [`Duration::MAX`] waits without limit.
-        #[must_use = "a request does nothing until it is sent"]
-        pub fn wait_for(mut self, limit: Duration) -> Self {
-            self.options().wait_for = Some(limit);
-            self
-        }
-    };
-}
-pub(crate) use settings_of_waiting;

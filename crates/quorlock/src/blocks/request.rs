@@ -16,7 +16,7 @@ use crate::quorum::fencing::FencingToken;
 use crate::release_report::ReleaseReport;
 use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
-    settings_of_all, settings_of_one_holder, settings_of_waiting,
+    common_setters, hold_at_least_setter, wait_for_setter,
 };
 use crate::work::Once;
 
@@ -27,11 +27,9 @@ impl<T> Blocking<Request<T>> {
 }
 
 impl BlockingLockRequest {
-    settings_of_all!();
-
-    settings_of_one_holder!();
-
-    settings_of_waiting!();
+    common_setters!();
+    hold_at_least_setter!();
+    wait_for_setter!();
 
     /// Requests a [fencing token](crate::FencingToken) with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -118,9 +116,8 @@ impl BlockingLockRequest {
 }
 
 impl BlockingTryLockRequest {
-    settings_of_all!();
-
-    settings_of_one_holder!();
+    common_setters!();
+    hold_at_least_setter!();
 
     /// Requests a [fencing token](crate::FencingToken) with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -150,9 +147,8 @@ impl BlockingTryLockRequest {
 }
 
 impl BlockingReadRequest {
-    settings_of_all!();
-
-    settings_of_waiting!();
+    common_setters!();
+    wait_for_setter!();
 
     /// Acquires the lock for reading, and blocks this thread until then.
     ///
@@ -178,7 +174,7 @@ impl BlockingReadRequest {
 }
 
 impl BlockingTryReadRequest {
-    settings_of_all!();
+    common_setters!();
 
     /// Acquires the lock for reading if no other client holds it alone; else `None`.
     ///
@@ -209,11 +205,9 @@ impl<T> Fenced<Blocking<Request<T>>> {
 }
 
 impl Fenced<BlockingLockRequest> {
-    settings_of_all!();
-
-    settings_of_one_holder!();
-
-    settings_of_waiting!();
+    common_setters!();
+    hold_at_least_setter!();
+    wait_for_setter!();
 
     /// Acquires the lock with a fencing token, and blocks this thread until then.
     ///
@@ -255,9 +249,8 @@ impl Fenced<BlockingLockRequest> {
 }
 
 impl Fenced<BlockingTryLockRequest> {
-    settings_of_all!();
-
-    settings_of_one_holder!();
+    common_setters!();
+    hold_at_least_setter!();
 
     /// Acquires the lock with a fencing token if it is free; `None` if another client holds it.
     ///
