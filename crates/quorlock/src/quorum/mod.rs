@@ -1,5 +1,11 @@
-//! Sends one request to all nodes at once, and returns the replies in the order of arrival, each as
-//! a vote.
+//! Sends one request to all nodes at once, and counts their replies as votes.
+//!
+//! Every round, whether it acquires, extends or releases, has the same three steps:
+//!
+//! 1. [`Nodes::ask`] queues the request for each node, and returns a [`Broadcast`].
+//! 2. [`Broadcast::until`] passes each reply to a closure of the round, in the order of arrival. In
+//!    between, replies wait in an [`Inbox`], which wakes the task only when they may decide.
+//! 3. The closure records the reply in a [`Ballot`], and ends the wait once that has a [`Verdict`].
 
 pub(crate) mod fencing;
 pub(crate) mod membership;
@@ -134,7 +140,7 @@ impl Nodes {
         }
     }
 
-    /// The reports of all nodes that answer by `end`.
+    /// Who holds `keys`, as all nodes report it that answer by `end`.
     ///
     /// # Errors
     ///
@@ -190,8 +196,8 @@ impl Broadcast {
 
     /// Sends one more request to one node. Its reply arrives among the others.
     pub(crate) fn ask_one(&mut self, index: usize, request: NodeRequest) {
-        let another = Arc::new(self.inbox.another(request));
-        self.nodes.list[index].ask(ReplyTo::inbox(&another, index));
+        let inbox = Arc::new(self.inbox.for_follow_up(request));
+        self.nodes.list[index].ask(ReplyTo::inbox(&inbox, index));
     }
 
     /// Sends the same request again to some nodes. Replies that are still to come are not lost.
@@ -241,6 +247,7 @@ impl Broadcast {
                     ControlFlow::Break(_) => break,
                 }
             }
+            // The round has failed. Takes the replies that are there, and waits for no more.
             let no_wake = Context::from_waker(Waker::noop());
             while let Poll::Ready(Some((index, reply))) = inbox.poll_next(&no_wake) {
                 // What failed stays failed. These replies add reasons, and may turn a denial into a missing quorum.
@@ -260,6 +267,7 @@ impl Drop for Broadcast {
     }
 }
 
+/// The votes of one round: which nodes have granted, and why the others have not.
 pub(crate) struct Ballot {
     pub(crate) tally: Tally,
     /// The nodes that have not voted.
@@ -271,6 +279,7 @@ pub(crate) struct Ballot {
 }
 
 impl Ballot {
+    /// A ballot that is won by a quorum.
     pub(crate) fn new(nodes: &Nodes) -> Self {
         Self::needing(nodes.quorum(), nodes)
     }

@@ -51,14 +51,12 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Reads `keys` and has the node notify this client when one of them changes. `None` where the node does not notify or does
     /// not reply.
-    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
-        let _ = keys;
+    fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
         Box::pin(std::future::ready(None))
     }
 
     /// Reports the holder of each of `keys` that the node has, without a secret. Its `resource` is the key, and `nodes` is 1.
-    fn holders(&self, keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
-        let _ = keys;
+    fn holders(&self, _keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
@@ -72,22 +70,18 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     }
 
     /// Ends the quarantine of a brand-new node at once. The node has to be connected.
-    fn bootstrap(&self, mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
-        let _ = mode;
+    fn bootstrap(&self, _mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
         Box::pin(std::future::ready(Ok(Acted::Before)))
     }
 
     /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node has to be connected, and may be
     /// one that is refused.
-    fn inquire(&self, command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
-        let _ = command;
+    fn inquire(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
     /// Calls `callback` whenever the node is connected again after a restart or without its data: held locks can be repaired then.
-    fn on_data_loss(&self, callback: OnDataLoss) {
-        drop(callback);
-    }
+    fn on_data_loss(&self, _callback: OnDataLoss) {}
 
     /// How many releases are pending: the node has not confirmed them, so their keys may still exist.
     fn pending_releases(&self) -> usize;
@@ -216,7 +210,7 @@ pub(crate) struct Inbox {
 enum Replies {
     Own(Mutex<InboxState>),
     /// The replies go into the inbox of an earlier request.
-    Of(Arc<Inbox>),
+    Forwarded(Arc<Inbox>),
 }
 
 struct InboxState {
@@ -255,12 +249,12 @@ impl Inbox {
     }
 
     /// For one more request to one node, whose reply arrives in this inbox. From now on every reply wakes the waiting task.
-    pub(crate) fn another(self: &Arc<Self>, request: NodeRequest) -> Self {
+    pub(crate) fn for_follow_up(self: &Arc<Self>, request: NodeRequest) -> Self {
         let mut state = self.state();
         state.outstanding += 1;
         state.tally = None;
         drop(state);
-        Self { request, replies: Replies::Of(Arc::clone(self)) }
+        Self { request, replies: Replies::Forwarded(Arc::clone(self)) }
     }
 
     pub(crate) fn request(&self) -> &NodeRequest {
@@ -270,7 +264,7 @@ impl Inbox {
     fn state(&self) -> MutexGuard<'_, InboxState> {
         match &self.replies {
             Replies::Own(state) => lock(state),
-            Replies::Of(other) => other.state(),
+            Replies::Forwarded(other) => other.state(),
         }
     }
 

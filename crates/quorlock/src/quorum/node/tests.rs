@@ -75,7 +75,7 @@ fn a_reply_that_has_woken_no_task_can_be_taken() {
     let failed = inbox.poll_next(&cx);
     assert!(matches!(failed, Poll::Ready(Some((0, Reply::Failed(_))))), "{failed:?}");
     assert!(matches!(inbox.poll_next(&cx), Poll::Ready(None)));
-    let another = Arc::new(inbox.another(request(Verb::Certify)));
+    let another = Arc::new(inbox.for_follow_up(request(Verb::Certify)));
     assert!(!inbox.is_done() && inbox.poll_next(&cx).is_pending());
     ReplyTo::inbox(&another, 1).send(Reply::Granted);
     assert!(matches!(inbox.poll_next(&cx), Poll::Ready(Some((1, Reply::Granted)))));
