@@ -1,4 +1,8 @@
-//! Which command carries which request, as bytes: `SET`, the server's own compare-and-delete, or a script of `scripts.rs`.
+//! Packs a request as the command that carries it: `SET`, the server's own compare-and-delete, or a
+//! script of `scripts.rs`.
+//!
+//! [`pack`] is the way in. A [`Form`] says which kind of command the server takes, [`script_of`]
+//! picks the script, and [`write_arguments`] has the table of what each script is given.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -138,12 +142,12 @@ pub(crate) fn join(
         Durability::MayForget => "",
         Durability::AllOrNothing => "durable",
     };
-    let (what, record) = match claim {
+    let (mode, record) = match claim {
         None => (durable, ""),
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
-    with_record(&mut eval, assertion).arg(what).arg(record).arg(info);
+    with_record(&mut eval, assertion).arg(mode).arg(record).arg(info);
     eval
 }
 
@@ -155,11 +159,13 @@ pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     eval
 }
 
+/// Writes what `join.lua` and `bootstrap.lua` begin with: the key of the membership record, the names of the nodes, and `max_ttl`.
 fn with_record<'a>(eval: &'a mut Cmd, assertion: &Assertion) -> &'a mut Cmd {
     let max_ttl = millis(assertion.max_ttl);
     eval.arg(1).arg(&assertion.marker).arg(assertion.nodes.to_string()).arg(max_ttl)
 }
 
+/// Begins the call of a script: by its hash, or with [`Form::Eval`] by its text.
 fn call(cmd: &mut Cmd, script: &Script, form: Form) {
     let (text, hash) = &**script;
     if form == Form::Eval {
@@ -167,6 +173,37 @@ fn call(cmd: &mut Cmd, script: &Script, form: Form) {
     } else {
         cmd.arg("EVALSHA").arg(hash);
     }
+}
+
+/// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is packed only once.
+pub(crate) fn pack(
+    request: &NodeRequest,
+    form: Form,
+    expected: Option<&ExpectedRecord>,
+    out: &mut Vec<u8>,
+) {
+    let write = |cmd: &mut Cmd| {
+        cmd.clear();
+        write(cmd, request, form, expected);
+        cmd.get_packed_command()
+    };
+    match (form, expected) {
+        (Form::SetOrEvalsha, None) => {
+            out.extend_from_slice(request.packed.get_or_pack(|| with_local(&BUILDER, write)));
+        }
+        _ => out.extend_from_slice(&with_local(&BUILDER, write)),
+    }
+    if expected.is_some_and(|record| record.info_follows) {
+        out.extend_from_slice(INFO);
+    }
+}
+
+/// Appends the one command for several plain releases to `out`.
+pub(crate) fn pack_together<'a>(
+    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+    out: &mut Vec<u8>,
+) {
+    with_local(&LAST_TOGETHER, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
 }
 
 /// The script that carries a request, if it is not a plain `SET`.
@@ -213,14 +250,42 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
         return;
     };
     call(cmd, script, form);
-    let beside: Vec<_> = match request.verb {
+    write_arguments(cmd, request, token, ttl, expected);
+}
+
+/// Writes `KEYS` and `ARGV` of a script, as the head of its file describes them.
+///
+/// | script | keys after those of the request | arguments after the token |
+/// |---|---|---|
+/// | `acquire` | | TTL |
+/// | `acquire_fenced` | counters | TTL, proposal, retention |
+/// | `certify` | counters | granted counter, fencing token, retention |
+/// | `extend`, `repair` | if fenced: counters | TTL; if fenced: fencing token, retention |
+/// | `release` | | |
+/// | `expire` | | time left |
+/// | `read` | to acquire: bars | TTL, verb |
+/// | `leave` | | to expire: time left |
+/// | `hold_back` | bars | TTL, or 0 to let readers in |
+/// | `enqueue` | | TTL, place |
+/// | `dequeue` | | place, whether it has passed others |
+///
+/// An `expected` record adds its key to the keys, and its value to the arguments.
+fn write_arguments(
+    cmd: &mut Cmd,
+    request: &NodeRequest,
+    token: &[u8],
+    ttl: u64,
+    expected: Option<&ExpectedRecord>,
+) {
+    let keys = request.keys();
+    let more_keys: Vec<_> = match request.verb {
         Verb::HoldBack | Verb::LetIn => keys.iter().map(bar_of).collect(),
         Verb::Acquire if request.access == Access::Shared => keys.iter().map(bar_of).collect(),
         _ if request.fence.is_some() => keys.iter().map(counter_of).collect(),
         _ => Vec::new(),
     };
-    cmd.arg(keys.len() + beside.len() + usize::from(expected.is_some()));
-    cmd.arg(keys).arg(beside).arg(expected.map(|record| &record.key)).arg(token);
+    cmd.arg(keys.len() + more_keys.len() + usize::from(expected.is_some()));
+    cmd.arg(keys).arg(more_keys).arg(expected.map(|record| &record.key)).arg(token);
     match request.verb {
         Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
@@ -254,42 +319,11 @@ thread_local! {
 }
 
 /// Runs `work` with a value of this thread; with a new one where the thread is ending, since a guard may be dropped then.
-fn with_own<T: Default, R>(
-    own: &'static LocalKey<RefCell<T>>,
+fn with_local<T: Default, R>(
+    local: &'static LocalKey<RefCell<T>>,
     mut work: impl FnMut(&mut T) -> R,
 ) -> R {
-    own.try_with(|own| work(&mut own.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
-}
-
-/// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is packed only once.
-pub(crate) fn pack(
-    request: &NodeRequest,
-    form: Form,
-    expected: Option<&ExpectedRecord>,
-    out: &mut Vec<u8>,
-) {
-    let write = |cmd: &mut Cmd| {
-        cmd.clear();
-        write(cmd, request, form, expected);
-        cmd.get_packed_command()
-    };
-    match (form, expected) {
-        (Form::SetOrEvalsha, None) => {
-            out.extend_from_slice(request.packed.get_or_pack(|| with_own(&BUILDER, write)));
-        }
-        _ => out.extend_from_slice(&with_own(&BUILDER, write)),
-    }
-    if expected.is_some_and(|record| record.info_follows) {
-        out.extend_from_slice(INFO);
-    }
-}
-
-/// Appends the one command for several plain releases to `out`.
-pub(crate) fn pack_together<'a>(
-    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
-    out: &mut Vec<u8>,
-) {
-    with_own(&LAST_TOGETHER, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
+    local.try_with(|it| work(&mut it.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
 }
 
 /// The last command for several releases. The nodes of a lock are mostly sent the same releases one after the other: packing
@@ -313,7 +347,7 @@ impl PackedReleases {
             self.tokens.clear();
             self.bytes.clear();
             self.bytes.shrink_to(KEPT_BYTES);
-            with_own(&BUILDER, |cmd| {
+            with_local(&BUILDER, |cmd| {
                 cmd.clear();
                 call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
                 cmd.arg(releases.len());
