@@ -4,6 +4,11 @@
 //! One task serves all leases of a handle that were acquired on one runtime, by their [`Schedule`].
 //! Runtimes end separately, so each has its own. A task for each lease would cost more, and mostly
 //! for nothing: few are held long enough to be extended.
+//!
+//! 1. [`Keeper::keep`] puts a new lease into the schedule, and its guard gets a [`Registration`].
+//! 2. The schedule sorts leases by their next moment: the next extend, or the *notice*, when the loss has to be reported, whichever comes first. To change that, a lease is removed and inserted again.
+//! 3. [`KeeperTask`] sleeps until the first moment, extends the leases that are due, and reschedules each when its extend has ended.
+//! 4. The lease leaves the schedule when it is lost, or its last registration is dropped.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -28,7 +33,7 @@ use crate::runtime::{Closing, lock, opaque_debug};
 
 /// A lease that is due within this part of its interval is extended together with the first one, so that their requests are sent
 /// together.
-const NEARLY: u32 = 32;
+const BATCH_WINDOW_DIVISOR: u32 = 32;
 /// How many leases can be due at once; the others follow. Fewer would take more system calls where thousands are held.
 pub(crate) const MOST_AT_ONCE: usize = 256;
 
@@ -108,7 +113,7 @@ impl Keeper {
     fn schedule(&self) -> Arc<Schedule> {
         let runtime = self.spawner.runtime();
         let mut schedules = lock(&self.schedules);
-        if let Some(schedule) = schedules.iter().find(|schedule| schedule.runtime() == runtime) {
+        if let Some(schedule) = schedules.iter().find(|schedule| schedule.runtime == runtime) {
             return Arc::clone(schedule);
         }
         // Forgets the schedules of runtimes that have ended: no task and no registration has them any more.
@@ -164,6 +169,7 @@ impl Registration {
         }
     }
 
+    /// Schedules the lease, and starts the task if none runs.
     fn new(
         schedule: Arc<Schedule>,
         held: Arc<HeldLease>,
@@ -176,7 +182,7 @@ impl Registration {
             held.is_only_repaired.store(true, Ordering::Relaxed);
         }
         let added = schedule.add(&held, extend_at);
-        if added == Added::Unserved {
+        if added == Added::NeedsTask {
             let task = KeeperTask { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
             spawner.spawn(Box::pin(task.run()));
         }
@@ -237,13 +243,13 @@ impl KeeperTask {
         loop {
             let timer = match self.schedule.next(now) {
                 Wake::At(moment) => self.clock.sleep_until(moment),
-                Wake::Wait => pending().boxed(),
+                Wake::OnChange => pending().boxed(),
                 Wake::End => return,
             };
             let mut extended: Option<(Arc<HeldLease>, _)> = tokio::select! {
                 biased;
                 Some(extended) = extends.next() => Some(extended),
-                () = self.schedule.changed() => None,
+                () = self.schedule.changed.notified() => None,
                 () = timer => None,
             };
             while let Some((held, next)) = extended {
@@ -307,6 +313,7 @@ fn after_failure(held: &HeldLease, now: Instant) -> Instant {
 pub(crate) struct Schedule {
     runtime: Option<Id>,
     leases: Mutex<Leases>,
+    /// Wakes the task before its timer does.
     changed: Notify,
 }
 
@@ -317,11 +324,13 @@ struct Leases {
     positions: u64,
     /// When the task looks at the schedule next, by its timer or by a notification that is under way.
     wakes_at: Option<Instant>,
-    is_served: bool,
+    /// Whether a [`KeeperTask`] runs.
+    has_task: bool,
     /// No lease will be added: the handle was dropped.
     is_closed: bool,
 }
 
+/// A lease in the schedule.
 struct Scheduled {
     held: Arc<HeldLease>,
     /// When to extend the lease next; `None` while an extend is under way, and for a lease that the keeper does not extend.
@@ -337,15 +346,15 @@ pub(crate) enum Added {
     /// The task was woken, since the lease is due before all others. It has to get a chance to run.
     Woken,
     /// No task serves the schedule: the caller has to start one.
-    Unserved,
+    NeedsTask,
 }
 
-/// What the task has to do next.
+/// When the task wakes next.
 pub(crate) enum Wake {
     /// To look again at this moment, or after a change.
     At(Instant),
     /// To wait for a change.
-    Wait,
+    OnChange,
     /// To end: no lease is left, and none will come.
     End,
 }
@@ -355,24 +364,21 @@ impl Schedule {
         Self { runtime, leases: Mutex::default(), changed: Notify::new() }
     }
 
-    pub(crate) fn runtime(&self) -> Option<Id> {
-        self.runtime
-    }
-
+    /// Adds a lease, unless it has ended.
     pub(crate) fn add(&self, held: &Arc<HeldLease>, extend_at: Option<Instant>) -> Added {
         let Some(notice) = held.life.notice_at() else { return Added::Nothing };
         let entry = Scheduled { held: Arc::clone(held), extend_at, then_extend_at: None };
         let mut leases = lock(&self.leases);
         let is_first = leases.insert(entry, notice);
-        let was_served = std::mem::replace(&mut leases.is_served, true);
+        let had_task = std::mem::replace(&mut leases.has_task, true);
         drop(leases);
-        match (was_served, is_first) {
-            (false, _) => Added::Unserved,
-            (true, false) => Added::Nothing,
-            (true, true) => {
-                self.changed.notify_one();
-                Added::Woken
-            }
+        if !had_task {
+            Added::NeedsTask
+        } else if is_first {
+            self.changed.notify_one();
+            Added::Woken
+        } else {
+            Added::Nothing
         }
     }
 
@@ -402,7 +408,7 @@ impl Schedule {
     /// Removes all leases, since the task has ended.
     pub(crate) fn abandon(&self) {
         let mut leases = lock(&self.leases);
-        leases.is_served = false;
+        leases.has_task = false;
         leases.wakes_at = None;
         let abandoned = std::mem::take(&mut leases.by_position);
         drop(leases);
@@ -411,11 +417,6 @@ impl Schedule {
 
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.leases).by_position.is_empty()
-    }
-
-    /// Resolves when the schedule has changed since this resolved last.
-    pub(crate) async fn changed(&self) {
-        self.changed.notified().await;
     }
 
     /// What the task has to do next.
@@ -430,7 +431,7 @@ impl Schedule {
         let first = leases.by_position.first_key_value().map(|((moment, _), _)| *moment);
         let before = leases.wakes_at.filter(|wakes_at| *wakes_at > now);
         leases.wakes_at = first.into_iter().chain(before).min();
-        leases.wakes_at.map_or(Wake::Wait, Wake::At)
+        leases.wakes_at.map_or(Wake::OnChange, Wake::At)
     }
 
     /// Sets when to extend a lease next, after an extend. Does nothing if the lease was removed in the meantime.
@@ -443,13 +444,14 @@ impl Schedule {
         leases.insert(entry, notice);
     }
 
-    /// Has a lease extended soon if there are nodes that do not hold it.
+    /// Brings the next extend of a lease forward if some nodes do not hold it.
     pub(crate) fn repair_soon(&self, held: &HeldLease, now: Instant) {
         // Checked first, since every lock comes by here and hardly any has gaps.
         let Some(repair_at) = held.repair_at(now) else { return };
         let Some(notice) = held.life.notice_at() else { return };
         let mut leases = lock(&self.leases);
         let Some(mut entry) = leases.remove(held) else { return };
+        // While an extend is under way, the repair follows it.
         let extend_at = match entry.extend_at {
             None if !held.is_only_repaired() => &mut entry.then_extend_at,
             _ => &mut entry.extend_at,
@@ -469,7 +471,7 @@ impl Schedule {
         all.find(|held| std::ptr::eq(&*held.token, token)).map(Arc::clone)
     }
 
-    /// Has every lease that the keeper extends extended at once.
+    /// Makes every lease that the keeper extends due at once.
     pub(crate) fn extend_all(&self, now: Instant) {
         let mut leases = lock(&self.leases);
         for ((moment, _), mut entry) in std::mem::take(&mut leases.by_position) {
@@ -542,8 +544,8 @@ impl Leases {
 
 impl Scheduled {
     fn is_nearly_due(&self, now: Instant) -> bool {
-        let nearly = self.held.terms().validity.third() / NEARLY;
-        self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, nearly))
+        let window = self.held.terms().validity.third() / BATCH_WINDOW_DIVISOR;
+        self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, window))
     }
 }
 
