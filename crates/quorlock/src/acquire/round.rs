@@ -150,7 +150,7 @@ impl Attempt<'_> {
                 at,
                 until: self.undo.terms.validity.deadline(start),
                 touched: self.undo.disarm(),
-                granted: self.ballot.granted(),
+                granted: self.ballot.granted,
                 took,
                 votes: self.ballot.tally.granted(),
                 margin: self.ballot.margin(nodes),

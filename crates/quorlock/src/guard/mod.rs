@@ -105,7 +105,7 @@ impl Guard {
     }
 
     pub(crate) fn fencing(&self) -> Option<FencingToken> {
-        self.held().terms().fencing.token()
+        self.held().terms.fencing.token()
     }
 
     /// How long the lock is still valid if it is not extended. Zero once it is lost.
@@ -218,7 +218,7 @@ impl Guard {
     /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.check_owner()?;
-        self.held().extend(self.held().terms().validity).await
+        self.held().extend(self.held().terms.validity).await
     }
 
     /// Extends the lock by another TTL, counted from now. A shorter one does not shorten the lock.
@@ -249,7 +249,7 @@ impl Guard {
 
     /// Extends the lock on all nodes, and its deadline by nothing.
     pub(crate) async fn confirm(&self) -> Result<(), Error> {
-        self.held().extend_on_quorum(self.held().terms().validity.zero()).await
+        self.held().extend_on_quorum(self.held().terms.validity.zero()).await
     }
 
     /// Turns the lock into data without releasing it, so that another process can resume it with

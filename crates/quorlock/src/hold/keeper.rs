@@ -299,13 +299,13 @@ fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
 
 /// After a third of the TTL, less up to a tenth of that, so that leases spread out.
 fn after_interval(held: &HeldLease, now: Instant) -> Instant {
-    let interval = held.terms().validity.third();
+    let interval = held.terms.validity.third();
     saturating_add(now, jittered(interval - interval / 10, interval, &held.entropy))
 }
 
 /// After a fortieth to a twentieth of the TTL, so that there is time for several tries before the deadline.
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
-    let longest = (held.terms().validity.ttl() / 20).max(Duration::from_millis(1));
+    let longest = (held.terms.validity.ttl() / 20).max(Duration::from_millis(1));
     saturating_add(now, jittered(longest / 2, longest, &held.entropy))
 }
 
@@ -544,7 +544,7 @@ impl Leases {
 
 impl Scheduled {
     fn is_nearly_due(&self, now: Instant) -> bool {
-        let window = self.held.terms().validity.third() / BATCH_WINDOW_DIVISOR;
+        let window = self.held.terms.validity.third() / BATCH_WINDOW_DIVISOR;
         self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, window))
     }
 }

@@ -61,7 +61,7 @@ impl Acquired {
 #[derive(Debug)]
 pub(crate) struct HeldLease {
     nodes: Arc<Nodes>,
-    terms: Terms,
+    pub(crate) terms: Terms,
     token: Arc<Token>,
     pub(crate) life: Arc<Lifetime>,
     entropy: Arc<Entropy>,
@@ -156,10 +156,6 @@ impl HeldLease {
 
     fn has_guards(&self) -> bool {
         self.guards.load(Ordering::SeqCst) & !CLOSED > 0
-    }
-
-    pub(crate) fn terms(&self) -> &Terms {
-        &self.terms
     }
 
     /// The value of the keys.

@@ -272,7 +272,8 @@ pub(crate) struct Ballot {
     pub(crate) tally: Tally,
     /// The nodes that have not voted.
     pub(crate) awaited: NodeSet,
-    granted: NodeSet,
+    /// The nodes that have granted so far.
+    pub(crate) granted: NodeSet,
     failures: Vec<(usize, Failure)>,
     /// The nodes that had not voted when the time limit ended. A node that the round did not wait for is not blamed.
     silent: NodeSet,
@@ -324,11 +325,6 @@ impl Ballot {
             Verdict::Pending => ControlFlow::Continue(()),
             verdict => ControlFlow::Break(verdict),
         }
-    }
-
-    /// The nodes that have granted so far.
-    pub(crate) fn granted(&self) -> NodeSet {
-        self.granted
     }
 
     /// How many more nodes could have failed without a change of the verdict.

@@ -86,7 +86,7 @@ impl Drop for IdleOnDrop {
         // Under the mutex: a caller that finds the node unsettled also finds it idle, and starts a service.
         self.0.settled.set(false);
         drop(state);
-        self.0.settled.notify();
+        self.0.settled.changed.notify_waiters();
         drop((old, early_acquires));
     }
 }
@@ -246,7 +246,7 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
         node.submit(acquire, Submission::First);
     }
     node.settled.set(true);
-    node.settled.notify();
+    node.settled.changed.notify_waiters();
     if has_forgotten {
         node.report_data_loss();
     }
@@ -280,7 +280,7 @@ fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
         acquire.send(Reply::Failed(failure.clone()));
     }
     node.settled.set(true);
-    node.settled.notify();
+    node.settled.changed.notify_waiters();
     node.report_dropped(dropped);
     if !reconnects && (was_reconnecting || !matches!(old, Link::Down(_))) {
         node.events.emit(|| Event::NodeDown { error: NodeError::new(&node.name, failure) });

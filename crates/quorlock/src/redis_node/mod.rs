@@ -356,10 +356,6 @@ impl Settled {
     pub(crate) fn set(&self, is_settled: bool) {
         self.is_settled.store(is_settled, Ordering::SeqCst);
     }
-
-    pub(crate) fn notify(&self) {
-        self.changed.notify_waiters();
-    }
 }
 
 #[derive(Default)]
