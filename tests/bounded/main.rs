@@ -86,7 +86,7 @@ fn g7_a_waiter_costs_the_task_that_waits_and_less_than_four_kilobytes() {
 fn g7_what_a_frozen_node_costs_does_not_grow_with_the_locks_and_is_given_back() {
     let seconds = std::env::var("QUORLOCK_FROZEN_SECONDS").unwrap_or_else(|_| "0".to_owned());
     let figures = Figures::measure("frozen", &["--cycles", "5000", "--frozen", &seconds]);
-    // A release that is owed is less than a kilobyte: room for 4096 of them, and for the buffers.
+    // A pending release is less than a kilobyte: room for 4096 of them, and for the buffers.
     figures.is_at_most("bytes_first", 4096.0 * 1024.0 + BUFFERS);
     // Before it is given up, 8192 commands may wait for its answers, each with a task and its part of a round.
     figures.is_at_most("bytes_most", 8192.0 * 8192.0);

@@ -71,7 +71,7 @@ async fn hold_once(redlock: &Redlock, options: &Options) -> Result<(), Box<dyn s
 async fn give_back(guard: Guard) -> Result<(), Box<dyn std::error::Error>> {
     match guard.release().await {
         Ok(report) => {
-            // Nodes that did not answer in time are owed the release; `close` waits for them.
+            // Nodes that did not answer in time still need the release; `close` waits for them.
             if !report.is_confirmed() {
                 say("released where a quorum did not answer in time");
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorlock::Redlock;
 
-/// What this process was told on its command line.
+/// The command line of this process.
 #[derive(Debug, Default)]
 pub(crate) struct Options {
     pub(crate) mode: String,

@@ -62,7 +62,7 @@ pub(crate) async fn run(plan: &Plan, console: &mut Console) -> Outcome {
     Ok(())
 }
 
-/// Keeps the largest of all looks, for ever.
+/// Keeps the largest of all looks, forever.
 async fn watch(most: &mut Reading) -> Infallible {
     loop {
         let now = Reading::now();

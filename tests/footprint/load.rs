@@ -47,7 +47,7 @@ pub(crate) struct Counts {
     pub(crate) downs: AtomicU64,
     pub(crate) connected: AtomicU64,
     pub(crate) forgotten: AtomicU64,
-    /// How many releases the node was owed that was connected last.
+    /// How many releases were pending for the node that was connected last.
     pub(crate) owed: AtomicU64,
 }
 

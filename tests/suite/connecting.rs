@@ -61,7 +61,7 @@ async fn nodes_that_cannot_be_reached_are_named_and_found_when_they_are_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_were_never_reached_are_owed_nothing() {
+async fn nodes_that_were_never_reached_get_no_release() {
     let (nodes, net, builder) = pipes(5);
     let (hung, dead) = (nodes[0].name(), &nodes[1]);
     net.partition(&hung);
@@ -148,7 +148,7 @@ async fn handle(others: &Cluster, manner: Manner) -> (Vec<FakeNode>, Redlock, Ev
     (fakes, builder.build().expect("the settings are good"), events)
 }
 
-/// Once they let us in they are used, and no event has told the password.
+/// Once they let us in they are used, and no event has leaked the password.
 async fn let_in(name: &str, fakes: &[FakeNode], redlock: &Redlock, events: &Events) {
     fakes.iter().for_each(|fake| fake.answers(Scope::Everything, Manner::Well));
     eventually(&format!("{name}: used"), async || {

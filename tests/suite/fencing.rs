@@ -125,7 +125,7 @@ async fn g2_no_clock_takes_part_in_the_order() {
         assert!(last.is_none_or(|last| last < next), "turn {turn}: {next} after {last:?}");
         last = Some(next);
         away.iter().for_each(|node| nodes[*node].fail_with(None));
-        // What is owed to those that were away.
+        // The pending releases of those that were away.
         advance(TTL).await;
     }
 }
@@ -357,10 +357,10 @@ async fn a_counter_that_is_none_is_told_and_leaves_no_lock_behind() {
         // Nobody waits for it: it is there until somebody deletes it.
         let refused = redlock.lock("a").fenced().await.unwrap_err();
         let Error::NoQuorum { failures, .. } = &refused else { panic!("{refused}") };
-        let told = |failure: &NodeError| {
+        let reported = |failure: &NodeError| {
             failure.kind() == NodeErrorKind::Misconfigured && failure.to_string().contains(counter)
         };
-        assert!(failures.len() == 2 && failures.iter().all(told), "{refused}");
+        assert!(failures.len() == 2 && failures.iter().all(reported), "{refused}");
         eventually("nothing is left", async || holders(&cluster, "a").await == "000").await;
         assert_eq!(counters(&cluster, counter).await, before, "not even for how long it lasts");
     }

@@ -1,4 +1,4 @@
-//! A key under the lock's name that is no lock: without expiry on a majority it is told, because nobody could wait for it; anything else
+//! A key under the lock's name that is no lock: without expiry on a majority it is reported, because nobody could wait for it; anything else
 //! is somebody's lock.
 
 use quorlock::{Error, Event, NodeErrorKind, Redlock, Resources};
@@ -78,14 +78,15 @@ async fn g8_a_key_without_expiry_on_a_majority_is_told_with_its_nodes_and_not_wa
         for asked in [Resources::from("report"), Resources::from(["another", "report"])] {
             wipe(&cluster).await;
             put(&cluster, MAJORITY, kind).await;
-            let told = events.count(|event| matches!(event, Event::AcquireFailed { .. }));
+            let reported = events.count(|event| matches!(event, Event::AcquireFailed { .. }));
             let tried = redlock.try_lock(asked.clone()).await.unwrap_err();
             assert_foreign(&cluster, &tried, &asked, MAJORITY, kind.0);
-            // Without a limit: it would wait for ever.
+            // Without a limit: it would wait forever.
             let waited = redlock.lock(asked.clone()).await.unwrap_err();
             assert_foreign(&cluster, &waited, &asked, MAJORITY, kind.0);
-            let told = events.count(|event| matches!(event, Event::AcquireFailed { .. })) - told;
-            assert_eq!(told, 2, "{}", kind.0);
+            let reported =
+                events.count(|event| matches!(event, Event::AcquireFailed { .. })) - reported;
+            assert_eq!(reported, 2, "{}", kind.0);
         }
     }
     redlock.close(BOUND).await.unwrap();

@@ -62,7 +62,7 @@ async fn g6_a_node_that_restarts_is_given_the_keys_again_by_the_keeper() {
     }
     let both = async || owners(&cluster, "invoice:42", 0).await == "ooooo";
     eventually("both are repaired", both).await;
-    eventually("it is told", async || {
+    eventually("it is reported", async || {
         events.count(|event| matches!(event, Event::Repaired { .. })) == 2
     })
     .await;
@@ -128,8 +128,8 @@ async fn the_longest_hold_ends_a_lock_that_could_be_extended() {
     assert!(guard.valid_for() <= longest, "{:?}", guard.valid_for());
     assert_eq!(guard.lost().await, LostReason::MaxHold);
     // A hundredth of the TTL before the end, promise G5.
-    let told = start.elapsed();
-    assert!(told < longest && told > longest - TTL / 50, "{told:?}");
+    let reported = start.elapsed();
+    assert!(reported < longest && reported > longest - TTL / 50, "{reported:?}");
     let more = guard.extend().await;
     assert!(matches!(more, Err(Error::Lost { reason: LostReason::MaxHold, .. })), "{more:?}");
 }

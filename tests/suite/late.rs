@@ -127,7 +127,7 @@ async fn g4_commands_delivered_after_their_connection_was_given_up_leave_no_key(
             matches!(event, Event::NodeConnected { node, owed: 1.., .. } if **node == *name)
         })
     };
-    assert!((0..5).all(|index| owed(index) == 1), "each was owed the release: {:?}", events.all());
+    assert!((0..5).all(|index| owed(index) == 1), "it was pending on each: {:?}", events.all());
 }
 
 #[tokio::test]

@@ -75,7 +75,7 @@ async fn g4_a_node_that_connects_after_the_release_is_not_sent_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_what_a_node_is_owed_is_paid_also_after_the_last_handle_is_dropped() {
+async fn g4_pending_releases_are_delivered_also_after_the_last_handle_is_dropped() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
     let redlock = builder.ttl(MINUTE).observer(events.clone()).build().unwrap();
@@ -178,7 +178,7 @@ fn g4_a_guard_dropped_on_a_thread_without_a_runtime_gives_the_lock_back() {
 }
 
 #[test]
-fn g4_close_sends_what_is_owed_also_where_the_runtime_of_the_connections_has_ended() {
+fn g4_close_sends_pending_releases_also_where_the_runtime_of_the_connections_has_ended() {
     let home = runtime();
     let cluster = home.block_on(cluster(3));
     let (redlock, guard) = outlived(patient(&cluster));
@@ -192,7 +192,7 @@ fn g4_close_sends_what_is_owed_also_where_the_runtime_of_the_connections_has_end
 }
 
 #[test]
-fn g7_nobody_waits_for_ever_for_connections_of_a_runtime_that_stands_still() {
+fn g7_nobody_waits_forever_for_connections_of_a_runtime_that_stands_still() {
     let home = runtime();
     let cluster = home.block_on(cluster(3));
     let redlock = redlock(&cluster);

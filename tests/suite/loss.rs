@@ -33,7 +33,7 @@ async fn g5_loss_is_told_exactly_at_its_notice_for_100_seeds_of_moments_and_faul
             stage.break_some(&mut dice, count);
             last_deadline(&guard).await
         };
-        let (ran, reason, deadline) = tokio::join!(work, watch.told(&guard), fate);
+        let (ran, reason, deadline) = tokio::join!(work, watch.reported(&guard), fate);
         let notice = deadline - margin(TTL);
         let what = format!("seed {seed}, {until:?} after the acquire: {:?}", stage.log());
         assert_eq!(reason, LostReason::Expired, "{what}");
@@ -79,11 +79,11 @@ async fn g5_loss_is_told_in_time_while_an_extend_is_in_flight_and_unanswered() {
         sleep(TTL * 7 / 10).await;
         guard.extend().await
     };
-    let told = async {
+    let reported = async {
         let reason = lost(&guard).await;
         (reason, Instant::now())
     };
-    let (extended, (reason, at)) = tokio::join!(own, told);
+    let (extended, (reason, at)) = tokio::join!(own, reported);
     assert!(nodes[..3].iter().all(|node| net.relay(&node.name()).unanswered() > 0));
     assert_eq!((reason, at), (LostReason::Expired, Instant::from(deadline) - margin(TTL)));
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
@@ -112,10 +112,14 @@ async fn g5_the_maximum_hold_time_ends_a_healthy_lock_in_time() {
     let guard = redlock.lock("r").max_hold(3 * TTL).await.unwrap();
     let watch = Watch::on(&guard);
     let (ran, reason) =
-        tokio::join!(timeout(PATIENCE, guard.run(watch.work())), watch.told(&guard));
+        tokio::join!(timeout(PATIENCE, guard.run(watch.work())), watch.reported(&guard));
     assert_eq!(reason, LostReason::MaxHold);
-    let (end, told_at) = (begun + 3 * TTL, watch.lost_at().expect("told"));
-    assert!((end - margin(TTL)..=end - 5 * MS).contains(&told_at), "{:?} too early", end - told_at);
+    let (end, reported_at) = (begun + 3 * TTL, watch.lost_at().expect("reported"));
+    assert!(
+        (end - margin(TTL)..=end - 5 * MS).contains(&reported_at),
+        "{:?} too early",
+        end - reported_at
+    );
     assert_eq!(watch.dropped_at(), watch.lost_at());
     assert!(matches!(ran, Ok(Err(Error::Lost { reason: LostReason::MaxHold, .. }))));
     assert!(!guard.is_valid());
@@ -148,8 +152,8 @@ async fn every_waiter_is_told_and_the_event_is_told_once() {
     let guard = redlock.lock("r").await.unwrap();
     let waiters = join_all((0..10).map(|_| tokio::spawn(guard.lost())));
     nodes[..3].iter().for_each(EmbeddedNode::pause);
-    let told = waiters.await;
-    assert!(told.into_iter().all(|reason| reason.unwrap() == LostReason::Expired));
+    let reported = waiters.await;
+    assert!(reported.into_iter().all(|reason| reason.unwrap() == LostReason::Expired));
     assert_eq!(guard.lost().now_or_never(), Some(LostReason::Expired), "also who asks late");
     drop(guard);
     sleep(2 * TTL).await;
@@ -190,7 +194,7 @@ async fn a_loss_stays_a_loss_for_a_waiter_that_hears_of_it_after_the_guard_is_go
 }
 
 async fn lost(guard: &Guard) -> LostReason {
-    timeout(PATIENCE, guard.lost()).await.expect("the loss is told")
+    timeout(PATIENCE, guard.lost()).await.expect("the loss is reported")
 }
 
 fn losses(events: &Events) -> Vec<LostReason> {
@@ -286,7 +290,7 @@ impl Watch {
         Self::default()
     }
 
-    async fn told(&self, guard: &Guard) -> LostReason {
+    async fn reported(&self, guard: &Guard) -> LostReason {
         let reason = lost(guard).await;
         self.lost_at.set(Some(Instant::now()));
         reason
@@ -340,7 +344,7 @@ async fn g5_loss_is_told_before_the_validity_ends_in_100_tries_with_a_frozen_maj
         assert_eq!(tries.len(), 100);
         let (counted, discarded): (Vec<Try>, Vec<Try>) = tries.into_iter().partition(Try::counts);
         for each in &counted {
-            assert!(each.told_at < each.deadline, "{each:?}");
+            assert!(each.reported_at < each.deadline, "{each:?}");
             assert_eq!(each.reason, LostReason::Expired);
         }
         if discarded.len() <= DISCARDED {
@@ -357,7 +361,7 @@ struct Try {
     /// The end of the validity that no extend moved any more.
     deadline: time::Instant,
     reason: LostReason,
-    told_at: time::Instant,
+    reported_at: time::Instant,
     /// When timers of its own for the same moment had fired.
     control_at: time::Instant,
 }
@@ -395,16 +399,16 @@ async fn watch(guard: Guard) -> Try {
     let guard = Arc::new(guard);
     let before = tokio::spawn(control(Arc::clone(&guard)));
     let lost = guard.lost();
-    let told = tokio::spawn(async move { (lost.await, time::Instant::now()) });
+    let reported = tokio::spawn(async move { (lost.await, time::Instant::now()) });
     // Who is held up between the first of three that are woken together and the last has been late as well.
     let after = tokio::spawn(control(Arc::clone(&guard)));
     let [before, after] = [before.await, after.await].map(|control| control.expect("it ends"));
-    let (reason, told_at) = told.await.expect("waiting does not panic");
+    let (reason, reported_at) = reported.await.expect("waiting does not panic");
     assert!(!guard.is_valid());
-    Try { deadline: after.0, reason, told_at, control_at: before.1.max(after.1) }
+    Try { deadline: after.0, reason, reported_at, control_at: before.1.max(after.1) }
 }
 
-/// The end of the validity that no extend moved any more, and when a timer fired that was set for when that has to be told.
+/// The end of the validity that no extend moved any more, and when a timer fired that was set for when that has to be reported.
 async fn control(guard: Arc<Guard>) -> (time::Instant, time::Instant) {
     let mut deadline = guard.valid_until().expect("just taken");
     loop {

@@ -15,7 +15,7 @@ use crate::support::{
 };
 
 const LIMIT: Duration = Duration::from_millis(100);
-/// Longer than any test: who waits so long for a node waits for ever.
+/// Longer than any test: who waits so long for a node waits forever.
 const FOR_EVER: Duration = Duration::from_secs(600);
 
 /// What befalls a node, by the node itself or by the wire before it.

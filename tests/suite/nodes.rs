@@ -1,5 +1,5 @@
 //! The life of a node as a handle sees it: it goes, it comes back, it freezes, it forgets. What it is asked meanwhile
-//! fails at once, and what it is owed it gets first of all.
+//! fails at once, and it gets its pending releases first.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ async fn a_node_that_was_away_is_used_again() {
     let name = node_name(&cluster, 4);
     for _ in 0..3 {
         cluster.node(4).crash().await.unwrap();
-        eventually("it is told", async || !events.is_connected(&name)).await;
+        eventually("it is reported", async || !events.is_connected(&name)).await;
         let why = why_down(&events, &name).unwrap();
         assert!(why.contains("disconnected") || why.contains("refused"), "{why}");
         redlock.lock("a").await.unwrap().release().await.unwrap();
@@ -198,7 +198,7 @@ fn order(log: &[String], commands: &[&'static str]) -> Vec<&'static str> {
 
 /// It answers, so that nothing of ours comes behind; and the keys are over.
 #[tokio::test(start_paused = true)]
-async fn g7_releases_that_a_node_refuses_are_owed_until_their_keys_are_over() {
+async fn g7_releases_that_a_node_refuses_are_pending_until_their_keys_are_over() {
     let (nodes, _net, builder) = pipes(3);
     let (redlock, events) = connected(builder.durable_nodes(), 3).await;
     let mut guards = Vec::new();
@@ -225,7 +225,7 @@ async fn g7_releases_that_a_node_refuses_are_owed_until_their_keys_are_over() {
     assert_eq!(owed().await, Some(0));
 }
 
-/// A new connection sends all that is owed; whoever waited to send it again on the one before does not.
+/// A new connection sends all pending releases; whoever waited to send it again on the one before does not.
 #[tokio::test(start_paused = true)]
 async fn a_refused_release_is_sent_again_on_one_connection_only() {
     let (nodes, _net, builder) = pipes(3);
@@ -309,7 +309,7 @@ async fn commands_after(away: fn(&EmbeddedNode, bool), owed: usize) -> [Vec<Stri
     [0, 1].map(|i| nodes[i].log().split_off(before[i]))
 }
 
-fn assert_owed_first(log: &[String], owed: usize) {
+fn assert_releases_first(log: &[String], owed: usize) {
     let first_new =
         log.iter().position(|line| line.starts_with("SET ")).expect("it was waited for");
     let scripts = log[..first_new].iter().filter(|line| line.starts_with("EVAL"));
@@ -320,19 +320,19 @@ fn assert_owed_first(log: &[String], owed: usize) {
 
 /// The releases that went to the old connection count too: they are repeated on the new one.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_froze_first_loses_its_old_connection_then_gets_what_it_is_owed() {
+async fn a_node_that_froze_first_loses_its_old_connection_then_gets_its_pending_releases() {
     for owed in [1, 3, 100] {
         let freeze = |node: &EmbeddedNode, away| if away { node.pause() } else { node.resume() };
         for log in commands_after(freeze, owed).await {
             let seen = order(&log, &["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_eq!(seen, ["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
-            assert_owed_first(&log, owed);
+            assert_releases_first(&log, owed);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_restarted_with_its_keys_gets_what_it_is_owed_and_nobody_is_killed() {
+async fn a_node_that_restarted_with_its_keys_gets_its_pending_releases_and_nobody_is_killed() {
     for owed in [1, 3, 100] {
         let restart = |node: &EmbeddedNode, away| {
             if away { node.crash_intact() } else { node.restart().expect("pipes need no port") }
@@ -341,7 +341,7 @@ async fn a_node_that_restarted_with_its_keys_gets_what_it_is_owed_and_nobody_is_
             // Client ids start again after a restart: the id of old would be somebody's.
             let seen = order(&log, &["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_eq!(seen, ["INFO", "EVALSHA", "SET "]);
-            assert_owed_first(&log, owed);
+            assert_releases_first(&log, owed);
         }
     }
 }
@@ -360,7 +360,7 @@ async fn close_while_a_node_is_down(limit: Duration) -> (Duration, Result<(), Er
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_ends_at_its_limit_and_names_the_node_that_is_owed_something() {
+async fn close_ends_at_its_limit_and_names_the_node_with_a_pending_release() {
     let (took, closed) = close_while_a_node_is_down(TTL / 2).await;
     assert_eq!(took, TTL / 2);
     let Err(Error::Undrained { nodes, .. }) = closed else { panic!("{closed:?}") };

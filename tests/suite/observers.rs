@@ -52,8 +52,8 @@ async fn a_release_tells_how_long_the_lock_would_still_have_been_valid() {
     let guard = redlock.lock("a").await.unwrap();
     let most = guard.valid_for();
     guard.release().await.unwrap();
-    let told = left().unwrap();
-    assert!(told <= most && told > MINUTE / 2, "{told:?}");
+    let reported = left().unwrap();
+    assert!(reported <= most && reported > MINUTE / 2, "{reported:?}");
 
     let guard = redlock.lock("b").ttl(TTL / 4).without_keeper().await.unwrap();
     guard.lost().await;

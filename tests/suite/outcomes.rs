@@ -218,7 +218,7 @@ async fn g8_undrained_names_the_nodes_that_have_not_confirmed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_ends_when_the_keys_of_what_is_owed_have_expired() {
+async fn closing_ends_when_the_keys_of_pending_releases_have_expired() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("report").await.unwrap();

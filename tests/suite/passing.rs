@@ -148,14 +148,14 @@ async fn candidates_go_on_through_every_fault_that_passes() {
         eventually("one leads", async || leader.available_permits() == 0).await;
         change(&node);
         sleep(60 * SECOND).await;
-        let told = |event: &Event| match event {
+        let reported = |event: &Event| match event {
             Event::NodeRefused { error, .. } | Event::NodeDown { error, .. } => {
                 error.kind() == kind
             }
             Event::AcquireFailed { failures, .. } => failures.iter().any(|it| it.kind() == kind),
             _ => false,
         };
-        assert!(events.count(told) > 0, "{kind:?}: {:?}", events.all());
+        assert!(events.count(reported) > 0, "{kind:?}: {:?}", events.all());
         back(&node);
         eventually("one leads again", async || leader.available_permits() == 0).await;
         assert!(candidates.iter().all(|it| !it.is_finished()), "{kind:?}");

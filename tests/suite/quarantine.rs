@@ -63,7 +63,7 @@ async fn brand_new_nodes_vote_at_once_when_somebody_says_that_they_are() {
     redlock.bootstrap().await.unwrap();
     assert_eq!(voting(&redlock), 3);
     let guard = redlock.try_lock("a").await.unwrap().expect("it is free");
-    // Whoever was there before is told.
+    // Whoever was there before is notified.
     eventually("the other handle sees it", async || voting(&other) == 3).await;
     assert!(other.try_lock("a").await.unwrap().is_none(), "held");
     assert_eq!(events.count(|event| matches!(event, Event::NodeQuarantined { .. })), 3);
@@ -210,7 +210,7 @@ async fn nobody_is_kept_by_a_node_in_quarantine_from_waiting_for_one_that_is_awa
 async fn g1_a_node_that_restarts_behind_a_connection_that_stays_does_not_vote() {
     for is_fenced in [false, true] {
         let (nodes, _net, builder) = pipes(3);
-        // Whoever is told of changes has a connection to the server itself.
+        // Whoever is notified of changes has a connection to the server itself.
         nodes.iter().for_each(EmbeddedNode::know_resp2_only);
         let redlock = builder.ttl(MINUTE).build().unwrap();
         let guard = redlock.lock("a").without_keeper().await.unwrap();

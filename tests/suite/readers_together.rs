@@ -134,7 +134,7 @@ async fn tasks_that_wait_for_a_writer_get_in_with_one_request_and_each_gives_up_
     assert!(commands(&nodes) - before < 60, "{}", commands(&nodes) - before);
 }
 
-/// Reads for `span` in a new task every few milliseconds, for ever.
+/// Reads for `span` in a new task every few milliseconds, forever.
 fn stream(redlock: Redlock, span: Duration) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {

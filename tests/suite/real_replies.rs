@@ -53,7 +53,7 @@ struct Expected {
     says: [&'static str; 2],
 }
 
-/// The first three nodes are not well: what they say is told and nothing of the lock is left. Then they are, and hold it.
+/// The first three nodes are not well: what they say is reported and nothing of the lock is left. Then they are, and hold it.
 async fn assert_told_and_used_again(
     cluster: &Cluster,
     redlock: &Redlock,
@@ -66,8 +66,8 @@ async fn assert_told_and_used_again(
         let error = redlock.try_lock(asked).await.expect_err(says);
         let Error::NoQuorum { failures, .. } = &error else { panic!("{says}: {error:?}") };
         let names: Vec<_> = (0..3).map(|index| node_name(cluster, index)).collect();
-        let told: Vec<_> = failures.iter().map(|failure| failure.node()).collect();
-        assert_eq!(told, names, "{error}");
+        let reported: Vec<_> = failures.iter().map(|failure| failure.node()).collect();
+        assert_eq!(reported, names, "{error}");
         for failure in failures {
             assert_eq!(failure.kind(), kind, "{failure}");
             assert!(failure.to_string().contains(says), "{failure}");
@@ -176,7 +176,7 @@ async fn real_servers_that_became_replicas_are_told_and_known_as_such() {
         }
         let is_quarantined = |standing: &Standing| matches!(standing, Standing::Quarantined { .. });
         eventually("they are none", async || count(is_quarantined) == 3).await;
-        redlock.close(BOUND).await.expect("nothing is owed");
+        redlock.close(BOUND).await.expect("no release is pending");
     }
 }
 
@@ -184,7 +184,7 @@ async fn real_servers_that_became_replicas_are_told_and_known_as_such() {
 #[tokio::test]
 async fn g1_a_real_replica_that_was_promoted_does_not_vote_at_once_whatever_is_vouched_for() {
     let Some(cluster) = real(crate::support::open_cluster(3).await).await else { return };
-    // Whoever made the nodes vote is told of a marker that changes for as long as he is connected, and vouches for no disk.
+    // Whoever made the nodes vote is notified of a marker that changes for as long as he is connected, and vouches for no disk.
     for node in cluster.nodes() {
         let is_alone = async || {
             let list = node.command(&["CLIENT", "LIST"]).await.expect("it answers");
@@ -288,7 +288,7 @@ async fn real_servers_that_are_full_are_told_and_used_when_they_are_not() {
     redlock.close(BOUND).await.unwrap();
 }
 
-/// A user that has lost a right is told at once, and one that is nobody too.
+/// A user that has lost a right gets an error at once, and one that is nobody too.
 #[tokio::test]
 async fn real_servers_that_refuse_a_user_are_told_at_once_and_nothing_is_waited_for() {
     let Some(cluster) = real(crate::support::open_cluster(5).await).await else { return };

@@ -343,7 +343,7 @@ async fn of_locks_that_are_given_back_at_once_each_is_told_what_has_become_of_it
 async fn a_node_that_has_not_the_script_is_asked_for_each_alone_from_then_on() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
-    // Once together in vain, each by its hash in vain, each by its text; then each by its hash.
+    // Together (fails), each by its hash (fails), each by its text; then each by its hash.
     for expected in [(1 + LOCKS, LOCKS), (LOCKS, 0)] {
         let guards = hold(&redlock, &nodes).await;
         if expected.1 > 0 {

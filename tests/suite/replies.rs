@@ -23,7 +23,7 @@ struct Stage {
     redlock: Redlock,
     events: Events,
     /// All that was said or shown.
-    told: String,
+    output: String,
 }
 
 fn on_all(fakes: &[FakeNode], others: &Cluster, protocol: &str) -> Builder {
@@ -40,10 +40,10 @@ impl Stage {
     async fn speaking(protocol: &str, others: &Cluster, limit: Duration) -> Self {
         let fakes = FakeNode::start_some(5 - others.len()).await;
         let builder = on_all(&fakes, others, protocol).time_limit(limit);
-        let mut told = format!("{builder:?}");
+        let mut output = format!("{builder:?}");
         let (redlock, events) = connected(builder, 5).await;
-        told += &format!("{redlock:?}");
-        Self { fakes, redlock, events, told }
+        output += &format!("{redlock:?}");
+        Self { fakes, redlock, events, output }
     }
 
     async fn of(row: &Row, others: &Cluster) -> Self {
@@ -61,7 +61,7 @@ impl Stage {
     }
 
     fn tell(&mut self, what: &impl Debug) {
-        write!(self.told, "{what:?}").expect("memory does not fail");
+        write!(self.output, "{what:?}").expect("memory does not fail");
     }
 
     /// Every fake failed in one of these ways, and the error says so, by its name.
@@ -79,7 +79,7 @@ impl Stage {
             assert!(message.contains(&said), "{name}: {message}");
         }
         self.tell(error);
-        self.told += &message;
+        self.output += &message;
     }
 
     /// Waits until every fake, which answers well now, is asked again.
@@ -91,17 +91,17 @@ impl Stage {
         .await;
     }
 
-    /// Every release is confirmed, and nothing has told a secret.
+    /// Every release is confirmed, and nothing has leaked a secret.
     async fn end(mut self, name: &str) -> Vec<FakeNode> {
         let closed = self.redlock.close(BOUND).await;
         closed.unwrap_or_else(|error| panic!("{name}: {error}"));
         let events = self.events.all();
         self.tell(&events);
-        assert!(!self.told.contains(PASSWORD), "{name}: a password is told: {}", self.told);
+        assert!(!self.output.contains(PASSWORD), "{name}: a password leaks: {}", self.output);
         for heard in self.fakes.iter().flat_map(FakeNode::heard) {
             let (_, secret) = heard.token.split_once(':').expect("a token has two parts");
             // Not a part of it either.
-            assert!(!self.told.contains(&secret[..8]), "{name}: a token is told: {}", self.told);
+            assert!(!self.output.contains(&secret[..8]), "{name}: a token leaks: {}", self.output);
         }
         self.fakes
     }

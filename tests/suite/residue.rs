@@ -196,7 +196,7 @@ async fn g4_a_future_dropped_at_any_await_leaves_no_key() {
             if done || (deed == Deed::Run && polls > 20) {
                 break;
             }
-            // Mostly it is polled in vain, while replies are on their way.
+            // Mostly it is polled without progress, while replies are on their way.
             polls += 1 + polls / 4;
         }
     }
@@ -339,7 +339,7 @@ async fn g4_a_lost_round_leaves_nothing_of_ours() {
 }
 
 /// What a frozen node has taken in it runs when it thaws, and sets the key for a full TTL from then on: a release is
-/// owed for longer than the key could have lived.
+/// pending for longer than the key could have lived.
 #[tokio::test(start_paused = true)]
 async fn g4_a_freeze_longer_than_the_ttl_leaves_no_key() {
     let (nodes, _net, builder) = pipes(5);

@@ -92,7 +92,7 @@ fn every_right_is_tried_and_has_its_row() {
     }
 }
 
-/// Gives every right back, and waits until what handles that are gone still owed is paid.
+/// Gives every right back, and waits until the releases of dropped handles are delivered.
 async fn pay(cluster: &Cluster) {
     take_away(cluster, "nothing").await;
     let gone = async || !clients(cluster).await.contains(&format!(" user={USER} "));
@@ -178,7 +178,7 @@ async fn is_named(cluster: &Cluster, redlock: &Redlock) -> bool {
     clients(cluster).await.contains(&format!("name=quorlock:{}", redlock.id()))
 }
 
-/// Whether a lock that is denied by two nodes is given back on the third, and nothing more is owed.
+/// Whether a lock that is denied by two nodes is given back on the third, and no release is pending.
 async fn gives_back(cluster: &Cluster) -> bool {
     let Some((redlock, _)) = handle(cluster, MINUTE).await else { return false };
     occupy(cluster, 0b011, "theirs").await;
@@ -199,7 +199,7 @@ async fn outlives_flush(cluster: &Cluster) -> bool {
 
 /// Whether a connection with a node that was frozen is ended from the next one.
 async fn ends_old(cluster: &Cluster) -> bool {
-    // What is released where one could not be ended is owed until its TTL is over.
+    // What is released where one could not be ended is pending until its TTL is over.
     let Some((redlock, events)) = handle(cluster, TTL).await else { return false };
     let name = node_name(cluster, 2);
     cluster.node(2).pause().await.expect("it is a process");
@@ -207,7 +207,7 @@ async fn ends_old(cluster: &Cluster) -> bool {
     eventually("it is given up", async || !events.is_connected(&name)).await;
     cluster.node(2).resume().await.expect("it is a process");
     eventually("it is connected", async || events.is_connected(&name)).await;
-    // Told right behind the connection.
+    // Reported right behind the connection.
     drop(redlock.try_lock("frozen").await);
     events.count(|event| matches!(event, Event::OldConnectionLeft { .. })) == 0
 }

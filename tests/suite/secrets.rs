@@ -151,8 +151,8 @@ impl Seen {
     fn assert_hides(&self, secrets: &[&str]) {
         assert!(!self.0.is_empty());
         for secret in secrets {
-            let told = self.0.lines().find(|line| line.contains(secret));
-            assert!(told.is_none(), "a secret is told: {}", told.unwrap_or_default());
+            let leak = self.0.lines().find(|line| line.contains(secret));
+            assert!(leak.is_none(), "a secret leaks: {}", leak.unwrap_or_default());
         }
     }
 }

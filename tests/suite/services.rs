@@ -18,8 +18,8 @@ fn patient(cluster: &Cluster, urls: Vec<String>) -> Redlock {
     by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings are good")
 }
 
-/// What a majority that acts by this rule is told to have done, at once, although the lock would be waited for.
-async fn told(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
+/// What a majority that acts by this rule is reported to have done, at once, although the lock would be waited for.
+async fn reported(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
     let cluster = cluster_in_plain(3).await;
     let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
     let redlock = patient(&cluster, urls);
@@ -62,7 +62,7 @@ async fn a_connection_sends_the_scripts_that_its_server_lacks_and_all_if_that_do
 
 /// A proxy without its server. That it cannot be joined is no answer to an acquire that was never sent.
 #[tokio::test]
-async fn a_node_that_was_asked_for_no_lock_is_owed_no_release() {
+async fn a_node_that_was_asked_for_no_lock_gets_no_release() {
     let cluster = cluster_in_plain(5).await;
     let rule = |words: &[String]| match words {
         [] => Act::HandOn,
@@ -74,7 +74,7 @@ async fn a_node_that_was_asked_for_no_lock_is_owed_no_release() {
         redlock.lock("invoice").await.expect("three vote").release().await.expect("they are well");
     }
     // Shorter than the TTL, for which a release is sent again where it is refused.
-    redlock.close(BOUND).await.expect("nothing is owed");
+    redlock.close(BOUND).await.expect("no release is pending");
     for service in &services {
         let about_the_lock = |command: &&String| command.contains("invoice");
         let heard = service.heard();
@@ -113,8 +113,8 @@ async fn what_a_server_will_never_do_is_told_at_once() {
             words if is(words, &["EVAL", "EVALSHA"]) => error(said),
             _ => Act::HandOn,
         };
-        let told = told(rule).await;
-        assert!(told.contains(said), "{told}");
+        let reported = reported(rule).await;
+        assert!(reported.contains(said), "{reported}");
     }
 }
 
@@ -125,8 +125,8 @@ async fn a_server_that_says_why_it_hangs_up_is_quoted() {
         [] => Act::HangsUp(b"-DENIED Redis is running in protected mode because no password\r\n"),
         _ => Act::HandOn,
     };
-    let told = told(rule).await;
-    assert!(told.contains("DENIED Redis is running in protected mode"), "{told}");
+    let reported = reported(rule).await;
+    assert!(reported.contains("DENIED Redis is running in protected mode"), "{reported}");
 }
 
 #[tokio::test]
@@ -141,8 +141,11 @@ async fn a_sentinel_is_told_by_name() {
         }
         _ => Act::HandOn,
     };
-    let told = told(rule).await;
-    assert!(told.contains("a Sentinel: give the address of the server that it watches"), "{told}");
+    let reported = reported(rule).await;
+    assert!(
+        reported.contains("a Sentinel: give the address of the server that it watches"),
+        "{reported}"
+    );
 }
 
 /// What a try says of servers that do not speak as the URLs say.
@@ -231,7 +234,7 @@ fn asks_info(words: &[String]) -> bool {
     let is_join = *script == text::JOIN || script == Script::new(text::JOIN).get_hash();
     let keys: usize = keys.parse().unwrap_or_default();
     match eval.as_str() {
-        // It is told what `INFO` says as a fifth argument.
+        // It is passed what `INFO` says as a fifth argument.
         "EVAL" | "EVALSHA" if is_join => words.len() < 3 + 1 + 5,
         "EVAL" | "EVALSHA" => {
             !first.starts_with(MARKERS)
@@ -286,7 +289,7 @@ async fn a_service_that_tells_too_little_is_told_what_is_missing() {
             words if is(words, &["INFO"]) => info(facts),
             _ => Act::HandOn,
         };
-        let told = told(rule).await;
-        assert!(told.contains(missing), "{told}");
+        let reported = reported(rule).await;
+        assert!(reported.contains(missing), "{reported}");
     }
 }

@@ -65,8 +65,8 @@ async fn a_node_that_is_a_replica_or_part_of_a_cluster_or_evicts_is_refused_and_
         let redlock = builder.refuse_evicting_nodes().observer(events.clone()).build().unwrap();
         drop(redlock.lock("a").await.expect("the other two vote"));
         assert_eq!(refused_for(&redlock).await, kind);
-        let told = |event: &Event| matches!(event, Event::NodeRefused { error, .. } if error.kind() == kind);
-        assert_eq!(events.count(told), 1, "{kind:?}");
+        let reported = |event: &Event| matches!(event, Event::NodeRefused { error, .. } if error.kind() == kind);
+        assert_eq!(events.count(reported), 1, "{kind:?}");
         back(&nodes[2]);
         let refused = || matches!(redlock.nodes()[2].1, Standing::Refused(_));
         eventually("it is used", async || !refused()).await;
@@ -135,15 +135,15 @@ async fn a_node_that_may_evict_locks_from_now_on_is_told_once_when_it_is_joined_
     let _redlock = voting(builder.observer(events.clone())).await;
     nodes[2].set_max_memory(1 << 20);
     nodes[2].set_eviction_policy("volatile-lru");
-    let told = |event: &Event| matches!(event, Event::NodeMayEvict { policy, .. } if policy == "volatile-lru");
-    // One look begins when all that comes of the one before was told.
+    let reported = |event: &Event| matches!(event, Event::NodeMayEvict { policy, .. } if policy == "volatile-lru");
+    // One look begins when all that comes of the one before was reported.
     for _ in 0..4 {
         nodes[2].run(&["FLUSHALL"]);
         let marker = || nodes[2].run(&["GET", MARKERS]).text().map(str::to_owned);
         eventually("it is joined anew", async || marker().is_some()).await;
-        eventually("it is told", async || events.count(told) >= 1).await;
+        eventually("it is reported", async || events.count(reported) >= 1).await;
     }
-    assert_eq!(events.count(told), 1);
+    assert_eq!(events.count(reported), 1);
 }
 
 /// No server reports that.
@@ -154,10 +154,10 @@ async fn a_node_that_evicts_no_more_is_told_within_a_minute() {
     nodes[2].set_eviction_policy("volatile-lru");
     let events = Events::default();
     let _redlock = voting(builder.observer(events.clone())).await;
-    let told = |is_wanted: fn(&Event) -> bool| events.count(is_wanted);
-    let evicts = || told(|event| matches!(event, Event::NodeMayEvict { .. }));
-    let keeps = || told(|event| matches!(event, Event::NodeKeepsLocks { .. }));
-    eventually("it is told", async || evicts() == 1).await;
+    let reported = |is_wanted: fn(&Event) -> bool| events.count(is_wanted);
+    let evicts = || reported(|event| matches!(event, Event::NodeMayEvict { .. }));
+    let keeps = || reported(|event| matches!(event, Event::NodeKeepsLocks { .. }));
+    eventually("it is reported", async || evicts() == 1).await;
     tokio::time::sleep(MINUTE).await;
     nodes[2].set_eviction_policy("noeviction");
     tokio::time::sleep(MINUTE).await;
@@ -176,11 +176,11 @@ async fn a_node_that_may_evict_locks_is_told_and_votes() {
     let redlock = patient(&cluster).observer(events.clone()).build().unwrap();
     drop(redlock.lock("a").await.unwrap());
     let name = node_name(&cluster, 1);
-    let told = |event: &Event| {
+    let reported = |event: &Event| {
         matches!(event, Event::NodeMayEvict { node, policy, .. }
             if **node == *name && policy == "volatile-ttl")
     };
-    eventually("it is told", async || events.count(told) == 1).await;
+    eventually("it is reported", async || events.count(reported) == 1).await;
     let strict = patient(&cluster).refuse_evicting_nodes().build().unwrap();
     drop(strict.lock("a").await.unwrap());
     eventually("it is refused", async || matches!(strict.nodes()[1].1, Standing::Refused(_))).await;

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Whoever waits asks once in a while whatever he is told: not sooner, and not later.
+/// Whoever waits asks once in a while even without a notification: not sooner, and not later.
 pub(crate) const ANYWAY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
 
-/// One more handle on the nodes. Polling, and asking whatever it is told, would take it a minute.
+/// One more handle on the nodes. Polling, and asking without a notification, would take it a minute.
 pub(crate) fn handle(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     waiting_as(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
 }
@@ -97,7 +97,7 @@ async fn waiters_on_several_resources_are_told_of_each() {
         last.release().await.unwrap();
         drop(waiting.await.unwrap());
         assert!(released.elapsed() < 10 * MS, "{order:?}: {:?}", released.elapsed());
-        // Two for joining, two for each round in vain, two releases, and what took it.
+        // Two for joining, two for each failed round, two releases, and what took it.
         assert!(asked < 20, "{order:?}: {asked} scripts");
     }
 }
@@ -113,7 +113,7 @@ async fn a_waiter_hears_the_end_of_the_node_that_was_to_tell_it_and_listens_to_a
         let released = Instant::now();
         guard.release().await.unwrap();
         let (had, _guard) = waiting.await.unwrap();
-        // It has asked in vain when that node fell, and may hold back for that.
+        // It was denied when that node fell, and may hold back for that.
         assert!(had - released <= 10 * MS, "node {down}: {:?}", had - released);
     }
 }
@@ -264,7 +264,7 @@ async fn real_nodes_tell_of_a_release_too() {
     let denied = |event: &Event| matches!(event, Event::Denied { .. });
     eventually("it was denied", async || events.count(denied) > 0).await;
     guard.release().await.unwrap();
-    let (_, guard) = timeout(BOUND, waiting).await.expect("it is told").unwrap();
+    let (_, guard) = timeout(BOUND, waiting).await.expect("it is reported").unwrap();
     guard.release().await.unwrap();
 }
 

@@ -40,7 +40,7 @@ pub async fn play(recipe: &'static About, hazard: &'static Hazard) -> Result<Cel
         return Ok(cell(Verdict::NotApplicable(excuse.to_owned()), Vec::new(), None));
     }
     let stage = Stage::set(recipe, (hazard.needs)(recipe)).await?;
-    // The commands of one server are told by those who send them.
+    // The commands of one server are logged by those who send them.
     let is_told = stage.about.servers != Servers::Five;
     let watched = if is_told { &[] } else { stage.nodes() };
     let wires = try_join_all(watched.iter().map(Wire::of)).await?;

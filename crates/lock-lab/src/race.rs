@@ -16,7 +16,7 @@ use crate::wire::commands;
 /// Between two tries, where the recipe does not say.
 const DEFAULT_REST: Duration = Duration::from_millis(5);
 
-/// How often a holder looks whether it still is one: more often than a loss is told ahead of its time.
+/// How often a holder looks whether it still is one: more often than a loss is reported ahead of its time.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// What a race is.

@@ -1,4 +1,4 @@
-//! A client's place at the servers: every command it sends is told, counted, and can be stopped before it is sent.
+//! A client's place at the servers: every command it sends is logged, counted, and can be stopped before it is sent.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! What is told of a hazard that was played on a recipe: each line of what happened, and the verdict.
+//! The log of a hazard that was played on a recipe: each line of what happened, and the verdict.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -96,7 +96,7 @@ impl Story {
         }
     }
 
-    /// Nothing more is told: for what would tell for ever.
+    /// Nothing more is logged: for what would log forever.
     pub fn stop(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).is_over = true;
     }

@@ -1,4 +1,4 @@
-//! What the servers were sent about the lock: in words, for clients whose commands cannot be told one by one, and in number.
+//! What the servers were sent about the lock: in words, for clients whose commands cannot be logged one by one, and in number.
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -62,7 +62,7 @@ impl Wire {
         if let Some(embedded) = node.embedded() {
             return Ok(embedded.log().iter().filter_map(|line| in_short(line)).collect());
         }
-        // What was sent before this is told before it.
+        // What was sent before this is logged before it.
         node.command(&["ECHO", CURTAIN]).await?;
         let mut commands = Vec::new();
         while let Some(line) = self.heard.recv().await {

@@ -102,7 +102,7 @@ impl Return<'_> {
         let (Some(marker), Some(older)) = (&mut node.marker, node.older_leases) else {
             return false;
         };
-        // The time that a process has run is told too high, by up to a tick here. The margin makes up for that.
+        // The time that a process has run is reported too high, by up to a tick here. The margin makes up for that.
         let too_high = u8::from(self.rules.start == Start::WithoutMargin);
         marker.quarantine = marker.quarantine.min(older.saturating_sub(too_high));
         node.request = Request::Not;

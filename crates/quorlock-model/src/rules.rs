@@ -142,7 +142,7 @@ pub enum Start {
     TakenByAnyone,
     /// Also at the word of a client that knew the node.
     ByWhoKnewTheNode,
-    /// As if the time that a process has run were told exactly.
+    /// As if the time that a process has run were reported exactly.
     WithoutMargin,
 }
 

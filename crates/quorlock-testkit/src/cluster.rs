@@ -238,7 +238,7 @@ impl ClusterBuilder {
     ///
     /// # Cancel safety
     ///
-    /// Safe: servers that were started are ended, at the latest when this process ends.
+    /// Safe: servers that were started are ended no later than when this process ends.
     pub async fn start(self) -> Result<Cluster, Error> {
         if !SIZES.contains(&self.size) {
             return Err(Error::ClusterSize(self.size));

@@ -123,7 +123,7 @@ fn finish(sweeper: std::io::Result<Child>) {
     }
 }
 
-/// Identifies a process for ever: by its machine, its number and its start time.
+/// Identifies a process forever: by its machine, its number and its start time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RunId {
     machine: String,

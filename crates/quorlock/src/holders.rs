@@ -1,4 +1,4 @@
-//! Who holds locks, for people: the types, and how the reports of the nodes are counted. `quorum/successes.rs` collects these.
+//! Who holds locks, for people: the types, and how the reports of the nodes are counted.
 
 use std::fmt;
 use std::time::Duration;

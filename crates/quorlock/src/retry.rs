@@ -1,5 +1,4 @@
-//! Delays between attempts where no node notifies of a release. With notifications, `wait/mod.rs` decides. Pure: returns
-//! durations, and does not sleep.
+//! Delays between attempts where no node notifies of a release. Pure.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The settings of a handle with their defaults and checks. Callers set them in `builder.rs`.
+//! The settings of a handle with their defaults and checks.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ pub(crate) enum Class {
     Denied,
     /// Nothing was done, so nothing has to be given back.
     NotApplied(NodeErrorKind),
-    /// Nobody knows, so it has to be given back. Told as one of these.
+    /// Nobody knows, so it has to be given back. Reported as one of these.
     Unknown(&'static [NodeErrorKind]),
 }
 
@@ -111,7 +111,7 @@ pub(crate) const TABLE: &[Row] = &[
     ),
     unclear("an error that repeats the token", b"-ERR what is {token} to you\r\n", "what is ..."),
     unclear(
-        "an error that repeats the token where it is too long to be told",
+        "an error that repeats the token where it is too long to be shown",
         b"-ERR 1234567890123456789012345678901234567890123456789012345678901234567890123456789012\
           345678901234567890123456789012345678901234567890 {token}\r\n",
         "ERR 1234567890",

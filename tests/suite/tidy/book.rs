@@ -86,7 +86,7 @@ pub(super) fn dead_links(pages: &[Page], exists: impl Fn(&str) -> bool) -> Vec<S
     dead
 }
 
-/// A path that is told from the folder of another.
+/// A path that is relative to the folder of another.
 fn beside(page: &str, file: &str) -> String {
     let mut parts: Vec<_> = page.split('/').collect();
     parts.pop();

@@ -65,7 +65,7 @@ impl fmt::Display for Name {
     }
 }
 
-/// What every contender is told.
+/// The settings of every contender.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Terms {
     pub(crate) urls: Vec<String>,

@@ -51,7 +51,7 @@ pub(crate) async fn run(job: &str) -> Outcome {
         stage.say(&format!("{NOTED}{}", one_line(&why))).await?;
     }
     stage.say(&said).await?;
-    // Some contenders keep tasks for ever, and a runtime that ends waits for what blocks.
+    // Some contenders keep tasks forever, and a runtime that ends waits for what blocks.
     std::process::exit(0);
 }
 

@@ -423,7 +423,7 @@ mod tests {
         net.relay("n").reset();
         sleep(TTL / 10).await;
         assert_eq!(process.live(), idle, "what waits takes no task");
-        assert_eq!(releases(), 2, "the next one begins with it, since it is owed");
+        assert_eq!(releases(), 2, "the next one begins with it, since it is pending");
         sleep(TTL).await;
         assert_eq!(releases(), 3, "once more, when nothing can come any more");
         sleep(10 * TTL).await;

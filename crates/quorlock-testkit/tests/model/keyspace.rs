@@ -244,7 +244,7 @@ impl Keyspace {
         released(verb, deleted, &others)
     }
 
-    /// Has the keys of the lock expire at `last` at the latest.
+    /// Has the keys of the lock expire no later than `last`.
     pub(super) fn expire(&mut self, keys: &[Name], token: &str, last: i64) -> Reply {
         let (mut kept, mut others) = (0, 0);
         for key in keys {

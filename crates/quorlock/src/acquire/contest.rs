@@ -444,7 +444,7 @@ mod tests {
         }
 
         #[tokio::test(start_paused = true)]
-        async fn what_nobody_will_give_back_is_told_where_it_leaves_too_few_nodes() {
+        async fn what_nobody_will_release_is_reported_where_it_leaves_too_few_nodes() {
             for count in 0..=3 {
                 let reply = |index| if index < count { Some(by(1, true)) } else { FREE };
                 let (foreign, _) = survey([0, 1, 2, 3, 4].map(reply), |survey| survey.err()).await;

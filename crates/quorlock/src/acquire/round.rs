@@ -128,7 +128,7 @@ impl Attempt<'_> {
         self.ballot.record(index, failure)
     }
 
-    /// Steps 3 to 5. `time_limit_end` is when the wait for replies ended at the latest, `latest` until when a verdict counts.
+    /// Steps 3 to 5. `time_limit_end` is the deadline of the replies, `latest` that of the verdict.
     fn conclude(
         mut self,
         start: Instant,
@@ -278,8 +278,7 @@ impl Raising<'_> {
         (is_below && ballot.tally.verdict() == Verdict::Won).then_some(highest)
     }
 
-    /// Lets the nodes with lower counters raise them, until enough counters equal the token or the time limit is over: at `latest`
-    /// at the latest.
+    /// Lets the nodes with lower counters raise them, until enough counters equal the token or the time limit is over, and no longer than until `latest`.
     ///
     /// Grants of the first request that arrive late count as well. A node with a higher counter does not: it may have granted
     /// the lock to a later holder.

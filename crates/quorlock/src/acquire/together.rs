@@ -147,7 +147,7 @@ impl Client {
             Err(won) => won,
         };
         let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
-        // A task that is not polled must not keep the lease for ever.
+        // A task that is not polled must not keep the lease forever.
         let (clock, won) = (Arc::clone(&self.nodes.clock), Arc::downgrade(&won));
         self.nodes.spawner.spawn(Box::pin(async move {
             clock.sleep_until(saturating_add(clock.now(), time_limit)).await;

@@ -15,12 +15,12 @@ use super::*;
 #[test]
 fn there_is_one_leader_at_a_time_and_a_lost_term_is_followed_by_another() {
     let (memory, chair) = (InMemory::new(), Mutex::new(()));
-    let (is_late, (told, terms)) = (AtomicBool::new(false), mpsc::channel());
+    let (is_late, (sender, terms)) = (AtomicBool::new(false), mpsc::channel());
     let candidate = || {
         let redlock = memory.builder().build_blocking().unwrap();
         redlock.lead("a", |term| {
             let _alone = chair.try_lock().expect("there is one leader at a time");
-            told.send(term.fencing_token()).unwrap();
+            sender.send(term.fencing_token()).unwrap();
             while term.is_valid() && !is_late.load(Ordering::Relaxed) {
                 sleep(Duration::from_millis(1));
             }

@@ -150,7 +150,7 @@ pub enum Error {
     },
 
     /// A [`Redlock::bootstrap`](crate::Redlock::bootstrap) that did not make the nodes grant locks. If a node is in use, or some
-    /// nodes grant locks already (those are not listed), wait: each grants locks at the latest one `max_ttl` after its first
+    /// nodes grant locks already (those are not listed), wait: each grants locks no later than one `max_ttl` after its first
     /// client connected. If a node is down or misconfigured, repair it, and try again.
     #[error(
         "not bootstrapped: every node must be new, and must answer. Repair those that do not answer; if some are in use, wait one `max_ttl` instead{}",

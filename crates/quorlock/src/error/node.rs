@@ -1,4 +1,4 @@
-//! The failure of one node, with and without the node's name. No I/O.
+//! The failure of one node, with and without the node's name.
 
 use std::error::Error as StdError;
 use std::fmt;

@@ -248,13 +248,13 @@ impl Guard {
     /// The deadline is the same. A reader has no [fencing token](crate::FencingToken), so do not write with that of the writer.
     /// [`hold_at_least`](crate::LockRequest::hold_at_least) goes on: until its end no client can write.
     ///
-    /// There is no way back: two readers that both wait to write would wait for each other for ever. Release the lock,
+    /// There is no way back: two readers that both wait to write would wait for each other forever. Release the lock,
     /// [`lock`](crate::Redlock::lock) again, and look at the data again.
     ///
     /// # Errors
     ///
     /// [`Error::Lost`] if the lock was not valid any more. Nodes that cannot be reached are no error: they go on refusing other
-    /// clients until they are told.
+    /// clients until an extend reaches them.
     ///
     /// # Cancel safety
     ///

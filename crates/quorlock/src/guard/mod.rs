@@ -1,4 +1,4 @@
-//! The guard that callers hold while they have a lock. How a lock is extended and released is in `hold/`.
+//! The guard that callers hold while they have a lock.
 
 pub(crate) mod kinds;
 
@@ -237,7 +237,7 @@ impl Guard {
         self.held().extend(validity).await
     }
 
-    /// The guard of the same lock for reading, whose nodes are not told yet: see [`hold/mod.rs`](crate::hold).
+    /// The guard of the same lock for reading, before the nodes know of it: see [`HeldLease::downgrade`].
     pub(crate) fn into_reader(mut self) -> Result<Self, Error> {
         self.check_owner()?;
         let downgraded = self.registration.downgrade();

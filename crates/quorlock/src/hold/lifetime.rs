@@ -167,7 +167,7 @@ impl Lifetime {
         }
     }
 
-    /// Resolves when the lease is released or lost: at the latest at its [notice](Self::notice_at), before the deadline.
+    /// Resolves when the lease is released or lost: no later than its [notice](Self::notice_at), before the deadline.
     ///
     /// It has a timer of its own, so that it depends on no node and no other task (G5). It also resolves after a release, so that
     /// a task that waits for the loss ends with the guard.

@@ -136,7 +136,7 @@ impl Store {
     pub(crate) fn reply(&self, request: &NodeRequest, to: HandleId) -> Reply {
         let now = self.now();
         let mut state = lock(&self.state);
-        // What is owed is done all the same, as if it were sent later. Nobody can see the difference
+        // A release or record is applied all the same, as if it were sent later. Nobody can see the difference
         // before the end of the fault.
         if request.is_revoked() || state.is_down && !request.verb.needs_confirmation() {
             return down();

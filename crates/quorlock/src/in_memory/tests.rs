@@ -133,17 +133,17 @@ async fn it_says_who_holds_a_lock_and_for_how_long() -> Result<(), Error> {
     sleep(SECOND).await;
     memory.lose("b");
     let holders = nameless.holders(["a", "b", "c"]).await?.by_quorum;
-    let told: Vec<_> = holders.into_iter().map(|it| (it.client, it.label, it.left)).collect();
+    let reported: Vec<_> = holders.into_iter().map(|it| (it.client, it.label, it.left)).collect();
     let expected = [
         (Some(named.id()), Some("worker:7".to_owned()), Some(9 * SECOND)),
         (Some(nameless.id()), None, Some(4 * SECOND)),
     ];
-    assert_eq!(told, expected);
+    assert_eq!(reported, expected);
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_waits_for_its_own_lock_is_told_so() -> Result<(), Error> {
+async fn a_task_that_waits_for_its_own_lock_learns_that_it_holds_it() -> Result<(), Error> {
     let redlock = Redlock::in_memory();
     let _reading = redlock.read("a").await?;
     let error = redlock.lock("a").wait_for(SECOND).await.unwrap_err().to_string();

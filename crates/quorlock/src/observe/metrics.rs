@@ -1,4 +1,4 @@
-//! Events as metrics: counters, gauges and histograms with stable names. The installed recorder stores and exports them.
+//! Events as metrics: counters, gauges and histograms with stable names, for the installed recorder.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -241,9 +241,9 @@ impl EventSink {
     /// Reports an event. Creates it only if there is an observer.
     pub(crate) fn emit(&self, event: impl FnOnce() -> Event) {
         if let Some(observer) = &self.0 {
-            let told = AssertUnwindSafe(|| observer.observe(&event()));
+            let observe = AssertUnwindSafe(|| observer.observe(&event()));
             // The panic hook has already printed it. If it went on from here, it could keep a release from being sent.
-            drop(catch_unwind(told));
+            drop(catch_unwind(observe));
         }
     }
 }

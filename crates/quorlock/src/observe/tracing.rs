@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_without_a_quorum_is_told_when_that_begins_and_when_it_ends() {
+    fn a_lock_without_a_quorum_is_logged_when_that_begins_and_when_it_ends() {
         let of = |name: &str| Resources::from(name);
         let valid_for = Duration::from_secs(1);
         let failed =

@@ -1,6 +1,5 @@
 //! Fencing tokens: numbers that grow with every holder of a resource. Each node keeps a counter
-//! beside the lock key; the highest
-//! counter of a quorum is the token.
+//! beside the lock key; the highest counter of a quorum is the token.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -8,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use crate::resources::{COUNTERS, Name};
 
 /// How long a node keeps a counter without a new holder: far longer than any late write may take.
-/// Not for ever: a program that locks a new resource for each request would fill the nodes.
+/// Not forever: a program that locks a new resource for each request would fill the nodes.
 const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Whether a lock has a fencing token.

@@ -175,10 +175,10 @@ async fn open(node: &NodeCore, abort: &Abort) -> Result<Opened, Failure> {
     }
 }
 
-/// How soon a connection that has become idle is noticed at the latest.
+/// The longest time until an idle connection is noticed.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Resolves when the node is silent: it owes an answer, gives none for half of its patience, and does not answer a `PING`
+/// Resolves when the node is silent: a request waits, and it gives no answer for half of its patience, and does not answer a `PING`
 /// for the other half (invariant 6). Answers arrive in order, so a connection is silent, and not a request. The `PING` is for a
 /// client that was stopped itself: it finds its patience over, whatever the node has answered meanwhile.
 ///

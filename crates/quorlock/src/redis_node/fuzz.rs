@@ -1,5 +1,4 @@
-//! Entry points for fuzzing: answers, URLs and names from outside, read by the library's own readers. The library itself
-//! does not use this file.
+//! Entry points for fuzzing: answers, URLs and names from outside, read by the library's own readers.
 
 use std::io;
 use std::pin::Pin;

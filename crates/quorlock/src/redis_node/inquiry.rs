@@ -1,5 +1,4 @@
-//! Inquiries, which only read a node: who holds a lock, when that changes, which
-//! clients are connected, and what a tool wants to know.
+//! Inquiries to a node: who holds a lock, when that changes, which clients are connected, and what a tool wants to know.
 //!
 //! Of the key of a lock they read only as much as names the holder: the rest is secret, and a
 //! non-lock key may hold megabytes.
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_be_missing_or_last_for_ever_and_anything_else_is_no_answer() {
+    fn a_key_may_be_missing_or_last_forever_and_anything_else_is_no_answer() {
         assert_eq!(read_one(reported(-2, "")), Some(Vec::new()));
         assert_eq!(read_one(reported(-1, "")).unwrap()[0].left, None);
         assert_eq!(holders_in(vec![], &Value::Array(vec![reported(1, "")])), None, "too many");
@@ -327,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_free_or_held_for_a_time_or_for_ever() {
+    fn a_key_is_free_or_held_for_a_time_or_forever() {
         let read = |by: &str, left: i64| {
             found(&[Ok(Value::Okay), Ok(Value::BulkString(by.into())), Ok(Value::Int(left))])
         };

@@ -1,5 +1,5 @@
 //! One Redis or Valkey server: its connection is kept up in the background, and requests leave in their order. What the server
-//! sends is called an answer; what that means for a request, a reply. Nothing here knows of other nodes.
+//! sends is called an answer; what that means for a request, a reply.
 //!
 //! A request goes through `exchange.rs` into the `pipeline/` of the connection that `connection.rs` keeps up. What the node
 //! may do is found by the check in `quarantine.rs`.
@@ -20,7 +20,7 @@
 //! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership record did not change
 //!    between the request and the answer: the server has reported no change, or has compared the record itself (G1;
 //!    `quarantine.rs`).
-//! 6. A connection is given up if it owes an answer, gives none for half of its patience, and does not answer a `PING` for the
+//! 6. A connection is closed if a request waits and the node gives no answer for half of its patience, and does not answer a `PING` for the
 //!    other half. Then all requests on it fail, so a frozen node collects nothing (G7).
 //! 7. Every answer is read and followed up, whether or not a caller still waits for it.
 
@@ -327,7 +327,7 @@ impl NodeCore {
         }
     }
 
-    /// Sleeps until `then`, or for ever if that is `None`.
+    /// Sleeps until `then`, or forever if that is `None`.
     async fn sleep_until(&self, then: Option<Instant>) {
         match then {
             Some(then) => self.clock.sleep_until(then).await,

@@ -1,4 +1,4 @@
-//! Releases that a node has not confirmed yet, and when the connection that is up sends them again. Sends nothing itself.
+//! Releases that a node has not confirmed yet, and when the connection that is up sends them again.
 //!
 //! A release stays here until the node has confirmed it, not only until its keys must have expired: a command that waits in the
 //! buffers of a frozen node sets its key when the node runs again, for a full TTL from then.

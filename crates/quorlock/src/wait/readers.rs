@@ -126,7 +126,7 @@ fn blocker(mut found: Vec<Found>) -> Blocker {
 pub(crate) struct Bars(Mutex<Vec<(Arc<Token>, Terms)>>);
 
 impl Bars {
-    /// Takes back the bar with this token, or all of them. A node that is not reached now is told when it is back.
+    /// Takes back the bar with this token, or all of them. A node that is not reached now gets the request when it is back.
     pub(crate) fn lift(&self, nodes: &Arc<Nodes>, which: Option<&Arc<Token>>) {
         let mut bars = lock(&self.0);
         let is_lifted =

@@ -26,7 +26,7 @@ const AT_THE_FRONT: u32 = 2;
 /// How long a place lasts if it is not kept: a client that is killed takes one for as long.
 const LASTS: Duration = Duration::from_secs(60);
 
-/// A handle asks for its position again after one poll for each that is ahead, and after this many at the latest.
+/// A handle asks for its position again after one poll for each that is ahead, up to this many.
 const MOST_POLLS: u32 = 8;
 
 /// A place in the queue. Dropped, it is given up.
@@ -206,7 +206,7 @@ impl Ticket {
 
     fn ask(&self, node: usize, verb: Verb) -> Broadcast {
         let mut request = self.terms.request(verb, &self.token, self.nodes.clock.now());
-        // A place that is given up is owed to the node for no longer than the lock, so that `close` need not wait until it ends.
+        // The release of a place is pending for no longer than the lock, so that `close` need not wait until it ends.
         if !request.is_release() {
             request.ttl = LASTS;
         }

@@ -20,7 +20,7 @@ use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
 use crate::settings::NO_QUORUM_LIMIT;
 
-/// The runtime's timers fire at whole milliseconds, so shorter back-offs are not told apart.
+/// The runtime's timers fire at whole milliseconds, so shorter back-offs make no difference.
 const SHORTEST_SLOT: Duration = Duration::from_millis(1);
 /// After this many acquires without a competitor, none is expected any more.
 const CALM: u32 = 16;

@@ -139,7 +139,7 @@ async fn a_success_that_no_quorum_records_is_returned_when_the_lock_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_program_of_the_same_name_is_told() {
+async fn another_program_of_the_same_name_is_reported() {
     let memory = InMemory::new();
     let program = |name| memory.builder().program(name).build().unwrap();
     let (billing, backup) = (program("billing"), program("backup"));

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rslock::LockManager;
 use tokio::time::sleep;
 
-/// What it was told on its command line.
+/// Its command line.
 #[derive(Default)]
 struct Options {
     urls: Vec<String>,

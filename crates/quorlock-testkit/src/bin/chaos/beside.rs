@@ -34,7 +34,7 @@ struct Other {
     output: Lines<BufReader<ChildStdout>>,
 }
 
-/// Lets one process after the other hold a lock, for ever.
+/// Lets one process after the other hold a lock, forever.
 ///
 /// # Errors
 ///

@@ -103,7 +103,7 @@ impl Options {
 pub(crate) enum Plant {
     /// Clients go on after they have lost a lock.
     WorksOn,
-    /// Clients never release a lock, and so it is extended for ever.
+    /// Clients never release a lock, and so it is extended forever.
     NeverReleases,
     /// The store accepts writes with old fencing tokens.
     IgnoresTokens,

@@ -120,7 +120,7 @@ async fn open_store(begin: Duration, plant: Option<Plant>) -> Result<(Child, Chi
     Ok((process, input, address.parse()?))
 }
 
-/// Measures the memory of the first client, for ever, and says now and then that the run goes on.
+/// Measures the memory of the first client, forever, and says now and then that the run goes on.
 async fn measure(site: &Site, samples: &mut Vec<u64>) {
     loop {
         sleep(MEASURE_EVERY).await;

@@ -227,13 +227,13 @@ mod repair {
     async fn an_observer_that_panics_at_a_repair_does_not_stop_the_next() {
         let (nodes, scripted) = nodes(5);
         scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
-        let told = Arc::<Panics>::default();
-        let events = EventSink::new(Arc::clone(&told) as Arc<dyn Observer>);
+        let reported = Arc::<Panics>::default();
+        let events = EventSink::new(Arc::clone(&reported) as Arc<dyn Observer>);
         let nodes = Arc::new(Nodes { events, ..Arc::into_inner(nodes).unwrap() });
         let kept = extended(&nodes).await;
         // The panic must not reach the task that reads the replies.
         repair(&nodes, &terms(), &token(), kept);
-        assert_eq!(*lock(&told.0), ["node-0", "node-1"]);
+        assert_eq!(*lock(&reported.0), ["node-0", "node-1"]);
     }
 }
 
@@ -529,7 +529,7 @@ fn only_a_node_that_has_acknowledged_has_a_baseline() {
 }
 
 #[test]
-fn a_key_that_lasts_for_ever_lacks_nothing() {
+fn a_key_that_lasts_forever_lacks_nothing() {
     let sent = SystemClock.now();
     for found in [Duration::MAX, validity(1 << 53).ttl()] {
         assert_eq!(missing(validity(1 << 53).deadline(sent), found, sent), None);

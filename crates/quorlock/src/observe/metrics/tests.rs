@@ -17,7 +17,7 @@ use super::*;
 const DOCUMENT: &str = include_str!("../../../docs/monitoring.md");
 
 /// What is there after these events: counters and gauges as numbers, histograms as what was recorded.
-fn told(events: &[Event]) -> BTreeMap<String, String> {
+fn recorded(events: &[Event]) -> BTreeMap<String, String> {
     let recorder = DebuggingRecorder::new();
     with_local_recorder(&recorder, || {
         let observer = MetricsObserver::new();
@@ -40,8 +40,9 @@ fn told(events: &[Event]) -> BTreeMap<String, String> {
 
 /// What differs after these events from what is there at the beginning.
 fn changed(events: &[Event]) -> Vec<String> {
-    let before = told(&[]);
-    let changed = told(events).into_iter().filter(|(name, value)| before.get(name) != Some(value));
+    let before = recorded(&[]);
+    let changed =
+        recorded(events).into_iter().filter(|(name, value)| before.get(name) != Some(value));
     changed.map(|(name, value)| format!("{name} {value}")).collect()
 }
 
@@ -113,7 +114,7 @@ fn one_of_each() -> Vec<Event> {
 
 #[test]
 fn what_has_no_node_begins_at_zero() {
-    let begin = told(&[]);
+    let begin = recorded(&[]);
     assert!(begin.values().all(|value| value == "0"), "{begin:?}");
     let names: Vec<_> = begin.keys().map(String::as_str).collect();
     let expected = [
@@ -187,18 +188,18 @@ fn a_round_in_which_nobody_failed_was_won_too_late() {
 
 #[test]
 fn guards_are_counted_up_and_down_and_a_node_has_one_state() {
-    let guards = |events: &[Event]| told(events)["quorlock_guards"].clone();
+    let guards = |events: &[Event]| recorded(events)["quorlock_guards"].clone();
     assert_eq!(guards(&[acquired(1, 0), acquired(1, 0), released(5)]), "1");
     assert_eq!(guards(&[acquired(1, 0), released(5)]), "0");
     let up = || Event::NodeConnected { node: node("a:1/0"), owed: 0 };
     let down = || Event::NodeDown { error: failure("a:1/0", NodeErrorKind::Down) };
-    let state = |events: &[Event]| told(events)["quorlock_node_up a:1/0"].clone();
+    let state = |events: &[Event]| recorded(events)["quorlock_node_up a:1/0"].clone();
     assert_eq!([state(&[up(), down()]), state(&[up(), down(), up()])], ["0", "1"]);
 }
 
 #[test]
 fn no_label_tells_a_resource() {
-    let all = told(&one_of_each());
+    let all = recorded(&one_of_each());
     assert!(all.keys().all(|name| !name.contains("secret")), "{all:?}");
 }
 

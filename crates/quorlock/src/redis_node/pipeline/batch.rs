@@ -1,4 +1,4 @@
-//! The commands that wait to be sent, in their order, and the batch in which releases share one command. Sends nothing.
+//! The commands that wait to be sent, in their order, and the batch in which releases share one command.
 //!
 //! Releases that leave at the same moment share one script call, because beginning and ending a script is half of what a
 //! release costs a server. They do not wait for one another: the batch leaves when the driver takes what is queued, behind all

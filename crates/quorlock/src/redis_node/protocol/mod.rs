@@ -1,4 +1,4 @@
-//! Requests to a server and its answers, as bytes and as types; and the addresses of servers. Pure: no I/O.
+//! Requests to a server and its answers, as bytes and as types; and the addresses of servers. Pure.
 
 pub(crate) mod address;
 pub(crate) mod command;

@@ -152,8 +152,8 @@ fn compete(handles: usize, holds: usize) -> (Vec<usize>, usize) {
         };
         now = saturating_add(now, 10 * slot);
         for (_, one) in all.iter_mut().enumerate().filter(|(index, _)| *index != winner) {
-            let told = if one.is_denied { Notified::NotYet } else { Notified::Yes };
-            one.note_held(Some(holder(u8::try_from(winner).unwrap())), told);
+            let notified = if one.is_denied { Notified::NotYet } else { Notified::Yes };
+            one.note_held(Some(holder(u8::try_from(winner).unwrap())), notified);
             one.note_free(dice.next().unwrap());
         }
     }

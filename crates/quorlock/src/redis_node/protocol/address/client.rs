@@ -1,4 +1,4 @@
-//! Takes address and login of a node from a client of redis-rs. Connects to nothing.
+//! Takes address and login of a node from a client of redis-rs.
 
 use std::borrow::Borrow;
 

@@ -164,7 +164,7 @@ impl fmt::Debug for Address {
 }
 
 /// Reads the addresses of the nodes in a list of URLs, as
-/// [`Redlock::builder`](crate::Redlock::builder) does. Connects to nothing.
+/// [`Redlock::builder`](crate::Redlock::builder) does.
 ///
 /// A text may name several nodes, separated by commas, blanks or line ends.
 ///
