@@ -98,7 +98,7 @@ impl LockRequest {
     ///
     /// It runs under the lock, so on one machine at a time. If it returns an error, or its machine dies, the next client that waits
     /// for the lock runs it. Once a quorum of nodes has recorded the success, no later call with this name and label starts the work
-    /// for 35 days. So **never use a label again**, and see `docs/guarantees.md` (G9) in the repository for what may make the nodes
+    /// for 35 days. So **never use a label again**, and see `docs/guarantees.md` (G9, success once) in the repository for what may make the nodes
     /// forget it: a payment also needs a record of its own, in the transaction that makes it.
     ///
     /// A label has 1 to 64 bytes, without blanks and control characters.

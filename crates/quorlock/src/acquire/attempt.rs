@@ -56,7 +56,7 @@ impl Client {
         }
     }
 
-    /// Sends the request to every node, and again if a failure was over at once. Each time has a new token (H1).
+    /// Sends the request to every node, and again if a failure was over at once. Each time has a new token (H1, late release).
     // Not an `async fn`, whose future would hold its arguments twice.
     // The future of a lock is kept small, and its rare parts are boxed: allocators are fast only up to some size.
     pub(crate) fn attempt_alone(

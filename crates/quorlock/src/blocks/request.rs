@@ -395,7 +395,7 @@ impl Fenced<BlockingGuard> {
         Self { plain: Blocking { plain, thread }, token }
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2).
+    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }

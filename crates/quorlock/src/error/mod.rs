@@ -1,4 +1,4 @@
-//! The errors of the library: what happened, and what to do next (promise G8).
+//! The errors of the library: what happened, and what to do next (G8, typed errors).
 
 pub(crate) mod invalid_input;
 mod node;

@@ -77,7 +77,7 @@ impl Fenced<Guard> {
         Some(Self { plain, token })
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2).
+    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }

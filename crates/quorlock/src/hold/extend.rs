@@ -152,7 +152,7 @@ pub(crate) enum ExtendFailure {
     NoQuorum(Vec<NodeError>),
 }
 
-/// Has every node extend the keys. Waits until `old_deadline` at most, since a later reply must not revive the lease (G6).
+/// Has every node extend the keys. Waits until `old_deadline` at most, since a later reply must not revive the lease (G6, no revival).
 ///
 /// `start` has to be read before the call: the new deadline counts from it. `gaps` are nodes that are known not to hold the keys.
 /// The round waits for their replies even after the verdict, since only nodes that reply by then are repaired.
@@ -221,7 +221,7 @@ pub(crate) struct Extended {
 /// Sets the keys again on the nodes that have lost them, and notes gaps among the replies that are still to come.
 ///
 /// It needs an extend that a quorum has just granted, and it never counts as a vote: a lease whose majority is gone is not
-/// brought back (G6). For the same reason a node that replies later is not repaired at once: the majority may be gone by then.
+/// brought back (G6, no revival). For the same reason a node that replies later is not repaired at once: the majority may be gone by then.
 pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, extended: Extended) {
     let Extended { missing, late, audit, until } = extended;
     if missing.is_empty() && late.is_done() {

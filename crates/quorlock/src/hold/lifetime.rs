@@ -1,5 +1,5 @@
 //! The lifetime of a lease: held, then lost or released. Its guard, its keeper and every caller of `Guard::lost` share it. It
-//! reports the loss before the deadline by a timer of its own (G5), and the keeper does so too, for callers that do not wait.
+//! reports the loss before the deadline by a timer of its own (G5, loss reported in time), and the keeper does so too, for callers that do not wait.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::runtime::lock;
 /// How long before the end of the maximum hold time the loss is reported.
 const HOLD_NOTICE: Duration = Duration::from_millis(5);
 
-/// Invariant (G5, G6; how-it-works.md H3): `Lost` and `Released` are final, and while the lease is `Held` the deadline only
+/// Invariant (G5, loss reported in time; G6, no revival; H3, late extend): `Lost` and `Released` are final, and while the lease is `Held` the deadline only
 /// grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
@@ -52,7 +52,7 @@ impl LeaseState {
     }
 }
 
-/// When the lease ends, its token is retired: from then on no key is set to it (G6).
+/// When the lease ends, its token is retired: from then on no key is set to it (G6, no revival).
 #[derive(Debug)]
 pub(crate) struct Lifetime {
     state: Mutex<LeaseState>,
@@ -169,7 +169,7 @@ impl Lifetime {
 
     /// Resolves when the lease is released or lost: no later than its [notice](Self::notice_at), before the deadline.
     ///
-    /// It has a timer of its own, so that it depends on no node and no other task (G5). It also resolves after a release, so that
+    /// It has a timer of its own, so that it depends on no node and no other task (G5, loss reported in time). It also resolves after a release, so that
     /// a task that waits for the loss ends with the guard.
     pub(crate) async fn ended(&self) -> LostReason {
         loop {

@@ -77,7 +77,7 @@ impl Counters {
     }
 }
 
-/// A number that is larger for every later holder of the same resource (promise G2): a store that refuses writes with a
+/// A number that is larger for every later holder of the same resource (G2, fencing order): a store that refuses writes with a
 /// smaller one than it has seen is safe from holders that do not know yet that they have lost the lock.
 ///
 /// No clock takes part in that order, so it holds also where the lock itself was held twice: `docs/fencing.md` in the

@@ -1,5 +1,5 @@
 //! The membership record, or marker: a key on every node that names all nodes and `max_ttl`. Clients that disagree about the
-//! nodes could each have a quorum of their own, so a client refuses a node whose record is another (A6, how-it-works.md H4).
+//! nodes could each have a quorum of their own, so a client refuses a node whose record is another (A6, equal settings; H4, different node lists).
 
 use std::fmt;
 use std::time::Duration;
@@ -131,14 +131,14 @@ fn only_in(names: &[&str], others: &[&str]) -> String {
 /// What happens to the keys of a node when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// Some may be lost, even if others are still there: every restart needs a quarantine (how-it-works.md H8).
+    /// Some may be lost, even if others are still there: every restart needs a quarantine (H8, power failure).
     MayForget,
     /// All or none are lost, so a marker that is still there proves that the locks are too. The operator vouches for this
     /// (`appendfsync always`).
     AllOrNothing,
 }
 
-/// What to do with a node whose server may evict locks to free memory (how-it-works.md H9).
+/// What to do with a node whose server may evict locks to free memory (H9, eviction).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
     /// The node grants locks, and an event reports the risk.

@@ -13,7 +13,7 @@ use crate::runtime::clock::{millis, saturating_add};
 
 /// Lua on the nodes counts in doubles, which above this limit cannot represent single milliseconds.
 const MAX_TTL_MILLIS: u128 = 1 << 53;
-/// Covers the rounding of expiry to whole milliseconds on the nodes (how-it-works.md H36).
+/// Covers the rounding of expiry to whole milliseconds on the nodes (H36, rounded expiry).
 const DRIFT_FLOOR: Duration = Duration::from_millis(2);
 /// The share of the TTL by which clocks may differ, as the published algorithm has it: 1%.
 pub(crate) const DEFAULT_DRIFT_FACTOR: f64 = 0.01;
@@ -139,7 +139,7 @@ impl Validity {
         saturating_add(start, self.length())
     }
 
-    /// When the loss of a lease that ends at `deadline` is reported (promise G5): `max(5 ms, ttl / 100)` before it, but no more
+    /// When the loss of a lease that ends at `deadline` is reported (G5, loss reported in time): `max(5 ms, ttl / 100)` before it, but no more
     /// than half of the validity, so that a very short lease is not lost from the beginning.
     pub(crate) fn notice(self, deadline: Instant) -> Instant {
         let margin = NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2);

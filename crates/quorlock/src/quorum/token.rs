@@ -35,7 +35,7 @@ impl Deref for TokenBytes {
 /// The client's UUID, by which an operator finds the holder, 128 random bits, and the client's label if it has one:
 /// `UUID:secret:label`.
 ///
-/// Every attempt has a new token (how-it-works.md H1), so that a late release of an earlier attempt deletes nothing of a later
+/// Every attempt has a new token (H1, late release), so that a late release of an earlier attempt deletes nothing of a later
 /// one. Once the token is *retired*, no request that sets a key to it is sent: such a request must not follow the release.
 pub(crate) struct Token {
     client: Uuid,

@@ -379,7 +379,7 @@ fn name(node: &NodeCore) -> String {
 
 /// Names the connection, loads the scripts that the server lacks, and learns who both ends are and which delete command the server
 /// has. Closes the `previous` connection if the server process is the same: after a restart the numbers of clients start again
-/// (how-it-works.md H5). Returns whether that connection may still deliver commands.
+/// (H5, late delivery). Returns whether that connection may still deliver commands.
 async fn introduce(
     pipeline: &NodePipeline,
     client_name: &str,

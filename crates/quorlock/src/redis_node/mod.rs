@@ -18,10 +18,10 @@
 //!    (`inquiry.rs`). Where calls wait for a lock, one of them at a time adds three commands for each of its keys, to be notified
 //!    of a change (`inquiry.rs`).
 //! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership record did not change
-//!    between the request and the answer: the server has reported no change, or has compared the record itself (G1;
+//!    between the request and the answer: the server has reported no change, or has compared the record itself (G1, exclusion;
 //!    `quarantine.rs`).
 //! 6. A connection is closed if a request waits and the node gives no answer for half of its patience, and does not answer a `PING` for the
-//!    other half. Then all requests on it fail, so a frozen node collects nothing (G7).
+//!    other half. Then all requests on it fail, so a frozen node collects nothing (G7, bounded).
 //! 7. Every answer is read and followed up, whether or not a caller still waits for it.
 
 mod bootstrap;

@@ -18,7 +18,7 @@ pub(crate) const MAX_UNANSWERED: u64 = 8192;
 const MAX_PENDING: usize = 2 * MAX_UNANSWERED as usize;
 /// The room for pending releases that is kept after a burst.
 const KEPT: usize = 256;
-/// Redis keeps a key for up to a millisecond longer than its TTL (how-it-works.md H36), and clocks run at slightly different
+/// Redis keeps a key for up to a millisecond longer than its TTL (H36, rounded expiry), and clocks run at slightly different
 /// speeds.
 pub(crate) const SLACK: Duration = Duration::from_millis(100);
 

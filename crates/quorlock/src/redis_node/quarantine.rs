@@ -386,7 +386,7 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The server process that serves each node of a handle. One process must not serve two nodes (how-it-works.md H12).
+/// The server process that serves each node of a handle. One process must not serve two nodes (H12, one server twice).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 

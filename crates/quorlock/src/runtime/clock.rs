@@ -156,7 +156,7 @@ pub trait Spawner: fmt::Debug + Send + Sync + 'static {
 }
 
 /// Starts tasks on the current tokio runtime, or else on the one that was used last. Without either, the task is dropped (the
-/// exception to promise G4).
+/// exception to G4, no leftovers).
 #[derive(Debug, Default)]
 pub(crate) struct TokioSpawner {
     last: Mutex<Option<Handle>>,

@@ -382,7 +382,7 @@ fn shortened(failure: Failure) -> Failure {
     }
 }
 
-/// The kind of an error, and whether the node may have done something before it (how-it-works.md H26).
+/// The kind of an error, and whether the node may have done something before it (H26, partly run script).
 fn classified(error: RedisError) -> Failure {
     if error.kind() == ErrorKind::Parse {
         // The parser explains itself in several lines, to authors of parsers.

@@ -62,7 +62,7 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
 }
 
 /// Whether a stream has to be closed with linger 0: the commands that are still on their way on an abandoned connection must not
-/// arrive after those of a newer one (how-it-works.md H5).
+/// arrive after those of a newer one (H5, late delivery).
 #[derive(Clone, Debug, Default)]
 pub struct Abort {
     is_set: Arc<AtomicBool>,
