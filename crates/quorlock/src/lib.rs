@@ -62,22 +62,20 @@
 //!   that the program has installed as rustls's default, or else ring's.
 //! - `tracing`: `TracingObserver`, which logs every event.
 
-// The way of one lock, from the call to the bytes and back:
+// The way of one free lock, from the call to the queue of a connection:
 //
-// 1. `Redlock::lock` (`redlock.rs`) makes a request, which checks its settings when it is awaited
-//    (`request.rs`).
-// 2. `Client::lock` (`acquire/mod.rs`) makes an attempt, waits (`wait/`), and makes the next one.
-// 3. `Client::attempt` (`acquire/attempt.rs`) draws a token and makes one round.
-// 4. `acquire` (`acquire/round.rs`) is the published algorithm. It sends one request to all nodes
-//    and decides by their replies.
-// 5. `Nodes::ask` (`quorum/mod.rs`) hands the request to each node. `quorum/inbox.rs` passes each
-//    reply to the closure in `round.rs` that counts it.
-// 6. `exchange` (`redis_node/exchange.rs`) queues the request on the connection of the node, if the
-//    node grants new locks. `redis_node/protocol/command.rs` packs it: `SET a TOKEN NX PX 10000`.
-// 7. The task of the connections (`drive` in `redis_node/connection.rs`) writes and reads the bytes.
-//    `redis_node/protocol/reply.rs` says what an answer means, and `exchange.rs` delivers it to 5.
-// 8. With a quorum of grants in time, `hold/` keeps the lease, and the caller gets a guard. Else, or
-//    if the future is dropped, `Undo` (`acquire/round.rs`) deletes the keys.
+// 1. `redlock.rs`: `Redlock::lock` makes a request.
+// 2. `request.rs`: awaiting it calls `RequestOptions::send`, which checks its settings.
+// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes the next one.
+// 4. `acquire/attempt.rs`: `Client::attempt` draws a token and starts a round.
+// 5. `acquire/round.rs`: `acquire` is the published algorithm. It makes one `NodeRequest`.
+// 6. `quorum/mod.rs`: `Nodes::ask` hands that to each node.
+// 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if there is none.
+// 8. `redis_node/exchange.rs`: `submit` lets the request pass if the node grants new locks.
+// 9. `redis_node/pipeline/mod.rs`: `Pipeline::push` queues it, and wakes the task that writes.
+// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds it as bytes, `SET a TOKEN NX PX 10000`, packed by `redis_node/protocol/command.rs`.
+//
+// And back: `drive` (`redis_node/connection.rs`) writes and reads the bytes. `redis_node/protocol/reply.rs` turns each answer into a `Reply`, step 8 puts that into the `Inbox` (`quorum/node.rs`), and step 5 counts it. With a quorum of grants in time, `hold/` keeps the lease, and the caller gets a guard. Else, or if the future is dropped, the `Undo` of step 5 deletes the keys.
 //
 // Comments cite guarantees (G1 to G9) and assumptions (A1 to A7) by their numbers in `docs/guarantees.md`, and hazards (H1 to
 // H36) by those in `docs/how-it-works.md`.
