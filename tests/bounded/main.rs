@@ -1,7 +1,9 @@
-//! Promise G7 in bytes and tasks: what held locks, waiters and a frozen node cost has a bound, and is given back. What is
-//! measured, and how, is `tests/footprint`, which runs as a process of its own; here is what must be true of it.
+//! Promise G7 in bytes and tasks: what held locks, waiters and a frozen node cost has a bound, and
+//! is given back. What is measured, and how, is `tests/footprint`, which runs as a process of its
+//! own; here is what must be true of it.
 //!
-//! The bounds are twice what was measured (`docs/performance.md`) or more: they are for any kind of nodes and any load.
+//! The bounds are twice what was measured (`docs/performance.md`) or more: they are for any kind of
+//! nodes and any load.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -88,7 +90,8 @@ fn g7_what_a_frozen_node_costs_does_not_grow_with_the_locks_and_is_given_back() 
     let figures = Figures::measure("frozen", &["--cycles", "5000", "--frozen", &seconds]);
     // A pending release is less than a kilobyte: room for 4096 of them, and for the buffers.
     figures.is_at_most("bytes_first", 4096.0 * 1024.0 + BUFFERS);
-    // Before it is given up, 8192 commands may wait for its answers, each with a task and its part of a round.
+    // Before it is given up, 8192 commands may wait for its answers, each with a task and its part
+    // of a round.
     figures.is_at_most("bytes_most", 8192.0 * 8192.0);
     figures.is_at_most("tasks_most", 2.0 * 8192.0);
     let (first, last) = (figures.of("cycles_first"), figures.of("cycles_last"));
@@ -105,10 +108,12 @@ fn g7_locks_that_were_given_back_leave_nothing() {
     let figures = Figures::measure("slope", &["--slope", "0", "--batches", "40"]);
     figures.is_at_most("cycles_failed", 0.0);
     figures.is_at_most("bytes_most", BUFFERS);
-    // Less than a token, a question or a task. Buffers that still grow are in it: by hand, for longer, it comes near zero.
+    // Less than a token, a question or a task. Buffers that still grow are in it: by hand, for
+    // longer, it comes near zero.
     let surely = figures.of("bytes_per_cycle") - figures.of("bytes_per_cycle_error");
     assert!(surely <= 64.0, "at least {surely} bytes stay of every lock");
-    // Does not depend on how fast or loaded the machine is: what makes it grow has to be meant. docs/performance.md has the list.
+    // Does not depend on how fast or loaded the machine is: what makes it grow has to be meant.
+    // docs/performance.md has the list.
     figures.is_at_most("allocations_per_cycle", ALLOCATIONS);
 }
 

@@ -1,4 +1,5 @@
-//! Asks for the lock once for every `try`, and says what came of it. What it got it keeps until `release`.
+//! Asks for the lock once for every `try`, and says what came of it. What it got it keeps until
+//! `release`.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -46,9 +47,9 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
     Ok(())
 }
 
-/// Looks now and then instead of being woken, and only after the sockets were read: after a stall, the answers that are
-/// there are seen before the timer that has run out meanwhile. What comes too late is to be refused for that, and not by
-/// luck.
+/// Looks now and then instead of being woken, and only after the sockets were read: after a stall,
+/// the answers that are there are seen before the timer that has run out meanwhile. What comes too
+/// late is to be refused for that, and not by luck.
 async fn try_once(redlock: &Redlock, resource: &str) -> Result<Option<Guard>, Error> {
     let mut trying = pin!(redlock.try_lock(resource).into_future());
     loop {

@@ -1,5 +1,6 @@
-//! Takes the lock and gives it back, against other programs, until all together held it so many times. Who held it is
-//! a line in a log that only the holder writes; that nobody else is inside is proven as in [`crate::contend`].
+//! Takes the lock and gives it back, against other programs, until all together held it so many
+//! times. Who held it is a line in a log that only the holder writes; that nobody else is inside is
+//! proven as in [`crate::contend`].
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};

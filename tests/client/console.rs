@@ -11,7 +11,8 @@ pub(crate) struct Console(UnboundedReceiver<String>);
 impl Console {
     pub(crate) fn open() -> Self {
         let (sender, receiver) = unbounded_channel();
-        // A thread of its own: a runtime waits for its blocking reads when it ends, and this one may never return.
+        // A thread of its own: a runtime waits for its blocking reads when it ends, and this one
+        // may never return.
         std::thread::spawn(move || {
             for line in stdin().lines() {
                 if line.is_ok_and(|line| sender.send(line).is_ok()) {

@@ -1,5 +1,5 @@
-//! Takes the lock and gives it back, again and again. That nobody else is inside is proven by a file that is only made
-//! where it is not there: no clock takes part.
+//! Takes the lock and gives it back, again and again. That nobody else is inside is proven by a
+//! file that is only made where it is not there: no clock takes part.
 
 use std::fs;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Takes the lock and forks, again for every `fork`: the child has a copy of the handle and of the guard, and says what comes of
-//! them. The lock is the parent's, who goes on with it when the child has ended.
+//! Takes the lock and forks, again for every `fork`: the child has a copy of the handle and of the
+//! guard, and says what comes of them. The lock is the parent's, who goes on with it when the child
+//! has ended.
 
 use std::process::exit;
 use std::thread;
@@ -34,7 +35,8 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
                 }
                 Ok(Fork::Child) => {
                     be_the_child(&redlock, guard, unused, options).await;
-                    // Without an end of the runtime, which would wait for threads that only the parent has.
+                    // Without an end of the runtime, which would wait for threads that only the
+                    // parent has.
                     exit(0);
                 }
                 Err(error) => say(format_args!("error {error}")),

@@ -1,5 +1,6 @@
-//! A client of its own process, for the suite to stop, kill, or let end. What it does is its first argument, the nodes'
-//! URLs and the options follow; what happens it says as lines on its standard output; it ends with its standard input.
+//! A client of its own process, for the suite to stop, kill, or let end. What it does is its first
+//! argument, the nodes' URLs and the options follow; what happens it says as lines on its standard
+//! output; it ends with its standard input.
 //!
 //! | mode | what it does | what it says | what it understands |
 //! |---|---|---|---|

@@ -38,8 +38,10 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Reads `MODE URL.. --resource NAME --ttl MS [--prefix TEXT] [--label TEXT] [--max-ttl MS] [--names A,B..] [--quarantine off] [--time-limit MS] [--drift-factor F] [--rounds N]
-    /// [--inside PATH] [--log PATH] [--fenced true] [--keeper off] [--hold-at-least MS] [--roots PATH] [--identity CERTIFICATE,KEY]`.
+    /// Reads `MODE URL.. --resource NAME --ttl MS [--prefix TEXT] [--label TEXT] [--max-ttl MS]
+    /// [--names A,B..] [--quarantine off] [--time-limit MS] [--drift-factor F] [--rounds N]
+    /// [--inside PATH] [--log PATH] [--fenced true] [--keeper off] [--hold-at-least MS] [--roots
+    /// PATH] [--identity CERTIFICATE,KEY]`.
     ///
     /// # Errors
     ///

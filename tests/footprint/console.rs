@@ -1,5 +1,5 @@
-//! How the process that is measured talks to its host: figures, and faults that it asks for. What they mean does not
-//! live here.
+//! How the process that is measured talks to its host: figures, and faults that it asks for. What
+//! they mean does not live here.
 
 use std::fmt::Display;
 

@@ -1,4 +1,5 @@
-//! Processes that wait for one lock, of which each holds it for a moment: what a hand-over costs them and the nodes.
+//! Processes that wait for one lock, of which each holds it for a moment: what a hand-over costs
+//! them and the nodes.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -37,7 +38,8 @@ pub(crate) async fn run(plan: &Plan, cluster: &Cluster) -> Outcome {
         let held = redlock.lock("one").await?;
         let mut crowd = Vec::new();
         for _ in 0..count {
-            // One after the other, since a machine with few processors cannot start hundreds at once.
+            // One after the other, since a machine with few processors cannot start hundreds at
+            // once.
             let mut waiter = Waiter::start(cluster)?;
             waiter.says(WAITS).await?;
             crowd.push(waiter);

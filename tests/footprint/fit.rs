@@ -7,7 +7,8 @@ const SURE: f64 = 1.96;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Line {
     pub(crate) slope: f64,
-    /// The slope is within so much of what it is said to be, with a confidence of 95%, if the points err independently.
+    /// The slope is within so much of what it is said to be, with a confidence of 95%, if the
+    /// points err independently.
     pub(crate) error: f64,
 }
 

@@ -1,5 +1,5 @@
-//! The process in which the nodes live: starts the one that is measured, passes its figures on, and does the faults that
-//! it asks for. Measures nothing.
+//! The process in which the nodes live: starts the one that is measured, passes its figures on, and
+//! does the faults that it asks for. Measures nothing.
 
 use std::process::Stdio;
 

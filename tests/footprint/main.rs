@@ -1,7 +1,9 @@
-//! Measures what locks cost in memory and tasks, and whether it is given back (promise G7): one line per figure, `name value`.
+//! Measures what locks cost in memory and tasks, and whether it is given back (promise G7): one
+//! line per figure, `name value`.
 //!
-//! `quorlock-footprint --help` has the scenarios and their options. Nodes are
-//! what `QUORLOCK_BACKEND` says. They live in this process; locks are taken in another one, which counts every byte of its own.
+//! `quorlock-footprint --help` has the scenarios and their options. Nodes are what
+//! `QUORLOCK_BACKEND` says. They live in this process; locks are taken in another one, which counts
+//! every byte of its own.
 //!
 //! | scenario | what is measured |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! What this process has on its heap, and how many tasks its runtime has: read, waited for, compared. Takes no locks.
+//! What this process has on its heap, and how many tasks its runtime has: read, waited for,
+//! compared. Takes no locks.
 
 use std::alloc::System;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::Outcome;
 static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const POLL: Duration = Duration::from_millis(10);
-/// How often a look has to find the same before it counts as quiet: for longer than between two looks whether a connection is at rest.
+/// How often a look has to find the same before it counts as quiet: for longer than between two
+/// looks whether a connection is at rest.
 const SAME: u32 = 15;
 const BOUND: Duration = Duration::from_secs(120);
 

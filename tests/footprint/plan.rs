@@ -29,8 +29,8 @@ pub(crate) struct Plan {
     pub(crate) hold: u64,
     /// `--waiters`: how many wait for one lock.
     pub(crate) waiters: u64,
-    /// `--cycles`: how many locks are taken and given back while a node is frozen, by the first look; three times as many
-    /// by the second.
+    /// `--cycles`: how many locks are taken and given back while a node is frozen, by the first
+    /// look; three times as many by the second.
     pub(crate) cycles: u64,
     /// `--frozen`: for how many seconds a node is frozen at least.
     pub(crate) frozen: u64,

@@ -40,7 +40,8 @@ pub(crate) async fn run(plan: &Plan) -> Outcome {
     tell("bytes_most", bytes().fold(f64::NEG_INFINITY, f64::max));
     tell("bytes_per_cycle", line.slope);
     tell("bytes_per_cycle_error", line.error);
-    // Buffers grow to the size of the largest burst, sooner rather than later: what goes on growing shows here too.
+    // Buffers grow to the size of the largest burst, sooner rather than later: what goes on growing
+    // shows here too.
     tell("bytes_per_cycle_second_half", late.slope);
     tell("bytes_per_cycle_second_half_error", late.error);
     redlock.close(Duration::from_secs(20)).await?;

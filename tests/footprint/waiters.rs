@@ -1,4 +1,5 @@
-//! Many tasks that wait for one lock: at rest between two attempts, and asking as often as they do by default.
+//! Many tasks that wait for one lock: at rest between two attempts, and asking as often as they do
+//! by default.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -89,7 +90,8 @@ impl Scene {
         Ok(Self { redlock, counts, _held: held, before })
     }
 
-    /// Starts the waiters; returns when each has begun, and one was denied: whoever comes to a queue does not ask.
+    /// Starts the waiters; returns when each has begun, and one was denied: whoever comes to a
+    /// queue does not ask.
     async fn wait(&self, plan: &Plan) -> Outcome<JoinSet<()>> {
         let (mut waiters, begun) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
         for _ in 0..plan.waiters {

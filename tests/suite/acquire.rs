@@ -239,7 +239,8 @@ async fn g1_a_lock_that_nobody_extends_is_lost_and_only_then_another_gets_it() {
 #[tokio::test]
 async fn g4_what_a_split_attempt_took_does_not_stand_in_the_way_of_the_next() {
     let (cluster, redlock, _) = watched().await;
-    // Two nodes that a rival holds for a while, and two that stay held: the next attempt needs the one left.
+    // Two nodes that a rival holds for a while, and two that stay held: the next attempt needs the
+    // one left.
     occupy(&cluster, 0b1_0010, "split").await;
     let rival = client(&cluster, 2..4);
     for round in 0..50 {

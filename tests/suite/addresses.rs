@@ -1,5 +1,5 @@
-//! The ways to a node that are not the usual one: sockets, IPv6, database numbers, the older protocol; and what the node
-//! shows of who came.
+//! The ways to a node that are not the usual one: sockets, IPv6, database numbers, the older
+//! protocol; and what the node shows of who came.
 
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::process::Command;

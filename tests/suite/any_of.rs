@@ -1,4 +1,5 @@
-//! One of several locks: at most as many clients hold one as there are, and a free one is found without a request for each.
+//! One of several locks: at most as many clients hold one as there are, and a free one is found
+//! without a request for each.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,7 +18,8 @@ fn slots(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("import#{number}"))
 }
 
-/// Works under one of `locks` a few times, and returns how many others did so at the same moment at most.
+/// Works under one of `locks` a few times, and returns how many others did so at the same moment at
+/// most.
 async fn compete(redlock: Redlock, locks: usize, seed: u64, working: Arc<AtomicUsize>) -> usize {
     let (mut dice, mut most) = (Dice::new(seed), 0);
     for _ in 0..5 {
@@ -88,7 +90,8 @@ async fn the_last_free_one_of_many_is_found_by_one_look() {
             request.await.unwrap().resources().to_string()
         };
         assert_eq!(name, "`import#17`");
-        // One denied request with its undo, the look at 32 keys with three commands each, one that is granted.
+        // One denied request with its undo, the look at 32 keys with three commands each, one that
+        // is granted.
         assert!(commands(&nodes) - before <= 10 + 3 * 32 + 10, "{}", commands(&nodes) - before);
         assert!(begun.elapsed() <= 3 * MS, "{:?}", begun.elapsed());
     }

@@ -1,4 +1,5 @@
-//! Input that cannot work is refused with a typed error, and no node hears of it: no connection, no command.
+//! Input that cannot work is refused with a typed error, and no node hears of it: no connection, no
+//! command.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ impl Traffic {
     }
 }
 
-/// Commands that embedded nodes got, those of the test kit included; nothing to count on other kinds.
+/// Commands that embedded nodes got, those of the test kit included; nothing to count on other
+/// kinds.
 fn commands_of_embedded_nodes(cluster: &Cluster) -> u64 {
     let nodes = cluster.nodes().iter();
     nodes.filter_map(|node| node.embedded()).map(|node| node.commands()).sum()
@@ -223,7 +225,8 @@ async fn what_is_just_within_the_bounds_is_taken() {
     crate::support::assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Lets everything that was started run on for a while: whoever should be silent has the time to speak.
+/// Lets everything that was started run on for a while: whoever should be silent has the time to
+/// speak.
 async fn settle() {
     tokio::time::sleep(20 * MS).await;
 }

@@ -1,4 +1,5 @@
-//! The handle for code that is not async, called from threads with and without a runtime. The nodes of a test run on other threads.
+//! The handle for code that is not async, called from threads with and without a runtime. The nodes
+//! of a test run on other threads.
 
 use std::thread;
 

@@ -1,4 +1,5 @@
-//! Making new nodes vote at once: by several at the same time, and never where somebody may hold a lock.
+//! Making new nodes vote at once: by several at the same time, and never where somebody may hold a
+//! lock.
 
 use futures::future::join_all;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
@@ -36,8 +37,8 @@ async fn g1_nodes_that_have_restarted_under_a_held_lock_are_not_made_to_vote() {
     assert!(guard.is_valid());
 }
 
-/// Nobody else is connected any more, and the nodes hold no lock; but they were nodes before. Clients that look at them must not hide
-/// that.
+/// Nobody else is connected any more, and the nodes hold no lock; but they were nodes before.
+/// Clients that look at them must not hide that.
 #[tokio::test(start_paused = true)]
 async fn g1_nodes_with_the_marker_of_another_process_are_not_new() {
     let (nodes, net, builder) = pipes(3);

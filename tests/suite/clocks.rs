@@ -1,5 +1,5 @@
-//! Nodes whose clocks run off: an extend finds too little left of a key, so that node's vote is void, and it is named. In
-//! paused time, on nodes with clocks of their own.
+//! Nodes whose clocks run off: an extend finds too little left of a key, so that node's vote is
+//! void, and it is named. In paused time, on nodes with clocks of their own.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::support::{BOUND, Events, TTL, margin, pipes};
 /// For what is on its way.
 const LATER: Duration = Duration::from_millis(10);
 
-/// Five nodes that hold a lock, and have said so: by an extend, since an acquire waits for three of them only.
+/// Five nodes that hold a lock, and have said so: by an extend, since an acquire waits for three of
+/// them only.
 async fn held(keeper: bool) -> (Vec<EmbeddedNode>, Redlock, Events, Guard) {
     let (nodes, _, builder) = pipes(5);
     let events = Events::default();

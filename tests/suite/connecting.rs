@@ -1,5 +1,5 @@
-//! Connections: what a program learns of its nodes before its first lock, what a server may say at the login,
-//! and what an ended connection costs.
+//! Connections: what a program learns of its nodes before its first lock, what a server may say at
+//! the login, and what an ended connection costs.
 
 use crate::fake_node::{FakeNode, Manner, PASSWORD, Scope, Verb};
 use crate::support::{

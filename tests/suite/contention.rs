@@ -291,7 +291,8 @@ impl Client {
     }
 }
 
-/// Longer than any spread of the starts, and than what it takes the others to hear of the winner: a few round trips.
+/// Longer than any spread of the starts, and than what it takes the others to hear of the winner: a
+/// few round trips.
 const WORK: Duration = Duration::from_millis(400);
 
 /// How often the clients start, in each case.
@@ -322,7 +323,8 @@ async fn regions(
     join_all((0..clients).map(async |own| client(nodes, &round_trips(own)).await)).await
 }
 
-/// Starts the clients again and again, up to 100 ms apart: the numbers of those that ran, each time.
+/// Starts the clients again and again, up to 100 ms apart: the numbers of those that ran, each
+/// time.
 async fn nights(clients: &[Redlock], start: impl AsyncFn(&Redlock, String) -> bool) -> Vec<usize> {
     let (mut dice, mut ran) = (Dice::new(7), Vec::new());
     for night in 0..NIGHTS {

@@ -1,5 +1,5 @@
-//! What the library is built from: no licence that is not on the list, no compiler that is newer than ours, nothing from
-//! elsewhere. Reads cargo's own account of the lock file; builds nothing.
+//! What the library is built from: no licence that is not on the list, no compiler that is newer
+//! than ours, nothing from elsewhere. Reads cargo's own account of the lock file; builds nothing.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +13,8 @@ fn root() -> &'static Path {
 
 /// Every package of the lock file, our own among them.
 ///
-/// A machine that has only built for itself lacks the packages of other platforms: then cargo has to fetch them, once.
+/// A machine that has only built for itself lacks the packages of other platforms: then cargo has
+/// to fetch them, once.
 fn packages() -> Vec<Value> {
     let all =
         metadata(&["--offline"]).or_else(|_| metadata(&[])).expect("cargo reads its lock file");
@@ -70,7 +71,8 @@ fn strings_of(toml: &str, start: &str) -> BTreeSet<String> {
     list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Every part joined by `AND` has a choice that is allowed. Where brackets say otherwise this is too strict, never too lax.
+/// Every part joined by `AND` has a choice that is allowed. Where brackets say otherwise this is
+/// too strict, never too lax.
 fn is_allowed(licence: &str, allowed: &BTreeSet<String>) -> bool {
     let plain = licence.replace(['(', ')'], "").replace('/', " OR ");
     !plain.is_empty()

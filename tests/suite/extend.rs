@@ -1,4 +1,5 @@
-//! Extending a lock: what is kept, lost for good, repaired, spread to more nodes, and never touched.
+//! Extending a lock: what is kept, lost for good, repaired, spread to more nodes, and never
+//! touched.
 
 use crate::support::{
     Events, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code,
@@ -29,8 +30,8 @@ async fn held_by_all(cluster: &Cluster, redlock: &Redlock, key: &str) -> Guard {
     guard
 }
 
-/// Waits until every node has answered whatever it was sent before, and what was sent upon those answers: twice, a lock is
-/// seen to come and go behind it, on every node but those of `dead`.
+/// Waits until every node has answered whatever it was sent before, and what was sent upon those
+/// answers: twice, a lock is seen to come and go behind it, on every node but those of `dead`.
 async fn settle(cluster: &Cluster, redlock: &Redlock, dead: usize) {
     let [taken, free] = ['o', '-'].map(|owner| pattern(5, dead, '!', owner));
     for _ in 0..2 {
@@ -178,8 +179,9 @@ async fn g5_a_gone_majority_is_told_also_while_another_node_is_dead() {
     nodes[4].crash();
     sleep(LATER).await;
     nodes[..3].iter().for_each(|node| drop(node.run(&["DEL", "invoice:42"])));
-    // Three have lost it, one kept it, one cannot be asked: whatever that one holds, no majority holds the lock. The
-    // third answer comes a little later, as it may; two and the dead node already say that the extend has failed.
+    // Three have lost it, one kept it, one cannot be asked: whatever that one holds, no majority
+    // holds the lock. The third answer comes a little later, as it may; two and the dead node
+    // already say that the extend has failed.
     net.relay("node-2").slow(LATER);
     assert!(is_lost(&guard.extend().await, LostReason::MajorityGone));
 }
@@ -279,7 +281,8 @@ fn holders(nodes: &[EmbeddedNode]) -> usize {
     nodes.iter().filter(|node| node.keys().iter().any(|key| key == "r")).count()
 }
 
-/// Five nodes, of which these held it for somebody else for so long, and a lock of a minute on the others.
+/// Five nodes, of which these held it for somebody else for so long, and a lock of a minute on the
+/// others.
 async fn thin(denied: &[usize], for_ms: &str) -> (Vec<EmbeddedNode>, Events, Guard) {
     let (nodes, _net, builder) = pipes(5);
     let events = Events::default();

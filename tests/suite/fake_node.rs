@@ -1,5 +1,5 @@
-//! A node that answers as it is told: it greets like a server, then gives whatever bytes a test wants in place of an answer.
-//! Nothing is asserted here.
+//! A node that answers as it is told: it greets like a server, then gives whatever bytes a test
+//! wants in place of an answer. Nothing is asserted here.
 
 use std::collections::HashMap;
 use std::io;
@@ -51,7 +51,8 @@ pub(crate) enum Scope {
     Greetings,
     /// Whatever is asked about a lock.
     Locks,
-    /// Everything, the login included; where a connection ends or hangs, it does so before it was asked anything.
+    /// Everything, the login included; where a connection ends or hangs, it does so before it was
+    /// asked anything.
     Everything,
 }
 
@@ -218,7 +219,8 @@ impl State {
     }
 }
 
-/// Nobody asks it for a fenced lock, and nobody joins it. Releases together it does not know, and is asked each alone.
+/// Nobody asks it for a fenced lock, and nobody joins it. Releases together it does not know, and
+/// is asked each alone.
 fn verb_of(script: &str) -> Option<Verb> {
     match script {
         text::ACQUIRE | text::ACQUIRE_FENCED | text::CERTIFY => Some(Verb::Acquire),

@@ -1,5 +1,5 @@
-//! Fencing tokens on nodes: they grow from holder to holder (promise G2) whatever clocks and nodes do, and cost one round
-//! trip. Which nodes certify one is tested beside the rounds.
+//! Fencing tokens on nodes: they grow from holder to holder (promise G2) whatever clocks and nodes
+//! do, and cost one round trip. Which nodes certify one is tested beside the rounds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -189,7 +189,8 @@ async fn a_fenced_lock_is_released_as_a_plain_one_is() {
     }
 }
 
-/// The lock of the one ends, that of the other lasts for a month: what the one still does must not let the counters go before.
+/// The lock of the one ends, that of the other lasts for a month: what the one still does must not
+/// let the counters go before.
 #[tokio::test(start_paused = true)]
 async fn g2_a_late_release_does_not_shorten_what_counters_are_kept_for() {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -225,7 +226,8 @@ async fn g2_a_short_lock_does_not_shorten_what_counters_are_kept_for() {
     }
 }
 
-/// Nodes that have counted differently, so that a second round is needed, and a millisecond later each time.
+/// Nodes that have counted differently, so that a second round is needed, and a millisecond later
+/// each time.
 #[tokio::test(start_paused = true)]
 async fn g4_a_fenced_request_dropped_at_any_moment_of_both_rounds_leaves_no_key() {
     let (nodes, net, _) = pipes(3);

@@ -1,5 +1,5 @@
-//! A key under the lock's name that is no lock: without expiry on a majority it is reported, because nobody could wait for it; anything else
-//! is somebody's lock.
+//! A key under the lock's name that is no lock: without expiry on a majority it is reported,
+//! because nobody could wait for it; anything else is somebody's lock.
 
 use quorlock::{Error, Event, NodeErrorKind, Redlock, Resources};
 use quorlock_testkit::Cluster;
@@ -128,7 +128,8 @@ async fn a_foreign_key_on_a_minority_keeps_nobody_from_the_lock_and_is_left_alon
     assert_eq!(having(&cluster).await, MINORITY);
 }
 
-/// Two foreign keys and a dead node keep everybody from the lock now, but not when that node is back.
+/// Two foreign keys and a dead node keep everybody from the lock now, but not when that node is
+/// back.
 #[tokio::test]
 async fn foreign_keys_that_keep_nobody_from_the_lock_by_themselves_are_not_blamed() {
     let (cluster, redlock, events) = stage().await;
@@ -148,7 +149,8 @@ async fn foreign_keys_that_keep_nobody_from_the_lock_by_themselves_are_not_blame
     assert_eq!(having(&cluster).await, MINORITY);
 }
 
-/// A lock that is had and given back on every node: whatever was asked before has been answered then.
+/// A lock that is had and given back on every node: whatever was asked before has been answered
+/// then.
 async fn settle(cluster: &Cluster, redlock: &Redlock) {
     let guard = redlock.lock("settle").await.expect("all is well");
     eventually("all have it", async || holders(cluster, "settle").await == "11111").await;

@@ -49,7 +49,8 @@ async fn a_lease_that_was_taken_up_is_kept_and_one_that_was_not_expires() {
     sleep(TTL + Duration::from_millis(10)).await;
     assert_eq!(held(), 0, "nobody keeps it");
     let late = redlock.take_up(&lease).await.unwrap_err();
-    // By which of the two clocks it is over first is not for this test: the time of day is not paused.
+    // By which of the two clocks it is over first is not for this test: the time of day is not
+    // paused.
     assert!(matches!(late, Error::Lost { .. }), "{late}");
     assert_eq!(held(), 0, "nothing is brought back");
 }
@@ -224,7 +225,8 @@ async fn change(guard: Guard, way: Way, to: &Redlock) -> Held {
     }
 }
 
-/// How long after the request the last key ends, and by whom the lock was held after it had changed hands.
+/// How long after the request the last key ends, and by whom the lock was held after it had changed
+/// hands.
 async fn end(set: fn(LockRequest) -> LockRequest, way: Way, then: Then) -> (Duration, String) {
     let (nodes, net, builder) = pipes(3);
     let (redlock, other) =
@@ -276,7 +278,8 @@ async fn a_lock_that_changes_hands_keeps_its_settings() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// A clock as the library's own after the time of day was set forward: it takes that for time in which the machine was suspended.
+/// A clock as the library's own after the time of day was set forward: it takes that for time in
+/// which the machine was suspended.
 #[derive(Debug, Default)]
 struct Stepped(AtomicU64);
 

@@ -1,4 +1,5 @@
-//! `hold_at_least`: a lock that is released early stays on the nodes until its time is over, and no longer.
+//! `hold_at_least`: a lock that is released early stays on the nodes until its time is over, and no
+//! longer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Servers of ours in front of a node: one answers some commands itself, as a proxy or a managed service does, one
-//! leads to another server later, as a name does.
+//! Servers of ours in front of a node: one answers some commands itself, as a proxy or a managed
+//! service does, one leads to another server later, as a name does.
 
 use quorlock_testkit::Cluster;
 use std::io;

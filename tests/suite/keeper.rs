@@ -1,4 +1,5 @@
-//! The keeper: what a guard does by itself while it lives, through many TTLs, restarts of nodes, and a limit.
+//! The keeper: what a guard does by itself while it lives, through many TTLs, restarts of nodes,
+//! and a limit.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What comes too late: answers after the round or the deadline, and requests that arrive when a node has lost its
-//! data. None makes a second holder, revives a guard or leaves a key.
+//! What comes too late: answers after the round or the deadline, and requests that arrive when a
+//! node has lost its data. None makes a second holder, revives a guard or leaves a key.
 
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, builder, cluster,
@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Sends what the work sends at its first poll, stops this thread past the deadline, as a debugger or an overbooked machine
-/// does, and only then looks at the answers, which other threads have brought. Work that is done at its first poll was
-/// never stalled: it is begun anew.
+/// Sends what the work sends at its first poll, stops this thread past the deadline, as a debugger
+/// or an overbooked machine does, and only then looks at the answers, which other threads have
+/// brought. Work that is done at its first poll was never stalled: it is begun anew.
 async fn stalled<T, F: Future<Output = T>>(begin: impl Fn() -> F) -> T {
     loop {
         let mut work = Box::pin(begin());
@@ -182,8 +182,8 @@ impl Scene {
         sleep_until(self.begun + moment).await;
     }
 
-    /// The second client asks for the lock: node 2 grants it and is flushed. The request to node 1 arrives when the key of the
-    /// first client has expired there.
+    /// The second client asks for the lock: node 2 grants it and is flushed. The request to node 1
+    /// arrives when the key of the first client has expired there.
     async fn compete(&self) -> JoinHandle<Result<Option<Guard>, Error>> {
         let [_, net] = &self.nets;
         net.hold("node-1");
@@ -221,8 +221,8 @@ async fn g1_an_attempt_that_takes_nearly_a_ttl_wins_nothing_beside_a_holder() {
     scene.assert_alone(&first, second).await;
 }
 
-/// The acquire of the first client reaches node 2 after two thirds of the TTL, when that has granted the lock to another one and
-/// forgotten it.
+/// The acquire of the first client reaches node 2 after two thirds of the TTL, when that has
+/// granted the lock to another one and forgotten it.
 #[tokio::test(start_paused = true)]
 async fn g1_a_key_that_was_set_late_extends_no_lock_beside_another_holder() {
     let scene = Scene::new(TTL, TTL / 3).await;
@@ -235,8 +235,8 @@ async fn g1_a_key_that_was_set_late_extends_no_lock_beside_another_holder() {
     scene.assert_alone(&first, second).await;
 }
 
-/// The keeper looks for missing keys after 5 ms, and then each time after twice as long: 5,115 ms after the start for the tenth
-/// time.
+/// The keeper looks for missing keys after 5 ms, and then each time after twice as long: 5,115 ms
+/// after the start for the tenth time.
 #[tokio::test(start_paused = true)]
 async fn g1_a_lock_without_keeper_that_is_repaired_at_its_end_is_not_extended_beside_another_holder()
  {
@@ -253,7 +253,8 @@ async fn g1_a_lock_without_keeper_that_is_repaired_at_its_end_is_not_extended_be
     scene.assert_alone(&first, second).await;
 }
 
-/// Sends what `work` sends, and looks at the replies only after a while, as a process that was stopped.
+/// Sends what `work` sends, and looks at the replies only after a while, as a process that was
+/// stopped.
 async fn stalled_for<T>(work: impl Future<Output = T>, span: Duration) -> T {
     let mut work = pin!(work);
     assert!(work.as_mut().now_or_never().is_none());

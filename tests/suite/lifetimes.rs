@@ -1,4 +1,5 @@
-//! Futures, guards, handles and runtimes that end before each other: what lives on, and what does not.
+//! Futures, guards, handles and runtimes that end before each other: what lives on, and what does
+//! not.
 
 use crate::support::{
     BOUND, Events, MINUTE, TTL, builder, cluster, connected, eventually, holders, patient, pipes,
@@ -17,7 +18,8 @@ fn went_down(event: &Event) -> bool {
     matches!(event, Event::NodeDown { .. })
 }
 
-/// A `select!` loop that is busy elsewhere leaves the answers of a lock unread; the nodes have given them.
+/// A `select!` loop that is busy elsewhere leaves the answers of a lock unread; the nodes have
+/// given them.
 #[tokio::test(start_paused = true)]
 async fn g3_a_lock_that_nobody_polls_costs_no_connection() {
     let (_nodes, _net, builder) = pipes(5);
@@ -32,7 +34,8 @@ async fn g3_a_lock_that_nobody_polls_costs_no_connection() {
     drop(parked);
 }
 
-/// As after a pause of a machine that the node was on, too: half of the patience is over at once, and then it answers.
+/// As after a pause of a machine that the node was on, too: half of the patience is over at once,
+/// and then it answers.
 #[tokio::test(start_paused = true)]
 async fn g3_a_node_that_answers_within_its_patience_is_kept() {
     let (nodes, net, builder) = pipes(3);
@@ -236,7 +239,8 @@ fn a_guard_is_extended_and_released_in_another_runtime_of_any_kind() {
     }
 }
 
-/// The first lock of a handle starts its keeper, and whoever took it may block the thread that is to run it.
+/// The first lock of a handle starts its keeper, and whoever took it may block the thread that is
+/// to run it.
 #[test]
 fn g5_a_task_that_blocks_its_thread_leaves_the_locks_of_others_kept() {
     let home = runtime();

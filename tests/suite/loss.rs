@@ -1,4 +1,5 @@
-//! Loss is reported in time (promise G5): to the millisecond in paused time, and on real nodes by a real clock.
+//! Loss is reported in time (promise G5): to the millisecond in paused time, and on real nodes by a
+//! real clock.
 
 use crate::support::{
     BOUND, Dice, Events, MS, TTL, assert_no_residue, cluster, eventually, margin, pipes, redlock,
@@ -136,7 +137,8 @@ async fn g5_without_a_keeper_and_with_a_tiny_ttl_loss_is_told_before_the_end() {
         let deadline = Instant::from(guard.valid_until().unwrap());
         assert_eq!(lost(&guard).await, LostReason::Expired);
         assert!(Instant::now() < deadline, "TTL {ttl:?}");
-        // Where the validity leaves room for it, by the promised margin; the timer counts whole milliseconds.
+        // Where the validity leaves room for it, by the promised margin; the timer counts whole
+        // milliseconds.
         if ttl >= 20 * MS {
             assert!(deadline - Instant::now() > margin(ttl) - MS, "TTL {ttl:?}");
         }
@@ -227,7 +229,8 @@ async fn assert_stays_lost(guard: &Guard, stage: &Stage) {
     assert_eq!((guard.valid_for(), guard.valid_until()), (Duration::ZERO, None));
 }
 
-/// Five nodes behind wires of different lengths, so that a fault can strike while an extend is in flight.
+/// Five nodes behind wires of different lengths, so that a fault can strike while an extend is in
+/// flight.
 struct Stage {
     nodes: Vec<EmbeddedNode>,
     net: PipeNet,
@@ -373,7 +376,8 @@ impl Try {
     }
 }
 
-/// Many guards taken at staggered moments of the keeper's interval; then a majority freezes, and each guard hears of it.
+/// Many guards taken at staggered moments of the keeper's interval; then a majority freezes, and
+/// each guard hears of it.
 async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> Vec<Try> {
     let mut watches = Vec::new();
     for number in 0..GUARDS {
@@ -400,7 +404,8 @@ async fn watch(guard: Guard) -> Try {
     let before = tokio::spawn(control(Arc::clone(&guard)));
     let lost = guard.lost();
     let reported = tokio::spawn(async move { (lost.await, time::Instant::now()) });
-    // Who is held up between the first of three that are woken together and the last has been late as well.
+    // Who is held up between the first of three that are woken together and the last has been late
+    // as well.
     let after = tokio::spawn(control(Arc::clone(&guard)));
     let [before, after] = [before.await, after.await].map(|control| control.expect("it ends"));
     let (reason, reported_at) = reported.await.expect("waiting does not panic");
@@ -408,7 +413,8 @@ async fn watch(guard: Guard) -> Try {
     Try { deadline: after.0, reason, reported_at, control_at: before.1.max(after.1) }
 }
 
-/// The end of the validity that no extend moved any more, and when a timer fired that was set for when that has to be reported.
+/// The end of the validity that no extend moved any more, and when a timer fired that was set for
+/// when that has to be reported.
 async fn control(guard: Arc<Guard>) -> (time::Instant, time::Instant) {
     let mut deadline = guard.valid_until().expect("just taken");
     loop {

@@ -1,4 +1,5 @@
-//! The suite: every promise, on nodes of whichever kind this machine has. One binary, one file per concern.
+//! The suite: every promise, on nodes of whichever kind this machine has. One binary, one file per
+//! concern.
 
 mod acquire;
 mod addresses;

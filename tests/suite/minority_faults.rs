@@ -1,5 +1,5 @@
-//! Dead, frozen, slow or cut-off nodes of a minority cost no waiting (promise G3), and those of a majority cost a
-//! time that is known beforehand (promise G7).
+//! Dead, frozen, slow or cut-off nodes of a minority cost no waiting (promise G3), and those of a
+//! majority cost a time that is known beforehand (promise G7).
 
 use std::time::Duration;
 
@@ -110,7 +110,8 @@ async fn g3_every_operation_takes_the_time_of_the_third_fastest_of_five() {
     }
 }
 
-/// No time limit of a node ends within this test, so a wait for the answer of a frozen one would never end.
+/// No time limit of a node ends within this test, so a wait for the answer of a frozen one would
+/// never end.
 #[tokio::test]
 async fn g3_nobody_awaits_the_reply_of_a_frozen_node() {
     let cluster = proxied(5).await;
@@ -169,8 +170,8 @@ impl Laps {
     }
 }
 
-/// The worst of what one and two faulty nodes of five cost, as a multiple of what five healthy ones take. Operations
-/// alternate, over handles that have three nodes in common.
+/// The worst of what one and two faulty nodes of five cost, as a multiple of what five healthy ones
+/// take. Operations alternate, over handles that have three nodes in common.
 async fn cost_of_a_faulty_minority(handles: &[Redlock; 3]) -> f64 {
     let mut laps = [(); 3].map(|()| Laps::default());
     for _ in 0..300 {
@@ -202,8 +203,8 @@ async fn assert_free(fault: fn(usize) -> Fault) {
     for i in [5, 6] {
         fault(i).inject(&cluster).await.expect("every kind of node has this fault");
     }
-    // What this must catch is a time limit, hundreds of times as long. On a busy machine the third of three nodes was seen to reply 2.3
-    // times as late as the third of five.
+    // What this must catch is a time limit, hundreds of times as long. On a busy machine the third
+    // of three nodes was seen to reply 2.3 times as late as the third of five.
     const MOST: f64 = 5.0;
     let mut best = f64::INFINITY;
     for _ in 0..3 {

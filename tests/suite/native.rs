@@ -1,5 +1,6 @@
-//! What a lock costs in commands, and which command releases it: the server's own compare-and-delete where it has
-//! one, else the script. `tests/servers/run` reads what the first of these tests prints.
+//! What a lock costs in commands, and which command releases it: the server's own
+//! compare-and-delete where it has one, else the script. `tests/servers/run` reads what the first
+//! of these tests prints.
 
 use crate::support::{
     BOUND, MINUTE, assert_no_residue, builder, cluster, cluster_in_plain, connected, delete,
@@ -54,9 +55,10 @@ async fn holding(cluster: &Cluster) -> usize {
     owners(cluster, "a", 0).await.matches('o').count()
 }
 
-/// Acquires and releases [`CYCLES`] times; returns when every node has confirmed it. Waits for all five nodes: one that is
-/// released before it was asked, because it is connected late, finds nothing; and where the native command was refused, the
-/// release by script may come behind the next lock.
+/// Acquires and releases [`CYCLES`] times; returns when every node has confirmed it. Waits for all
+/// five nodes: one that is released before it was asked, because it is connected late, finds
+/// nothing; and where the native command was refused, the release by script may come behind the
+/// next lock.
 async fn cycle<const N: usize>(
     redlock: &Redlock,
     resources: [&str; N],
@@ -225,8 +227,8 @@ async fn a_cycle_costs_two_commands_a_node_with_the_quarantine_and_without() {
         redlock.lock("b").await.unwrap().release().await.unwrap();
         eventually("all is answered", async || quiet()).await;
         let (all, cycles) = (sent() - before, 2 * 5 * (ROUNDS as u64 + 1));
-        // What was on its way before may be counted here: the lock by which the handle was connected. A third command of
-        // every cycle would be hundreds.
+        // What was on its way before may be counted here: the lock by which the handle was
+        // connected. A third command of every cycle would be hundreds.
         assert!((cycles..=cycles + 2 * 5).contains(&all), "{all} commands, {cycles} of the cycles");
     }
 }

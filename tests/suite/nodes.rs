@@ -1,5 +1,5 @@
-//! The life of a node as a handle sees it: it goes, it comes back, it freezes, it forgets. What it is asked meanwhile
-//! fails at once, and it gets its pending releases first.
+//! The life of a node as a handle sees it: it goes, it comes back, it freezes, it forgets. What it
+//! is asked meanwhile fails at once, and it gets its pending releases first.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ async fn a_node_that_was_away_is_used_again() {
 
         cluster.node(4).restart().await.unwrap();
         eventually("it is connected", async || events.is_connected(&name)).await;
-        // It came back empty, so it has no vote on a new lock; a held one it is asked about, and gets.
+        // It came back empty, so it has no vote on a new lock; a held one it is asked about, and
+        // gets.
         let guard = redlock.lock("a").await.unwrap();
         guard.extend().await.unwrap();
         eventually("it is asked", async || holders(&cluster, "a").await == "11111").await;
@@ -88,7 +89,8 @@ async fn g7_a_frozen_node_that_was_given_up_collects_nothing() {
     for _ in 0..2_000 {
         drop(redlock.lock("a").await.unwrap());
     }
-    // What is still sent to it are attempts to connect: a handful of commands each, and one at a time.
+    // What is still sent to it are attempts to connect: a handful of commands each, and one at a
+    // time.
     let attempts = || usize::try_from(proxy.accepted() - before.2).expect("they are few") + 1;
     let sent = usize::try_from(proxy.requests() - before.1).expect("they are few");
     assert!(sent <= 5 * attempts(), "{sent} commands in {} attempts", attempts());
@@ -225,7 +227,8 @@ async fn g7_releases_that_a_node_refuses_are_pending_until_their_keys_are_over()
     assert_eq!(owed().await, Some(0));
 }
 
-/// A new connection sends all pending releases; whoever waited to send it again on the one before does not.
+/// A new connection sends all pending releases; whoever waited to send it again on the one before
+/// does not.
 #[tokio::test(start_paused = true)]
 async fn a_refused_release_is_sent_again_on_one_connection_only() {
     let (nodes, _net, builder) = pipes(3);
@@ -254,7 +257,8 @@ async fn a_refused_release_is_sent_again_on_one_connection_only() {
     assert!(at_first > 5 && after < 3 * at_first, "{at_first} and {after} times");
 }
 
-/// What waits to be sent again is an entry in a table: it takes no task, and what is confirmed meanwhile does not wake it.
+/// What waits to be sent again is an entry in a table: it takes no task, and what is confirmed
+/// meanwhile does not wake it.
 #[tokio::test(start_paused = true)]
 async fn g7_many_releases_that_a_node_refuses_take_no_task_each() {
     const MANY: usize = 1_000;
@@ -278,8 +282,8 @@ async fn g7_many_releases_that_a_node_refuses_take_no_task_each() {
     assert_eq!(nodes[0].keys(), Vec::<String>::new());
 }
 
-/// Guards go while two nodes are away; then these are back, and somebody else asks all the time. Returns the commands
-/// that the two got when they were back, up to the first new lock.
+/// Guards go while two nodes are away; then these are back, and somebody else asks all the time.
+/// Returns the commands that the two got when they were back, up to the first new lock.
 async fn commands_after(away: fn(&EmbeddedNode, bool), owed: usize) -> [Vec<String>; 2] {
     let (nodes, _net, builder) = pipes(5);
     let (redlock, events) =
@@ -376,13 +380,14 @@ async fn close_does_not_wait_for_keys_that_have_expired() {
 
 #[tokio::test]
 async fn a_process_that_ends_while_nodes_are_frozen_ends_in_time_and_frees_the_lock() {
-    // Over TLS a server reads one record after the other: it may answer the lock, find nobody there, and drop the release
-    // behind it. Then the key lasts for its TTL.
+    // Over TLS a server reads one record after the other: it may answer the lock, find nobody
+    // there, and drop the release behind it. Then the key lasts for its TTL.
     let cluster = cluster_in_plain(5).await;
     let options = [("--resource", "a"), ("--ttl", "2000")];
     let mut process = OtherProcess::start("hold", &cluster.urls(), &options);
     process.expect("acquired").await;
-    // One that is stopped before it has answered the lock may find nobody there when it does, and drop the release behind it.
+    // One that is stopped before it has answered the lock may find nobody there when it does, and
+    // drop the release behind it.
     eventually("all nodes hold it", async || holders(&cluster, "a").await == "11111").await;
     for i in [1, 3] {
         cluster.node(i).pause().await.unwrap();

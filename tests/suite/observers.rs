@@ -1,4 +1,5 @@
-//! What observers hear, and who hears it: numbers that events carry, two observers of one handle, and one of two handles.
+//! What observers hear, and who hears it: numbers that events carry, two observers of one handle,
+//! and one of two handles.
 
 use std::sync::Arc;
 

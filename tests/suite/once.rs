@@ -1,4 +1,5 @@
-//! Jobs that succeed once (G9), on servers: in which order the nodes hear of a success, what they may forget, and what a user needs.
+//! Jobs that succeed once (G9), on servers: in which order the nodes hear of a success, what they
+//! may forget, and what a user needs.
 
 use std::time::Duration;
 

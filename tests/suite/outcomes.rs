@@ -1,5 +1,5 @@
-//! Each failure says what happened, on which node, and what may be done next (promise G8). Refused input is `bad_input.rs`'s,
-//! what no message may say is `secrets.rs`'s.
+//! Each failure says what happened, on which node, and what may be done next (promise G8). Refused
+//! input is `bad_input.rs`'s, what no message may say is `secrets.rs`'s.
 
 use std::fmt::Debug;
 use std::pin::pin;
@@ -242,7 +242,8 @@ async fn closing_does_not_wait_for_what_is_no_release() {
     assert!(guard.is_valid());
 }
 
-/// A proxied cluster, and a handle that is connected with all of it and patient enough for a busy machine.
+/// A proxied cluster, and a handle that is connected with all of it and patient enough for a busy
+/// machine.
 async fn stage() -> (Cluster, Redlock, Events) {
     let cluster = proxied(5).await;
     let (redlock, events) = connected(builder(&cluster).time_limit(TTL / 8), 5).await;

@@ -1,4 +1,5 @@
-//! Faults that pass: what a node refuses after it has accepted a handle is waited for, and what it has never accepted is not.
+//! Faults that pass: what a node refuses after it has accepted a handle is waited for, and what it
+//! has never accepted is not.
 
 use std::future::pending;
 use std::sync::Arc;

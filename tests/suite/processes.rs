@@ -1,4 +1,5 @@
-//! Clients in other processes: stalled, killed, forked, contending. None harms another when it goes on.
+//! Clients in other processes: stalled, killed, forked, contending. None harms another when it goes
+//! on.
 
 use crate::support::{
     BOUND, MAX_TTL, TTL, by, cluster, cluster_in_plain, eventually, holders, proxied, pttls,
@@ -68,7 +69,8 @@ async fn g1_three_processes_that_contend_are_never_inside_together() {
 
 #[tokio::test]
 async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guard() {
-    // Four fifths are taken off as drift: the keys outlive the deadline, so that the grants are still good for the nodes.
+    // Four fifths are taken off as drift: the keys outlive the deadline, so that the grants are
+    // still good for the nodes.
     const VALIDITY: Duration = Duration::from_secs(2);
     let cluster = proxied(5).await;
     let limits = [("--ttl", "10000"), ("--drift-factor", "0.8"), ("--time-limit", "60000")];
@@ -116,8 +118,8 @@ async fn g5_a_holder_stalled_beyond_its_ttl_hears_of_the_loss_first_when_it_goes
     assert_eq!(values(&cluster).await, ours, "it has touched nothing of ours");
 }
 
-/// What a virtual machine sees that was stopped for an hour: all its clocks stood still, and then its host sets the time of
-/// day. Shown to one process by a library in front of the system's.
+/// What a virtual machine sees that was stopped for an hour: all its clocks stood still, and then
+/// its host sets the time of day. Shown to one process by a library in front of the system's.
 #[tokio::test]
 async fn g5_a_holder_whose_machine_was_stopped_loses_its_lock_when_it_goes_on() {
     const HOUR: Duration = Duration::from_secs(3600);
@@ -141,7 +143,8 @@ async fn g5_a_holder_whose_machine_was_stopped_loses_its_lock_when_it_goes_on() 
     let program = ["env", &variables[0], &variables[1]];
     let mut holder = OtherProcess::start_under(&program, "hold", &cluster.urls(), &options);
     holder.expect("acquired").await;
-    // A slow node gets it after the verdict: what is still on its way when the lease is over is taken back.
+    // A slow node gets it after the verdict: what is still on its way when the lease is over is
+    // taken back.
     eventually("all hold it", async || holders(&cluster, RESOURCE).await == "11111").await;
     holder.tell("extend").await;
     holder.expect("extended").await;
@@ -151,7 +154,8 @@ async fn g5_a_holder_whose_machine_was_stopped_loses_its_lock_when_it_goes_on() 
     let said = [holder.hear().await, holder.hear().await];
     assert!(said.iter().any(|line| line.starts_with(LOST)), "{said:?}");
     assert!(said.iter().any(|line| line.starts_with("lost Expired")), "{said:?}");
-    // Long before its timer was due: that would have slept for as long as the keys are there, but for the notice.
+    // Long before its timer was due: that would have slept for as long as the keys are there, but
+    // for the notice.
     let left = pttls(&cluster, RESOURCE).await;
     assert!(left.iter().all(|left| *left > 1_000), "{left:?}");
     holder.tell("release").await;
@@ -160,7 +164,8 @@ async fn g5_a_holder_whose_machine_was_stopped_loses_its_lock_when_it_goes_on() 
     eventually("its keys are gone", async || holders(&cluster, RESOURCE).await == "00000").await;
 }
 
-/// A library that shows a process the time of a file: None where it cannot be built, or would show nothing.
+/// A library that shows a process the time of a file: None where it cannot be built, or would show
+/// nothing.
 fn still_clock(folder: &Path) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../crates/quorlock-testkit/tests/embedded/clock.c");
@@ -231,8 +236,8 @@ fn start(mode: &str, urls: &[String], options: &[(&str, &str)]) -> OtherProcess 
     OtherProcess::start(mode, urls, &all)
 }
 
-/// Waits until every connection is quiet, then keeps everything back. The function tells how many nodes were sent
-/// something since.
+/// Waits until every connection is quiet, then keeps everything back. The function tells how many
+/// nodes were sent something since.
 async fn hold_all_but_let_them_ask(cluster: &Cluster) -> impl Fn(&Cluster) -> usize + use<> {
     eventually("every connection is up and quiet", async || {
         (0..5).all(|index| cluster.proxy(index).replies() > 0) && is_all_answered(cluster)

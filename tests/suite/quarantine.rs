@@ -1,5 +1,5 @@
-//! Nodes that may have forgotten locks do not vote on new ones: new, restarted and flushed nodes, how they come
-//! to vote, and from when their quarantine counts.
+//! Nodes that may have forgotten locks do not vote on new ones: new, restarted and flushed nodes,
+//! how they come to vote, and from when their quarantine counts.
 
 use crate::support::{
     BOUND, Events, MINUTE, cluster, connected, delete, eventually, holders, new_nodes, node_name,
@@ -88,8 +88,8 @@ async fn nodes_that_hold_anything_that_expires_are_not_taken_for_new() {
     redlock.bootstrap().await.unwrap();
 }
 
-/// Two of three nodes hold the lock, the third could not be reached. One of the two restarts and has forgotten it, the third
-/// is back: so two nodes know of no lock.
+/// Two of three nodes hold the lock, the third could not be reached. One of the two restarts and
+/// has forgotten it, the third is back: so two nodes know of no lock.
 async fn forgetful(cluster: &Cluster, holder: &Redlock, forget: impl AsyncFn(&Cluster)) {
     cluster.node(2).crash().await.expect("it is up");
     eventually("the third is gone", async || matches!(holder.nodes()[2].1, Standing::Down(_)))
@@ -118,7 +118,8 @@ async fn g1_a_node_that_restarts_empty_helps_nobody_to_a_second_lock() {
     holder.bootstrap().await.unwrap();
     forgetful(&cluster, &holder, restarts).await;
     let (second, _) = joining(&cluster);
-    // Connected with all of them: else the denial of the one that knows may be heard before the third is asked.
+    // Connected with all of them: else the denial of the one that knows may be heard before the
+    // third is asked.
     assert!(second.try_lock("b").await.is_err(), "only one votes");
     eventually("both are seen", async || quarantined(&second) == 2).await;
     let refused = second.try_lock("a").await;
@@ -169,8 +170,8 @@ async fn g1_a_node_that_is_flushed_helps_nobody_to_a_second_lock() {
         eventually("the third is back", async || !matches!(second.nodes()[2].1, Standing::Down(_)))
             .await;
         let refused = second.try_lock("a").await;
-        // Where nobody tells of the flush, it is the vote itself that does not count, and the denial of the one that knows
-        // may be heard before it.
+        // Where nobody tells of the flush, it is the vote itself that does not count, and the
+        // denial of the one that knows may be heard before it.
         let is_void =
             !protocol.is_empty() && matches!(refused, Ok(None) | Err(Error::NoQuorum { .. }));
         let is_quarantined = matches!(refused, Err(Error::Quarantined { .. }));

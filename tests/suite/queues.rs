@@ -1,4 +1,5 @@
-//! The order in which those who wait for one lock get it, and what a hand-over costs a crowd of them.
+//! The order in which those who wait for one lock get it, and what a hand-over costs a crowd of
+//! them.
 
 use crate::support::{BOUND, MS, TTL, cluster, patient, pipes};
 use crate::waiters::{ANYWAY, commands, handle, held, rounds, wait, waiting_as};
@@ -184,7 +185,8 @@ async fn two_handles_that_both_want_it_take_turns() {
     join_all(all).await.into_iter().for_each(|all| all.unwrap());
     let order = order.lock().unwrap();
     let twice = order.windows(2).filter(|pair| pair[0] == pair[1]).count();
-    // Not before each has seen the other have it, which takes luck, and not when one has had all his turns.
+    // Not before each has seen the other have it, which takes luck, and not when one has had all
+    // his turns.
     assert!(twice <= TURNS, "{twice} times in a row of {order:?}");
     let idle = begun.elapsed() - 5 * MS * u32::try_from(order.len()).unwrap();
     assert!(idle < MS * u32::try_from(TURNS).unwrap(), "nobody had it for {idle:?}");
@@ -328,7 +330,8 @@ impl Crowd {
         crowd
     }
 
-    /// Waits until all had the lock. Returns their numbers in that order, and the longest time between two of them.
+    /// Waits until all had the lock. Returns their numbers in that order, and the longest time
+    /// between two of them.
     async fn is_served(&mut self) -> (Vec<usize>, Duration) {
         for task in join_all(self.tasks.drain(..)).await {
             task.expect("its turn comes");

@@ -1,4 +1,5 @@
-//! Tasks of one handle read with one lease, and let a waiting writer in. What many readers cost a node.
+//! Tasks of one handle read with one lease, and let a waiting writer in. What many readers cost a
+//! node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -354,8 +355,9 @@ async fn others(redlock: &Redlock) -> Vec<Duration> {
     took
 }
 
-/// The same readers on nodes of their own show what else slows this machine down: only where all is well beside those, it counts against
-/// the library when it is not beside these. Prints the figures of `docs/performance.md`.
+/// The same readers on nodes of their own show what else slows this machine down: only where all is
+/// well beside those, it counts against the library when it is not beside these. Prints the figures
+/// of `docs/performance.md`.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_thousand_readers_cost_no_lock_of_another_name_and_let_a_writer_in() {
     let cluster = cluster(3).await;

@@ -1,5 +1,6 @@
-//! The answers of `replies.rs` that a real server can be made to give: it says what the table says, does what its class says, and is used
-//! again when it is well. Redirections and commands that are missing need another configuration file: for those there are only fakes.
+//! The answers of `replies.rs` that a real server can be made to give: it says what the table says,
+//! does what its class says, and is used again when it is well. Redirections and commands that are
+//! missing need another configuration file: for those there are only fakes.
 
 use std::net::TcpListener;
 
@@ -53,7 +54,8 @@ struct Expected {
     says: [&'static str; 2],
 }
 
-/// The first three nodes are not well: what they say is reported and nothing of the lock is left. Then they are, and hold it.
+/// The first three nodes are not well: what they say is reported and nothing of the lock is left.
+/// Then they are, and hold it.
 async fn assert_told_and_used_again(
     cluster: &Cluster,
     redlock: &Redlock,
@@ -106,8 +108,8 @@ fn row(
     Row { expected: Expected { one, set, says }, ill: commands(ill), well }
 }
 
-/// What a script is refused, it may be refused half way: then it counts as perhaps done. But a right that it lacks is no more
-/// there the next time.
+/// What a script is refused, it may be refused half way: then it counts as perhaps done. But a
+/// right that it lacks is no more there the next time.
 fn rows() -> Vec<Row> {
     vec![
         row(
@@ -150,8 +152,8 @@ async fn what_real_servers_refuse_is_told_and_they_are_used_again() {
     }
 }
 
-/// Also one that does not say so, since it has lost its master. It may have lost what it held, too, so it does not vote at once when it is
-/// none any more.
+/// Also one that does not say so, since it has lost its master. It may have lost what it held, too,
+/// so it does not vote at once when it is none any more.
 #[tokio::test]
 async fn real_servers_that_became_replicas_are_told_and_known_as_such() {
     for serves_stale_data in ["yes", "no"] {
@@ -180,11 +182,13 @@ async fn real_servers_that_became_replicas_are_told_and_known_as_such() {
     }
 }
 
-/// The marker of both is another run's, as after a restart; of one it came with the data of its master.
+/// The marker of both is another run's, as after a restart; of one it came with the data of its
+/// master.
 #[tokio::test]
 async fn g1_a_real_replica_that_was_promoted_does_not_vote_at_once_whatever_is_vouched_for() {
     let Some(cluster) = real(crate::support::open_cluster(3).await).await else { return };
-    // Whoever made the nodes vote is notified of a marker that changes for as long as he is connected, and vouches for no disk.
+    // Whoever made the nodes vote is notified of a marker that changes for as long as he is
+    // connected, and vouches for no disk.
     for node in cluster.nodes() {
         let is_alone = async || {
             let list = node.command(&["CLIENT", "LIST"]).await.expect("it answers");
@@ -283,7 +287,8 @@ async fn real_servers_that_are_full_are_told_and_used_when_they_are_not() {
         ask(connection, &["CONFIG", "SET", "maxclients", "1000"]).await.unwrap();
     }
     waiting.await.unwrap().unwrap().release().await.unwrap();
-    // So that no other test gets these nodes, as after any setting that is made through the cluster.
+    // So that no other test gets these nodes, as after any setting that is made through the
+    // cluster.
     do_all(cluster.node(0), &[&["CONFIG", "RESETSTAT"]]).await;
     redlock.close(BOUND).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! Giving locks back, one or many at once: what each node made of it, what is left alone, and that nothing stays.
+//! Giving locks back, one or many at once: what each node made of it, what is left alone, and that
+//! nothing stays.
 
 use crate::native::{count, native, runs};
 use crate::support::{

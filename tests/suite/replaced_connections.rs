@@ -1,5 +1,6 @@
-//! No key is left (promise G4) where a connection is given up with commands still on their way and replaced meanwhile:
-//! what arrives late must be harmless. Keys live for an hour here, so that none goes by itself.
+//! No key is left (promise G4) where a connection is given up with commands still on their way and
+//! replaced meanwhile: what arrives late must be harmless. Keys live for an hour here, so that none
+//! goes by itself.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -108,8 +109,8 @@ async fn has_clients(node: &Node) -> bool {
     list.contains("name=quorlock:")
 }
 
-/// Closes all handles, waits until every connection is gone from the nodes, so that nothing can arrive any more, and
-/// looks for keys.
+/// Closes all handles, waits until every connection is gone from the nodes, so that nothing can
+/// arrive any more, and looks for keys.
 async fn assert_clean(clients: Vec<Client>, cluster: &Cluster) {
     for client in clients {
         let left = |event: &Event| matches!(event, Event::OldConnectionLeft { .. });
@@ -164,7 +165,8 @@ async fn g4_a_wire_that_is_reset_leaves_no_key() {
     outlast([refuse, silence]).await;
 }
 
-/// What a stopped process has in its sockets is executed when it goes on, also from connections that are closed.
+/// What a stopped process has in its sockets is executed when it goes on, also from connections
+/// that are closed.
 #[tokio::test]
 async fn g4_nodes_that_freeze_for_a_second_are_left_with_no_key() {
     let cluster = cluster(5).await;
@@ -211,8 +213,8 @@ impl Connector for Detour {
     }
 }
 
-/// What retransmissions after a partition do: the commands of the old connection arrive when the new one has long been
-/// in use, and the release with it.
+/// What retransmissions after a partition do: the commands of the old connection arrive when the
+/// new one has long been in use, and the release with it.
 #[tokio::test]
 async fn g4_a_lock_that_arrives_after_its_release_on_a_newer_connection_leaves_no_key() {
     let cluster = cluster_in_plain(5).await;
@@ -237,8 +239,8 @@ async fn g4_a_lock_that_arrives_after_its_release_on_a_newer_connection_leaves_n
     assert_clean(clients, &cluster).await;
 }
 
-/// Where the old connection cannot be killed, the release is sent once more when what came late has had its time: before
-/// the key would expire by itself.
+/// Where the old connection cannot be killed, the release is sent once more when what came late has
+/// had its time: before the key would expire by itself.
 #[tokio::test]
 async fn g4_without_the_right_to_kill_a_lock_that_arrives_late_is_released_again() {
     let cluster = cluster_in_plain(5).await;

@@ -1,5 +1,5 @@
-//! Machines are replaced by others under the names of the old ones, while locks are held and asked for. A node that comes back
-//! as itself is `quarantine.rs`'s.
+//! Machines are replaced by others under the names of the old ones, while locks are held and asked
+//! for. A node that comes back as itself is `quarantine.rs`'s.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -16,7 +16,8 @@ use crate::support::{Events, MAX_TTL, MINUTE, cluster_in_plain, eventually, hold
 const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);
 
-/// Takes and gives back a lock for as long as it is told to; says how often, and asserts that nobody else has it then.
+/// Takes and gives back a lock for as long as it is told to; says how often, and asserts that
+/// nobody else has it then.
 async fn load(redlock: Redlock, inside: Arc<AtomicUsize>, goes_on: Arc<AtomicBool>) -> usize {
     let mut taken = 0;
     while goes_on.load(Ordering::SeqCst) {
@@ -93,7 +94,8 @@ fn by(net: &PipeNet, nodes: &[EmbeddedNode]) -> Builder {
     builder.connector(Arc::new(net.clone()))
 }
 
-/// For how long the first node is in quarantine by the word of this client: zero if it votes, `None` if it is not there.
+/// For how long the first node is in quarantine by the word of this client: zero if it votes,
+/// `None` if it is not there.
 fn quarantine(redlock: &Redlock) -> Option<Duration> {
     match redlock.nodes()[0].1 {
         Standing::Quarantined { ends_in, .. } => Some(ends_in),

@@ -1,5 +1,6 @@
-//! Whatever a node answers to an acquire: only a grant counts, the error says which node said what, and all but what was not
-//! done is given back (how-it-works.md H26). Real servers that say so are in `real_replies.rs`.
+//! Whatever a node answers to an acquire: only a grant counts, the error says which node said what,
+//! and all but what was not done is given back (how-it-works.md H26). Real servers that say so are
+//! in `real_replies.rs`.
 
 mod table;
 
@@ -17,7 +18,8 @@ use crate::support::{BOUND, Events, MINUTE, cluster_in_plain, connected, eventua
 /// How long a silent node is waited for.
 const LIMIT: Duration = Duration::from_millis(250);
 
-/// Five nodes, some of them fakes, the others a cluster's; and a handle that is connected with all of them.
+/// Five nodes, some of them fakes, the others a cluster's; and a handle that is connected with all
+/// of them.
 struct Stage {
     fakes: Vec<FakeNode>,
     redlock: Redlock,

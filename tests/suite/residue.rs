@@ -1,5 +1,6 @@
-//! Whatever does not end in a guard leaves no key, and neither does a guard that is gone (promise G4): futures dropped
-//! at any await, tasks aborted, panics, lost rounds. Keys live for an hour here, so that none goes by itself.
+//! Whatever does not end in a guard leaves no key, and neither does a guard that is gone (promise
+//! G4): futures dropped at any await, tasks aborted, panics, lost rounds. Keys live for an hour
+//! here, so that none goes by itself.
 
 use std::time::Duration;
 
@@ -72,8 +73,8 @@ impl Deed {
     }
 }
 
-/// Polls that many times with progress of everything else in between, and drops the future. Says whether it was done
-/// before.
+/// Polls that many times with progress of everything else in between, and drops the future. Says
+/// whether it was done before.
 async fn drop_after(polls: usize, mut future: BoxFuture<'static, ()>) -> bool {
     for _ in 0..polls {
         if (&mut future).now_or_never().is_some() {
@@ -228,7 +229,8 @@ async fn g4_locks_that_time_out_at_any_moment_leave_no_key() {
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// More of them than a connection's queue takes at once, so that some still stand before it when they are dropped.
+/// More of them than a connection's queue takes at once, so that some still stand before it when
+/// they are dropped.
 #[tokio::test(start_paused = true)]
 async fn g4_hundreds_of_futures_dropped_at_once_leave_no_key() {
     for (count, yields) in [60, 80, 99, 300].iter().flat_map(|n| (0..6).map(|y| (*n, y))) {
@@ -338,8 +340,8 @@ async fn g4_a_lost_round_leaves_nothing_of_ours() {
     }
 }
 
-/// What a frozen node has taken in it runs when it thaws, and sets the key for a full TTL from then on: a release is
-/// pending for longer than the key could have lived.
+/// What a frozen node has taken in it runs when it thaws, and sets the key for a full TTL from then
+/// on: a release is pending for longer than the key could have lived.
 #[tokio::test(start_paused = true)]
 async fn g4_a_freeze_longer_than_the_ttl_leaves_no_key() {
     let (nodes, _net, builder) = pipes(5);

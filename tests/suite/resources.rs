@@ -1,4 +1,5 @@
-//! The names of a lock: several are locked all or none on each node, and each reaches the nodes byte for byte.
+//! The names of a lock: several are locked all or none on each node, and each reaches the nodes
+//! byte for byte.
 
 use crate::support::{
     BOUND, assert_no_residue, cluster, delete, eventually, occupy, owners, patient,

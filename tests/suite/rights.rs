@@ -1,5 +1,5 @@
-//! The least rights: each that is taken away costs something, and the document says what. That they are enough is said by
-//! the whole suite, which logs in with them.
+//! The least rights: each that is taken away costs something, and the document says what. That they
+//! are enough is said by the whole suite, which logs in with them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -178,7 +178,8 @@ async fn is_named(cluster: &Cluster, redlock: &Redlock) -> bool {
     clients(cluster).await.contains(&format!("name=quorlock:{}", redlock.id()))
 }
 
-/// Whether a lock that is denied by two nodes is given back on the third, and no release is pending.
+/// Whether a lock that is denied by two nodes is given back on the third, and no release is
+/// pending.
 async fn gives_back(cluster: &Cluster) -> bool {
     let Some((redlock, _)) = handle(cluster, MINUTE).await else { return false };
     occupy(cluster, 0b011, "theirs").await;

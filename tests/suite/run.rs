@@ -1,5 +1,5 @@
-//! `lock(..).run(work)`: when the work is begun, how it ends, and what is returned. That nothing stays behind wherever the call is
-//! dropped is shown in `residue.rs`.
+//! `lock(..).run(work)`: when the work is begun, how it ends, and what is returned. That nothing
+//! stays behind wherever the call is dropped is shown in `residue.rs`.
 
 use std::cell::Cell;
 use std::future::pending;

@@ -1,4 +1,5 @@
-//! Passwords and tokens: no message, debug output or event contains one, and a password may change at any login.
+//! Passwords and tokens: no message, debug output or event contains one, and a password may change
+//! at any login.
 
 use crate::support::{
     BOUND, Events, MAX_TTL, TTL, connected, eventually, node_name, on, open_cluster, pipes,
@@ -129,7 +130,8 @@ impl Seen {
         writeln!(self.0, "{what}").expect("memory does not fail");
     }
 
-    /// Message and debug output of an error, of its nodes' failures, and of all that lies behind them.
+    /// Message and debug output of an error, of its nodes' failures, and of all that lies behind
+    /// them.
     #[track_caller]
     fn error<T>(&mut self, outcome: Result<T, Error>) {
         let Err(error) = outcome else { panic!("it went well") };

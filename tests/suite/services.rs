@@ -1,5 +1,6 @@
-//! Servers that are no plain Redis: proxies that know few commands, services that forbid some, Sentinels, pairs that fail over, ports that
-//! speak something else. Each is played by `in_between.rs` as its documentation or its source says.
+//! Servers that are no plain Redis: proxies that know few commands, services that forbid some,
+//! Sentinels, pairs that fail over, ports that speak something else. Each is played by
+//! `in_between.rs` as its documentation or its source says.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,7 +19,8 @@ fn patient(cluster: &Cluster, urls: Vec<String>) -> Redlock {
     by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings are good")
 }
 
-/// What a majority that acts by this rule is reported to have done, at once, although the lock would be waited for.
+/// What a majority that acts by this rule is reported to have done, at once, although the lock
+/// would be waited for.
 async fn reported(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
     let cluster = cluster_in_plain(3).await;
     let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
@@ -60,7 +62,8 @@ async fn a_connection_sends_the_scripts_that_its_server_lacks_and_all_if_that_do
     assert_eq!(sent(|_| Act::HandOn).await, all - 1);
 }
 
-/// A proxy without its server. That it cannot be joined is no answer to an acquire that was never sent.
+/// A proxy without its server. That it cannot be joined is no answer to an acquire that was never
+/// sent.
 #[tokio::test]
 async fn a_node_that_was_asked_for_no_lock_gets_no_release() {
     let cluster = cluster_in_plain(5).await;
@@ -253,7 +256,8 @@ fn info(facts: &str) -> Act {
 const FOR_NO_SCRIPT: &str =
     "ERR This Redis command is not allowed from script script: abc, on @user_script:12.";
 
-/// It is asked outside of them, and behind each acquire: the service may keep its clients' connections while its server restarts.
+/// It is asked outside of them, and behind each acquire: the service may keep its clients'
+/// connections while its server restarts.
 #[tokio::test]
 async fn g1_where_no_script_may_ask_info_locks_are_had_and_a_restart_is_noticed() {
     let cluster = cluster_in_plain(3).await;

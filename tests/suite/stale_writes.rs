@@ -1,5 +1,6 @@
-//! The store that a lock protects, and a holder that writes to it after it was stopped for longer than its lock lasted. What
-//! no lock can prevent, and what a fencing token does about it (promise G2).
+//! The store that a lock protects, and a holder that writes to it after it was stopped for longer
+//! than its lock lasted. What no lock can prevent, and what a fencing token does about it (promise
+//! G2).
 
 use quorlock_testkit::{Cluster, Node};
 
@@ -45,7 +46,8 @@ async fn written(process: &mut OtherProcess) -> u64 {
     }
 }
 
-/// One after the other: nothing, a node that freezes, one that restarts with nothing, two that are away.
+/// One after the other: nothing, a node that freezes, one that restarts with nothing, two that are
+/// away.
 async fn strike(turn: usize, cluster: &Cluster) {
     let nodes: [&Node; 2] = [&cluster.nodes()[turn % NODES], &cluster.nodes()[(turn + 2) % NODES]];
     match turn % 4 {
@@ -72,7 +74,8 @@ async fn heal(turn: usize, cluster: &Cluster) {
     }
 }
 
-/// A holder is stopped, loses its lock, and writes when it goes on; meanwhile another has held it and written.
+/// A holder is stopped, loses its lock, and writes when it goes on; meanwhile another has held it
+/// and written.
 async fn stale_write(turn: usize, cluster: &Cluster, fenced: &str, store: &mut Store) {
     let mut stale = start(cluster, fenced);
     stale.expect("acquired").await;

@@ -1,5 +1,6 @@
-//! Nodes that may not vote for other reasons than having forgotten: replicas, parts of a cluster, servers that are another
-//! node too, and those whose other clients have other nodes. What becomes of nodes that forget is `quarantine.rs`'s.
+//! Nodes that may not vote for other reasons than having forgotten: replicas, parts of a cluster,
+//! servers that are another node too, and those whose other clients have other nodes. What becomes
+//! of nodes that forget is `quarantine.rs`'s.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +89,8 @@ async fn a_node_that_was_refused_while_it_was_bootstrapped_is_looked_at_again() 
     eventually("it votes again", async || matches!(last(&redlock), Standing::Voting)).await;
 }
 
-/// Its marker, which came back with the data of its master, is of its own run. Nobody can say what else came.
+/// Its marker, which came back with the data of its master, is of its own run. Nobody can say what
+/// else came.
 #[tokio::test]
 async fn g1_a_node_that_was_a_replica_meanwhile_does_not_vote_at_once() {
     let (nodes, _net, builder) = pipes(3);
@@ -103,7 +105,8 @@ async fn g1_a_node_that_was_a_replica_meanwhile_does_not_vote_at_once() {
     assert!(matches!(last(&redlock), Standing::Quarantined { .. }), "{:?}", last(&redlock));
 }
 
-/// Its marker came with its master's data, and is of its master's run, as after a restart. Disks vouch for restarts only.
+/// Its marker came with its master's data, and is of its master's run, as after a restart. Disks
+/// vouch for restarts only.
 #[tokio::test]
 async fn g1_a_replica_that_was_promoted_does_not_vote_at_once_whatever_is_vouched_for() {
     let (nodes, _net, builder) = pipes(3);

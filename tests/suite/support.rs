@@ -1,4 +1,5 @@
-//! What every test needs: nodes, a handle on them, what happened, and how to wait. No test lives here.
+//! What every test needs: nodes, a handle on them, what happened, and how to wait. No test lives
+//! here.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,7 +16,8 @@ pub(crate) const TTL: Duration = Duration::from_secs(2);
 /// The bound of everything that a test waits for.
 pub(crate) const BOUND: Duration = Duration::from_secs(20);
 
-/// Longer than a third of [`MINUTE`]: then a keeper brings its lock to nodes that had no vote when it was taken.
+/// Longer than a third of [`MINUTE`]: then a keeper brings its lock to nodes that had no vote when
+/// it was taken.
 const EVENTUALLY: Duration = Duration::from_secs(30);
 
 /// `size` nodes of the kind that was chosen, straight; clients have the least rights there.
@@ -116,7 +118,8 @@ pub(crate) async fn holders(cluster: &Cluster, key: &str) -> String {
     held
 }
 
-/// Closes the handle, and asserts that every release has been confirmed and no key is left on any node (promise G4).
+/// Closes the handle, and asserts that every release has been confirmed and no key is left on any
+/// node (promise G4).
 pub(crate) async fn assert_no_residue(redlock: &Redlock, cluster: &Cluster) {
     redlock.close(BOUND).await.expect("every release is confirmed");
     for node in cluster.nodes() {
@@ -169,7 +172,8 @@ pub(crate) async fn connected(builder: Builder, nodes: usize) -> (Redlock, Event
     (redlock, events)
 }
 
-/// Waits until so many nodes vote: one that was just connected, or was not well, is looked at first, and is not asked for a lock until then.
+/// Waits until so many nodes vote: one that was just connected, or was not well, is looked at
+/// first, and is not asked for a lock until then.
 pub(crate) async fn all_vote(redlock: &Redlock, nodes: usize) {
     let voting = || {
         redlock.nodes().iter().filter(|(_, standing)| matches!(standing, Standing::Voting)).count()
@@ -180,8 +184,8 @@ pub(crate) async fn all_vote(redlock: &Redlock, nodes: usize) {
 /// A TTL that no test outlives.
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
-/// A handle's builder for tests in which time does not matter: no answer is late, however loaded the machine is, and
-/// nothing expires or is extended by itself.
+/// A handle's builder for tests in which time does not matter: no answer is late, however loaded
+/// the machine is, and nothing expires or is extended by itself.
 pub(crate) fn patient(cluster: &Cluster) -> Builder {
     builder(cluster).ttl(MINUTE).time_limit(BOUND)
 }
@@ -189,7 +193,8 @@ pub(crate) fn patient(cluster: &Cluster) -> Builder {
 /// What somebody who is not us sets a key to.
 pub(crate) const SOMEBODY: &str = "somebody else";
 
-/// All sets of `nodes` nodes as bits, each differing from the one before in one node; the empty one first.
+/// All sets of `nodes` nodes as bits, each differing from the one before in one node; the empty one
+/// first.
 pub(crate) fn gray_code(nodes: usize) -> impl Iterator<Item = usize> {
     (0..1usize << nodes).map(|i| i ^ (i >> 1))
 }
@@ -223,8 +228,8 @@ async fn on_each(cluster: &Cluster, set: usize, command: &[&str]) {
     sent.into_iter().for_each(|answer| drop(answer.expect("the node does it")));
 }
 
-/// Who holds `key` on each node, in the order of the nodes: `-` nobody, `s` [`SOMEBODY`], `o` one of us, `!` a node that
-/// is in `dead` and was not asked.
+/// Who holds `key` on each node, in the order of the nodes: `-` nobody, `s` [`SOMEBODY`], `o` one
+/// of us, `!` a node that is in `dead` and was not asked.
 pub(crate) async fn owners(cluster: &Cluster, key: &str, dead: usize) -> String {
     let ask = async |(index, node): (usize, &quorlock_testkit::Node)| {
         if has(dead, index) {
@@ -271,7 +276,8 @@ impl Events {
         self.all().iter().rev().find_map(about).unwrap_or(false)
     }
 
-    /// Waits until the handle is connected with every node but those of `dead`, and knows that those are gone.
+    /// Waits until the handle is connected with every node but those of `dead`, and knows that
+    /// those are gone.
     pub(crate) async fn until_only_gone(&self, cluster: &Cluster, dead: usize) {
         let knows = |index| self.is_connected(&node_name(cluster, index)) != has(dead, index);
         eventually("the handle knows which nodes are up", async || (0..cluster.len()).all(knows))
@@ -279,7 +285,8 @@ impl Events {
     }
 }
 
-/// How long before the end of its validity a lock tells of its loss (promise G5), said again from the promise.
+/// How long before the end of its validity a lock tells of its loss (promise G5), said again from
+/// the promise.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     Duration::from_millis(5).max(ttl / 100)
 }

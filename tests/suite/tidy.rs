@@ -1,5 +1,5 @@
-//! The shape of the source: what a file starts with, how long it may be, and which file may use which. Reads the source
-//! tree; the checks themselves are tested on texts that they must refuse.
+//! The shape of the source: what a file starts with, how long it may be, and which file may use
+//! which. Reads the source tree; the checks themselves are tested on texts that they must refuse.
 
 mod book;
 mod imports;
@@ -13,7 +13,8 @@ const LONGEST_FILE: usize = 600;
 /// The longest that a function may be, in lines.
 const LONGEST_FUNCTION: usize = 60;
 
-/// Files of the library that only compute: they know no runtime, no server and no log, and take the time.
+/// Files of the library that only compute: they know no runtime, no server and no log, and take the
+/// time.
 const PURE: [&str; 9] = [
     "error/invalid_input",
     "quorum/fencing",

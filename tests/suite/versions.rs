@@ -1,5 +1,6 @@
-//! What clients of other versions of this library find on a node, to the letter: who changes it keeps them apart, or worse, does
-//! not. The form of a handed over lock is held in `handover.rs` of the library.
+//! What clients of other versions of this library find on a node, to the letter: who changes it
+//! keeps them apart, or worse, does not. The form of a handed over lock is held in `handover.rs` of
+//! the library.
 
 use std::time::Duration;
 

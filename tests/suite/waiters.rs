@@ -1,5 +1,5 @@
-//! When a waiter asks the nodes: as soon as a release is announced, and otherwise seldom. In paused time, so that
-//! what takes no time was announced.
+//! When a waiter asks the nodes: as soon as a release is announced, and otherwise seldom. In paused
+//! time, so that what takes no time was announced.
 
 use crate::support::{BOUND, Dice, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
 use futures::future::join_all;
@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// Whoever waits asks once in a while even without a notification: not sooner, and not later.
 pub(crate) const ANYWAY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
 
-/// One more handle on the nodes. Polling, and asking without a notification, would take it a minute.
+/// One more handle on the nodes. Polling, and asking without a notification, would take it a
+/// minute.
 pub(crate) fn handle(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     waiting_as(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
 }
@@ -291,7 +292,8 @@ async fn where_no_node_tells_a_waiter_sends_no_more_and_no_fewer_commands_than_i
             (0..waiters).map(|_| redlock.lock("r").wait_for(WAIT).into_future())
         });
         assert!(join_all(waits).await.iter().all(Result::is_err));
-        // An attempt is a script, since nobody tells of the marker either, and a release where it was sent.
+        // An attempt is a script, since nobody tells of the marker either, and a release where it
+        // was sent.
         let attempts = |rest: Duration| u64::try_from(WAIT.as_millis() / rest.as_millis()).unwrap();
         let others = handles * (waiters - 1) * (attempts(ANYWAY[0]) + 2);
         let most = 2 * (handles * (attempts(SHORTEST) + 2) + others);

@@ -18,7 +18,8 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 type Doing = BoxFuture<'static, (Box<dyn Recipe>, Result<Answer>)>;
 
-/// A client. Where it is dropped in the middle of something, it is as if its process were killed there.
+/// A client. Where it is dropped in the middle of something, it is as if its process were killed
+/// there.
 pub struct Actor {
     seat: Seat,
     store: Store,
@@ -53,8 +54,8 @@ impl Actor {
         self.finish().await
     }
 
-    /// The same, but stands still before the first command of which `stop` says so. `None` if it does; [`go_on`](Self::go_on)
-    /// has it go on.
+    /// The same, but stands still before the first command of which `stop` says so. `None` if it
+    /// does; [`go_on`](Self::go_on) has it go on.
     ///
     /// # Errors
     ///
@@ -78,8 +79,8 @@ impl Actor {
         self.finish().await.map(drop)
     }
 
-    /// Begins to give the lock back, and stands still before the command that deletes the key; a client whose commands cannot be
-    /// stopped one by one stands still before all of them.
+    /// Begins to give the lock back, and stands still before the command that deletes the key; a
+    /// client whose commands cannot be stopped one by one stands still before all of them.
     ///
     /// # Errors
     ///
@@ -164,8 +165,9 @@ impl Actor {
         }
     }
 
-    /// Writes to the store, with its fencing token if it has one, and without another look at the lock: as a program does that was
-    /// paused between its last look and its write. Says whether the store took it.
+    /// Writes to the store, with its fencing token if it has one, and without another look at the
+    /// lock: as a program does that was paused between its last look and its write. Says whether
+    /// the store took it.
     pub fn write(&self) -> bool {
         let token = self.token();
         let accepted = self.store.write(token);
@@ -183,7 +185,8 @@ impl Actor {
         self.recipe.as_ref().and_then(|recipe| recipe.token())
     }
 
-    /// Waits for the lock for no longer than that, where its recipe has a wait of its own; says whether it holds it.
+    /// Waits for the lock for no longer than that, where its recipe has a wait of its own; says
+    /// whether it holds it.
     pub(crate) async fn wait(&mut self, limit: Duration) -> Result<bool> {
         let recipe = self.recipe.as_mut().ok_or_else(busy)?;
         Ok(recipe.wait(limit).await? == Answer::Held)
@@ -256,7 +259,8 @@ fn busy() -> Error {
 pub(crate) struct Store(Arc<Mutex<u64>>);
 
 impl Store {
-    /// Whether it takes a write: any without a token, and one with a token that is not below the highest that it has seen.
+    /// Whether it takes a write: any without a token, and one with a token that is not below the
+    /// highest that it has seen.
     fn write(&self, token: Option<u64>) -> bool {
         let Some(token) = token else { return true };
         let mut highest = self.0.lock().unwrap_or_else(PoisonError::into_inner);

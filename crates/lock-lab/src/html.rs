@@ -1,4 +1,5 @@
-//! The matrix as one page that needs nothing else: each cell that broke with its time line as a picture.
+//! The matrix as one page that needs nothing else: each cell that broke with its time line as a
+//! picture.
 
 use std::fmt::Write;
 

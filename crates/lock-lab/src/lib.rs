@@ -1,9 +1,10 @@
-//! The lock lab: the recipes for a Redis lock that people copy, and what breaks each. The lock that it is all about is the
-//! crate `quorlock`.
+//! The lock lab: the recipes for a Redis lock that people copy, and what breaks each. The lock that
+//! it is all about is the crate `quorlock`.
 //!
-//! A [`Recipe`](recipe::Recipe) is one client of one recipe; every command that it sends passes a [`Seat`](seat::Seat), where a
-//! hazard can stop it. A [`Hazard`](hazard::Hazard) is an order of events that is forced on real servers, and comes to a
-//! [`Verdict`](story::Verdict). [`matrix`] plays every hazard on every recipe.
+//! A [`Recipe`](recipe::Recipe) is one client of one recipe; every command that it sends passes a
+//! [`Seat`](seat::Seat), where a hazard can stop it. A [`Hazard`](hazard::Hazard) is an order of
+//! events that is forced on real servers, and comes to a [`Verdict`](story::Verdict). [`matrix`]
+//! plays every hazard on every recipe.
 
 pub mod actor;
 pub mod hazard;
@@ -19,7 +20,8 @@ mod wire;
 /// The result of what touches servers.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why a hazard could not be played. That a recipe breaks is a [`Verdict`](story::Verdict), not an error.
+/// Why a hazard could not be played. That a recipe breaks is a [`Verdict`](story::Verdict), not an
+/// error.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {

@@ -12,7 +12,8 @@ use lock_lab::{html, matrix};
 
 /// Plays common recipes for a Redis lock on real servers, and shows what breaks each
 ///
-/// It starts its own servers. QUORLOCK_BACKEND=auto|containers|processes|embedded chooses their kind.
+/// It starts its own servers. QUORLOCK_BACKEND=auto|containers|processes|embedded chooses their
+/// kind.
 #[derive(Debug, Parser)]
 struct Options {
     #[command(subcommand)]

@@ -1,4 +1,5 @@
-//! Clients that compete for one lock in real time: how often it changes hands, what that costs, and whether two are ever inside.
+//! Clients that compete for one lock in real time: how often it changes hands, what that costs, and
+//! whether two are ever inside.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -16,7 +17,8 @@ use crate::wire::commands;
 /// Between two tries, where the recipe does not say.
 const DEFAULT_REST: Duration = Duration::from_millis(5);
 
-/// How often a holder looks whether it still is one: more often than a loss is reported ahead of its time.
+/// How often a holder looks whether it still is one: more often than a loss is reported ahead of
+/// its time.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// What a race is.
@@ -115,7 +117,8 @@ impl Race {
             };
             if !held {
                 match waits {
-                    // As the recipe does; but one thread has all clients here, so the others get their turn.
+                    // As the recipe does; but one thread has all clients here, so the others get
+                    // their turn.
                     Waits::Spins => tokio::task::yield_now().await,
                     Waits::Sleeps(rest) => sleep(rest.min(left)).await,
                     Waits::NoLoop | Waits::ByItself => sleep(DEFAULT_REST).await,

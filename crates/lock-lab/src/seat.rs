@@ -1,4 +1,5 @@
-//! A client's place at the servers: every command it sends is logged, counted, and can be stopped before it is sent.
+//! A client's place at the servers: every command it sends is logged, counted, and can be stopped
+//! before it is sent.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,10 +16,12 @@ use crate::{Error, Result};
 /// The key of the lock, and so the resource.
 pub const KEY: &str = "lock";
 
-/// Where the lab's clock of the day starts, in seconds since 1970: the same in every run, so that every story is.
+/// Where the lab's clock of the day starts, in seconds since 1970: the same in every run, so that
+/// every story is.
 const DAWN_S: u64 = 1_800_000_000;
 
-/// The time of day that clients see. It moves when a hazard lets time pass, and by itself only in a race. Clones are the same clock.
+/// The time of day that clients see. It moves when a hazard lets time pass, and by itself only in a
+/// race. Clones are the same clock.
 #[derive(Debug, Clone, Default)]
 pub struct Clock(Arc<Hands>);
 
@@ -134,7 +137,8 @@ impl Seat {
         &self.0.client.story
     }
 
-    /// Sends a command, and says what the server answered. Waits before that for as long as a hazard has it stopped.
+    /// Sends a command, and says what the server answered. Waits before that for as long as a
+    /// hazard has it stopped.
     ///
     /// # Errors
     ///

@@ -1,4 +1,5 @@
-//! Where one hazard is played on one recipe: servers, a clock of the day, a store, and the story so far.
+//! Where one hazard is played on one recipe: servers, a clock of the day, a store, and the story so
+//! far.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -100,7 +101,8 @@ impl Stage {
         .await
     }
 
-    /// Has the replica take over, as a monitor does that cannot reach the primary. The primary goes on serving its clients.
+    /// Has the replica take over, as a monitor does that cannot reach the primary. The primary goes
+    /// on serving its clients.
     ///
     /// # Errors
     ///
@@ -202,8 +204,8 @@ impl Stage {
 
     /// Lets time pass, for clients and for what the servers let expire.
     ///
-    /// Five nodes and their clients live in real time, so it is waited for. One server is told how much of the key's life is left: then
-    /// nothing hangs on how fast this machine is.
+    /// Five nodes and their clients live in real time, so it is waited for. One server is told how
+    /// much of the key's life is left: then nothing hangs on how fast this machine is.
     ///
     /// # Errors
     ///
@@ -251,7 +253,8 @@ impl Stage {
         self.until("its clients end", async || Ok(Arc::strong_count(&self.presence) == 1)).await
     }
 
-    /// The rest of the key's life on the server of those who use one, in ms: -1 without an end, -2 without a key.
+    /// The rest of the key's life on the server of those who use one, in ms: -1 without an end, -2
+    /// without a key.
     ///
     /// # Errors
     ///
@@ -280,7 +283,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Waits until the first of five servers have the key: the slower ones answer behind the majority.
+    /// Waits until the first of five servers have the key: the slower ones answer behind the
+    /// majority.
     ///
     /// # Errors
     ///
@@ -326,8 +330,9 @@ impl Stage {
         .await
     }
 
-    /// What it comes to that another client wanted a lock that is held: safe if it was denied, for this reason. Else there are two
-    /// holders, and the later one writes, then the earlier one, who does not know.
+    /// What it comes to that another client wanted a lock that is held: safe if it was denied, for
+    /// this reason. Else there are two holders, and the later one writes, then the earlier one, who
+    /// does not know.
     pub(crate) fn judge(
         &self,
         earlier: &Actor,

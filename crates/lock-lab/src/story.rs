@@ -118,7 +118,8 @@ impl Story {
 pub enum Verdict {
     /// At most one holder.
     Safe(String),
-    /// Two clients held the lock, but the store refused the late write: its fencing token was too small.
+    /// Two clients held the lock, but the store refused the late write: its fencing token was too
+    /// small.
     Fenced(String),
     /// Two hold it at once, or a write came through that should not have.
     Unsafe(String),

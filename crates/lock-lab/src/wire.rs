@@ -1,4 +1,5 @@
-//! What the servers were sent about the lock: in words, for clients whose commands cannot be logged one by one, and in number.
+//! What the servers were sent about the lock: in words, for clients whose commands cannot be logged
+//! one by one, and in number.
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -19,8 +20,8 @@ const CURTAIN: &str = "the curtain falls";
 
 /// The recipe whose locks are taken by a script.
 const FENCED: u8 = 13;
-/// What the library sends about locks. Servers count what a script does in turn, too, so the `SET` in the script of a fenced lock is
-/// left out.
+/// What the library sends about locks. Servers count what a script does in turn, too, so the `SET`
+/// in the script of a fenced lock is left out.
 const OF_LOCKS: [&str; 5] = ["set", "eval", "evalsha", "delex", "delifeq"];
 
 /// Watches a server by `MONITOR` for as long as it lives.
@@ -83,7 +84,8 @@ impl Drop for Wire {
     }
 }
 
-/// Of `1339518083.107412 [0 127.0.0.1:60866] "SET" "lock" "..."`, or of the words alone. What a script asks in turn is left out.
+/// Of `1339518083.107412 [0 127.0.0.1:60866] "SET" "lock" "..."`, or of the words alone. What a
+/// script asks in turn is left out.
 fn in_short(line: &str) -> Option<String> {
     let words: Vec<_> = match line.split_once("] ") {
         Some((from, _)) if from.ends_with(" lua") => return None,
@@ -103,7 +105,8 @@ fn cut(word: &str) -> String {
     word.chars().take(8).chain(['…']).collect()
 }
 
-/// How many commands were sent about locks so far: those of one server by these clients; of five, by anybody, as the nodes count.
+/// How many commands were sent about locks so far: those of one server by these clients; of five,
+/// by anybody, as the nodes count.
 pub(crate) async fn commands(
     stage: &Stage,
     clients: impl IntoIterator<Item = &Actor>,

@@ -1,4 +1,5 @@
-//! The whole matrix, pinned: what each recipe is worth against each hazard. A claim that changes here changes in `README.md`.
+//! The whole matrix, pinned: what each recipe is worth against each hazard. A claim that changes
+//! here changes in `README.md`.
 
 use lock_lab::hazard::HAZARDS;
 use lock_lab::matrix::{self, Cell};
@@ -8,7 +9,8 @@ use quorlock_testkit::Backend;
 
 const PAGE: &str = include_str!("../README.md");
 
-/// `s` safe, `f` fenced, `U` unsafe, `B` blocked, `L` busy loop, `#` counted, `-` not applicable; a letter for each recipe, in order.
+/// `s` safe, `f` fenced, `U` unsafe, `B` blocked, `L` busy loop, `#` counted, `-` not applicable; a
+/// letter for each recipe, in order.
 const CLAIMS: [(&str, &str); 17] = [
     ("crash", "BsBsss-----ss"),
     ("dead-holder", "BBsBsssssssss"),
@@ -29,7 +31,8 @@ const CLAIMS: [(&str, &str); 17] = [
     ("spinning", "--#-L##--#-##"),
 ];
 
-/// Commands for one change of hands among eight, and of one waiter in a second, where the recipe alone decides them.
+/// Commands for one change of hands among eight, and of one waiter in a second, where the recipe
+/// alone decides them.
 const COUNTS: [(&str, [Option<u64>; 11]); 2] = [
     (
         "herd",

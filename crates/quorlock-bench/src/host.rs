@@ -1,5 +1,5 @@
-//! One case with one contender: starts nodes, starts the process that is timed, breaks nodes at the right moment, looks at the
-//! servers before and after, and ends all of it.
+//! One case with one contender: starts nodes, starts the process that is timed, breaks nodes at the
+//! right moment, looks at the servers before and after, and ends all of it.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -106,7 +106,8 @@ async fn strike(trouble: Trouble, cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// A node that was away: how long after the contender began it was back, and how long after that it was asked for locks.
+/// A node that was away: how long after the contender began it was back, and how long after that it
+/// was asked for locks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Comeback {
     back: Option<Duration>,

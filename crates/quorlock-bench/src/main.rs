@@ -1,4 +1,5 @@
-//! Times quorlock side by side with others that take the same locks, round after round: `quorlock-bench --help`.
+//! Times quorlock side by side with others that take the same locks, round after round:
+//! `quorlock-bench --help`.
 
 mod contender;
 mod host;
@@ -81,8 +82,8 @@ fn list(cases: &[Case]) {
     }
 }
 
-/// Round after round, so that what the machine does besides meets everybody. Files are written after each: whoever ends this
-/// before its end has them. Returns the table.
+/// Round after round, so that what the machine does besides meets everybody. Files are written
+/// after each: whoever ends this before its end has them. Returns the table.
 async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
     let rounds = options.rounds();
     let total: usize = cases.iter().map(|case| case.contenders.len() * rounds).sum();

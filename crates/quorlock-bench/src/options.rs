@@ -27,7 +27,8 @@ ratio is within one round. Every lock has a name of its own, except in `contende
 QUORLOCK_BACKEND=processes measures real servers on this machine. Files are written after every round, so an interrupted run is not
 lost. Current results: docs/performance.md.";
 
-/// Compares the speed of quorlock with other programs that take the same locks, on five nodes that it starts itself
+/// Compares the speed of quorlock with other programs that take the same locks, on five nodes that
+/// it starts itself
 #[derive(Debug, Parser)]
 #[command(after_help = METHOD)]
 pub(crate) struct Options {

@@ -41,8 +41,8 @@ impl Looked {
         self.cpu - before.cpu
     }
 
-    /// Commands that clients have sent since then. A command inside of a script is none, as far as its name tells:
-    /// `sets_inside` where a `SET` is.
+    /// Commands that clients have sent since then. A command inside of a script is none, as far as
+    /// its name tells: `sets_inside` where a `SET` is.
     pub(crate) fn sent_since(&self, before: &Self, sets_inside: bool) -> u64 {
         let inside = |name: &str| INSIDE.contains(&name) || (sets_inside && name == "set");
         self.since(before).filter(|(name, _)| !inside(name)).map(|(_, calls)| calls).sum()

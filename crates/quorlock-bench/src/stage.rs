@@ -1,7 +1,9 @@
-//! The process that measures: how it talks with the one that started it, and what it has used itself.
+//! The process that measures: how it talks with the one that started it, and what it has used
+//! itself.
 //!
-//! They talk over its standard input and output: `ready`, then it waits for a line; `done`, and waits again; `noted` with what went
-//! wrong now and then; `result` with figures as JSON, or `failed` with the reason.
+//! They talk over its standard input and output: `ready`, then it waits for a line; `done`, and
+//! waits again; `noted` with what went wrong now and then; `result` with figures as JSON, or
+//! `failed` with the reason.
 
 use std::io::BufRead;
 use std::time::Duration;
@@ -29,7 +31,8 @@ pub(crate) struct Stage {
 impl Stage {
     pub(crate) fn open() -> Self {
         let (tell, told) = channel(1);
-        // A thread, since it has to notice the end of the other process also while a contender blocks the runtime.
+        // A thread, since it has to notice the end of the other process also while a contender
+        // blocks the runtime.
         std::thread::spawn(move || {
             for line in std::io::stdin().lock().lines() {
                 if line.is_err() || tell.blocking_send(()).is_err() {
@@ -90,7 +93,8 @@ pub(crate) fn resident_bytes() -> Outcome<u64> {
     Ok(kilobytes.ok_or("the system does not say how much memory is used")?.parse::<u64>()? * 1024)
 }
 
-/// As many open files as the system allows: a hundred clients with connections of their own need more than is usual.
+/// As many open files as the system allows: a hundred clients with connections of their own need
+/// more than is usual.
 pub(crate) fn raise_open_files() -> Outcome {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)

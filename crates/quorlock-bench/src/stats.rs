@@ -1,4 +1,5 @@
-//! Numbers of many values: the times that one load has seen, and the middle and the ends of a few rounds.
+//! Numbers of many values: the times that one load has seen, and the middle and the ends of a few
+//! rounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

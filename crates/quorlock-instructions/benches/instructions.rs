@@ -1,5 +1,5 @@
-//! A lock and its release, and what they are made of, under callgrind. What a lock meets lives in the library of this crate, what
-//! the counts are held against in `main.rs`.
+//! A lock and its release, and what they are made of, under callgrind. What a lock meets lives in
+//! the library of this crate, what the counts are held against in `main.rs`.
 
 #![allow(missing_docs, unused_qualifications, reason = "of what the macros make")]
 
@@ -65,8 +65,9 @@ fn url(url: &str) {
 library_benchmark_group!(name = locks, benchmarks = [lock, extend]);
 library_benchmark_group!(name = parts, benchmarks = [first_answer, replies, keys, url]);
 
-/// Of the C library: instructions that fill or copy a whole block count once for each byte of it, and whether they are used for
-/// blocks of some kilobytes depends on the machine. With this they are not.
+/// Of the C library: instructions that fill or copy a whole block count once for each byte of it,
+/// and whether they are used for blocks of some kilobytes depends on the machine. With this they
+/// are not.
 const NO_REPEATED_STORES: &str =
     "glibc.cpu.x86_rep_stosb_threshold=1000000000:glibc.cpu.x86_rep_movsb_threshold=1000000000";
 

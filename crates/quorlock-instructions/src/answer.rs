@@ -1,5 +1,5 @@
-//! What a node answers: always that all is well. Keeps no keys, so it is no server for anything but counting. Its work is not
-//! counted; see `off_the_books`.
+//! What a node answers: always that all is well. Keeps no keys, so it is no server for anything but
+//! counting. Its work is not counted; see `off_the_books`.
 
 use quorlock::seam::text;
 use redis::Script;
@@ -7,7 +7,8 @@ use redis::Script;
 /// Every client says it alike, and a node only has to repeat it.
 const MARKER: &str = "1 run:replid 0 60000 nodes";
 
-/// The pattern by which callgrind stops counting at the beginning of `off_the_books`, and goes on at its end.
+/// The pattern by which callgrind stops counting at the beginning of `off_the_books`, and goes on
+/// at its end.
 pub const OFF_THE_BOOKS: &str = "*::off_the_books*";
 
 /// A node, as far as it tells itself from others.
@@ -58,14 +59,16 @@ impl Answers {
             }
             // More than could be missed.
             _ if hash == self.extend => "*2\r\n:1\r\n:60000\r\n".to_owned(),
-            // A fenced acquire is taken as it was proposed, as if no clock were behind. A release of a set is the one that tells how much it found; the rest says that it was done.
+            // A fenced acquire is taken as it was proposed, as if no clock were behind. A release
+            // of a set is the one that tells how much it found; the rest says that it was done.
             _ if keys == "3" && rest.len() == 4 => "*3\r\n:3\r\n:0\r\n:0\r\n".to_owned(),
             _ => ":1\r\n".to_owned(),
         }
     }
 }
 
-/// The same, not counted: callgrind is told so by this function's name, which must not vanish into whoever calls it.
+/// The same, not counted: callgrind is told so by this function's name, which must not vanish into
+/// whoever calls it.
 #[inline(never)]
 pub(crate) fn off_the_books(answers: &Answers, commands: &[u8], said: &mut Vec<u8>) {
     said.extend(answers.to(commands));

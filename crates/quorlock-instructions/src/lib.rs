@@ -1,5 +1,5 @@
-//! What is counted by `benches/instructions.rs`: locks on five nodes in memory. How counts are held against the pins lives in
-//! `main.rs`.
+//! What is counted by `benches/instructions.rs`: locks on five nodes in memory. How counts are held
+//! against the pins lives in `main.rs`.
 
 mod answer;
 mod node;

@@ -1,5 +1,5 @@
-//! Holds what was counted, read from the standard input as gungraun tells it, against the pins: see `run`, beside this crate's
-//! manifest. What is too many lives in `pins.rs`.
+//! Holds what was counted, read from the standard input as gungraun tells it, against the pins: see
+//! `run`, beside this crate's manifest. What is too many lives in `pins.rs`.
 
 mod pins;
 

@@ -1,5 +1,5 @@
-//! Nodes behind pipes: what is written is answered at the next look, as by a server that is near. What is answered lives in
-//! `answer.rs`.
+//! Nodes behind pipes: what is written is answered at the next look, as by a server that is near.
+//! What is answered lives in `answer.rs`.
 
 use std::io;
 use std::pin::Pin;
@@ -54,7 +54,8 @@ impl AsyncRead for Pipe {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Whoever writes is who reads, so he need not be woken when he waits for what he has not asked.
+        // Whoever writes is who reads, so he need not be woken when he waits for what he has not
+        // asked.
         if self.said.is_empty() {
             return Poll::Pending;
         }
@@ -77,7 +78,8 @@ impl AsyncWrite for Pipe {
     ) -> Poll<io::Result<usize>> {
         let Self { answers, is_counting, said, is_on_its_way } = &mut *self;
         *is_on_its_way = true;
-        // The one that is not counted turns the counting round: before it has begun, that would begin it.
+        // The one that is not counted turns the counting round: before it has begun, that would
+        // begin it.
         if is_counting.load(Ordering::Relaxed) {
             off_the_books(answers, commands, said);
         } else {

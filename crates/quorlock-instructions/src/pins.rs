@@ -1,11 +1,12 @@
-//! Counts that are pinned, and how far others may be from them. Counts nothing, reads and writes no files.
+//! Counts that are pinned, and how far others may be from them. Counts nothing, reads and writes no
+//! files.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// How far a count may be from its pin, in percent of it: compilers' minor versions and random hash seeds need some room, a loop
-/// too many more.
+/// How far a count may be from its pin, in percent of it: compilers' minor versions and random hash
+/// seeds need some room, a loop too many more.
 const TOLERANCE: u64 = 5;
 
 /// The instructions of each benchmark, and whose they are.

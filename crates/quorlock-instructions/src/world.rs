@@ -9,14 +9,16 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::node::Nodes;
 
-/// How often whatever is counted is done: what happens only now and then (a table grows, a timer runs out) weighs little.
+/// How often whatever is counted is done: what happens only now and then (a table grows, a timer
+/// runs out) weighs little.
 pub const REPEATS: usize = 100;
 
 /// Before that, so that no connection is made and no table is empty any more.
 const WARM_UP: usize = 20;
 /// So long that nothing is extended meanwhile.
 const TTL: Duration = Duration::from_secs(60);
-/// So long that no timer of a connection runs out meanwhile: under valgrind all takes fifty times as long.
+/// So long that no timer of a connection runs out meanwhile: under valgrind all takes fifty times
+/// as long.
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 const THREE: [&str; 3] = ["orders:42", "stock:a", "stock:b"];

@@ -14,7 +14,8 @@ pub enum Action {
         /// The least that it asks to be counted as.
         proposal: u8,
     },
-    /// The first round of a fenced attempt is won by these grants; certifies go to those that stand below the highest.
+    /// The first round of a fenced attempt is won by these grants; certifies go to those that stand
+    /// below the highest.
     Win {
         /// Whose.
         attempt: usize,
@@ -139,7 +140,8 @@ pub enum Fault {
     RollBack,
     /// Its process loses its data, and shows that.
     Flush,
-    /// Its name is given to another process, which has been there without data for as long as any lease may last.
+    /// Its name is given to another process, which has been there without data for as long as any
+    /// lease may last.
     Replace,
 }
 

@@ -1,6 +1,6 @@
-//! Why the library has no change of membership: one that was planned, and how each form of it breaks. A node's marker
-//! names the membership of now and the next, and clients of both are served until an operator has finished the change
-//! there. Nothing of this is in the library.
+//! Why the library has no change of membership: one that was planned, and how each form of it
+//! breaks. A node's marker names the membership of now and the next, and clients of both are served
+//! until an operator has finished the change there. Nothing of this is in the library.
 
 use crate::action::{Action, Operator};
 use crate::node::Marker;
@@ -41,8 +41,8 @@ impl Change {
         true
     }
 
-    /// An operator knows at once that a quorum has finished, all of it at one time. To know it later only keeps from
-    /// steps.
+    /// An operator knows at once that a quorum has finished, all of it at one time. To know it
+    /// later only keeps from steps.
     pub fn look(&self, world: &World, state: &mut State) {
         let Some(&(from, _)) = self.steps.get(1) else { return };
         let is_settled = |marker: &Marker| {

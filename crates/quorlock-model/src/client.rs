@@ -1,4 +1,5 @@
-//! One attempt, as `crates/quorlock/src/acquire/round.rs` makes it: when it is won, what it sends, when an extend counts.
+//! One attempt, as `crates/quorlock/src/acquire/round.rs` makes it: when it is won, what it sends,
+//! when an extend counts.
 
 use crate::action::{At, Client, NodeSet};
 use crate::node::{Acquire, Asked, Extend};
@@ -23,8 +24,8 @@ impl Clients<'_> {
         self.world.memberships[usize::from(state.attempts[a].membership)]
     }
 
-    /// `start` is taken, and the acquire is sent to all at once. Attempts begin in the order of their names: they do not
-    /// differ in anything else.
+    /// `start` is taken, and the acquire is sent to all at once. Attempts begin in the order of
+    /// their names: they do not differ in anything else.
     pub fn begin(&self, state: &mut State, a: usize, membership: usize, proposal: u8) -> bool {
         let is_next = a == 0 || state.attempts[a - 1].phase != Phase::Waiting;
         if state.attempts[a].phase != Phase::Waiting || !is_next {
@@ -64,8 +65,8 @@ impl Clients<'_> {
         true
     }
 
-    /// A node that has counted as much certifies by that; one that has counted less is asked to; one that has counted more
-    /// certifies nothing.
+    /// A node that has counted as much certifies by that; one that has counted less is asked to;
+    /// one that has counted more certifies nothing.
     fn judge(&self, acquire: &mut Acquire, highest: u8) {
         let Acquire::Granted(counter) = *acquire else { return };
         *acquire = match counter.cmp(&highest) {
@@ -136,8 +137,8 @@ impl Clients<'_> {
         if self.world.fenced.is_some() { token } else { 0 }
     }
 
-    /// Without a clock there is no proof in time: whoever was handed the lock repairs at any time, which is more than the
-    /// library does.
+    /// Without a clock there is no proof in time: whoever was handed the lock repairs at any time,
+    /// which is more than the library does.
     fn may_always_repair(&self, state: &State, a: usize) -> bool {
         self.world.ttl.is_none() && state.attempts[a].phase == Phase::Holding
     }
@@ -172,8 +173,9 @@ impl Clients<'_> {
         true
     }
 
-    /// Whether the key may have been set in the last third of the lease, by a request that was under way for long. Another client
-    /// may have been granted the lock there just before, and the node may have forgotten it.
+    /// Whether the key may have been set in the last third of the lease, by a request that was
+    /// under way for long. Another client may have been granted the lock there just before, and the
+    /// node may have forgotten it.
     fn may_be_late(&self, attempt: Attempt, known: u8, found: u8) -> bool {
         let third = self.world.third();
         let is_unknown = self.rules.late_keys_void && third > 0 && known == 0;
@@ -225,7 +227,8 @@ impl Clients<'_> {
         true
     }
 
-    /// Whether a round has taken longer than it may, of which a lease with so many ticks left would come.
+    /// Whether a round has taken longer than it may, of which a lease with so many ticks left would
+    /// come.
     fn is_slow(&self, left: u8, ttl: u8) -> bool {
         self.world.is_prompt && left + 1 < ttl
     }
@@ -240,8 +243,8 @@ impl Clients<'_> {
         }
     }
 
-    /// The end of an attempt or a lease: nobody has to hear of it. Where there is no clock nothing ends: keys go at any
-    /// time all the same.
+    /// The end of an attempt or a lease: nobody has to hear of it. Where there is no clock nothing
+    /// ends: keys go at any time all the same.
     pub fn end(&self, state: &mut State, a: usize) -> bool {
         let attempt = &mut state.attempts[a];
         let has_begun = !matches!(attempt.phase, Phase::Waiting | Phase::Over);
@@ -254,14 +257,16 @@ impl Clients<'_> {
         self.forget_grants(state, a);
         for node in &mut state.nodes {
             let Asked { acquire, repair, .. } = node.asked[a];
-            // A late extend prolongs only a key of an attempt that is over. That key may stay away or be released at any
-            // time as well, so it takes nothing from anybody that is not taken without it.
+            // A late extend prolongs only a key of an attempt that is over. That key may stay away
+            // or be released at any time as well, so it takes nothing from anybody that is not
+            // taken without it.
             node.asked[a] = Asked { acquire, extend: Extend::Not, repair, known: 0 };
         }
         true
     }
 
-    /// Begins a round that keeps the lease for so many ticks. Where rounds are short, it may follow on one that has failed.
+    /// Begins a round that keeps the lease for so many ticks. Where rounds are short, it may follow
+    /// on one that has failed.
     fn extend(&self, state: &mut State, a: usize, ttl: u8) -> bool {
         let members = self.members(state, a);
         let attempt = &mut state.attempts[a];
@@ -317,8 +322,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Looks whether the majority of a lease is gone: fewer than a quorum hold it, have said so in the round that goes on,
-    /// or may yet be set by what is under way.
+    /// Looks whether the majority of a lease is gone: fewer than a quorum hold it, have said so in
+    /// the round that goes on, or may yet be set by what is under way.
     pub fn mark_gone(&self, state: &mut State, a: usize) {
         let attempt = state.attempts[a];
         if attempt.phase != Phase::Holding || (attempt.extends == 0 && attempt.round.is_none()) {

@@ -1,5 +1,6 @@
-//! The rules of fencing, extending, repair, quarantine and markers as a model that stateright checks over all its states,
-//! with the wrong rules that must be found. No line of the library runs here.
+//! The rules of fencing, extending, repair, quarantine and markers as a model that stateright
+//! checks over all its states, with the wrong rules that must be found. No line of the library runs
+//! here.
 
 pub mod action;
 pub mod change;

@@ -18,7 +18,8 @@ pub struct Quorlock {
     pub rules: Rules,
     /// Only this has to hold, and nothing has to be reached. `None`: all that is promised.
     pub only: Option<&'static str>,
-    /// Whether nodes may stand for one another: fewer states, and traces in which nodes change their names.
+    /// Whether nodes may stand for one another: fewer states, and traces in which nodes change
+    /// their names.
     pub is_sorted: bool,
 }
 
@@ -26,8 +27,8 @@ pub struct Quorlock {
 pub const UNIQUE: &str = "P1 tokens are unique";
 /// A token is above all that were handed out before its acquire began.
 pub const ABOVE_EARLIER: &str = "P2 a token is above those handed out before its acquire began";
-/// Tokens grow in the order in which they are handed out, and no lease is extended after a later one was handed out: only
-/// where there is a clock that all share.
+/// Tokens grow in the order in which they are handed out, and no lease is extended after a later
+/// one was handed out: only where there is a clock that all share.
 pub const IN_ORDER: &str =
     "P3 tokens grow in the order of handing out, and only the last is extended";
 /// At most one lease is valid.

@@ -1,4 +1,5 @@
-//! One node, what the library's scripts do there (`crates/quorlock/src/redis_node/protocol/lua`), and what is under way to it.
+//! One node, what the library's scripts do there (`crates/quorlock/src/redis_node/protocol/lua`),
+//! and what is under way to it.
 
 use crate::rules::{ATTEMPTS, Certify, Quarantine, Rules};
 
@@ -59,7 +60,8 @@ pub struct Node {
     pub counter: u8,
     /// `None`: it has lost its data, and nobody has joined it since.
     pub marker: Option<Marker>,
-    /// What its process shows: for how many ticks a lease may last that is older. `None`: it has lost data since it started.
+    /// What its process shows: for how many ticks a lease may last that is older. `None`: it has
+    /// lost data since it started.
     pub older_leases: Option<u8>,
     /// Whether its quarantine is to count from the start of the process.
     pub request: Request,
@@ -82,7 +84,8 @@ impl Node {
         self.marker.is_some_and(|marker| marker.quarantine > 0)
     }
 
-    /// `SET NX`, or `acquire_fenced.lua` where a proposal is made: what the attempt is counted as, if it was granted.
+    /// `SET NX`, or `acquire_fenced.lua` where a proposal is made: what the attempt is counted as,
+    /// if it was granted.
     pub fn acquire(
         &mut self,
         who: (usize, u8),
@@ -110,7 +113,8 @@ impl Node {
         true
     }
 
-    /// A `SET NX` of a client that has not heard of the quarantine: the key is set, and the grant does not count.
+    /// A `SET NX` of a client that has not heard of the quarantine: the key is set, and the grant
+    /// does not count.
     pub fn acquire_unheard(&mut self, who: usize, ttl: u8) -> bool {
         let is_set = self.key.is_none() && self.marker.is_none_or(|marker| marker.quarantine > 0);
         if is_set {
@@ -182,8 +186,8 @@ impl Key {
     }
 }
 
-/// What one attempt has asked of one node. A request stays under way until its node runs it, which may be at any time, or never;
-/// so a lost one, and one that its node denies, is one that stays.
+/// What one attempt has asked of one node. A request stays under way until its node runs it, which
+/// may be at any time, or never; so a lost one, and one that its node denies, is one that stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Asked {
     /// The acquire, and the certify that may follow on it.
@@ -192,7 +196,8 @@ pub struct Asked {
     pub extend: Extend,
     /// A repair is under way that sets the key for so many ticks; 0 if none is.
     pub repair: u8,
-    /// For how many ticks the node keeps the key, as far as it has acknowledged that; 0 where nothing is known.
+    /// For how many ticks the node keeps the key, as far as it has acknowledged that; 0 where
+    /// nothing is known.
     pub known: u8,
 }
 

@@ -1,5 +1,6 @@
-//! How a node that has lost its data comes to vote again: it is joined, its quarantine counts from the first client or from
-//! the start of its process, or an operator says that it is brand-new; and the variants of that.
+//! How a node that has lost its data comes to vote again: it is joined, its quarantine counts from
+//! the first client or from the start of its process, or an operator says that it is brand-new; and
+//! the variants of that.
 
 use crate::action::Counting;
 use crate::action::Fault::{self, Flush, Replace, RollBack};
@@ -34,7 +35,8 @@ impl Return<'_> {
         };
         self.end_request(node);
         if self.rules.quarantine == Quarantine::InClients {
-            // Whoever had begun has lost the connection, and abstains here. Who begins later knows nothing.
+            // Whoever had begun has lost the connection, and abstains here. Who begins later knows
+            // nothing.
             node.asked.iter_mut().for_each(|asked| asked.acquire = Default::default());
         }
         if self.is_looked_at() {
@@ -63,7 +65,8 @@ impl Return<'_> {
         }
     }
 
-    /// `join.lua`, where there is no marker of this process: the node takes on the membership of whichever client comes first.
+    /// `join.lua`, where there is no marker of this process: the node takes on the membership of
+    /// whichever client comes first.
     pub fn join(&self, node: &mut Node, membership: usize) -> bool {
         if node.marker.is_some_and(|marker| !marker.is_past) {
             return false;
@@ -102,7 +105,8 @@ impl Return<'_> {
         let (Some(marker), Some(older)) = (&mut node.marker, node.older_leases) else {
             return false;
         };
-        // The time that a process has run is reported too high, by up to a tick here. The margin makes up for that.
+        // The time that a process has run is reported too high, by up to a tick here. The margin
+        // makes up for that.
         let too_high = u8::from(self.rules.start == Start::WithoutMargin);
         marker.quarantine = marker.quarantine.min(older.saturating_sub(too_high));
         node.request = Request::Not;
@@ -120,8 +124,9 @@ impl Return<'_> {
         }
     }
 
-    /// `bootstrap`: the node votes at once, unless it holds a key, or a client is connected to it that may hold a lock. Those are
-    /// all that have asked it for one: they are back soon after a restart.
+    /// `bootstrap`: the node votes at once, unless it holds a key, or a client is connected to it
+    /// that may hold a lock. Those are all that have asked it for one: they are back soon after a
+    /// restart.
     pub fn bootstrap(&self, state: &mut State, n: usize) -> bool {
         let is_there = |a: usize| {
             let has_asked = state.nodes[n].asked[a].acquire != Acquire::Asked;

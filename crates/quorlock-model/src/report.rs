@@ -160,7 +160,8 @@ fn marker(node: &Node) -> String {
     format!(": current {current}, next {}", next.unwrap_or_else(|| "none".to_owned()))
 }
 
-/// The peak of memory starts again from what there is now. Where the system has no such thing, nothing happens.
+/// The peak of memory starts again from what there is now. Where the system has no such thing,
+/// nothing happens.
 fn reset_peak() {
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
@@ -173,7 +174,8 @@ fn peak() -> Option<u64> {
     Some(kib / 1024)
 }
 
-/// The time that the processors have worked for this process: on a busy machine much less than what has passed.
+/// The time that the processors have worked for this process: on a busy machine much less than what
+/// has passed.
 fn worked() -> Option<Duration> {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;

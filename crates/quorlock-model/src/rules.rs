@@ -1,4 +1,5 @@
-//! What a variant of the model is made of: the world it is played in, and the rules that everybody keeps in it.
+//! What a variant of the model is made of: the world it is played in, and the rules that everybody
+//! keeps in it.
 
 use crate::action::{Fault, NodeSet};
 
@@ -10,13 +11,16 @@ pub const ATTEMPTS: usize = 3;
 /// Where a variant is played, and how far: every bound of the search stands here.
 #[derive(Clone, Copy, Debug)]
 pub struct World {
-    /// The sets of nodes that clients may be configured with; the first is the one that the nodes know at the start.
+    /// The sets of nodes that clients may be configured with; the first is the one that the nodes
+    /// know at the start.
     pub memberships: &'static [NodeSet],
     /// What the client of each attempt may be configured with.
     pub clients: &'static [&'static [usize]],
-    /// How many ticks a key and a lease last. `None`: no clock at all, and a key may be gone at any time.
+    /// How many ticks a key and a lease last. `None`: no clock at all, and a key may be gone at any
+    /// time.
     pub ttl: Option<u8>,
-    /// Whether the attempts want fencing tokens, and how many nodes have to certify one (a quorum at least).
+    /// Whether the attempts want fencing tokens, and how many nodes have to certify one (a quorum
+    /// at least).
     pub fenced: Option<usize>,
     /// The least that an attempt may ask to be counted as: any of these.
     pub proposals: &'static [u8],
@@ -32,7 +36,8 @@ pub struct World {
     pub is_apart: bool,
     /// Who joins a node that has no marker of its own.
     pub joined: Joined,
-    /// Nobody has joined the nodes at the start, and their processes are older than any lease can last.
+    /// Nobody has joined the nodes at the start, and their processes are older than any lease can
+    /// last.
     pub is_new: bool,
     /// An operator may say of any node that it is brand-new.
     pub is_bootstrapped: bool,
@@ -67,7 +72,8 @@ impl World {
         self.longest() / 3
     }
 
-    /// For how long a node that has lost its data votes on nothing: the longest TTL, which here is the only one.
+    /// For how long a node that has lost its data votes on nothing: the longest TTL, which here is
+    /// the only one.
     pub fn longest(&self) -> u8 {
         self.ttl.unwrap_or_default()
     }
@@ -96,7 +102,8 @@ pub enum Follow {
 /// Who joins a node that has no marker of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
-    /// A client that knew the node, at once: that is when a quarantine is over soonest that counts from the first client.
+    /// A client that knew the node, at once: that is when a quarantine is over soonest that counts
+    /// from the first client.
     AtOnce,
     /// One that never knew it, at any time.
     ByStrangers,
@@ -105,7 +112,8 @@ pub enum Joined {
 /// How a fencing token is made certain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certify {
-    /// A node raises a counter only while it holds this attempt's key and the counter is the one that was granted.
+    /// A node raises a counter only while it holds this attempt's key and the counter is the one
+    /// that was granted.
     Exact,
     /// A node raises a counter whoever holds its key.
     Always,
@@ -129,8 +137,9 @@ pub enum Quarantine {
 /// When a quarantine counts from the start of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// Where the process shows that it has lost nothing since; at the word of the client that wrote the marker, if it never knew
-    /// the node; while so many nodes are in quarantine that the others are no quorum.
+    /// Where the process shows that it has lost nothing since; at the word of the client that wrote
+    /// the marker, if it never knew the node; while so many nodes are in quarantine that the others
+    /// are no quorum.
     Right,
     /// Also where the process has lost data.
     WhateverItShows,
@@ -153,23 +162,26 @@ pub struct Rules {
     pub certify: Certify,
     /// An extend counts only before the old deadline.
     pub extend_in_time: bool,
-    /// What is missing is set again only after a quorum kept the lease in the same round, and never counts. Else it is
-    /// set at once, and counts.
+    /// What is missing is set again only after a quorum kept the lease in the same round, and never
+    /// counts. Else it is set at once, and counts.
     pub repair_proven: bool,
-    /// That is done only where a node says that it is missing before the round is won: an answer that is late repairs nothing.
+    /// That is done only where a node says that it is missing before the round is won: an answer
+    /// that is late repairs nothing.
     pub repair_in_round: bool,
-    /// A node does not count in an extend if its key may have been set in the last third of the lease.
+    /// A node does not count in an extend if its key may have been set in the last third of the
+    /// lease.
     pub late_keys_void: bool,
     /// A round sets missing keys again even if it keeps them for two thirds of a TTL or less.
     pub brief_repairs: bool,
     /// What keeps a node that forgot its keys from voting.
     pub quarantine: Quarantine,
-    /// A node gives no new lock to a client of another membership than its marker names. What is held is extended,
-    /// repaired and released all the same.
+    /// A node gives no new lock to a client of another membership than its marker names. What is
+    /// held is extended, repaired and released all the same.
     pub fingerprint: bool,
     /// When a quarantine counts from the start of the process.
     pub start: Start,
-    /// An operator's word that a node is brand-new counts only while no client is connected to it that may hold a lock.
+    /// An operator's word that a node is brand-new counts only while no client is connected to it
+    /// that may hold a lock.
     pub bootstrap_alone: bool,
 }
 

@@ -13,14 +13,15 @@ pub struct State {
     pub attempts: [Attempt; ATTEMPTS],
     /// Which of the world's faults have happened, as bits.
     pub faults: u8,
-    /// With a wrong rule: for how many ticks clients may still ask for quarantines to count from the start.
+    /// With a wrong rule: for how many ticks clients may still ask for quarantines to count from
+    /// the start.
     pub may_ask: u8,
     /// In the study of a change: the second may begin.
     pub may_follow: bool,
     /// Whom the lock was handed to last, counted from 1; kept only where leases are extended.
     pub last: u8,
-    /// A token was handed out that is not above all that were handed out before it, or a lease extended after a later one
-    /// was handed out.
+    /// A token was handed out that is not above all that were handed out before it, or a lease
+    /// extended after a later one was handed out.
     pub is_out_of_order: bool,
     /// A lease was extended whose majority was gone.
     pub is_brought_back: bool,
@@ -41,7 +42,8 @@ pub struct Attempt {
     pub highest: u8,
     /// Whether it needs a second round.
     pub second_round: bool,
-    /// What it was handed out with: the fencing token, or 1 where there are none. 0: nothing was handed out.
+    /// What it was handed out with: the fencing token, or 1 where there are none. 0: nothing was
+    /// handed out.
     pub token: u8,
     /// In how many ticks the lease is over.
     pub left: u8,
@@ -74,7 +76,8 @@ pub enum Phase {
 }
 
 impl State {
-    /// The start: every node is fit, and knows the first membership if it is part of it and not new.
+    /// The start: every node is fit, and knows the first membership if it is part of it and not
+    /// new.
     pub fn first(world: &World) -> Self {
         let node = |index: usize| {
             let is_joined = !world.is_new && world.memberships[0].contains(index);

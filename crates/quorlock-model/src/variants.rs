@@ -77,7 +77,8 @@ impl Variant {
         Self { size, ..self }
     }
 
-    /// The model of it. Where something has to be broken, nodes keep their names, so that the trace can be read.
+    /// The model of it. Where something has to be broken, nodes keep their names, so that the trace
+    /// can be read.
     pub fn model(&self) -> Quorlock {
         let Self { world, rules, .. } = *self;
         match self.expected {
@@ -115,7 +116,8 @@ const TOKENS: World = World {
 };
 /// Leases, with a clock that ticks for all at once.
 const LEASES: World = World { ttl: Some(2), fenced: None, extends: 1, ..TOKENS };
-/// The same, with rounds that take up to a third of the TTL. Nodes that lose their data need that, where leases are extended.
+/// The same, with rounds that take up to a third of the TTL. Nodes that lose their data need that,
+/// where leases are extended.
 const PROMPT: World = World { ttl: Some(3), is_prompt: true, ..LEASES };
 /// The least of a lease: nothing is extended.
 const BRIEF: World = World { ttl: Some(1), extends: 0, ..LEASES };

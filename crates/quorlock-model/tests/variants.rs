@@ -1,4 +1,5 @@
-//! Checks every variant that is small, and that the document tells what is found. The larger ones are checked by command.
+//! Checks every variant that is small, and that the document tells what is found. The larger ones
+//! are checked by command.
 
 use quorlock_model::report;
 use quorlock_model::rules::Rules;

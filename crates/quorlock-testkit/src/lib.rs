@@ -1,8 +1,10 @@
-//! Test kit of quorlock: clusters of Redis nodes, faults, recorded histories and a checker that judges them. For tests only.
+//! Test kit of quorlock: clusters of Redis nodes, faults, recorded histories and a checker that
+//! judges them. For tests only.
 //!
-//! **Most tests of a program that uses locks need none of this**: `quorlock::InMemory` has locks without nodes, takes them from
-//! their holders, and works in paused time. Use nodes for what exists only with them: URLs, logins, a minority that is down or
-//! slow, restarts with their quarantine, several processes.
+//! **Most tests of a program that uses locks need none of this**: `quorlock::InMemory` has locks
+//! without nodes, takes them from their holders, and works in paused time. Use nodes for what
+//! exists only with them: URLs, logins, a minority that is down or slow, restarts with their
+//! quarantine, several processes.
 //!
 //! | module or type | what it does |
 //! |---|---|
@@ -17,7 +19,8 @@
 //! | [`simulation`] | runs the whole library in virtual time, with faults drawn from a seed |
 //! | [`fuzz`] | feeds random bytes to everything that the library reads from outside |
 //!
-//! A cluster prints which kind of nodes it uses, and why not a more realistic one. Environment variables choose:
+//! A cluster prints which kind of nodes it uses, and why not a more realistic one. Environment
+//! variables choose:
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -26,11 +29,13 @@
 //! | `QUORLOCK_REDIS_SERVER` | the server program. Default: `redis-server` or `valkey-server` from `PATH` |
 //! | `QUORLOCK_TLS` | a folder made by the commands of `docs/servers.md`: clients with the least rights then use TLS to server processes |
 //!
-//! Containers and server processes run in real time, so a test with paused time needs embedded nodes.
+//! Containers and server processes run in real time, so a test with paused time needs embedded
+//! nodes.
 //!
 //! # Testing a program that uses locks
 //!
-//! The test causes each situation on the nodes, and the program gets the same errors as in production:
+//! The test causes each situation on the nodes, and the program gets the same errors as in
+//! production:
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]

@@ -1,4 +1,5 @@
-//! What the test kit and its programs ask of the operating system: here of Unix, in `windows.rs` the same of Windows.
+//! What the test kit and its programs ask of the operating system: here of Unix, in `windows.rs`
+//! the same of Windows.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -13,12 +14,14 @@ use nix::time::{ClockId, clock_gettime};
 use nix::unistd::Pid;
 use tokio::signal::unix::{self, SignalKind};
 
-/// Checks whether servers can be started, and removed when this process is killed. The error says why not.
+/// Checks whether servers can be started, and removed when this process is killed. The error says
+/// why not.
 pub(crate) fn has_servers() -> Result<(), String> {
     Ok(())
 }
 
-/// A program that waits until its standard input ends, and removes what the process with this id and folder has left.
+/// A program that waits until its standard input ends, and removes what the process with this id
+/// and folder has left.
 pub(crate) fn reaper(folder: &Path, run: &str, more: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", include_str!("reaper.sh"), "quorlock-testkit-reaper"]);

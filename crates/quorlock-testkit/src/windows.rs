@@ -1,4 +1,5 @@
-//! What the test kit and its programs ask of Windows, under the names that `platform.rs` explains. It compiles, and has never run.
+//! What the test kit and its programs ask of Windows, under the names that `platform.rs` explains.
+//! It compiles, and has never run.
 
 #![allow(missing_docs, reason = "one explanation is enough")]
 

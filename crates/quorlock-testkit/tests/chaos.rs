@@ -1,5 +1,5 @@
-//! The judges of `chaos` find bugs that are planted into its clients and its store, also without faults. And it leaves nothing behind,
-//! however it ends.
+//! The judges of `chaos` find bugs that are planted into its clients and its store, also without
+//! faults. And it leaves nothing behind, however it ends.
 
 use std::process::Command;
 
@@ -65,7 +65,8 @@ mod leaves_nothing_behind {
         assert_eq!(ended_by(&[Signal::SIGINT, Signal::SIGINT]), Some(130));
     }
 
-    /// Starts a run and sends these signals. Returns its exit code when all its processes and files are gone.
+    /// Starts a run and sends these signals. Returns its exit code when all its processes and files
+    /// are gone.
     fn ended_by(signals: &[Signal]) -> Option<i32> {
         let temp = tempfile::tempdir().expect("a folder for files is there");
         let mut run = Command::new(env!("CARGO_BIN_EXE_chaos"))

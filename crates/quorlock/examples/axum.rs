@@ -1,5 +1,6 @@
-//! An axum service on two machines, with one lock for each order. A customer presses the button several times, and hangs up once.
-//! The first request charges the order, although its customer has hung up. The others wait, and then see that the order is paid.
+//! An axum service on two machines, with one lock for each order. A customer presses the button
+//! several times, and hangs up once. The first request charges the order, although its customer has
+//! hung up. The others wait, and then see that the order is paid.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example axum`
 
@@ -51,7 +52,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// If the customer hangs up, axum drops this handler. The spawned task goes on, and holds the lock until the payment is recorded.
+/// If the customer hangs up, axum drops this handler. The spawned task goes on, and holds the lock
+/// until the payment is recorded.
 #[expect(clippy::disallowed_methods, reason = "a rule for the library, not for its users")]
 async fn pay(
     State((redlock, books)): State<Machine>,

@@ -1,4 +1,5 @@
-//! Lets new nodes grant locks at once, and prints the status of each node. Run it once, after installing the nodes.
+//! Lets new nodes grant locks at once, and prints the status of each node. Run it once, after
+//! installing the nodes.
 //!
 //! `QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example bootstrap`
 

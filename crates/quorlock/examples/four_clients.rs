@@ -1,5 +1,5 @@
-//! Four clients request the same lock at the same time, and give up after half a second. In each round one client gets the lock,
-//! and three get `Error::Held`.
+//! Four clients request the same lock at the same time, and give up after half a second. In each
+//! round one client gets the lock, and three get `Error::Held`.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example four_clients`
 
@@ -24,7 +24,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let requests = clients.iter().map(|client| client.lock("test").wait_for(PATIENCE));
         let results = join_all(requests.map(IntoFuture::into_future)).await;
 
-        // `results` has the guard of the client that got the lock, which holds it until the others have given up.
+        // `results` has the guard of the client that got the lock, which holds it until the others
+        // have given up.
         let mut winners = 0;
         for (number, result) in results.iter().enumerate() {
             match result {
@@ -45,8 +46,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         sleep(Duration::from_millis(100)).await;
     }
     for client in clients {
-        // A dropped guard releases its lock in the background, so wait for that. An error here only means that a node has not
-        // confirmed a release yet. Its key expires.
+        // A dropped guard releases its lock in the background, so wait for that. An error here only
+        // means that a node has not confirmed a release yet. Its key expires.
         if let Err(undrained) = client.close(Duration::from_secs(1)).await {
             eprintln!("{undrained}");
         }

@@ -1,7 +1,9 @@
-//! Transfers a lock from one process to another without releasing it. The first process begins the job, turns the lock into a
-//! lease, and passes that on. The second process resumes the lease, does the rest, and releases the lock.
+//! Transfers a lock from one process to another without releasing it. The first process begins the
+//! job, turns the lock into a lease, and passes that on. The second process resumes the lease, does
+//! the rest, and releases the lock.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features serde --example handover`
+//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features serde --example
+//! handover`
 
 use std::error::Error;
 use std::io::{self, Write};
@@ -18,7 +20,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     // No process extends the lock now: the second one has to resume the lease before the TTL ends.
     let mut finisher = Command::new(std::env::current_exe()?);
     let mut finisher = finisher.arg("finish").stdin(Stdio::piped()).spawn()?;
-    // Through a pipe, which no other process can read: a process that has the lease can hold or release the lock.
+    // Through a pipe, which no other process can read: a process that has the lease can hold or
+    // release the lock.
     finisher.stdin.take().ok_or("it is piped")?.write_all(lease.as_bytes())?;
     let status = finisher.wait()?;
     if status.success() { Ok(()) } else { Err(format!("the other process: {status}").into()) }
@@ -32,7 +35,8 @@ async fn begin() -> Result<String, Box<dyn Error>> {
     guard.run(async { println!("process {}: first half", std::process::id()) }).await?;
     let lease = guard.into_lease()?;
     println!("passed on {}: {:?} to resume it", lease.resources(), lease.ttl());
-    // Waits until the nodes have received what this process has sent. An error here only means that a node is down.
+    // Waits until the nodes have received what this process has sent. An error here only means that
+    // a node is down.
     if let Err(undrained) = redlock.close(Duration::from_secs(1)).await {
         eprintln!("{undrained}");
     }

@@ -1,7 +1,8 @@
-//! The smallest example: works under a lock, and shows that no other request gets the lock in the meantime.
+//! The smallest example: works under a lock, and shows that no other request gets the lock in the
+//! meantime.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example hello`, or with your own nodes in
-//! `QUORLOCK_NODES=redis://a,redis://b,redis://c`.
+//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example hello`, or with
+//! your own nodes in `QUORLOCK_NODES=redis://a,redis://b,redis://c`.
 
 use std::error::Error;
 

@@ -1,5 +1,6 @@
-//! Elects a leader among three processes. The first leader is killed, the second one resigns, and each time another process takes
-//! over. Each term has a fencing token, by which a store can refuse late writes of a former leader: see `payment`.
+//! Elects a leader among three processes. The first leader is killed, the second one resigns, and
+//! each time another process takes over. Each term has a fencing token, by which a store can refuse
+//! late writes of a former leader: see `payment`.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example leader`
 
@@ -24,7 +25,8 @@ async fn run_candidate(name: &str) -> Result<(), Box<dyn Error>> {
     let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(1)).build()?;
     let resigned = Arc::new(Notify::new());
     let resign = Arc::clone(&resigned);
-    // A thread outside of the runtime, since the runtime would wait for a blocking read when it ends.
+    // A thread outside of the runtime, since the runtime would wait for a blocking read when it
+    // ends.
     std::thread::spawn(move || {
         drop(io::read_to_string(io::stdin()));
         resign.notify_one();

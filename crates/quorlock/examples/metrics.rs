@@ -1,8 +1,10 @@
 //! Serves the metrics for Prometheus, takes some locks, and prints the result of a scrape.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features metrics --example metrics`
+//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features metrics
+//! --example metrics`
 //!
-//! It listens on a free port of this machine, or on the address in `QUORLOCK_METRICS`, such as `127.0.0.1:9464`.
+//! It listens on a free port of this machine, or on the address in `QUORLOCK_METRICS`, such as
+//! `127.0.0.1:9464`.
 
 use std::error::Error;
 use std::net::{SocketAddr, TcpListener};
@@ -17,7 +19,8 @@ use tokio::net::TcpStream;
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     let address = address()?;
-    // Install the exporter first: `MetricsObserver::new` describes its metrics to the exporter that is installed then.
+    // Install the exporter first: `MetricsObserver::new` describes its metrics to the exporter that
+    // is installed then.
     PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Full("quorlock_acquire_margin".into()), &[0.0, 1.0, 2.0])?
         .with_http_listener(address)

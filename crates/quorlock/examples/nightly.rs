@@ -1,5 +1,6 @@
-//! A nightly job that a scheduler starts on three machines: one of them does it, and the others do nothing.
-//! Up to `job` it is the program of docs/recipes.md, whose `main` is `start` here. What follows plays the scheduler.
+//! A nightly job that a scheduler starts on three machines: one of them does it, and the others do
+//! nothing. Up to `job` it is the program of docs/recipes.md, whose `main` is `start` here. What
+//! follows plays the scheduler.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example nightly`
 

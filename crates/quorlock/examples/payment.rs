@@ -1,5 +1,6 @@
-//! Pays each invoice once, although one worker is killed between the charge and its record, and another one is frozen there.
-//! Up to `charge` it is the program of docs/recipes.md, whose `main` is `serve` here. What follows plays the operator and the bank.
+//! Pays each invoice once, although one worker is killed between the charge and its record, and
+//! another one is frozen there. Up to `charge` it is the program of docs/recipes.md, whose `main`
+//! is `serve` here. What follows plays the operator and the bank.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example payment`
 

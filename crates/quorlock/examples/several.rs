@@ -1,4 +1,5 @@
-//! Locks several resources at once, all or nothing. Their order does not matter, so two requests cannot deadlock.
+//! Locks several resources at once, all or nothing. Their order does not matter, so two requests
+//! cannot deadlock.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example several`
 
@@ -25,7 +26,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     one.release().await?;
     rest.release().await?;
 
-    // Each pair in both orders, at the same time. Locks that are taken one after the other could deadlock here.
+    // Each pair in both orders, at the same time. Locks that are taken one after the other could
+    // deadlock here.
     let accounts = [100, 100, 100].map(AtomicI64::new);
     let pairs = [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0), (0, 2)];
     try_join_all(pairs.map(|(from, to)| transfer(&redlock, &accounts, from, to))).await?;
@@ -35,7 +37,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Reads both accounts, and then writes both. Without the lock, a transfer in between would be overwritten.
+/// Reads both accounts, and then writes both. Without the lock, a transfer in between would be
+/// overwritten.
 async fn transfer(
     redlock: &Redlock,
     accounts: &[AtomicI64; 3],

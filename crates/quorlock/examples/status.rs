@@ -1,9 +1,10 @@
-//! Prints the status of each node, and who holds the locks that are named. The exit code is 1 if no client can get a lock now.
-//! For the on-call engineer, and for checks after a deployment.
+//! Prints the status of each node, and who holds the locks that are named. The exit code is 1 if no
+//! client can get a lock now. For the on-call engineer, and for checks after a deployment.
 //!
-//! It takes no lock, but it needs the settings of the service: `node_names`, `prefix`, `max_ttl`, `durable_nodes` and TLS. With
-//! others, nodes refuse it, or new nodes record the wrong settings. If your service sets more than the variables below, copy this
-//! code into a command of the service.
+//! It takes no lock, but it needs the settings of the service: `node_names`, `prefix`, `max_ttl`,
+//! `durable_nodes` and TLS. With others, nodes refuse it, or new nodes record the wrong settings.
+//! If your service sets more than the variables below, copy this code into a command of the
+//! service.
 //!
 //! `QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example status [NAME ...]`
 

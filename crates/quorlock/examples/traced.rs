@@ -1,6 +1,7 @@
 //! Logs what happens to locks: acquired, denied, released, lost.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features tracing --example traced`
+//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features tracing
+//! --example traced`
 
 use std::error::Error;
 use std::future::pending;

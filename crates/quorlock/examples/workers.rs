@@ -1,5 +1,5 @@
-//! Three workers take turns on nine jobs. One of them dies while it holds the lock, without a release. The others wait until the
-//! TTL ends, and go on.
+//! Three workers take turns on nine jobs. One of them dies while it holds the lock, without a
+//! release. The others wait until the TTL ends, and go on.
 //!
 //! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example workers`
 
@@ -12,7 +12,8 @@ use tokio::time::sleep;
 
 const JOBS: u32 = 9;
 
-/// Stands for a store that is read and written in two steps, so two workers at a time would corrupt it.
+/// Stands for a store that is read and written in two steps, so two workers at a time would corrupt
+/// it.
 #[derive(Default)]
 struct Work {
     done: AtomicU32,
@@ -49,8 +50,8 @@ async fn take_turns(number: u32, redlock: Redlock, work: &Work) -> Result<u32, q
         }
         if done == 3 && !work.one_has_died.swap(true, Relaxed) {
             println!("worker {number} dies while it holds the lock");
-            // Leaves what a killed process leaves: keys on the nodes that no client extends. (A task that is aborted, or panics,
-            // drops its guard, which releases the lock.)
+            // Leaves what a killed process leaves: keys on the nodes that no client extends. (A
+            // task that is aborted, or panics, drops its guard, which releases the lock.)
             let _left_behind = guard.into_lease()?;
             return Ok(turns);
         }

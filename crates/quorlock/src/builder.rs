@@ -35,12 +35,14 @@ use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::settings::{Quarantine, Settings};
 
 impl Redlock {
-    /// Starts to build a handle for the nodes at `urls`: `redis://[user:password@]host[:port][/db]`, `rediss://` for TLS
-    /// (feature `tls`), or `unix:///path`. Use three or five independent servers, no replicas of one another.
+    /// Starts to build a handle for the nodes at `urls`:
+    /// `redis://[user:password@]host[:port][/db]`, `rediss://` for TLS (feature `tls`), or
+    /// `unix:///path`. Use three or five independent servers, no replicas of one another.
     ///
-    /// One string may hold several URLs, separated by commas, blanks or line ends, as in an environment variable:
-    /// `Redlock::builder([std::env::var("QUORLOCK_NODES")?])`. [`build`](Builder::build) refuses what it cannot honour in a URL;
-    /// `docs/reference.md` in the repository lists all forms.
+    /// One string may hold several URLs, separated by commas, blanks or line ends, as in an
+    /// environment variable: `Redlock::builder([std::env::var("QUORLOCK_NODES")?])`.
+    /// [`build`](Builder::build) refuses what it cannot honour in a URL; `docs/reference.md` in the
+    /// repository lists all forms.
     ///
     /// # Examples
     ///
@@ -58,18 +60,22 @@ impl Redlock {
         Builder::new(parse_addresses(&urls))
     }
 
-    /// Starts to build a handle for the nodes that these clients of redis-rs lead to, for programs that have their settings there.
+    /// Starts to build a handle for the nodes that these clients of redis-rs lead to, for programs
+    /// that have their settings there.
     ///
-    /// Address, database, user and password are taken over. The connections are quorlock's own, since one that is shared cannot be
-    /// closed to stop a late command; TCP settings and library names of the client do not apply to them, and they use RESP3
-    /// where the server speaks it. What else a client says is refused by [`build`](Builder::build): `insecure`, and certificates,
-    /// which [`tls_roots`](Builder::tls_roots) and [`tls_identity`](Builder::tls_identity) set.
+    /// Address, database, user and password are taken over. The connections are quorlock's own,
+    /// since one that is shared cannot be closed to stop a late command; TCP settings and library
+    /// names of the client do not apply to them, and they use RESP3 where the server speaks it.
+    /// What else a client says is refused by [`build`](Builder::build): `insecure`, and
+    /// certificates, which [`tls_roots`](Builder::tls_roots) and
+    /// [`tls_identity`](Builder::tls_identity) set.
     ///
-    /// `redis::Client::open` makes a client of a URL, of host and port, or of a `ConnectionInfo`, and connects to nothing. So a list
-    /// can have all of them.
+    /// `redis::Client::open` makes a client of a URL, of host and port, or of a `ConnectionInfo`,
+    /// and connects to nothing. So a list can have all of them.
     ///
-    /// `Client` is that of redis-rs 1. A program with another major version has another type, and uses URLs. For a later redis-rs
-    /// there would be a feature of its own, and this one would stay.
+    /// `Client` is that of redis-rs 1. A program with another major version has another type, and
+    /// uses URLs. For a later redis-rs there would be a feature of its own, and this one would
+    /// stay.
     ///
     /// # Examples
     ///
@@ -127,40 +133,47 @@ impl Builder {
         }
     }
 
-    /// Sets the time to live of a lock on the nodes, and so for how long a holder that crashes blocks other clients. Default: 10
-    /// s.
+    /// Sets the time to live of a lock on the nodes, and so for how long a holder that crashes
+    /// blocks other clients. Default: 10 s.
     ///
-    /// While a guard exists, its lock is extended at a third of the TTL. Fractions of a millisecond are cut.
+    /// While a guard exists, its lock is extended at a third of the TTL. Fractions of a millisecond
+    /// are cut.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.ttl = ttl;
         self
     }
 
-    /// Sets how long one node may take to answer a request. Default: a twentieth of the lock's TTL, from 5 ms to 500 ms.
+    /// Sets how long one node may take to answer a request. Default: a twentieth of the lock's TTL,
+    /// from 5 ms to 500 ms.
     ///
-    /// Keep it below a third of the TTL: the time until the replies arrive is lost for the lock, and with longer limits two
-    /// clients could hold a lock if nodes restart at that moment. Zero is refused.
+    /// Keep it below a third of the TTL: the time until the replies arrive is lost for the lock,
+    /// and with longer limits two clients could hold a lock if nodes restart at that moment. Zero
+    /// is refused.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.settings.time_limit = Some(limit);
         self
     }
 
-    /// Sets the part of the TTL by which the nodes' clocks may run faster than this process's. Default: 0.01.
+    /// Sets the part of the TTL by which the nodes' clocks may run faster than this process's.
+    /// Default: 0.01.
     ///
-    /// The validity of a lock is shorter than its TTL by this part and 2 ms. A clock that chrony corrects can run 8.3% fast
-    /// (`maxslewrate`): set 0.1 if you cannot rule that out. Must be in `0.0..1.0`.
+    /// The validity of a lock is shorter than its TTL by this part and 2 ms. A clock that chrony
+    /// corrects can run 8.3% fast (`maxslewrate`): set 0.1 if you cannot rule that out. Must be in
+    /// `0.0..1.0`.
     pub fn drift_factor(mut self, factor: f64) -> Self {
         self.settings.drift_factor = factor;
         self
     }
 
-    /// Sets the delays between attempts where no node notifies of a release, and without a quorum. Default: [`Retry::DEFAULT`].
+    /// Sets the delays between attempts where no node notifies of a release, and without a quorum.
+    /// Default: [`Retry::DEFAULT`].
     pub fn retry(mut self, retry: Retry) -> Self {
         self.settings.retry = retry;
         self
     }
 
-    /// Sets how long each `lock` waits, unless the request sets its own [`wait_for`](crate::LockRequest::wait_for).
+    /// Sets how long each `lock` waits, unless the request sets its own
+    /// [`wait_for`](crate::LockRequest::wait_for).
     ///
     /// Default: no limit while another client holds the lock, and ten seconds without a quorum.
     pub fn wait_for(mut self, limit: Duration) -> Self {
@@ -168,27 +181,31 @@ impl Builder {
         self
     }
 
-    /// Sets the longest time for which each lock is held, extends included, unless the request sets its own
-    /// [`max_hold`](crate::LockRequest::max_hold). It ends locks of work that hangs. Default: no limit.
+    /// Sets the longest time for which each lock is held, extends included, unless the request sets
+    /// its own [`max_hold`](crate::LockRequest::max_hold). It ends locks of work that hangs.
+    /// Default: no limit.
     ///
-    /// A lock that is [resumed](Redlock::take_up) keeps the limit with which it was acquired. Zero is refused.
+    /// A lock that is [resumed](Redlock::take_up) keeps the limit with which it was acquired. Zero
+    /// is refused.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.max_hold = Some(max_hold);
         self
     }
 
-    /// Sets the text that is put before each name to form its key. Default: none, so that other Redlock libraries that lock the
-    /// same name are excluded as well.
+    /// Sets the text that is put before each name to form its key. Default: none, so that other
+    /// Redlock libraries that lock the same name are excluded as well.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.prefix = prefix.into();
         self
     }
 
-    /// Sets a name for this client, such as `worker-7`, by which people find it when it holds a lock: in
-    /// [`Redlock::holders`], and in the [`Error::Held`] of other clients. Default: none, as with an empty one.
+    /// Sets a name for this client, such as `worker-7`, by which people find it when it holds a
+    /// lock: in [`Redlock::holders`], and in the [`Error::Held`] of other clients. Default: none,
+    /// as with an empty one.
     ///
-    /// It stands in the value of each lock key, so **every client of the nodes can read it: it must not be a secret**. At most 64
-    /// bytes, without control characters. Several clients may have the same label, and [`Redlock::id`] tells them apart.
+    /// It stands in the value of each lock key, so **every client of the nodes can read it: it must
+    /// not be a secret**. At most 64 bytes, without control characters. Several clients may have
+    /// the same label, and [`Redlock::id`] tells them apart.
     ///
     /// # Examples
     ///
@@ -215,8 +232,8 @@ impl Builder {
         self
     }
 
-    /// Sets the longest TTL of any lock on these nodes, and so for how long a node that has restarted or was flushed refuses new
-    /// locks. Default: 60 s.
+    /// Sets the longest TTL of any lock on these nodes, and so for how long a node that has
+    /// restarted or was flushed refuses new locks. Default: 60 s.
     ///
     /// All clients of the nodes need the same value. Longer TTLs are refused. At most 365 days.
     pub fn max_ttl(mut self, max_ttl: Duration) -> Self {
@@ -224,28 +241,30 @@ impl Builder {
         self
     }
 
-    /// Sets the names of the nodes in errors and events, in the order of the URLs. Default: `host:port/db`.
+    /// Sets the names of the nodes in errors and events, in the order of the URLs. Default:
+    /// `host:port/db`.
     ///
-    /// All clients of the nodes need the same names, since they compare them to find out whether they use the same nodes. So set
-    /// them where clients reach the nodes by different addresses.
+    /// All clients of the nodes need the same names, since they compare them to find out whether
+    /// they use the same nodes. So set them where clients reach the nodes by different addresses.
     pub fn node_names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.settings.node_names = Some(names.into_iter().map(Into::into).collect());
         self
     }
 
-    /// States that no node ever forgets a part of what it has confirmed, so that a node that restarts with its data grants locks
-    /// at once. Default: off.
+    /// States that no node ever forgets a part of what it has confirmed, so that a node that
+    /// restarts with its data grants locks at once. Default: off.
     ///
-    /// This needs `appendonly yes`, `appendfsync always`, `no-appendfsync-on-rewrite no`, and disks that do not lose confirmed
-    /// writes. All clients of the nodes need the same setting: the first one to connect after a restart decides. It does not
-    /// hold for data from elsewhere, such as a backup or a promoted replica: delete the key `quorlock:marker:...` there first.
+    /// This needs `appendonly yes`, `appendfsync always`, `no-appendfsync-on-rewrite no`, and disks
+    /// that do not lose confirmed writes. All clients of the nodes need the same setting: the first
+    /// one to connect after a restart decides. It does not hold for data from elsewhere, such as a
+    /// backup or a promoted replica: delete the key `quorlock:marker:...` there first.
     pub fn durable_nodes(mut self) -> Self {
         self.settings.durability = Durability::AllOrNothing;
         self
     }
 
-    /// Refuses nodes whose server may evict locks to make room for other keys (`maxmemory` without `noeviction`). Default: an
-    /// [event](crate::Event::NodeMayEvict).
+    /// Refuses nodes whose server may evict locks to make room for other keys (`maxmemory` without
+    /// `noeviction`). Default: an [event](crate::Event::NodeMayEvict).
     ///
     /// The setting is read when a node is connected, not when its configuration changes later.
     pub fn refuse_evicting_nodes(mut self) -> Self {
@@ -253,40 +272,46 @@ impl Builder {
         self
     }
 
-    /// Lets nodes grant locks whatever they may have forgotten. For tests, and for nodes that cannot forget. Default: off.
+    /// Lets nodes grant locks whatever they may have forgotten. For tests, and for nodes that
+    /// cannot forget. Default: off.
     ///
-    /// **One node that restarts empty can then grant a second client a lock that is held.** All clients of the nodes need the
-    /// same setting.
+    /// **One node that restarts empty can then grant a second client a lock that is held.** All
+    /// clients of the nodes need the same setting.
     ///
-    /// Nothing is checked on connect: not whether a node is a replica or a part of a cluster, whether two URLs lead to one
-    /// server, nor whether other clients use other nodes. [`refuse_evicting_nodes`](Self::refuse_evicting_nodes),
+    /// Nothing is checked on connect: not whether a node is a replica or a part of a cluster,
+    /// whether two URLs lead to one server, nor whether other clients use other nodes.
+    /// [`refuse_evicting_nodes`](Self::refuse_evicting_nodes),
     /// [`durable_nodes`](Self::durable_nodes) and [`bootstrap`](Redlock::bootstrap) have no effect.
     pub fn without_quarantine(mut self) -> Self {
         self.settings.quarantine = Quarantine::Off;
         self
     }
 
-    /// Sets how many nodes have to confirm a fencing token. Default: a quorum, which is also the least.
+    /// Sets how many nodes have to confirm a fencing token. Default: a quorum, which is also the
+    /// least.
     ///
-    /// With `a` of `n` nodes, tokens still grow if up to `2 * a - n - 1` nodes forget their counters between two holders. A
-    /// fenced lock can only be acquired while that many nodes are reachable. All clients of a lock need the same value.
+    /// With `a` of `n` nodes, tokens still grow if up to `2 * a - n - 1` nodes forget their
+    /// counters between two holders. A fenced lock can only be acquired while that many nodes are
+    /// reachable. All clients of a lock need the same value.
     pub fn certify_on(mut self, nodes: usize) -> Self {
         self.settings.certify_on = Some(nodes);
         self
     }
 
-    /// Sets the observer that receives every [`Event`](crate::Event). A second call replaces the first; pass `(a, b)` for two.
-    /// Default: none.
+    /// Sets the observer that receives every [`Event`](crate::Event). A second call replaces the
+    /// first; pass `(a, b)` for two. Default: none.
     pub fn observer(mut self, observer: impl Observer) -> Self {
         self.events = EventSink::new(Arc::new(observer));
         self
     }
 
-    /// Sets a function that returns user and password for each new connection, for passwords that change while the process runs.
+    /// Sets a function that returns user and password for each new connection, for passwords that
+    /// change while the process runs.
     ///
-    /// It receives the name of the node, and takes precedence over the URL. An empty user is the default user. If it fails, or
-    /// takes longer than two seconds with the rest of the login, the node is down for that reason and tried again. Open
-    /// connections stay logged in. What it returns is never shown.
+    /// It receives the name of the node, and takes precedence over the URL. An empty user is the
+    /// default user. If it fails, or takes longer than two seconds with the rest of the login, the
+    /// node is down for that reason and tried again. Open connections stay logged in. What it
+    /// returns is never shown.
     ///
     /// # Examples
     ///
@@ -311,7 +336,8 @@ impl Builder {
         self
     }
 
-    /// Sets a PEM file with the certificates that may have signed those of `rediss://` nodes. Default: the system's.
+    /// Sets a PEM file with the certificates that may have signed those of `rediss://` nodes.
+    /// Default: the system's.
     ///
     /// It is read for every new connection. If that fails, the node is down for that reason.
     #[cfg(feature = "tls")]
@@ -320,8 +346,8 @@ impl Builder {
         self
     }
 
-    /// Sets PEM files with the certificate chain and the key that this client shows to `rediss://` nodes that ask for a
-    /// certificate.
+    /// Sets PEM files with the certificate chain and the key that this client shows to `rediss://`
+    /// nodes that ask for a certificate.
     ///
     /// They are read for every new connection, so both can be renewed while the process runs.
     #[cfg(feature = "tls")]
@@ -334,8 +360,8 @@ impl Builder {
         self
     }
 
-    /// Replaces the clock, and the methods below the start of tasks, the connections, the randomness and the nodes: for
-    /// quorlock's own test kit, without any promise of stability.
+    /// Replaces the clock, and the methods below the start of tasks, the connections, the
+    /// randomness and the nodes: for quorlock's own test kit, without any promise of stability.
     #[doc(hidden)]
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
@@ -365,11 +391,13 @@ impl Builder {
         self
     }
 
-    /// Checks every setting and creates the handle. Connects to nothing: the first lock does, or [`Redlock::connect`].
+    /// Checks every setting and creates the handle. Connects to nothing: the first lock does, or
+    /// [`Redlock::connect`].
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidInput`] with what is wrong; [`Error::NoRandomness`] if the operating system provides none.
+    /// [`Error::InvalidInput`] with what is wrong; [`Error::NoRandomness`] if the operating system
+    /// provides none.
     pub fn build(self) -> Result<Redlock, Error> {
         self.settings.check()?;
         let label = Label::parse(&self.label)?;
@@ -446,7 +474,8 @@ fn names(addresses: &[Address], given: Option<&[String]>) -> Result<Vec<String>,
     }
 }
 
-/// The name of the connections in `CLIENT LIST`. The values of this client's locks begin with the same UUID.
+/// The name of the connections in `CLIENT LIST`. The values of this client's locks begin with the
+/// same UUID.
 fn client_name(client: Uuid) -> String {
     format!("quorlock:{client}")
 }

@@ -31,8 +31,8 @@ use crate::wait::queue::Queues;
 use crate::wait::readers::Bars;
 use crate::wait::timing::AverageRoundTrip;
 
-/// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in use, and looks again after
-/// this.
+/// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in
+/// use, and looks again after this.
 const BOOTSTRAP_AGAIN: Duration = Duration::from_secs(1);
 
 /// From this many sets of names on, those that nobody reads are removed.
@@ -82,7 +82,8 @@ impl Client {
         }
     }
 
-    /// Refuses every call on a handle that is closed, or that belongs to the parent of a forked process.
+    /// Refuses every call on a handle that is closed, or that belongs to the parent of a forked
+    /// process.
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         if self.closing.is_closed() {
             return Err(Error::Closed);
@@ -90,7 +91,8 @@ impl Client {
         if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
     }
 
-    /// Connects every node that can be reached, and lets those grant locks that can prove that they have forgotten none.
+    /// Connects every node that can be reached, and lets those grant locks that can prove that they
+    /// have forgotten none.
     pub(crate) async fn connect_all(&self) -> Result<(), Error> {
         self.check_open()?;
         self.connect_eligible(self.nodes.len()).await;
@@ -198,7 +200,8 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         if self.nodes.coalescer.home().is_forked_child() {
-            // A thread that only the parent has may have locked any mutex of these, and never unlocks the copy of it.
+            // A thread that only the parent has may have locked any mutex of these, and never
+            // unlocks the copy of it.
             std::mem::forget(Arc::clone(&self.nodes));
             self.keeper.forget();
         }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use crate::resources::Resources;
 
-/// A client that has the key of a lock on some nodes; see [`Redlock::holders`](crate::Redlock::holders).
+/// A client that has the key of a lock on some nodes; see
+/// [`Redlock::holders`](crate::Redlock::holders).
 ///
 /// Its text is for people: who it is, and for how long.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,17 +14,20 @@ use crate::resources::Resources;
 pub struct Holder {
     /// The name that is locked.
     pub resource: String,
-    /// The [id](crate::Redlock::id) of the client. `None` if another program has set the key: another lock library, or one that
-    /// keeps data under this name.
+    /// The [id](crate::Redlock::id) of the client. `None` if another program has set the key:
+    /// another lock library, or one that keeps data under this name.
     pub client: Option<String>,
     /// The [label](crate::Builder::label) of the client, if it has one.
     pub label: Option<String>,
-    /// Whether the client is the handle that has asked, or a clone of it. Then another task has the lock, or the one that waits for it,
-    /// or a process that has [taken it up](crate::Redlock::take_up).
+    /// Whether the client is the handle that has asked, or a clone of it. Then another task has the
+    /// lock, or the one that waits for it, or a process that has [taken it
+    /// up](crate::Redlock::take_up).
     pub is_this_handle: bool,
-    /// Whether the client shares the lock with other readers; see [`Redlock::read`](crate::Redlock::read).
+    /// Whether the client shares the lock with other readers; see
+    /// [`Redlock::read`](crate::Redlock::read).
     pub is_reader: bool,
-    /// How long until the lock expires unless its holder extends it, as most do. `None` if the key has no expiry.
+    /// How long until the lock expires unless its holder extends it, as most do. `None` if the key
+    /// has no expiry.
     pub left: Option<Duration>,
     /// How many nodes have reported this client.
     pub nodes: usize,
@@ -69,10 +73,12 @@ pub(crate) fn last(holders: &[Holder]) -> Option<&Holder> {
 pub struct Holders {
     /// The names that were asked about.
     pub resources: Resources,
-    /// The clients that hold the locks: a quorum of nodes has reported each. Nobody holds a name that is not among them.
+    /// The clients that hold the locks: a quorum of nodes has reported each. Nobody holds a name
+    /// that is not among them.
     pub by_quorum: Vec<Holder>,
-    /// Clients that fewer nodes have reported. **They do not hold the lock**, unless nodes that did not answer make up a quorum
-    /// with these: they compete for it, have just released it, or their lock is running out.
+    /// Clients that fewer nodes have reported. **They do not hold the lock**, unless nodes that did
+    /// not answer make up a quorum with these: they compete for it, have just released it, or their
+    /// lock is running out.
     pub by_fewer: Vec<Holder>,
     /// How many nodes have answered.
     pub answered: usize,
@@ -106,7 +112,8 @@ impl Holders {
         });
         let same = holders.chunk_by(|one, other| one.identity() == other.identity());
         let holders = same.map(|same| {
-            // A lock ends when fewer than a quorum have it; what is less than that, with its last key.
+            // A lock ends when fewer than a quorum have it; what is less than that, with its last
+            // key.
             let last = if same.len() >= needed { needed - 1 } else { 0 };
             Holder { nodes: same.len(), ..same[last].clone() }
         });

@@ -9,29 +9,33 @@ use crate::resources::Resources;
 
 /// A held lock as data, on its way from one process to another.
 ///
-/// Made by [`Guard::into_lease`](crate::Guard::into_lease), resumed by [`Redlock::take_up`](crate::Redlock::take_up), or
-/// released by [`Redlock::give_back`](crate::Redlock::give_back). With the feature `serde` it can be serialized.
+/// Made by [`Guard::into_lease`](crate::Guard::into_lease), resumed by
+/// [`Redlock::take_up`](crate::Redlock::take_up), or released by
+/// [`Redlock::give_back`](crate::Redlock::give_back). With the feature `serde` it can be
+/// serialized.
 ///
-/// It contains the secret of the lock: who reads it can hold the lock or release it. Resume it once. With a second copy another
-/// process would hold the same lock as well, which nothing can detect.
+/// It contains the secret of the lock: who reads it can hold the lock or release it. Resume it
+/// once. With a second copy another process would hold the same lock as well, which nothing can
+/// detect.
 ///
-/// Its deadline is a time of day, so the clocks of both machines should agree. Whether the lock is still held is decided by the
-/// nodes. A request that the first process had sent may still set a key after the second one has released the lock; such a key
-/// expires after one TTL.
+/// Its deadline is a time of day, so the clocks of both machines should agree. Whether the lock is
+/// still held is decided by the nodes. A request that the first process had sent may still set a
+/// key after the second one has released the lock; such a key expires after one TTL.
 #[must_use = "the lock is not extended any more: resume the lease with `take_up`, release it with `give_back`, or let it expire"]
 pub struct Lease {
     pub(crate) resources: Resources,
     pub(crate) token: Token,
     pub(crate) ttl: Duration,
     pub(crate) until: SystemTime,
-    /// The longest TTL that any of its keys was set to: a release is sent again for as long as a key may exist.
+    /// The longest TTL that any of its keys was set to: a release is sent again for as long as a
+    /// key may exist.
     pub(crate) lasts: Duration,
     /// The end of its maximum hold time.
     pub(crate) hold_until: Option<SystemTime>,
     /// Before this moment a release leaves the keys to expire.
     pub(crate) free_at: Option<SystemTime>,
-    /// How long that was from when the lease was made. It counts anew for whoever resumes the lease: no clock tells how much has
-    /// passed, and the lock must not be free too early.
+    /// How long that was from when the lease was made. It counts anew for whoever resumes the
+    /// lease: no clock tells how much has passed, and the lock must not be free too early.
     pub(crate) free_in: Option<Duration>,
     /// Whether the lock is extended in the background.
     pub(crate) is_kept: bool,
@@ -81,7 +85,8 @@ mod written {
 
     /// Grows with every change that an older reader would misread.
     const VERSION: u32 = 1;
-    /// The version of a lease with names that are no text: each character of `resources` stands for one byte.
+    /// The version of a lease with names that are no text: each character of `resources` stands for
+    /// one byte.
     const BYTES: u32 = 2;
 
     #[derive(Deserialize, Serialize)]
@@ -237,7 +242,8 @@ mod tests {
             assert_eq!(serde_json::to_string(&read).unwrap(), fenced);
         }
 
-        /// An older version refuses it by its number, and does not take the characters for the name.
+        /// An older version refuses it by its number, and does not take the characters for the
+        /// name.
         #[test]
         fn a_lease_with_names_that_are_no_text_has_a_version_of_its_own() {
             let resources = Resources::from_bytes([&b"\xff\0"[..], b"a"]);

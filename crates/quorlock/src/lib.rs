@@ -37,20 +37,22 @@
 //!
 //! # New and restarted servers
 //!
-//! A server that has just started may have forgotten locks, so it refuses new ones for one [`Builder::max_ttl`] (60 s). If too
-//! many servers do, [`Redlock::lock`] fails with [`Error::Quarantined`]. Servers that have been running for a minute grant locks
-//! at once. For servers that you have started yourself, in a test or for a first deployment, [`Redlock::bootstrap`] ends the
-//! wait.
+//! A server that has just started may have forgotten locks, so it refuses new ones for one
+//! [`Builder::max_ttl`] (60 s). If too many servers do, [`Redlock::lock`] fails with
+//! [`Error::Quarantined`]. Servers that have been running for a minute grant locks at once. For
+//! servers that you have started yourself, in a test or for a first deployment,
+//! [`Redlock::bootstrap`] ends the wait.
 //!
 //! # Guarantees
 //!
-//! At most one client holds a lock at a time, as long as nodes do not forget locks without a restart and clocks run about
-//! equally fast. A minority of nodes that are down or frozen costs no waiting. Nothing stays behind after an error or a
-//! cancelled call. A guard reports the loss of its lock before the validity ends. `docs/guarantees.md` in the repository has the
-//! exact conditions.
+//! At most one client holds a lock at a time, as long as nodes do not forget locks without a
+//! restart and clocks run about equally fast. A minority of nodes that are down or frozen costs no
+//! waiting. Nothing stays behind after an error or a cancelled call. A guard reports the loss of
+//! its lock before the validity ends. `docs/guarantees.md` in the repository has the exact
+//! conditions.
 //!
-//! Not guaranteed: **a process that stands still does not notice that its lock expires**, and may write late. A [`FencingToken`]
-//! lets the store refuse such a write.
+//! Not guaranteed: **a process that stands still does not notice that its lock expires**, and may
+//! write late. A [`FencingToken`] lets the store refuse such a write.
 //!
 //! # Features
 //!
@@ -58,27 +60,33 @@
 //! - `metrics`: `MetricsObserver`, which counts and times every event.
 //! - `redis-1`: `Redlock::builder_from_clients`, for programs that have clients of redis-rs 1.
 //! - `serde`: a [`Lease`] can be serialized.
-//! - `tls`: `rediss://` nodes, verified against the system's certificates or `Builder::tls_roots`. Uses the `CryptoProvider`
-//!   that the program has installed as rustls's default, or else ring's.
+//! - `tls`: `rediss://` nodes, verified against the system's certificates or `Builder::tls_roots`.
+//!   Uses the `CryptoProvider` that the program has installed as rustls's default, or else ring's.
 //! - `tracing`: `TracingObserver`, which logs every event.
 
 // The way of one free lock, from the call to the queue of a connection:
 //
 // 1. `redlock.rs`: `Redlock::lock` makes a request.
 // 2. `request.rs`: awaiting it calls `RequestOptions::send`, which checks its settings.
-// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes the next one.
+// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes
+//    the next one.
 // 4. `acquire/attempt.rs`: `Client::attempt` draws a token and starts a round.
 // 5. `acquire/round.rs`: `acquire` is the published algorithm. It makes one `NodeRequest`.
 // 6. `quorum/mod.rs`: `Nodes::ask` hands that to each node.
 // 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if there is none.
 // 8. `redis_node/exchange.rs`: `submit` lets the request pass if the node grants new locks.
 // 9. `redis_node/pipeline/mod.rs`: `Pipeline::push` queues it, and wakes the task that writes.
-// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds it as bytes, `SET a TOKEN NX PX 10000`, packed by `redis_node/protocol/command.rs`.
+// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds it as bytes, `SET a TOKEN NX PX 10000`,
+//     packed by `redis_node/protocol/command.rs`.
 //
-// And back: `drive` (`redis_node/connection.rs`) writes and reads the bytes. `redis_node/protocol/reply.rs` turns each answer into a `Reply`, step 8 puts that into the `Inbox` (`quorum/node.rs`), and step 5 counts it. With a quorum of grants in time, `hold/` keeps the lease, and the caller gets a guard. Else, or if the future is dropped, the `Undo` of step 5 deletes the keys.
+// And back: `drive` (`redis_node/connection.rs`) writes and reads the bytes.
+// `redis_node/protocol/reply.rs` turns each answer into a `Reply`, step 8 puts that into the
+// `Inbox` (`quorum/node.rs`), and step 5 counts it. With a quorum of grants in time, `hold/` keeps
+// the lease, and the caller gets a guard. Else, or if the future is dropped, the `Undo` of step 5
+// deletes the keys.
 //
-// Comments cite guarantees (G1 to G9) and assumptions (A1 to A7) by their numbers in `docs/guarantees.md`, and hazards (H1 to
-// H36) by those in `docs/how-it-works.md`.
+// Comments cite guarantees (G1 to G9) and assumptions (A1 to A7) by their numbers in
+// `docs/guarantees.md`, and hazards (H1 to H36) by those in `docs/how-it-works.md`.
 
 mod acquire;
 #[cfg(feature = "blocking")]
@@ -190,7 +198,8 @@ mod manual {
     mod servers {}
 }
 
-/// The interface for the test kit, which replaces the clock, the connections and the nodes. No promise of stability.
+/// The interface for the test kit, which replaces the clock, the connections and the nodes. No
+/// promise of stability.
 #[doc(hidden)]
 pub mod seam {
     pub use crate::error::Failure;

@@ -21,13 +21,16 @@ use crate::standing::Standing;
 
 /// A distributed lock client: acquires locks on a majority of independent Redis or Valkey nodes.
 ///
-/// Build one for the whole program and clone it: clones share the connections. These are opened by the first lock or by
-/// [`connect`](Self::connect), and stay open as long as a handle or a guard exists and until every release has been sent.
+/// Build one for the whole program and clone it: clones share the connections. These are opened by
+/// the first lock or by [`connect`](Self::connect), and stay open as long as a handle or a guard
+/// exists and until every release has been sent.
 ///
-/// Needs a tokio runtime with time and I/O. The connections run on the runtime that used the handle first, and move to another
-/// one when that has ended. While that runtime is blocked, nodes seem not to answer.
+/// Needs a tokio runtime with time and I/O. The connections run on the runtime that used the handle
+/// first, and move to another one when that has ended. While that runtime is blocked, nodes seem
+/// not to answer.
 ///
-/// A process that forks has to build its handles after the fork, or use them for the first time after it ([`Error::Forked`]).
+/// A process that forks has to build its handles after the fork, or use them for the first time
+/// after it ([`Error::Forked`]).
 #[derive(Clone, Debug)]
 pub struct Redlock {
     pub(crate) client: Arc<Client>,
@@ -40,41 +43,47 @@ impl Redlock {
 
     /// The identity of this handle and its clones, a UUID as text.
     ///
-    /// The value of each lock key begins with it, and the connections are named `quorlock:` and it. So a log line with this
-    /// identity tells which process holds the lock that `redis-cli GET` shows. It is no secret. A lease that was transferred
-    /// keeps the identity of the handle that acquired it.
+    /// The value of each lock key begins with it, and the connections are named `quorlock:` and it.
+    /// So a log line with this identity tells which process holds the lock that `redis-cli GET`
+    /// shows. It is no secret. A lease that was transferred keeps the identity of the handle that
+    /// acquired it.
     pub fn id(&self) -> String {
         self.client.id.to_string()
     }
 
-    /// Acquires a lock on one or several names, and waits while another client holds it. Configure the request by chaining, then
-    /// await it.
+    /// Acquires a lock on one or several names, and waits while another client holds it. Configure
+    /// the request by chaining, then await it.
     ///
-    /// - The lock is valid from before the first byte was sent. A guard whose validity is over is never returned.
+    /// - The lock is valid from before the first byte was sent. A guard whose validity is over is
+    ///   never returned.
     /// - Several names are locked together or not at all.
     /// - The lock is not reentrant: a second `lock` of the same name waits for the first guard.
-    /// - Calls on one handle and its clones that wait for the same names form a queue. A request that was polled once and is
-    ///   then not polled any more delays the calls behind it by a second or so: drop it instead.
+    /// - Calls on one handle and its clones that wait for the same names form a queue. A request
+    ///   that was polled once and is then not polled any more delays the calls behind it by a
+    ///   second or so: drop it instead.
     ///
     /// # Errors
     ///
     /// Nothing is held after an error; what some nodes had granted is deleted in the background.
     ///
     /// - [`Error::InvalidInput`]: before anything is sent.
-    /// - [`Error::Held`]: another client held the lock until [`wait_for`](LockRequest::wait_for) was over.
-    /// - [`Error::NoQuorum`]: too few nodes granted the lock until the limit. Returned at once if so many refuse this handle, and
-    ///   have never accepted it, that the others are no quorum: for a wrong password, for example. A password or a right that is
-    ///   changed later is waited for, and so is a replica.
+    /// - [`Error::Held`]: another client held the lock until [`wait_for`](LockRequest::wait_for)
+    ///   was over.
+    /// - [`Error::NoQuorum`]: too few nodes granted the lock until the limit. Returned at once if
+    ///   so many refuse this handle, and have never accepted it, that the others are no quorum: for
+    ///   a wrong password, for example. A password or a right that is changed later is waited for,
+    ///   and so is a replica.
     /// - [`Error::TooLate`]: the nodes answered too slowly for the TTL.
-    /// - [`Error::Quarantined`]: at once, if too many nodes have restarted and refuse new locks for longer than this call may
-    ///   wait.
-    /// - [`Error::ForeignKey`]: at once, if a key of that name without expiry exists, which another program has set.
+    /// - [`Error::Quarantined`]: at once, if too many nodes have restarted and refuse new locks for
+    ///   longer than this call may wait.
+    /// - [`Error::ForeignKey`]: at once, if a key of that name without expiry exists, which another
+    ///   program has set.
     /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
     ///
     /// # Cancel safety
     ///
-    /// Dropped at any point, the future leaves no key behind: keys that were set, or are being set, are deleted in the
-    /// background.
+    /// Dropped at any point, the future leaves no key behind: keys that were set, or are being set,
+    /// are deleted in the background.
     ///
     /// # Examples
     ///
@@ -93,9 +102,9 @@ impl Redlock {
 
     /// Acquires a lock if it is free; `None` if another client holds it.
     ///
-    /// A free lock takes one round trip, and one that is held two. Of several clients that try at the same moment, one gets the
-    /// lock, which may take some more. The first calls on a handle also wait for its connections, for up to two and a
-    /// half seconds.
+    /// A free lock takes one round trip, and one that is held two. Of several clients that try at
+    /// the same moment, one gets the lock, which may take some more. The first calls on a handle
+    /// also wait for its connections, for up to two and a half seconds.
     ///
     /// # Errors
     ///
@@ -118,23 +127,25 @@ impl Redlock {
         Request::new(RequestOptions::new(&self.client, resources.into()))
     }
 
-    /// Resumes a lock that another process has transferred with [`Guard::into_lease`](crate::Guard::into_lease).
+    /// Resumes a lock that another process has transferred with
+    /// [`Guard::into_lease`](crate::Guard::into_lease).
     ///
-    /// The lock is held once a quorum of nodes has extended it before its deadline. This handle needs the same nodes and the
-    /// same prefix.
+    /// The lock is held once a quorum of nodes has extended it before its deadline. This handle
+    /// needs the same nodes and the same prefix.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lease has expired, or a majority of the nodes does not hold it any more. What is left of it is
-    ///   deleted.
-    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lease is unchanged and can be resumed
-    ///   until its deadline.
+    /// - [`Error::Lost`]: the lease has expired, or a majority of the nodes does not hold it any
+    ///   more. What is left of it is deleted.
+    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lease
+    ///   is unchanged and can be resumed until its deadline.
     /// - [`Error::InvalidInput`]: its names or its TTL cannot be used with this handle.
     /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for one TTL longer.
+    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for
+    /// one TTL longer.
     ///
     /// # Examples
     ///
@@ -149,27 +160,30 @@ impl Redlock {
         self.client.take_up(lease).await
     }
 
-    /// Releases a lock that another process has transferred with [`Guard::into_lease`](crate::Guard::into_lease), also if it has
-    /// expired.
+    /// Releases a lock that another process has transferred with
+    /// [`Guard::into_lease`](crate::Guard::into_lease), also if it has expired.
     ///
-    /// Nodes that cannot be reached are sent the release when they are back, as with [`Guard::release`](crate::Guard::release).
+    /// Nodes that cannot be reached are sent the release when they are back, as with
+    /// [`Guard::release`](crate::Guard::release).
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidInput`] if its names or its TTL cannot be used with this handle; [`Error::Closed`] and [`Error::Forked`].
+    /// [`Error::InvalidInput`] if its names or its TTL cannot be used with this handle;
+    /// [`Error::Closed`] and [`Error::Forked`].
     ///
     /// # Cancel safety
     ///
-    /// Once the nodes are connected, the release goes on in the background if the future is dropped.
+    /// Once the nodes are connected, the release goes on in the background if the future is
+    /// dropped.
     pub async fn give_back(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         self.client.release_lease(lease).await
     }
 
-    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token, for services whose store checks one with
-    /// every write.
+    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token, for
+    /// services whose store checks one with every write.
     ///
-    /// All other calls are those of the plain handle: [`any_of`](Self::any_of) gives a token if the request asks for it, with
-    /// `any_of(..).fenced()`, and [`read`](Self::read) gives none.
+    /// All other calls are those of the plain handle: [`any_of`](Self::any_of) gives a token if the
+    /// request asks for it, with `any_of(..).fenced()`, and [`read`](Self::read) gives none.
     ///
     /// # Examples
     ///
@@ -189,14 +203,16 @@ impl Redlock {
 
     /// Connects to the nodes and returns the status of each, as [`nodes`](Self::nodes) does.
     ///
-    /// Call it when a program starts: a wrong password, a missing right or clients with other nodes show at once, and not at the
-    /// first lock. It waits until the first attempt to connect to each node has ended, for up to two and a half seconds. Nodes
-    /// that were not reached are tried again in the background. Later calls return at once, so a loop that waits for a quorum
-    /// needs a pause.
+    /// Call it when a program starts: a wrong password, a missing right or clients with other nodes
+    /// show at once, and not at the first lock. It waits until the first attempt to connect to each
+    /// node has ended, for up to two and a half seconds. Nodes that were not reached are tried
+    /// again in the background. Later calls return at once, so a loop that waits for a quorum needs
+    /// a pause.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] and [`Error::Forked`]. Too few nodes are no error: see [`has_quorum`](Self::has_quorum).
+    /// [`Error::Closed`] and [`Error::Forked`]. Too few nodes are no error: see
+    /// [`has_quorum`](Self::has_quorum).
     ///
     /// # Cancel safety
     ///
@@ -219,7 +235,8 @@ impl Redlock {
         Ok(self.nodes())
     }
 
-    /// The name and status of each node as this handle knows them, in the order of the URLs. Sends nothing.
+    /// The name and status of each node as this handle knows them, in the order of the URLs. Sends
+    /// nothing.
     ///
     /// Before the nodes are [connected](Self::connect) all of them are [`Standing::Connecting`].
     pub fn nodes(&self) -> Vec<(String, Standing)> {
@@ -227,11 +244,11 @@ impl Redlock {
         nodes.map(|node| (node.name().to_string(), node.standing())).collect()
     }
 
-    /// Whether a quorum of nodes grants new locks, as far as this handle knows. Sends nothing, so a node that has just died
-    /// still counts.
+    /// Whether a quorum of nodes grants new locks, as far as this handle knows. Sends nothing, so a
+    /// node that has just died still counts.
     ///
-    /// `false` before the nodes are [connected](Self::connect) and after [`close`](Self::close). A fenced lock may need more
-    /// nodes: [`certify_on`](crate::Builder::certify_on).
+    /// `false` before the nodes are [connected](Self::connect) and after [`close`](Self::close). A
+    /// fenced lock may need more nodes: [`certify_on`](crate::Builder::certify_on).
     pub fn has_quorum(&self) -> bool {
         if self.client.check_open().is_err() {
             return false;
@@ -243,12 +260,14 @@ impl Redlock {
 
     /// Asks the nodes who holds one or several locks: for people and dashboards.
     ///
-    /// **A hint, never a guard**: it may be outdated when it is returned. To decide, acquire the lock: [`try_lock`](Self::try_lock).
+    /// **A hint, never a guard**: it may be outdated when it is returned. To decide, acquire the
+    /// lock: [`try_lock`](Self::try_lock).
     ///
-    /// It reports each holder's [id](Self::id) and [label](crate::Builder::label), never the secret of a lock, nor what another
-    /// program has written. Each node is sent one command, also in quarantine. It returns when all nodes have answered or the
-    /// [time limit](crate::Builder::time_limit) is over; on a new handle, the nodes are connected first, as by
-    /// [`connect`](Self::connect).
+    /// It reports each holder's [id](Self::id) and [label](crate::Builder::label), never the secret
+    /// of a lock, nor what another program has written. Each node is sent one command, also in
+    /// quarantine. It returns when all nodes have answered or the [time
+    /// limit](crate::Builder::time_limit) is over; on a new handle, the nodes are connected first,
+    /// as by [`connect`](Self::connect).
     ///
     /// # Errors
     ///
@@ -275,20 +294,23 @@ impl Redlock {
         self.client.holders(resources.into()).await
     }
 
-    /// Lets servers that you have just started grant locks at once: in a test, or when new servers are installed.
+    /// Lets servers that you have just started grant locks at once: in a test, or when new servers
+    /// are installed.
     ///
     /// A server that has just started may have forgotten locks, so it refuses new ones for one
-    /// [`max_ttl`](crate::Builder::max_ttl). By this call you state that there were none. **Do not call it at every start of a
-    /// program**: after a power failure that would be wrong.
+    /// [`max_ttl`](crate::Builder::max_ttl). By this call you state that there were none. **Do not
+    /// call it at every start of a program**: after a power failure that would be wrong.
     ///
-    /// It needs every node, and waits until each server has run for four seconds, since earlier clients would be back by then.
-    /// Several clients may call it at the same time. If a quorum grants locks already, it does nothing.
+    /// It needs every node, and waits until each server has run for four seconds, since earlier
+    /// clients would be back by then. Several clients may call it at the same time. If a quorum
+    /// grants locks already, it does nothing.
     ///
     /// # Errors
     ///
-    /// - [`Error::NotNew`] with the nodes that could not be reached or are in use: one holds a key with an expiry in its
-    ///   database, another client that may hold a lock is connected, or its data shows that it was a node before it restarted.
-    ///   Without nodes, if some, but no quorum, grant locks already. Nothing was changed, unless a node was lost half way.
+    /// - [`Error::NotNew`] with the nodes that could not be reached or are in use: one holds a key
+    ///   with an expiry in its database, another client that may hold a lock is connected, or its
+    ///   data shows that it was a node before it restarted. Without nodes, if some, but no quorum,
+    ///   grant locks already. Nothing was changed, unless a node was lost half way.
     /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
     ///
     /// # Cancel safety
@@ -307,8 +329,8 @@ impl Redlock {
         self.client.bootstrap().await
     }
 
-    /// Whether all nodes are new, so that [`bootstrap`](Self::bootstrap) would let them grant locks.
-    /// Changes nothing.
+    /// Whether all nodes are new, so that [`bootstrap`](Self::bootstrap) would let them grant
+    /// locks. Changes nothing.
     ///
     /// They are if each is in quarantine, and nothing shows that one may have held a lock. `false`
     /// before the nodes are [connected](Self::connect). It may take as long as `bootstrap`.
@@ -368,16 +390,17 @@ impl Redlock {
         reply.map_err(|failure| NodeError::new(&node.into(), failure))
     }
 
-    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases and recorded all successes, for
-    /// `limit` at most.
+    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases and
+    /// recorded all successes, for `limit` at most.
     ///
-    /// Call it before the runtime ends, so that the releases of dropped guards are sent. Calls that wait for a lock return
-    /// [`Error::Closed`]. Guards stay valid and are extended; their releases are not waited for.
+    /// Call it before the runtime ends, so that the releases of dropped guards are sent. Calls that
+    /// wait for a lock return [`Error::Closed`]. Guards stay valid and are extended; their releases
+    /// are not waited for.
     ///
     /// # Errors
     ///
-    /// [`Error::Undrained`] with the nodes that have not confirmed every release. Log it: the work is done, and the keys there
-    /// expire.
+    /// [`Error::Undrained`] with the nodes that have not confirmed every release. Log it: the work
+    /// is done, and the keys there expire.
     ///
     /// # Cancel safety
     ///
@@ -402,16 +425,17 @@ impl Redlock {
         if nodes.is_empty() { Ok(()) } else { Err(Error::Undrained { nodes }) }
     }
 
-    /// Acquires one of several locks, and waits while all of them are held: for at most as many clients at a time as there are
-    /// locks.
+    /// Acquires one of several locks, and waits while all of them are held: for at most as many
+    /// clients at a time as there are locks.
     ///
-    /// Each is an ordinary lock, with all its guarantees; so every client has to name the same ones.
-    /// [`Guard::resources`](crate::Guard::resources) says which one it is, which is useful as the number of a worker. A free
-    /// one is found without a request for each, and a handle asks for the same one first every time. An element with several
-    /// names stands for one lock on all of these.
+    /// Each is an ordinary lock, with all its guarantees; so every client has to name the same
+    /// ones. [`Guard::resources`](crate::Guard::resources) says which one it is, which is useful as
+    /// the number of a worker. A free one is found without a request for each, and a handle asks
+    /// for the same one first every time. An element with several names stands for one lock on all
+    /// of these.
     ///
-    /// A call may name up to 64 keys. A key that [another program](crate::Error::ForeignKey) has set counts as a lock
-    /// that is held.
+    /// A call may name up to 64 keys. A key that [another program](crate::Error::ForeignKey) has
+    /// set counts as a lock that is held.
     ///
     /// # Errors
     ///
@@ -464,15 +488,17 @@ impl Redlock {
         Request::new(RequestOptions::any_of(&self.client, locks))
     }
 
-    /// Acquires a lock for reading, and waits while another client holds it alone: many clients can read at the same time, and
-    /// none while another has the [`lock`](Self::lock) of the same name.
+    /// Acquires a lock for reading, and waits while another client holds it alone: many clients can
+    /// read at the same time, and none while another has the [`lock`](Self::lock) of the same name.
     ///
-    /// Clients that do not know of readers, older versions and other libraries, are excluded as writers. A writer that waits keeps
-    /// new readers out, so that it gets its turn; readers that are in go on.
+    /// Clients that do not know of readers, older versions and other libraries, are excluded as
+    /// writers. A writer that waits keeps new readers out, so that it gets its turn; readers that
+    /// are in go on.
     ///
-    /// Call it wherever something is read: tasks of one handle that read the same names with the same settings share one lock on the
-    /// nodes, and one `Acquired` and `Released` [event](crate::Event). Each has a guard of its own, and the last one releases the lock.
-    /// To read what this process writes, [`downgrade`](crate::Guard::downgrade) the lock.
+    /// Call it wherever something is read: tasks of one handle that read the same names with the
+    /// same settings share one lock on the nodes, and one `Acquired` and `Released`
+    /// [event](crate::Event). Each has a guard of its own, and the last one releases the lock. To
+    /// read what this process writes, [`downgrade`](crate::Guard::downgrade) the lock.
     ///
     /// # Errors
     ///
@@ -495,8 +521,8 @@ impl Redlock {
         Request::new(RequestOptions::to_read(&self.client, resources.into()))
     }
 
-    /// Acquires a lock for reading if no other client holds it alone; else `None`, also if a writer waits that is let in first. See
-    /// [`read`](Self::read).
+    /// Acquires a lock for reading if no other client holds it alone; else `None`, also if a writer
+    /// waits that is let in first. See [`read`](Self::read).
     ///
     /// # Errors
     ///
@@ -533,7 +559,8 @@ impl Fenced<Redlock> {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for one TTL longer.
+    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for
+    /// one TTL longer.
     pub async fn take_up(&self, lease: &Fenced<Lease>) -> Result<Fenced<Guard>, Error> {
         let plain = self.plain.take_up(&lease.plain).await?;
         Ok(Fenced { plain, token: lease.token })

@@ -12,25 +12,28 @@ use crate::quorum::verdict::quorum;
 pub enum NodeRelease {
     /// It held the lock, and has deleted all of its keys.
     Deleted,
-    /// It held the lock, and keeps it until the end of [`hold_at_least`](crate::LockRequest::hold_at_least).
+    /// It held the lock, and keeps it until the end of
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least).
     Expires,
-    /// At least one key did not exist any more: it had expired, was lost in a restart, or was never set. The others are released.
+    /// At least one key did not exist any more: it had expired, was lost in a restart, or was never
+    /// set. The others are released.
     AlreadyGone,
     /// At least one key belongs to another client, and was not touched.
     HeldByAnother,
     /// It never held the lock, so no release was sent.
     NotHeld,
-    /// Other tasks of this handle still [read](crate::Redlock::read) with the same lock. The last of them releases it.
+    /// Other tasks of this handle still [read](crate::Redlock::read) with the same lock. The last
+    /// of them releases it.
     Shared,
-    /// It could not be reached, did not answer in time, or refused; the error says which. The release is sent again when it is
-    /// back, or the keys expire.
+    /// It could not be reached, did not answer in time, or refused; the error says which. The
+    /// release is sent again when it is back, or the keys expire.
     Unreachable(NodeError),
     /// It had not answered when a quorum had. The release is on its way.
     Pending,
 }
 
-/// The outcome of a release on each node, when a quorum had answered or could not. Releases to the other nodes continue in the
-/// background.
+/// The outcome of a release on each node, when a quorum had answered or could not. Releases to the
+/// other nodes continue in the background.
 #[derive(Clone, Debug)]
 pub struct ReleaseReport {
     /// Shared by all reports of a handle.
@@ -49,10 +52,12 @@ impl ReleaseReport {
         self.names.iter().map(|name| &**name).zip(&self.releases)
     }
 
-    /// Whether a quorum has confirmed the release: it does not hold the lock any more, or only until the end of
-    /// [`hold_at_least`](crate::LockRequest::hold_at_least), or for other tasks of this handle.
+    /// Whether a quorum has confirmed the release: it does not hold the lock any more, or only
+    /// until the end of [`hold_at_least`](crate::LockRequest::hold_at_least), or for other tasks of
+    /// this handle.
     ///
-    /// If not, other clients may have to wait until the nodes are back and have received the release, or the keys have expired.
+    /// If not, other clients may have to wait until the nodes are back and have received the
+    /// release, or the keys have expired.
     pub fn is_confirmed(&self) -> bool {
         use NodeRelease::{Pending, Unreachable};
         let confirmed = self.releases.iter().filter(|it| !matches!(it, Unreachable(_) | Pending));

@@ -32,28 +32,31 @@ use crate::quorum::message::Access;
 use crate::resources::{Keys, Resources};
 use crate::settings::{Settings, check_max_hold};
 
-/// A request for a lock, sent when it is awaited. It returns a `T`: a guard, or an `Option` of one if it does not wait.
+/// A request for a lock, sent when it is awaited. It returns a `T`: a guard, or an `Option` of one
+/// if it does not wait.
 ///
-/// It has a name for each `T`, where its methods are listed: [`LockRequest`], [`TryLockRequest`], [`ReadRequest`] and
-/// [`TryReadRequest`].
+/// It has a name for each `T`, where its methods are listed: [`LockRequest`], [`TryLockRequest`],
+/// [`ReadRequest`] and [`TryReadRequest`].
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Request<T> {
     pub(crate) options: RequestOptions,
     returns: PhantomData<fn() -> T>,
 }
 
-/// A request for a lock that waits while another client holds it. Made by [`Redlock::lock`](crate::Redlock::lock), sent when it
-/// is awaited.
+/// A request for a lock that waits while another client holds it. Made by
+/// [`Redlock::lock`](crate::Redlock::lock), sent when it is awaited.
 pub type LockRequest = Request<Guard>;
 
-/// A request for a lock that does not wait. Made by [`Redlock::try_lock`](crate::Redlock::try_lock), sent when it is awaited.
+/// A request for a lock that does not wait. Made by
+/// [`Redlock::try_lock`](crate::Redlock::try_lock), sent when it is awaited.
 pub type TryLockRequest = Request<Option<Guard>>;
 
-/// A request to read that waits while another client holds the lock. Made by [`Redlock::read`](crate::Redlock::read), sent when it is
-/// awaited.
+/// A request to read that waits while another client holds the lock. Made by
+/// [`Redlock::read`](crate::Redlock::read), sent when it is awaited.
 pub type ReadRequest = Request<ReadGuard>;
 
-/// A request to read that does not wait. Made by [`Redlock::try_read`](crate::Redlock::try_read), sent when it is awaited.
+/// A request to read that does not wait. Made by [`Redlock::try_read`](crate::Redlock::try_read),
+/// sent when it is awaited.
 pub type TryReadRequest = Request<Option<ReadGuard>>;
 
 impl<T> Request<T> {
@@ -84,23 +87,25 @@ impl<T> Fenceable for Request<T> {
 
 macro_rules! common_setters {
     () => {
-        /// Sets the time to live of the lock on the nodes. Default: the handle's [`ttl`](crate::Builder::ttl).
+        /// Sets the time to live of the lock on the nodes. Default: the handle's
+        /// [`ttl`](crate::Builder::ttl).
         #[must_use = "a request does nothing until it is sent"]
         pub fn ttl(mut self, ttl: Duration) -> Self {
             self.options().ttl = Some(ttl);
             self
         }
 
-        /// Sets the longest time for which the lock is held, extends included, for work that may hang. Then the lock is lost.
-        /// Default: the handle's [`max_hold`](crate::Builder::max_hold). Zero is refused.
+        /// Sets the longest time for which the lock is held, extends included, for work that may
+        /// hang. Then the lock is lost. Default: the handle's
+        /// [`max_hold`](crate::Builder::max_hold). Zero is refused.
         #[must_use = "a request does nothing until it is sent"]
         pub fn max_hold(mut self, max_hold: Duration) -> Self {
             self.options().max_hold = Some(max_hold);
             self
         }
 
-        /// Does not extend the lock in the background: it is lost after one TTL unless [`Guard::extend`](crate::Guard::extend) is
-        /// called.
+        /// Does not extend the lock in the background: it is lost after one TTL unless
+        /// [`Guard::extend`](crate::Guard::extend) is called.
         #[must_use = "a request does nothing until it is sent"]
         pub fn without_keeper(mut self) -> Self {
             self.options().auto_extend = AutoExtend::OneTtl;
@@ -111,17 +116,20 @@ macro_rules! common_setters {
 
 macro_rules! hold_at_least_setter {
     () => {
-        /// Keeps other clients from the lock for at least this long, even if it is released earlier: for a short job that several
-        /// machines start, each a moment after the other. Default: zero, so that a released lock is free at once. Refused if
+        /// Keeps other clients from the lock for at least this long, even if it is released
+        /// earlier: for a short job that several machines start, each a moment after the other.
+        /// Default: zero, so that a released lock is free at once. Refused if
         /// [`max_ttl`](crate::Builder::max_ttl) does not allow it.
         ///
-        /// The time counts from when the lock was acquired, on a clock that no change of the time of day moves. A lock that is
-        /// released, dropped or [downgraded](crate::Guard::downgrade) before its end expires then, also if this process dies. A lock
-        /// that is [transferred](crate::Guard::into_lease) may stay for longer, by as long as that took.
-        /// [`Guard::release_now`](crate::Guard::release_now) frees it at once, for work that failed.
+        /// The time counts from when the lock was acquired, on a clock that no change of the time
+        /// of day moves. A lock that is released, dropped or [downgraded](crate::Guard::downgrade)
+        /// before its end expires then, also if this process dies. A lock that is
+        /// [transferred](crate::Guard::into_lease) may stay for longer, by as long as that took.
+        /// [`Guard::release_now`](crate::Guard::release_now) frees it at once, for work that
+        /// failed.
         ///
-        /// It does not replace a record of what was done: a node that restarts forgets the lock, and grants it again one
-        /// `max_ttl` later.
+        /// It does not replace a record of what was done: a node that restarts forgets the lock,
+        /// and grants it again one `max_ttl` later.
         #[must_use = "a request does nothing until it is sent"]
         pub fn hold_at_least(mut self, time: Duration) -> Self {
             self.options().hold_at_least = time;
@@ -132,11 +140,12 @@ macro_rules! hold_at_least_setter {
 
 macro_rules! wait_for_setter {
     () => {
-        /// Sets how long to wait while another client holds the lock, or too few nodes can be reached. Default: the handle's
-        /// [`wait_for`](crate::Builder::wait_for).
+        /// Sets how long to wait while another client holds the lock, or too few nodes can be
+        /// reached. Default: the handle's [`wait_for`](crate::Builder::wait_for).
         ///
-        /// At least one request is sent, and has its full time limit, even if this is shorter; on a new handle the nodes are
-        /// also connected first. Zero sends one request, [`Duration::MAX`] waits without limit.
+        /// At least one request is sent, and has its full time limit, even if this is shorter; on a
+        /// new handle the nodes are also connected first. Zero sends one request, [`Duration::MAX`]
+        /// waits without limit.
         #[must_use = "a request does nothing until it is sent"]
         pub fn wait_for(mut self, limit: Duration) -> Self {
             self.options().wait_for = Some(limit);
@@ -158,25 +167,30 @@ impl LockRequest {
         Fenced { plain: self, token: () }
     }
 
-    /// Acquires the lock, runs `work` while it is held, releases it, and returns the output of `work`.
+    /// Acquires the lock, runs `work` while it is held, releases it, and returns the output of
+    /// `work`.
     ///
-    /// `work` is not polled before the lock is held. The lock is extended while it runs. When the output is returned, the
-    /// release is on the queue of every node, and usually confirmed by a majority; nodes that do not confirm it are no error. If
-    /// `work` panics, the lock is released as well.
+    /// `work` is not polled before the lock is held. The lock is extended while it runs. When the
+    /// output is returned, the release is on the queue of every node, and usually confirmed by a
+    /// majority; nodes that do not confirm it are no error. If `work` panics, the lock is released
+    /// as well.
     ///
     /// # Errors
     ///
-    /// - An error of `work` is part of its output: a call with work that can fail ends in `.await??`.
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. `work` was dropped, but what it has done or sent stays
-    ///   done, and tasks that it has spawned continue. Find out how far it came before you run it again.
-    /// - Every other error is one of [`Redlock::lock`](crate::Redlock::lock): `work` was never started.
-    ///   [`is_worth_retrying`](Error::is_worth_retrying) says whether the same call may succeed later.
+    /// - An error of `work` is part of its output: a call with work that can fail ends in
+    ///   `.await??`.
+    /// - [`Error::Lost`]: the lock was lost before `work` had ended. `work` was dropped, but what
+    ///   it has done or sent stays done, and tasks that it has spawned continue. Find out how far
+    ///   it came before you run it again.
+    /// - Every other error is one of [`Redlock::lock`](crate::Redlock::lock): `work` was never
+    ///   started. [`is_worth_retrying`](Error::is_worth_retrying) says whether the same call may
+    ///   succeed later.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no key behind. Web servers drop
-    /// the handler of a client that hangs up: work that must not stop half way runs in a task of its own,
-    /// `tokio::spawn(request.run(work)).await`.
+    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no
+    /// key behind. Web servers drop the handler of a client that hangs up: work that must not stop
+    /// half way runs in a task of its own, `tokio::spawn(request.run(work)).await`.
     ///
     /// # Examples
     ///
@@ -209,11 +223,11 @@ impl TryLockRequest {
         Fenced { plain: self, token: () }
     }
 
-    /// Runs `work` while the lock is held, if it is free, and returns the output. `None` if another client holds the
-    /// lock: `work` was not started.
+    /// Runs `work` while the lock is held, if it is free, and returns the output. `None` if another
+    /// client holds the lock: `work` was not started.
     ///
-    /// An error of `work` is in this output, and the compiler does not warn if it is dropped: end the call with
-    /// `.await?.transpose()?`, or turn on the lint `unused_results`.
+    /// An error of `work` is in this output, and the compiler does not warn if it is dropped: end
+    /// the call with `.await?.transpose()?`, or turn on the lint `unused_results`.
     ///
     /// # Errors
     ///
@@ -221,7 +235,8 @@ impl TryLockRequest {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no key behind.
+    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no
+    /// key behind.
     ///
     /// # Examples
     ///
@@ -252,8 +267,8 @@ impl ReadRequest {
     common_setters!();
     wait_for_setter!();
 
-    /// Acquires the lock for reading, runs `work` while it is held, releases it, and returns the output of `work`. See
-    /// [`LockRequest::run`](crate::LockRequest::run).
+    /// Acquires the lock for reading, runs `work` while it is held, releases it, and returns the
+    /// output of `work`. See [`LockRequest::run`](crate::LockRequest::run).
     ///
     /// # Errors
     ///
@@ -288,8 +303,8 @@ impl IntoFuture for ReadRequest {
 impl TryReadRequest {
     common_setters!();
 
-    /// Runs `work` while the lock is held for reading, if no other client holds it alone, and returns the output. Else `None`:
-    /// `work` was not started.
+    /// Runs `work` while the lock is held for reading, if no other client holds it alone, and
+    /// returns the output. Else `None`: `work` was not started.
     ///
     /// # Errors
     ///
@@ -326,8 +341,8 @@ impl Fenced<LockRequest> {
     hold_at_least_setter!();
     wait_for_setter!();
 
-    /// Acquires the lock, calls `work` with its fencing token, and releases the lock when the returned future has ended. Returns
-    /// the output of that future.
+    /// Acquires the lock, calls `work` with its fencing token, and releases the lock when the
+    /// returned future has ended. Returns the output of that future.
     ///
     /// # Errors
     ///
@@ -335,7 +350,8 @@ impl Fenced<LockRequest> {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no key behind.
+    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no
+    /// key behind.
     ///
     /// # Examples
     ///
@@ -372,11 +388,11 @@ impl Fenced<TryLockRequest> {
     common_setters!();
     hold_at_least_setter!();
 
-    /// Calls `work` with the fencing token if the lock is free, runs the future that it returns, and returns its output. `None`
-    /// if another client holds the lock: `work` was not called.
+    /// Calls `work` with the fencing token if the lock is free, runs the future that it returns,
+    /// and returns its output. `None` if another client holds the lock: `work` was not called.
     ///
-    /// An error of `work` is in this output, and the compiler does not warn if it is dropped: end the call with
-    /// `.await?.transpose()?`, or turn on the lint `unused_results`.
+    /// An error of `work` is in this output, and the compiler does not warn if it is dropped: end
+    /// the call with `.await?.transpose()?`, or turn on the lint `unused_results`.
     ///
     /// # Errors
     ///
@@ -384,7 +400,8 @@ impl Fenced<TryLockRequest> {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no key behind.
+    /// Dropping the future drops `work`, then releases the lock in the background, and leaves no
+    /// key behind.
     ///
     /// # Examples
     ///
@@ -426,7 +443,8 @@ pub(crate) struct RequestOptions {
     access: Access,
     fencing: Fencing,
     resources: Resources,
-    /// The locks of which one will do, if there is a choice. Then `resources` has the names of all of them.
+    /// The locks of which one will do, if there is a choice. Then `resources` has the names of all
+    /// of them.
     choice: Option<Box<[Resources]>>,
     pub(crate) ttl: Option<Duration>,
     pub(crate) wait_for: Option<Duration>,
@@ -499,7 +517,8 @@ impl RequestOptions {
     }
 }
 
-/// Refuses a time for which no node would keep the keys: that is for `max_ttl` at most, which includes the clock drift.
+/// Refuses a time for which no node would keep the keys: that is for `max_ttl` at most, which
+/// includes the clock drift.
 fn check_hold_at_least(
     hold_at_least: Duration,
     settings: &Settings,

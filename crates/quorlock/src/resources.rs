@@ -16,24 +16,26 @@ pub(crate) const BARS: &str = "quorlock:bar:";
 pub(crate) const QUEUES: &str = "quorlock:queue:";
 /// The prefix of the records of successes.
 pub(crate) const RECORDS: &str = "quorlock:done:";
-/// The text with which the key of each membership record begins. The [prefix](crate::Builder::prefix)
-/// of its clients follows. A stored format, so it stays as it is.
+/// The text with which the key of each membership record begins. The
+/// [prefix](crate::Builder::prefix) of its clients follows. A stored format, so it stays as it is.
 pub const MARKERS: &str = "quorlock:marker:";
 
 /// The names that one lock covers: one or several, sorted and unique.
 ///
-/// It is made from a name or a list of names; every method that takes resources takes `impl Into<Resources>`.
-/// A node locks all of the resources or none, and two locks that share a resource exclude each other.
+/// It is made from a name or a list of names; every method that takes resources takes
+/// `impl Into<Resources>`. A node locks all of the resources or none, and two locks that share a
+/// resource exclude each other.
 ///
 /// Names are text, or with [`from_bytes`](Self::from_bytes) any bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Resources(Arc<[Name]>);
 
 impl Resources {
-    /// Names that need not be text: a hash, a binary id, or a key that another program locks as well.
+    /// Names that need not be text: a hash, a binary id, or a key that another program locks as
+    /// well.
     ///
-    /// The nodes store exactly these bytes, behind the [`prefix`](crate::Builder::prefix) if there is one. Bytes that are UTF-8
-    /// name the same lock as that text.
+    /// The nodes store exactly these bytes, behind the [`prefix`](crate::Builder::prefix) if there
+    /// is one. Bytes that are UTF-8 name the same lock as that text.
     ///
     /// ```
     /// use quorlock::Resources;
@@ -47,7 +49,8 @@ impl Resources {
         Self::collect(names.into_iter().map(|name| Name::from_bytes(name.as_ref())))
     }
 
-    /// The names in alphabetical order. One that is no text is escaped as in a Rust literal: `\xff`.
+    /// The names in alphabetical order. One that is no text is escaped as in a Rust literal:
+    /// `\xff`.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.0.iter().map(Name::as_str)
     }
@@ -127,7 +130,8 @@ impl<T: AsRef<str>> From<&[T]> for Resources {
     }
 }
 
-/// The lock keys of a set of resources. There is at least one, and number and lengths are within the limits.
+/// The lock keys of a set of resources. There is at least one, and number and lengths are within
+/// the limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
     resources: Resources,
@@ -140,7 +144,8 @@ impl Keys {
     ///
     /// # Errors
     ///
-    /// No resource, too many, an empty name, a key that is too long or begins with the reserved prefix.
+    /// No resource, too many, an empty name, a key that is too long or begins with the reserved
+    /// prefix.
     pub(crate) fn parse(resources: Resources, prefix: &str) -> Result<Self, InvalidInput> {
         match resources.0.len() {
             0 => return Err(InvalidInput::NoResources),
@@ -214,14 +219,16 @@ fn check(name: &Name, key: &Name) -> Result<(), InvalidInput> {
     if key_bytes.len() > MAX_KEY_BYTES {
         return Err(InvalidInput::KeyTooLong { bytes: key_bytes.len() });
     }
-    // The name is checked too: otherwise it would become reserved when the configured key prefix is removed.
+    // The name is checked too: otherwise it would become reserved when the configured key prefix is
+    // removed.
     if [name_bytes, key_bytes].iter().any(|bytes| bytes.starts_with(RESERVED_PREFIX.as_bytes())) {
         return Err(InvalidInput::ReservedPrefix { resource: name.as_str().to_owned() });
     }
     Ok(())
 }
 
-/// A lock name or a lock key. It is the bytes that count: names with equal bytes are equal, however they were given.
+/// A lock name or a lock key. It is the bytes that count: names with equal bytes are equal, however
+/// they were given.
 #[derive(Clone)]
 pub struct Name(Repr);
 

@@ -5,15 +5,16 @@ use std::time::Duration;
 use crate::error::invalid_input::InvalidInput;
 use crate::runtime::Entropy;
 
-/// How a waiting [`lock`](crate::Redlock::lock) spaces its attempts while no node notifies it: where the servers do not support
-/// notifications (RESP3), and without a quorum.
+/// How a waiting [`lock`](crate::Redlock::lock) spaces its attempts while no node notifies it:
+/// where the servers do not support notifications (RESP3), and without a quorum.
 ///
-/// Where a node notifies, the first waiting call of a handle sends a request when the lock is released, and after half a second
-/// to a second in any case.
+/// Where a node notifies, the first waiting call of a handle sends a request when the lock is
+/// released, and after half a second to a second in any case.
 ///
-/// Each delay is random between a low and a growing high bound, so that clients do not collide again and again. The low bound is
-/// `shortest`, or twice the measured time of an acquire if that is longer. The high bound doubles with each attempt, up to
-/// `longest` or twice the low bound. The time of one low bound is kept before the end of `wait_for`, for a last request.
+/// Each delay is random between a low and a growing high bound, so that clients do not collide
+/// again and again. The low bound is `shortest`, or twice the measured time of an acquire if that
+/// is longer. The high bound doubles with each attempt, up to `longest` or twice the low bound. The
+/// time of one low bound is kept before the end of `wait_for`, for a last request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {
     shortest: Duration,

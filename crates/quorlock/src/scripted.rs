@@ -1,4 +1,5 @@
-//! Test doubles: nodes that reply as a test has planned, under paused time. And the terms, tokens and requests that tests share.
+//! Test doubles: nodes that reply as a test has planned, under paused time. And the terms, tokens
+//! and requests that tests share.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

@@ -78,7 +78,8 @@ impl Default for Settings {
 
 const SHORTEST_HOLD: Duration = Duration::from_millis(1);
 
-/// A hold of less than a millisecond would be over before the guard is returned, since timers fire at whole ones.
+/// A hold of less than a millisecond would be over before the guard is returned, since timers fire
+/// at whole ones.
 pub(crate) fn check_max_hold(max_hold: Option<Duration>) -> Result<(), InvalidInput> {
     match max_hold {
         Some(max) if max.is_zero() => Err(InvalidInput::ZeroLimit { setting: "max_hold" }),
@@ -108,7 +109,8 @@ impl Settings {
         check_max_hold(self.max_hold)?;
         self.retry.check()?;
         Label::parse(&self.program)?;
-        // A name of one byte shows whether the prefix leaves room for any, and whether it is reserved.
+        // A name of one byte shows whether the prefix leaves room for any, and whether it is
+        // reserved.
         Keys::parse(Resources::from("x"), &self.prefix).map(|_| ())
     }
 
@@ -125,7 +127,8 @@ impl Settings {
         Ok(validity)
     }
 
-    /// What a node has to confirm on connect: that all its clients use the same nodes and settings. `None` without a quarantine.
+    /// What a node has to confirm on connect: that all its clients use the same nodes and settings.
+    /// `None` without a quarantine.
     ///
     /// # Errors
     ///
@@ -158,7 +161,8 @@ impl Settings {
         }
     }
 
-    /// How long one round of a lock with this validity waits for answers: no longer than its verdict would count.
+    /// How long one round of a lock with this validity waits for answers: no longer than its
+    /// verdict would count.
     pub(crate) fn time_limit_for(&self, validity: Validity) -> Duration {
         self.time_limit.unwrap_or_else(|| validity.default_time_limit()).min(validity.third())
     }

@@ -5,26 +5,27 @@ use std::time::Duration;
 
 use crate::error::NodeError;
 
-/// The status of a node, as a handle knows it at this moment; see [`Redlock::nodes`](crate::Redlock::nodes).
+/// The status of a node, as a handle knows it at this moment; see
+/// [`Redlock::nodes`](crate::Redlock::nodes).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Standing {
-    /// Not connected yet. [`Redlock::connect`](crate::Redlock::connect), the first lock, `take_up`, `give_back` and `bootstrap`
-    /// connect the nodes.
+    /// Not connected yet. [`Redlock::connect`](crate::Redlock::connect), the first lock, `take_up`,
+    /// `give_back` and `bootstrap` connect the nodes.
     Connecting,
     /// Not connected, for this reason. The library keeps trying in the background.
     Down(NodeError),
     /// The node grants new locks.
     Voting,
-    /// The node may have forgotten locks that are still held, so it refuses new locks for a while. It still extends, repairs and
-    /// releases locks.
+    /// The node may have forgotten locks that are still held, so it refuses new locks for a while.
+    /// It still extends, repairs and releases locks.
     #[non_exhaustive]
     Quarantined {
         /// How long until the node grants new locks.
         ends_in: Duration,
     },
-    /// The node refuses new locks until a setting is changed, its own or one of this client, or until a replica is a primary. The
-    /// error says why.
+    /// The node refuses new locks until a setting is changed, its own or one of this client, or
+    /// until a replica is a primary. The error says why.
     Refused(NodeError),
 }
 
@@ -51,18 +52,19 @@ impl Standing {
     }
 }
 
-/// Whether so many nodes are in quarantine that the others are no quorum: then no client can get a lock, and none has got one
-/// since the quarantines began.
+/// Whether so many nodes are in quarantine that the others are no quorum: then no client can get a
+/// lock, and none has got one since the quarantines began.
 ///
-/// Only then may a quarantine be counted from the start of the server process. The process may have run for long under another
-/// address: if the other nodes can still grant locks, the server that had this address before may have granted one of them.
+/// Only then may a quarantine be counted from the start of the server process. The process may have
+/// run for long under another address: if the other nodes can still grant locks, the server that
+/// had this address before may have granted one of them.
 pub(crate) fn nobody_can_lock(nodes: &[Standing], quorum: usize) -> bool {
     let quarantined = nodes.iter().filter(|node| matches!(node, Standing::Quarantined { .. }));
     quarantined.count() + quorum > nodes.len()
 }
 
-/// Whether `needed` nodes may grant new locks before any quarantine ends: those that grant them now, and those that may come
-/// back.
+/// Whether `needed` nodes may grant new locks before any quarantine ends: those that grant them
+/// now, and those that may come back.
 pub(crate) fn may_vote_sooner(nodes: &[Standing], needed: usize) -> bool {
     let is_away = |node: &&Standing| match node {
         Standing::Voting | Standing::Connecting => true,

@@ -51,7 +51,8 @@ impl Once {
             Ok(false) | Err(_) => {}
         }
         let guard = lock.await?;
-        // Another client may have succeeded meanwhile. Whoever did has released the lock after its record.
+        // Another client may have succeeded meanwhile. Whoever did has released the lock after its
+        // record.
         Ok(if self.has_succeeded().await? { None } else { Some(guard) })
     }
 
@@ -83,7 +84,8 @@ impl Once {
         guard.check_valid()?;
         tokio::select! {
             biased;
-            // First, so that the record is queued before this call can be dropped. An error would invite a repetition.
+            // First, so that the record is queued before this call can be dropped. An error would
+            // invite a repetition.
             _ = guard.record_success(self.label) => {}
             _ = guard.lost() => {}
         }
@@ -93,33 +95,38 @@ impl Once {
 }
 
 impl LockRequest {
-    /// Runs `work` unless it has succeeded for `label` before, on whichever machine: a job that succeeds once for each date, month or
-    /// version. `None` if it has succeeded.
+    /// Runs `work` unless it has succeeded for `label` before, on whichever machine: a job that
+    /// succeeds once for each date, month or version. `None` if it has succeeded.
     ///
-    /// It runs under the lock, so on one machine at a time. If it returns an error, or its machine dies, the next client that waits
-    /// for the lock runs it. Once a quorum of nodes has recorded the success, no later call with this name and label starts the work
-    /// for 35 days. So **never use a label again**, and see `docs/guarantees.md` (G9, success once) in the repository for what may make the nodes
-    /// forget it: a payment also needs a record of its own, in the transaction that makes it.
+    /// It runs under the lock, so on one machine at a time. If it returns an error, or its machine
+    /// dies, the next client that waits for the lock runs it. Once a quorum of nodes has recorded
+    /// the success, no later call with this name and label starts the work for 35 days. So **never
+    /// use a label again**, and see `docs/guarantees.md` (G9, success once) in the repository for
+    /// what may make the nodes forget it: a payment also needs a record of its own, in the
+    /// transaction that makes it.
     ///
     /// A label has 1 to 64 bytes, without blanks and control characters.
     ///
     /// # Errors
     ///
     /// - An error of `work` is part of the output: `.await?.transpose()?`.
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. That is a failure, even if `work` ended well after that: it
-    ///   runs again. Find out how far it came.
-    /// - [`Error::OtherProgram`]: another [program](crate::Builder::program) has succeeded under this name.
-    /// - [`Error::NoQuorum`]: also if too few nodes say whether it has succeeded. `work` was never started, as with every other
-    ///   error of [`Redlock::lock`](crate::Redlock::lock).
+    /// - [`Error::Lost`]: the lock was lost before `work` had ended. That is a failure, even if
+    ///   `work` ended well after that: it runs again. Find out how far it came.
+    /// - [`Error::OtherProgram`]: another [program](crate::Builder::program) has succeeded under
+    ///   this name.
+    /// - [`Error::NoQuorum`]: also if too few nodes say whether it has succeeded. `work` was never
+    ///   started, as with every other error of [`Redlock::lock`](crate::Redlock::lock).
     /// - [`Error::InvalidInput`]: also for several names, and for a label that cannot be used.
     ///
-    /// That too few nodes can record a success is no error, since that would invite a repetition: the call waits for them until the
-    /// lock ends, and the event [`SuccessPending`](crate::Event::SuccessPending) names them.
+    /// That too few nodes can record a success is no error, since that would invite a repetition:
+    /// the call waits for them until the lock ends, and the event
+    /// [`SuccessPending`](crate::Event::SuccessPending) names them.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background: nothing is recorded. Once `work` has returned
-    /// `Ok`, its success is recorded also if the future is dropped, and [`close`](crate::Redlock::close) waits for that.
+    /// Dropping the future drops `work`, then releases the lock in the background: nothing is
+    /// recorded. Once `work` has returned `Ok`, its success is recorded also if the future is
+    /// dropped, and [`close`](crate::Redlock::close) waits for that.
     ///
     /// # Examples
     ///
@@ -145,10 +152,12 @@ impl LockRequest {
         once.end(guard, output).await
     }
 
-    /// Runs `work` whenever this process is the leader, until it returns: [`Redlock::lead`] with the settings of this request.
+    /// Runs `work` whenever this process is the leader, until it returns: [`Redlock::lead`] with
+    /// the settings of this request.
     ///
-    /// [`ttl`](Self::ttl) is the longest time without a leader after one has died, and [`max_hold`](Self::max_hold) the longest
-    /// term. [`wait_for`](Self::wait_for) has no effect, since a candidate waits without limit.
+    /// [`ttl`](Self::ttl) is the longest time without a leader after one has died, and
+    /// [`max_hold`](Self::max_hold) the longest term. [`wait_for`](Self::wait_for) has no effect,
+    /// since a candidate waits without limit.
     ///
     /// # Errors
     ///
@@ -181,8 +190,8 @@ impl LockRequest {
 }
 
 impl Fenced<LockRequest> {
-    /// Calls `work` with the fencing token of the lock, and runs the future that it returns, unless that has succeeded for `label`
-    /// before.
+    /// Calls `work` with the fencing token of the lock, and runs the future that it returns, unless
+    /// that has succeeded for `label` before.
     ///
     /// # Errors
     ///
@@ -206,15 +215,17 @@ impl Fenced<LockRequest> {
     }
 }
 
-/// One term of a leader: from the moment at which it gets the lock until it loses or releases it. See [`Redlock::lead`].
+/// One term of a leader: from the moment at which it gets the lock until it loses or releases it.
+/// See [`Redlock::lead`].
 #[derive(Clone, Debug)]
 pub struct Term {
     token: FencingToken,
 }
 
 impl Term {
-    /// The fencing token of this term, larger than that of every earlier one. A store that checks it refuses the late writes of a
-    /// former leader, which was paused and does not know yet that another one has taken over.
+    /// The fencing token of this term, larger than that of every earlier one. A store that checks
+    /// it refuses the late writes of a former leader, which was paused and does not know yet that
+    /// another one has taken over.
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
@@ -222,19 +233,22 @@ impl Term {
 
 impl Redlock {
     /// Looks up for which of `labels` the job of this name has succeeded, in their order: what
-    /// [`run_once`](LockRequest::run_once) and [`record_success`](Guard::record_success) have recorded in the last 35 days.
+    /// [`run_once`](LockRequest::run_once) and [`record_success`](Guard::record_success) have
+    /// recorded in the last 35 days.
     ///
     /// Needs no lock. One node that has a record is enough; the others get it again.
     ///
     /// # Errors
     ///
     /// - [`Error::InvalidInput`]: several names, or a label that cannot be used.
-    /// - [`Error::NoQuorum`]: no node that answered has the record, and those that answered are no quorum.
+    /// - [`Error::NoQuorum`]: no node that answered has the record, and those that answered are no
+    ///   quorum.
     /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is changed but for records that some nodes lack, so the future can be dropped at any point.
+    /// Nothing is changed but for records that some nodes lack, so the future can be dropped at any
+    /// point.
     ///
     /// # Examples
     ///
@@ -260,29 +274,33 @@ impl Redlock {
         Ok(try_join_all(looks).await?.into_iter().flatten().collect())
     }
 
-    /// Runs `work` on one of all processes that call this: the leader. The others wait, and one of them takes over when the leader
-    /// ends, dies or loses the lock.
+    /// Runs `work` on one of all processes that call this: the leader. The others wait, and one of
+    /// them takes over when the leader ends, dies or loses the lock.
     ///
-    /// `work` is called at the start of each term. It is dropped before another process can lead, and called again if this
-    /// process is elected again. When it returns, also with an error of its own, the leader resigns, and the call ends with its
-    /// output. To be a candidate again after work that failed, call this again after a pause, in which another process takes over.
+    /// `work` is called at the start of each term. It is dropped before another process can lead,
+    /// and called again if this process is elected again. When it returns, also with an error of
+    /// its own, the leader resigns, and the call ends with its output. To be a candidate again
+    /// after work that failed, call this again after a pause, in which another process takes over.
     ///
-    /// The [`ttl`](crate::Builder::ttl) of the handle is the longest time without a leader after one has died. For another one
-    /// call [`LockRequest::lead`]: `redlock.lock("scheduler").ttl(ttl).lead(work)`.
+    /// The [`ttl`](crate::Builder::ttl) of the handle is the longest time without a leader after
+    /// one has died. For another one call [`LockRequest::lead`]:
+    /// `redlock.lock("scheduler").ttl(ttl).lead(work)`.
     ///
     /// [`holders`](Self::holders) tells every process who leads.
     ///
     /// # Errors
     ///
-    /// Only what this process cannot outlast: [`Error::InvalidInput`], [`Error::ForeignKey`], [`Error::Closed`], [`Error::Forked`],
-    /// and [`Error::NoQuorum`] if so many nodes refuse this handle, and have never accepted it, that the others are no quorum.
+    /// Only what this process cannot outlast: [`Error::InvalidInput`], [`Error::ForeignKey`],
+    /// [`Error::Closed`], [`Error::Forked`], and [`Error::NoQuorum`] if so many nodes refuse this
+    /// handle, and have never accepted it, that the others are no quorum.
     ///
-    /// Outages, failovers, and passwords or rights that are changed while the process runs are waited out. An
-    /// [`Observer`](crate::Observer) hears of them.
+    /// Outages, failovers, and passwords or rights that are changed while the process runs are
+    /// waited out. An [`Observer`](crate::Observer) hears of them.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background: another process takes over at once.
+    /// Dropping the future drops `work`, then releases the lock in the background: another process
+    /// takes over at once.
     ///
     /// # Examples
     ///

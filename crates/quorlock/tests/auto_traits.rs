@@ -1,5 +1,5 @@
-//! What every public type can do by itself: cross threads, be copied, be printed. A part of the public surface that
-//! nobody writes down, and that one field can take away.
+//! What every public type can do by itself: cross threads, be copied, be printed. A part of the
+//! public surface that nobody writes down, and that one field can take away.
 
 use std::fmt::Debug;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -13,8 +13,8 @@ use quorlock::{
     Term, TryLockRequest, TryReadRequest,
 };
 
-/// Whether a type has a trait, both answers checked: the inherent function, of types that have it, is found before the one
-/// of the trait, which all types have.
+/// Whether a type has a trait, both answers checked: the inherent function, of types that have it,
+/// is found before the one of the trait, which all types have.
 macro_rules! has {
     ($type:ty: $($bound:tt)+) => {{
         struct Has<T: ?Sized>(std::marker::PhantomData<T>);
@@ -89,10 +89,12 @@ fn lines() -> Vec<String> {
     ]
 }
 
-/// Every type that `lib.rs` exports, but the observer for `tracing`, which is here with its feature only.
+/// Every type that `lib.rs` exports, but the observer for `tracing`, which is here with its feature
+/// only.
 ///
-/// The handle, the guard and what is made from them hold trait objects of the user (the observer), of which nobody knows
-/// whether they are sound after a panic: so they are not unwind safe, and that is no promise either way.
+/// The handle, the guard and what is made from them hold trait objects of the user (the observer),
+/// of which nobody knows whether they are sound after a panic: so they are not unwind safe, and
+/// that is no promise either way.
 #[test]
 fn every_public_type_has_just_these() {
     let expected = [
@@ -164,7 +166,8 @@ fn what_blocks_can_do_what_its_async_form_can() {
     }
 }
 
-/// As many types stand in the table as are in the list of the public surface: a new one is not forgotten.
+/// As many types stand in the table as are in the list of the public surface: a new one is not
+/// forgotten.
 #[test]
 fn no_public_type_is_missing() {
     let (table, list) = (include_str!("auto_traits.rs"), include_str!("public_api/list.txt"));

@@ -1,4 +1,5 @@
-//! What the manual shows and no doctest runs, word for word: programs that need servers, and statements for a store.
+//! What the manual shows and no doctest runs, word for word: programs that need servers, and
+//! statements for a store.
 
 use rusqlite::{Connection, params};
 

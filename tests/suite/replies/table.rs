@@ -1,4 +1,5 @@
-//! The table of what a node can answer to an acquire, and what that means. What follows from it is checked in `replies.rs`.
+//! The table of what a node can answer to an acquire, and what that means. What follows from it is
+//! checked in `replies.rs`.
 
 use quorlock::NodeErrorKind::{self, Disconnected, Misconfigured, NoAnswer, Refused, Unclear};
 
@@ -40,8 +41,8 @@ impl Row {
         matches!(self.class, Unknown([NoAnswer | Disconnected]))
     }
 
-    /// Whether it can be used on. Where a node takes no writes, its name may lead to another server by now: a second later it is
-    /// looked up anew.
+    /// Whether it can be used on. Where a node takes no writes, its name may lead to another server
+    /// by now: a second later it is looked up anew.
     pub(crate) fn keeps_the_connection(&self) -> bool {
         self.name != "readonly"
             && !matches!(self.class, Unknown([NoAnswer | Disconnected] | [_, _, ..]))

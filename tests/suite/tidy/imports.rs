@@ -1,10 +1,12 @@
-//! Which file imports which: no circles in any crate, and the layers of the library as `docs/how-it-works.md` has them.
+//! Which file imports which: no circles in any crate, and the layers of the library as
+//! `docs/how-it-works.md` has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::{Source, paths};
 
-/// The modules of one crate, each with those that it imports. The root of the crate, which declares and re-exports them, is left out.
+/// The modules of one crate, each with those that it imports. The root of the crate, which declares
+/// and re-exports them, is left out.
 #[derive(Debug, Default)]
 pub(super) struct Imports(BTreeMap<String, BTreeSet<String>>);
 
@@ -60,7 +62,8 @@ impl Imports {
         }
     }
 
-    /// Imports from a higher layer, modules without a layer, and layers without a module. A module at the root stands for its folder.
+    /// Imports from a higher layer, modules without a layer, and layers without a module. A module
+    /// at the root stands for its folder.
     pub(super) fn against(&self, layers: &[Vec<String>]) -> Vec<String> {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
         let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));

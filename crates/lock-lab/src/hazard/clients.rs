@@ -30,14 +30,16 @@ pub(super) async fn crash(stage: &Stage) -> Result<Verdict> {
     wait_for_the_dead(stage).await
 }
 
-/// A free lock is one command there; what takes over from somebody who is late are more. Says which is the last of them.
+/// A free lock is one command there; what takes over from somebody who is late are more. Says which
+/// is the last of them.
 async fn leave_one_that_is_over(stage: &Stage) -> Result<usize> {
     stage.holder("Z").await?.die();
     stage.outlast().await?;
     Ok(if stage.about.name == "del-stale" { 4 } else { 3 })
 }
 
-/// Its commands go out together, and what arrived before it died is on some nodes: here on two of five.
+/// Its commands go out together, and what arrived before it died is on some nodes: here on two of
+/// five.
 async fn leave_by_hand(stage: &Stage) -> Result<()> {
     for index in 0..MAJORITY - 1 {
         stage.set_key(index, "A, who is dead").await?;
@@ -160,7 +162,8 @@ pub(super) async fn clocks_differ(stage: &Stage) -> Result<Verdict> {
     Ok(stage.judge(&holder, &fast, taken, "B is denied"))
 }
 
-/// A holder is paused between its last look at the lock and its write, for longer than its lock lasts.
+/// A holder is paused between its last look at the lock and its write, for longer than its lock
+/// lasts.
 pub(super) async fn late_write(stage: &Stage) -> Result<Verdict> {
     let (mut second, mut first) = (stage.client("B").await?, stage.holder("A").await?);
     first.stall();

@@ -173,7 +173,8 @@ pub fn named(word: &str) -> Option<&'static Hazard> {
 /// Of five.
 const MAJORITY: usize = 3;
 
-/// For hazards in which a lock has to run out: five nodes live in real time; of one server the time is set.
+/// For hazards in which a lock has to run out: five nodes live in real time; of one server the time
+/// is set.
 fn runs_out(about: &About) -> Needs {
     let ttl = if about.servers == Servers::Five { Duration::from_secs(2) } else { LASTS.ttl };
     Needs { ttl, ..LASTS }

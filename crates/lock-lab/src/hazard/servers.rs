@@ -1,4 +1,5 @@
-//! What goes wrong with servers: their clocks jump, they forget, a replica takes over, or somebody deletes a key there.
+//! What goes wrong with servers: their clocks jump, they forget, a replica takes over, or somebody
+//! deletes a key there.
 
 use quorlock_testkit::Backend;
 use quorlock_testkit::embedded::ClockJump;
@@ -67,7 +68,8 @@ pub(super) async fn restart(stage: &Stage) -> Result<Verdict> {
     Ok(stage.judge(&first, &second, taken, why))
 }
 
-/// Somebody deletes the lock's key, by hand or by a script that tidies up (assumption A4: nobody does).
+/// Somebody deletes the lock's key, by hand or by a script that tidies up (assumption A4: nobody
+/// does).
 pub(super) async fn delete_by_hand(stage: &Stage) -> Result<Verdict> {
     let (mut second, first) = (stage.client("B").await?, stage.holder("A").await?);
     stage.until_spread(enough(stage)).await?;

@@ -1,4 +1,5 @@
-//! What clients do to one another while they wait for one lock: how many commands they send, and whether any of them gets it.
+//! What clients do to one another while they wait for one lock: how many commands they send, and
+//! whether any of them gets it.
 
 use std::time::Duration;
 
@@ -46,7 +47,8 @@ pub(super) async fn herd(stage: &Stage) -> Result<Verdict> {
     Ok(Verdict::Counted(sent, why))
 }
 
-/// What a waiter does between two tries: how many commands one waiter sends in a second, to one server.
+/// What a waiter does between two tries: how many commands one waiter sends in a second, to one
+/// server.
 pub(super) async fn spinning(stage: &Stage) -> Result<Verdict> {
     let (mut waiter, _holder) = (stage.client("B").await?, stage.holder("A").await?);
     waiter.acquire().await?;

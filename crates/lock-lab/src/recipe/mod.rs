@@ -12,7 +12,8 @@ use self::quorlock::Fencing;
 use crate::Result;
 use crate::seat::Seat;
 
-/// One client of a recipe. Every command goes through its [`Seat`], so that an interleaving can be forced between any two.
+/// One client of a recipe. Every command goes through its [`Seat`], so that an interleaving can be
+/// forced between any two.
 pub trait Recipe: Send {
     /// Tries once. The loop around it is [`Waits`].
     fn acquire(&mut self) -> BoxFuture<'_, Result<Answer>>;

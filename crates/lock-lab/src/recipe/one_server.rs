@@ -1,4 +1,5 @@
-//! Recipes 1 to 11: what a client of one server sends to take the lock, and to give it back. All of them are common recipes.
+//! Recipes 1 to 11: what a client of one server sends to take the lock, and to give it back. All of
+//! them are common recipes.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub(super) enum Take {
     SetnxExpire,
     /// The same in one transaction.
     SetnxMulti,
-    /// `SETNX` with a time stamp, `GET` and `GETSET` where it is over. In other forms the comparisons differ a little.
+    /// `SETNX` with a time stamp, `GET` and `GETSET` where it is over. In other forms the
+    /// comparisons differ a little.
     GetSet,
     /// `SETNX` with a time stamp, and `DEL` of a lock that is over.
     DelStale,
@@ -36,11 +38,13 @@ pub(super) enum Take {
 /// The commands that give it back.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Release {
-    /// `DEL`. In one form there is a `GET` before the work, which says nothing about the time of the `DEL` behind it.
+    /// `DEL`. In one form there is a `GET` before the work, which says nothing about the time of
+    /// the `DEL` behind it.
     Del,
     /// `DEL` where `TTL` is not 0.
     TtlDel,
-    /// `DEL` while the client's own clock says that the lock is its own. Some forms do not even look at that.
+    /// `DEL` while the client's own clock says that the lock is its own. Some forms do not even
+    /// look at that.
     DelInTime,
     /// `GET`, a comparison, and `DEL`.
     GetDel,
@@ -97,7 +101,8 @@ impl Client {
         })
     }
 
-    /// A transaction cannot ask what its own first command said, so who has lost sends `EXPIRE` as well.
+    /// A transaction cannot ask what its own first command said, so who has lost sends `EXPIRE` as
+    /// well.
     async fn transaction(&self, first: &[&str]) -> Result<bool> {
         let seat = &self.seat;
         let _: String = seat.ask(&["MULTI"]).await?;
@@ -131,7 +136,8 @@ impl Recipe for Client {
             let (seat, key) = (&self.seat, self.seat.key());
             let deletes = match self.release {
                 Release::Del => true,
-                // -2 and -1 are as true as any number, so this check passes always but for the last half second.
+                // -2 and -1 are as true as any number, so this check passes always but for the last
+                // half second.
                 Release::TtlDel => seat.ask::<i64>(&["TTL", key]).await? != 0,
                 Release::DelInTime => self.over_at >= seat.now(),
                 Release::GetDel => {

@@ -1,5 +1,5 @@
-//! Recipes 12 and 13: the lock of this repository, on five nodes, without and with a fencing token. A client is a thread with a runtime
-//! of its own, so that it can stand still as a whole.
+//! Recipes 12 and 13: the lock of this repository, on five nodes, without and with a fencing token.
+//! A client is a thread with a runtime of its own, so that it can stand still as a whole.
 
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
@@ -151,7 +151,8 @@ async fn acquire(
     }))
 }
 
-/// Nodes that may have forgotten are a denial, with what the library says of them; whatever else is wrong is none.
+/// Nodes that may have forgotten are a denial, with what the library says of them; whatever else is
+/// wrong is none.
 fn answered(got: std::result::Result<Option<Held>, Error>, keep: &Shared) -> Answer {
     match got {
         Ok(None) | Err(Error::Held { .. }) => Answer::Denied(String::new()),

@@ -1,10 +1,13 @@
-//! The two contenders that are written here: `raw`, which all ratios are to, and `floor`, which nobody can be faster than.
+//! The two contenders that are written here: `raw`, which all ratios are to, and `floor`, which
+//! nobody can be faster than.
 //!
-//! `raw` is the shortest correct loop over redis-rs' multiplexed connections. It goes on at the third answer, keeps the rest of the
-//! answers in its hands (a dropped request may never be sent), and neither reconnects nor extends.
+//! `raw` is the shortest correct loop over redis-rs' multiplexed connections. It goes on at the
+//! third answer, keeps the rest of the answers in its hands (a dropped request may never be sent),
+//! and neither reconnects nor extends.
 //!
-//! `floor` is one thread, epoll, five sockets, RESP written by hand. It knows no failures, no waiting and no more than one answer per
-//! line, so it can be timed on healthy nodes and on resources that nobody else wants only.
+//! `floor` is one thread, epoll, five sockets, RESP written by hand. It knows no failures, no
+//! waiting and no more than one answer per line, so it can be timed on healthy nodes and on
+//! resources that nobody else wants only.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -23,7 +26,8 @@ use super::{Client, Contender, Terms, only, pause};
 use crate::Outcome;
 use crate::stats::Tally;
 
-/// Whether one of `nodes` answers decides it: `Some(true)` at the quorum's last yes, `Some(false)` when it is out of reach.
+/// Whether one of `nodes` answers decides it: `Some(true)` at the quorum's last yes, `Some(false)`
+/// when it is out of reach.
 #[derive(Clone, Copy, Debug)]
 struct Count {
     quorum: usize,
@@ -90,7 +94,8 @@ impl Contender for Raw {
 }
 
 impl RawClient {
-    /// Asks every node at once. Returns at the verdict, or with false when nobody is left to answer.
+    /// Asks every node at once. Returns at the verdict, or with false when nobody is left to
+    /// answer.
     async fn ask(&mut self, command: &Cmd, yes: fn(&Value) -> bool) -> bool {
         self.operation += 1;
         let operation = self.operation;
@@ -179,7 +184,8 @@ impl Wire {
         Ok(answer[..size].to_vec())
     }
 
-    /// Writes what there is, in one call as a rule. What the socket does not take stays for the next turn.
+    /// Writes what there is, in one call as a rule. What the socket does not take stays for the
+    /// next turn.
     fn flush(&mut self) -> Outcome {
         while !self.out.is_empty() {
             match self.stream.write(&self.out) {

@@ -46,7 +46,8 @@ impl Name {
         matches!(self, Self::Quorlock | Self::QuorlockFenced)
     }
 
-    /// Whether its acquire is a script, so that a `SET` which a node counts came from inside of that.
+    /// Whether its acquire is a script, so that a `SET` which a node counts came from inside of
+    /// that.
     pub(crate) fn acquires_by_script(self, resources: usize) -> bool {
         self == Self::QuorlockFenced || (resources > 1 && self.takes_many())
     }

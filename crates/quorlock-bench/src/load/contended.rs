@@ -1,4 +1,5 @@
-//! Clients with connections of their own that want one lock: how long until the next one has it, and who gets it how often.
+//! Clients with connections of their own that want one lock: how long until the next one has it,
+//! and who gets it how often.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

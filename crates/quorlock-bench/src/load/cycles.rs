@@ -29,7 +29,8 @@ struct Task<C> {
     client: C,
     number: usize,
     resources: usize,
-    /// A name of its own for each lock: one library leaves keys behind, and would wait for them to expire.
+    /// A name of its own for each lock: one library leaves keys behind, and would wait for them to
+    /// expire.
     turn: u64,
 }
 
@@ -75,7 +76,8 @@ pub(crate) fn names(task: usize, turn: u64, resources: usize) -> Vec<String> {
     (0..resources).map(|resource| format!("bench:{task}:{turn}:{resource}")).collect()
 }
 
-/// Returns when all nodes vote, after one did not: how long from now. Where nobody would see it, never.
+/// Returns when all nodes vote, after one did not: how long from now. Where nobody would see it,
+/// never.
 async fn voting_again<C: Contender>(contender: C, looks: bool) -> Duration {
     let begin = Instant::now();
     let Some(all) = contender.voting().filter(|_| looks) else {
@@ -179,7 +181,8 @@ fn timed(floor: &mut Floor, window: Duration) -> Outcome<Tally> {
 /// Few enough for far nodes, where a window is only a few round trips.
 const AT_LEAST: u64 = 15;
 
-/// The way to the nodes by itself: the median time until the last of a quorum has answered, all asked at once.
+/// The way to the nodes by itself: the median time until the last of a quorum has answered, all
+/// asked at once.
 async fn echo(terms: &Terms, window: Duration) -> Outcome<Duration> {
     let mut connections = Vec::new();
     for url in &terms.urls {

@@ -1,4 +1,5 @@
-//! Many locks held at once, each with its keeper: their memory, and what the keepers cost against extending by hand.
+//! Many locks held at once, each with its keeper: their memory, and what the keepers cost against
+//! extending by hand.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

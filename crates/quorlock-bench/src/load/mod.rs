@@ -1,4 +1,5 @@
-//! The loads, each done by one contender in a process of its own, which ends when the one that started it does.
+//! The loads, each done by one contender in a process of its own, which ends when the one that
+//! started it does.
 
 mod contended;
 mod cycles;
@@ -18,7 +19,8 @@ use crate::stats::Figures;
 /// One kind of load.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Load {
-    /// So many tasks take and give back locks of so many resources of their own, over one set of connections.
+    /// So many tasks take and give back locks of so many resources of their own, over one set of
+    /// connections.
     Cycles { tasks: usize, resources: usize },
     /// So many clients with connections of their own want one lock, and hold it for so long.
     Contended { clients: usize, hold: Duration },

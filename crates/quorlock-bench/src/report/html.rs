@@ -94,8 +94,9 @@ fn case_table(page: &mut String, case: &[Summary]) {
     *page += "</tbody></table></div>";
 }
 
-/// A plot as SVG, drawn by hand: a row for every contender, a dot at the median, a line from the least to the most. The axis is
-/// logarithmic where the values are far apart. Colours come from the page's style.
+/// A plot as SVG, drawn by hand: a row for every contender, a dot at the median, a line from the
+/// least to the most. The axis is logarithmic where the values are far apart. Colours come from the
+/// page's style.
 ///
 /// It shows one figure of the contenders of one case, or of several; nothing where nobody has it.
 pub(crate) fn plot(cases: &[&[Summary]], figure: &str) -> String {

@@ -1,4 +1,5 @@
-//! Rounds made one: the median and the ends of every figure, its ratio to `raw` and to healthy nodes in the same round.
+//! Rounds made one: the median and the ends of every figure, its ratio to `raw` and to healthy
+//! nodes in the same round.
 
 use std::collections::BTreeMap;
 

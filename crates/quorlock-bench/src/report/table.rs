@@ -1,4 +1,5 @@
-//! The table on a terminal: a block for every case, a line for every contender, and figures as people write them.
+//! The table on a terminal: a block for every case, a line for every contender, and figures as
+//! people write them.
 
 use std::fmt::Write;
 

@@ -1,4 +1,5 @@
-//! `model list | check NAME... | all [--long]`: lists the variants, or checks them. What they are is said in the library.
+//! `model list | check NAME... | all [--long]`: lists the variants, or checks them. What they are
+//! is said in the library.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! The variants of what happens to nodes: they forget and come back, or their membership is changed.
+//! The variants of what happens to nodes: they forget and come back, or their membership is
+//! changed.
 
 use super::{BRIEF, PROMPT, Size, THREE, Variant};
 use crate::action::Fault::{Flush, Replace, Restart, RollBack};
@@ -11,7 +12,8 @@ const USED: World = World { joined: Joined::ByStrangers, ..BRIEF };
 /// Nodes that nobody has used.
 const NEW: World = World { is_new: true, ..USED };
 
-/// Those in which a quarantine may count from the start, and those of what else makes a node vote again.
+/// Those in which a quarantine may count from the start, and those of what else makes a node vote
+/// again.
 pub(super) fn quarantines() -> Vec<Variant> {
     [right(), beyond(), wrong()].concat()
 }
@@ -62,8 +64,8 @@ fn right() -> Vec<Variant> {
     ]
 }
 
-/// What is assumed: that a node's process starts after the one before it has ended. The rule makes up for one that did not, not for
-/// more that goes wrong at the same time.
+/// What is assumed: that a node's process starts after the one before it has ended. The rule makes
+/// up for one that did not, not for more that goes wrong at the same time.
 fn beyond() -> Vec<Variant> {
     vec![
         Variant::two_holders(
@@ -133,9 +135,10 @@ fn wrong() -> Vec<Variant> {
     ]
 }
 
-/// Those of a change of membership, which the library does not have. Each but the first is broken. Rules that mend them were tried (extends that are checked, proofs for empty nodes, counters
-/// that are carried over) and are not here: each led to another trace, and all of them together were never checked to the
-/// end with what can go wrong.
+/// Those of a change of membership, which the library does not have. Each but the first is broken.
+/// Rules that mend them were tried (extends that are checked, proofs for empty nodes, counters that
+/// are carried over) and are not here: each led to another trace, and all of them together were
+/// never checked to the end with what can go wrong.
 pub(super) fn changes() -> Vec<Variant> {
     const FOUR: NodeSet = NodeSet::of(&[1, 2, 3, 4]);
     const OTHER_THREE: NodeSet = NodeSet::of(&[1, 2, 4]);

@@ -24,10 +24,11 @@ pub(super) struct Keyspace {
 /// One lock key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// The value: the token of the client that holds the lock, the [`Readers`] as text, or until when no new
-    /// reader is let in.
+    /// The value: the token of the client that holds the lock, the [`Readers`] as text, or until
+    /// when no new reader is let in.
     pub(super) token: Arc<str>,
-    /// The expiry, in milliseconds on the clock of the node. As on a server, the key still exists at that very moment.
+    /// The expiry, in milliseconds on the clock of the node. As on a server, the key still exists
+    /// at that very moment.
     pub(super) expires_at: i64,
 }
 
@@ -106,7 +107,8 @@ impl Keyspace {
         }
     }
 
-    /// Frees the memory of all keys and counters that have expired at `now`. Requests do this only for their own keys.
+    /// Frees the memory of all keys and counters that have expired at `now`. Requests do this only
+    /// for their own keys.
     pub(super) fn sweep(&mut self, now: i64) {
         self.keys.retain(|_, entry| now <= entry.expires_at);
         self.counters.retain(|_, counter| now <= counter.expires_at);
@@ -120,8 +122,9 @@ impl Keyspace {
         let counters_until = now + DAY_MS.max(2 * ttl);
         let reply = match (verb, fence) {
             (Verb::Acquire, Some(Fence::Count(least))) => {
-                // The proposed time counts if it is at most a day ahead of the clock of the node, or a minute ahead of
-                // the last token. The clock is read in whole seconds, as in the script.
+                // The proposed time counts if it is at most a day ahead of the clock of the node,
+                // or a minute ahead of the last token. The clock is read in whole seconds, as in
+                // the script.
                 let counters = keys.iter().filter_map(|key| self.counters.get(key));
                 let before = counters.map(|counter| counter.number).max().unwrap_or_default();
                 let most = (now.div_euclid(1000) + DAY_MS / 1000) * 1_000_000;
@@ -388,7 +391,8 @@ impl Keyspace {
     }
 }
 
-/// The reply to a request that has given up `deleted` keys; `others`: the values of those that other clients have.
+/// The reply to a request that has given up `deleted` keys; `others`: the values of those that
+/// other clients have.
 pub(super) fn released(verb: Verb, deleted: usize, others: &[Arc<str>]) -> Reply {
     match others {
         [first, ..] if verb == Verb::Undo && deleted == 0 => {
@@ -406,7 +410,8 @@ pub(super) struct Readers {
 }
 
 impl Readers {
-    /// Reads the value of a key; `None` if one client holds it alone. Also the table of many readers, in which lines are empty.
+    /// Reads the value of a key; `None` if one client holds it alone. Also the table of many
+    /// readers, in which lines are empty.
     pub(super) fn parse(value: &str, now: i64) -> Option<Self> {
         let lines = value.strip_prefix(NOBODY)?.split('\n');
         let reader = |line: &str| {

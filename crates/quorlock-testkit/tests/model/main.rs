@@ -92,7 +92,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 /// Where the clock of the node begins, in microseconds.
 const BEGIN: i64 = 1_700_000_000_000_000;
-/// A number that a node still takes for a time of day, until its clock is moved back a little; and one that it does not.
+/// A number that a node still takes for a time of day, until its clock is moved back a little; and
+/// one that it does not.
 const AHEAD: u64 = (BEGIN as u64) + 86_400_000_000;
 const TOO_FAR_AHEAD: u64 = AHEAD + 1_000_000;
 /// The last one that it takes behind the first, and the one after that.
@@ -144,8 +145,8 @@ impl Pair {
         self.now_us += us;
     }
 
-    /// When a server lets go of what has expired is its own affair, and shows where its clock goes back: a key that is
-    /// still in memory lives again. Both let go now.
+    /// When a server lets go of what has expired is its own affair, and shows where its clock goes
+    /// back: a key that is still in memory lives again. Both let go now.
     fn sweep(&mut self) {
         for key in KEYS {
             drop(self.run(&["GET", key]));
@@ -369,7 +370,8 @@ proptest! {
     }
 }
 
-/// The moments at which expiry and the rule "only ever longer" could be off by one, each on its own.
+/// The moments at which expiry and the rule "only ever longer" could be off by one, each on its
+/// own.
 #[test]
 fn the_model_agrees_with_the_scripts_at_every_boundary() {
     let key = vec![name("a")];

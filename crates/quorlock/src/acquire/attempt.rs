@@ -32,12 +32,13 @@ use crate::wait::Waiter;
 use crate::wait::readers::Bar;
 use crate::wait::timing::WaitLimit;
 
-/// Only the client that wrote a node's membership record can have its quarantine count from the start of the server. It does so
-/// within this time if at all, and all other clients wait that long.
+/// Only the client that wrote a node's membership record can have its quarantine count from the
+/// start of the server. It does so within this time if at all, and all other clients wait that
+/// long.
 const DECIDED_WITHIN: Duration = Duration::from_millis(500);
 
-/// How often the round is repeated after membership records may have changed. Once is enough, unless other databases of the
-/// servers are flushed as fast as locks are taken.
+/// How often the round is repeated after membership records may have changed. Once is enough,
+/// unless other databases of the servers are flushed as fast as locks are taken.
 const MAX_REPEATS: usize = 8;
 
 impl Client {
@@ -56,9 +57,10 @@ impl Client {
         }
     }
 
-    /// Sends the request to every node, and again if a failure was over at once. Each time has a new token (H1, late release).
-    // Not an `async fn`, whose future would hold its arguments twice.
-    // The future of a lock is kept small, and its rare parts are boxed: allocators are fast only up to some size.
+    /// Sends the request to every node, and again if a failure was over at once. Each time has a
+    /// new token (H1, late release).
+    // Not an `async fn`, whose future would hold its arguments twice. The future of a lock is kept
+    // small, and its rare parts are boxed: allocators are fast only up to some size.
     pub(crate) fn attempt_alone(
         &self,
         params: &LockParams,
@@ -96,7 +98,8 @@ impl Client {
         let once = saturating_add(started, params.terms.time_limit);
         let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(once));
         let is_connected = self.connect(self.needed(params), end).await;
-        // Without connections there are no replies to wait for, and the attempt only collects the reasons.
+        // Without connections there are no replies to wait for, and the attempt only collects the
+        // reasons.
         let time_limit = if is_connected { params.terms.time_limit } else { Duration::ZERO };
         // The validity counts from now, so that connecting does not shorten it.
         let mut attempted = self.attempt(params, time_limit, self.nodes.clock.now()).await;
@@ -109,8 +112,8 @@ impl Client {
         attempted
     }
 
-    /// Waits until `needed` nodes are connected and may grant locks, or every first attempt to connect has ended. `false` if
-    /// `end` came first.
+    /// Waits until `needed` nodes are connected and may grant locks, or every first attempt to
+    /// connect has ended. `false` if `end` came first.
     pub(crate) async fn connect(&self, needed: usize, end: Option<Instant>) -> bool {
         if self.nodes.are_settled() {
             return true;
@@ -226,8 +229,8 @@ impl Client {
         }
     }
 
-    /// Whether another attempt is of no use within the limit of the call: too many nodes are misconfigured, or their quarantine
-    /// lasts longer.
+    /// Whether another attempt is of no use within the limit of the call: too many nodes are
+    /// misconfigured, or their quarantine lasts longer.
     pub(crate) fn is_hopeless(
         &self,
         params: &LockParams,
@@ -253,7 +256,8 @@ impl Client {
         quarantine_left(&self.standings(), self.needed(params))
     }
 
-    /// After a denied attempt: the error, if a key without expiry is what denied it, as far as that is known by `end`.
+    /// After a denied attempt: the error, if a key without expiry is what denied it, as far as that
+    /// is known by `end`.
     pub(crate) async fn non_lock_key(
         &self,
         params: &LockParams,
@@ -308,7 +312,8 @@ impl Client {
         }
     }
 
-    /// Waits until `count` nodes are connected, or every first attempt to connect has ended, and ends quarantines that may end.
+    /// Waits until `count` nodes are connected, or every first attempt to connect has ended, and
+    /// ends quarantines that may end.
     pub(crate) async fn connect_eligible(&self, count: usize) {
         let last = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
         self.nodes.connect(count).await;
@@ -316,8 +321,8 @@ impl Client {
         self.count_from_start(count.min(self.nodes.quorum()), end).await;
     }
 
-    /// Lets quarantines count from the start of the servers if no client could acquire a lock otherwise. `true` if `needed` nodes
-    /// may grant locks by `end`.
+    /// Lets quarantines count from the start of the servers if no client could acquire a lock
+    /// otherwise. `true` if `needed` nodes may grant locks by `end`.
     ///
     /// # Cancel safety
     ///
@@ -351,7 +356,8 @@ impl Client {
         }
     }
 
-    /// Whether the client that wrote the membership record may still be about to end this quarantine.
+    /// Whether the client that wrote the membership record may still be about to end this
+    /// quarantine.
     fn may_end_early(&self, node: &Standing) -> bool {
         let decided = self.settings.max_ttl.saturating_sub(DECIDED_WITHIN);
         matches!(node, Standing::Quarantined { ends_in } if *ends_in > decided)
@@ -361,7 +367,8 @@ impl Client {
         self.nodes.list.iter().map(|node| node.standing()).collect()
     }
 
-    /// Repeats the round by `end`, if nodes that did not grant the lock may do so now. Else returns `failure`.
+    /// Repeats the round by `end`, if nodes that did not grant the lock may do so now. Else returns
+    /// `failure`.
     pub(crate) async fn repeat(
         &self,
         params: &LockParams,
@@ -379,8 +386,9 @@ impl Client {
         }
     }
 
-    /// Whether nodes that may grant locks refused this one, since their membership records may have changed. A server notifies
-    /// of every flush and of every change of a key with that name, whichever of its databases it is in.
+    /// Whether nodes that may grant locks refused this one, since their membership records may have
+    /// changed. A server notifies of every flush and of every change of a key with that name,
+    /// whichever of its databases it is in.
     fn is_for_changed_record(&self, failure: &AcquireFailure) -> bool {
         let AcquireFailure::NoQuorum(failures) = failure else { return false };
         failures.iter().any(|failure| {
@@ -434,8 +442,8 @@ impl Client {
         self.repeat_once(params, end).await
     }
 
-    /// Repeats the round if enough nodes can be connected again: servers end idle connections, and a process that was frozen
-    /// finds all of its connections ended.
+    /// Repeats the round if enough nodes can be connected again: servers end idle connections, and
+    /// a process that was frozen finds all of its connections ended.
     async fn repeat_after_reconnect(
         &self,
         params: &LockParams,
@@ -447,7 +455,8 @@ impl Client {
             return Err(failure);
         }
         match self.repeat_once(params, end).await {
-            // The first failures name the cause. The second ones may only say that a node is down since.
+            // The first failures name the cause. The second ones may only say that a node is down
+            // since.
             Err(AcquireFailure::NoQuorum(_)) => Err(failure),
             outcome => outcome,
         }

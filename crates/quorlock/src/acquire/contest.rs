@@ -22,16 +22,18 @@ use crate::runtime::clock::saturating_add;
 use crate::settings::NO_QUORUM_LIMIT;
 use crate::wait::timing::slot;
 
-/// Within how many replies the second attempt is made. Twice as many for each further one, up to `MOST_DOUBLINGS` times: that leaves
-/// one client in front of some hundred.
+/// Within how many replies the second attempt is made. Twice as many for each further one, up to
+/// `MOST_DOUBLINGS` times: that leaves one client in front of some hundred.
 const FIRST_SPREAD: u32 = 4;
 const MOST_DOUBLINGS: u32 = 5;
 
-/// For how many replies a node is waited for whose answer may say that another client holds the lock.
+/// For how many replies a node is waited for whose answer may say that another client holds the
+/// lock.
 const PATIENCE: u32 = 8;
 
-/// How long the keys of an attempt that is still undecided stay, mostly: the longest time limit by default. Those that are there for
-/// longer, on so many nodes that nobody can get the lock, are waited for no longer.
+/// How long the keys of an attempt that is still undecided stay, mostly: the longest time limit by
+/// default. Those that are there for longer, on so many nodes that nobody can get the lock, are
+/// waited for no longer.
 const LONGEST_ATTEMPT: Duration = Duration::from_millis(500);
 
 /// What a client does next.
@@ -80,15 +82,16 @@ impl Backoff {
     }
 }
 
-/// Within how long the next attempt is made. `before`: how many attempts were decided by nobody. `left`: how long attempts are made at
-/// most. Where a reply was lost, the others would add up to a minute.
+/// Within how long the next attempt is made. `before`: how many attempts were decided by nobody.
+/// `left`: how long attempts are made at most. Where a reply was lost, the others would add up to a
+/// minute.
 fn spread(reply: Duration, before: u32, left: Duration) -> Duration {
     reply.saturating_mul(FIRST_SPREAD << before.min(MOST_DOUBLINGS)).min(left)
 }
 
 impl Client {
-    /// After an attempt that was denied: `None` once another client holds the lock, or has all but got it. Attempts again as long as
-    /// nobody does.
+    /// After an attempt that was denied: `None` once another client holds the lock, or has all but
+    /// got it. Attempts again as long as nobody does.
     pub(crate) async fn contest(
         self: &Arc<Self>,
         params: &LockParams,
@@ -123,8 +126,9 @@ impl Client {
         Err(self.error(params, AcquireFailure::NoQuorum(failures), Duration::ZERO))
     }
 
-    /// Waits after a denied attempt until the next one is due. Returns one more look, which has just been sent; `None` if another client
-    /// holds the lock, or nobody can get it. `end`: until when attempts are made.
+    /// Waits after a denied attempt until the next one is due. Returns one more look, which has
+    /// just been sent; `None` if another client holds the lock, or nobody can get it. `end`: until
+    /// when attempts are made.
     async fn await_turn(
         &self,
         params: &LockParams,
@@ -166,7 +170,8 @@ impl Client {
         }
     }
 
-    /// How long to wait for replies of nodes that may be frozen. `took`: the time of a round that they have decided.
+    /// How long to wait for replies of nodes that may be frozen. `took`: the time of a round that
+    /// they have decided.
     pub(crate) fn patience(&self, took: Option<Duration>, time_limit: Duration) -> Duration {
         match took.unwrap_or_else(|| self.round_trip.average()) {
             Duration::ZERO => time_limit,
@@ -190,7 +195,8 @@ impl Client {
 /// The replies that have come.
 pub(crate) struct Survey<'a> {
     nodes: &'a Nodes,
-    /// The votes on whether the lock can be had at all: a key without expiry, which is no lock, denies it for good.
+    /// The votes on whether the lock can be had at all: a key without expiry, which is no lock,
+    /// denies it for good.
     ballot: Ballot,
     /// The other clients, each with the number of nodes where it has a key.
     holders: Vec<(Vec<u8>, usize)>,
@@ -203,7 +209,8 @@ pub(crate) struct Survey<'a> {
 }
 
 impl<'a> Survey<'a> {
-    /// Takes the replies to an `undo` until they are `enough`, or until `end`. `needed`: how many nodes have to grant the lock.
+    /// Takes the replies to an `undo` until they are `enough`, or until `end`. `needed`: how many
+    /// nodes have to grant the lock.
     pub(crate) async fn take(
         nodes: &'a Nodes,
         needed: usize,
@@ -259,7 +266,8 @@ impl<'a> Survey<'a> {
 
     /// # Errors
     ///
-    /// Those of the nodes that hold a key without expiry, if they are so many that no client can acquire the lock.
+    /// Those of the nodes that hold a key without expiry, if they are so many that no client can
+    /// acquire the lock.
     pub(crate) fn unless_foreign(self) -> Result<Self, Vec<NodeError>> {
         if self.ballot.tally.is_denied_for_good() {
             Err(self.ballot.errors(self.nodes, self.end))
@@ -268,7 +276,8 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether one client has a quorum of nodes: it holds the lock, or is about to learn that it does.
+    /// Whether one client has a quorum of nodes: it holds the lock, or is about to learn that it
+    /// does.
     pub(crate) fn is_held(&self) -> bool {
         self.most() >= self.nodes.quorum()
     }
@@ -370,7 +379,8 @@ mod tests {
             Reply::Occupied { by: vec![holder], is_foreign }
         }
 
-        /// What is said of five nodes, one after the other and 1 ms apart, of which all deny an attempt; `None`: no reply.
+        /// What is said of five nodes, one after the other and 1 ms apart, of which all deny an
+        /// attempt; `None`: no reply.
         async fn survey<T>(
             replies: [Option<Reply>; 5],
             read: impl Fn(Result<Survey<'_>, usize>) -> T,

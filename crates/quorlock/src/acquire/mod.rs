@@ -37,7 +37,8 @@ const REPORT_ROUND_TRIPS: u32 = 2;
 #[derive(Clone, Debug)]
 pub(crate) struct LockParams {
     pub(crate) terms: Terms,
-    /// The locks of which one will do, if there is a choice. Then `terms` has the keys of all of them.
+    /// The locks of which one will do, if there is a choice. Then `terms` has the keys of all of
+    /// them.
     pub(crate) choice: Option<Box<[Keys]>>,
     pub(crate) wait_for: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
@@ -63,12 +64,14 @@ struct Waiting<'a> {
 impl Client {
     /// Acquires a lock, and waits for it while another client holds it.
     ///
-    /// The first attempt stands outside of the loop, so that a free lock sets up nothing for waiting.
+    /// The first attempt stands outside of the loop, so that a free lock sets up nothing for
+    /// waiting.
     pub(crate) async fn lock(self: &Arc<Self>, params: &LockParams) -> Result<Guard, Error> {
         let started = self.nodes.clock.now();
         self.check_open()?;
         let limit = WaitLimit::new(started, params.wait_for);
-        // Read before the first attempt: on a new handle, the average would be that one slow attempt.
+        // Read before the first attempt: on a new handle, the average would be that one slow
+        // attempt.
         let round_trip = self.round_trip.average();
         let is_reader = params.terms.access == Access::Shared;
         let is_contended =
@@ -83,7 +86,8 @@ impl Client {
         let first = if self.nodes.are_settled() {
             self.attempt(asked, asked.terms.time_limit, started).await
         } else {
-            // Boxed: only the first few locks of a handle wait for connections, and the future of all others stays small.
+            // Boxed: only the first few locks of a handle wait for connections, and the future of
+            // all others stays small.
             Box::pin(self.connect_and_attempt(asked, started)).await
         };
         match first {
@@ -98,22 +102,24 @@ impl Client {
         }
     }
 
-    /// Notes for the queue of the lock that this handle has had its turn. Readers stand in no queue.
+    /// Notes for the queue of the lock that this handle has had its turn. Readers stand in no
+    /// queue.
     fn note_acquired(&self, params: &LockParams) {
         if params.terms.access == Access::Exclusive {
             self.queues.acquired(&params.terms.keys, || self.nodes.clock.now());
         }
     }
 
-    /// Whether the limit leaves time for a turn in the queue. A call with less sends its one request at once.
+    /// Whether the limit leaves time for a turn in the queue. A call with less sends its one
+    /// request at once.
     fn has_time_to_queue(&self, params: &LockParams, round_trip: Duration) -> bool {
         let reserve = self.settings.retry.delays(round_trip, &self.entropy).shortest();
         let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));
         params.wait_for.is_none_or(|limit| limit > least)
     }
 
-    /// Waits and attempts in turn until the lock is held or the limit is over. `first`: why the first attempt failed; `None`
-    /// where other calls were waiting, so that there was none.
+    /// Waits and attempts in turn until the lock is held or the limit is over. `first`: why the
+    /// first attempt failed; `None` where other calls were waiting, so that there was none.
     async fn wait_and_retry(
         self: &Arc<Self>,
         params: &LockParams,
@@ -193,8 +199,9 @@ impl Client {
         Ok(())
     }
 
-    /// Waits until the caller's limit is over (`end`), and returns the error of the call that began at `started`. If the lock was denied
-    /// although no client holds it, others ask for it at the same moment: then it is decided first who gets it.
+    /// Waits until the caller's limit is over (`end`), and returns the error of the call that began
+    /// at `started`. If the lock was denied although no client holds it, others ask for it at the
+    /// same moment: then it is decided first who gets it.
     async fn time_out(
         self: &Arc<Self>,
         params: &LockParams,
@@ -265,7 +272,8 @@ impl Client {
         }
     }
 
-    /// The request for one of the locks that the call can choose from: for `preferred`, or any. `None` where there is no choice.
+    /// The request for one of the locks that the call can choose from: for `preferred`, or any.
+    /// `None` where there is no choice.
     pub(crate) fn choose(
         &self,
         params: &LockParams,
@@ -278,14 +286,15 @@ impl Client {
         Some(Box::new(LockParams { terms, choice: None, wait_for, max_hold, auto_extend }))
     }
 
-    /// The lock that this handle asks for first: always the same one, and mostly not that of another handle. So a free lock takes
-    /// one round trip, however many there are.
+    /// The lock that this handle asks for first: always the same one, and mostly not that of
+    /// another handle. So a free lock takes one round trip, however many there are.
     pub(crate) fn usual_choice(&self, params: &LockParams) -> Option<usize> {
         let count = u128::try_from(params.choice.as_deref()?.len()).ok()?;
         usize::try_from(self.id.as_u128().checked_rem(count)?).ok()
     }
 
-    /// Acquires one of the locks if one is free. Asks for the usual one, and then for those that no client holds.
+    /// Acquires one of the locks if one is free. Asks for the usual one, and then for those that no
+    /// client holds.
     pub(crate) async fn try_any(
         self: &Arc<Self>,
         params: &LockParams,

@@ -35,7 +35,8 @@ pub(crate) enum AcquireFailure {
     Denied {
         /// How long the replies took, if they decided it and not the time limit.
         took: Option<Duration>,
-        /// The deletion of the keys (step 5), under way: its replies say what is there instead of the lock.
+        /// The deletion of the keys (step 5), under way: its replies say what is there instead of
+        /// the lock.
         undo: Option<Broadcast>,
         /// For how long no new reader is let in, where a reader was denied for that.
         held_back: Option<Duration>,
@@ -51,8 +52,8 @@ pub(crate) enum AcquireFailure {
     },
 }
 
-/// Sends one request to every node and returns as soon as the replies decide. Unless the lock is acquired, what was set is
-/// deleted in the background, also when the future is dropped.
+/// Sends one request to every node and returns as soon as the replies decide. Unless the lock is
+/// acquired, what was set is deleted in the background, also when the future is dropped.
 ///
 /// `start` (step 1) is read before this is called, with no await in between.
 // Not an `async fn`, whose future would hold its arguments twice.
@@ -169,8 +170,8 @@ impl Attempt<'_> {
     }
 }
 
-/// Step 5: deletes the keys on every node that has or may have set them. Armed before the first request is sent, so that an
-/// attempt that is dropped at any await leaves nothing behind.
+/// Step 5: deletes the keys on every node that has or may have set them. Armed before the first
+/// request is sent, so that an attempt that is dropped at any await leaves nothing behind.
 struct Undo<'a> {
     nodes: &'a Arc<Nodes>,
     terms: &'a Terms,
@@ -193,7 +194,8 @@ impl<'a> Undo<'a> {
         std::mem::replace(&mut self.touched, NodeSet::EMPTY)
     }
 
-    /// Retires the token, so that no key is set to it any more, and puts the request to delete onto the queue of each node.
+    /// Retires the token, so that no key is set to it any more, and puts the request to delete onto
+    /// the queue of each node.
     fn send(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
         self.token.retire();
@@ -213,7 +215,8 @@ impl Drop for Undo<'_> {
 }
 
 impl AcquireFailure {
-    /// The state of a call that has sent no request yet, since other calls of its handle were waiting.
+    /// The state of a call that has sent no request yet, since other calls of its handle were
+    /// waiting.
     pub(crate) const UNKNOWN_HOLDER: Self =
         Self::Denied { took: None, undo: None, held_back: None, by: None };
 
@@ -246,8 +249,9 @@ impl AcquireFailure {
         matches!(self, Self::NoQuorum(failures) if leave_no_quorum(failures, needed, nodes.len()))
     }
 
-    /// Whether the failure of the attempt before this one is the better reason to report: this one had less than its time limit,
-    /// and has found out nothing new. `is_untried`: there was no attempt before, since other calls were waiting.
+    /// Whether the failure of the attempt before this one is the better reason to report: this one
+    /// had less than its time limit, and has found out nothing new. `is_untried`: there was no
+    /// attempt before, since other calls were waiting.
     pub(crate) fn is_less_informative(&self, is_untried: bool) -> bool {
         let Self::NoQuorum(failures) = self else { return false };
         let is_expected = |failure: &NodeError| {
@@ -278,10 +282,11 @@ impl Raising<'_> {
         (is_below && ballot.tally.verdict() == Verdict::Won).then_some(highest)
     }
 
-    /// Lets the nodes with lower counters raise them, until enough counters equal the token or the time limit is over, and no longer than until `latest`.
+    /// Lets the nodes with lower counters raise them, until enough counters equal the token or the
+    /// time limit is over, and no longer than until `latest`.
     ///
-    /// Grants of the first request that arrive late count as well. A node with a higher counter does not: it may have granted
-    /// the lock to a later holder.
+    /// Grants of the first request that arrive late count as well. A node with a higher counter
+    /// does not: it may have granted the lock to a later holder.
     pub(crate) async fn certify(
         self,
         highest: FencingToken,

@@ -37,7 +37,8 @@ impl Client {
         } else {
             (validity.zero(), AutoExtend::OneTtl)
         };
-        // Even a lease at the end of its maximum hold time needs a quorum: that another process held it proves nothing here.
+        // Even a lease at the end of its maximum hold time needs a quorum: that another process
+        // held it proves nothing here.
         if let Err(error) = held.extend_on_quorum(validity).await {
             if matches!(error, Error::Lost { .. }) {
                 // Some nodes may just have extended it, and no process will resume it any more.
@@ -67,10 +68,12 @@ impl Client {
         let validity = terms.validity;
         let (now, wall) = (nodes.clock.now(), nodes.clock.wall());
         let left = |until: SystemTime| until.duration_since(wall).unwrap_or_default();
-        // As much as was left when it was written: the time of day may have been set since, or differ between the machines.
+        // As much as was left when it was written: the time of day may have been set since, or
+        // differ between the machines.
         let free_in = lease.free_in.or_else(|| lease.free_at.map(left));
         terms.hold_at_least = free_in.unwrap_or_default().min(lease.lasts);
-        // The wall clocks of two machines may differ, but no lease is valid for longer than its TTL allows.
+        // The wall clocks of two machines may differ, but no lease is valid for longer than its TTL
+        // allows.
         let until = saturating_add(now, left(lease.until).min(validity.length()));
         let acquired = Acquired::continued(&lease.token, now, until, nodes.all());
         let acquired = Acquired { fencing: lease.fencing, ..acquired };

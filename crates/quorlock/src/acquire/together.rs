@@ -1,7 +1,9 @@
-//! How tasks of one handle read together: each joins the lease that the handle has, or the attempt that is under way.
+//! How tasks of one handle read together: each joins the lease that the handle has, or the attempt
+//! that is under way.
 //!
-//! A lease takes no more tasks once the first of them has left it, and only while it is young. Then the next task asks the nodes again,
-//! which refuse while a writer waits. So a writer waits for two reads at most: for those that were in, and for those that joined them.
+//! A lease takes no more tasks once the first of them has left it, and only while it is young. Then
+//! the next task asks the nodes again, which refuse while a writer waits. So a writer waits for two
+//! reads at most: for those that were in, and for those that joined them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +20,8 @@ use crate::runtime::clock::saturating_add;
 use crate::wait::readers::Reader;
 use crate::wait::timing::Timing;
 
-/// A task that joins a lease may lose this part of its `max_hold`, which counts from when the lease was acquired.
+/// A task that joins a lease may lose this part of its `max_hold`, which counts from when the lease
+/// was acquired.
 const OF_MAX_HOLD: u32 = 20;
 
 /// What a task finds that wants to read.
@@ -158,8 +161,8 @@ impl Client {
         Some(self.share(held))
     }
 
-    /// Waits until the next attempt to read makes sense, together with the other tasks that wait for that. The arguments are those
-    /// of [`Reader::wait`].
+    /// Waits until the next attempt to read makes sense, together with the other tasks that wait
+    /// for that. The arguments are those of [`Reader::wait`].
     pub(crate) async fn wait_together(
         self: &Arc<Self>,
         params: &LockParams,

@@ -30,8 +30,8 @@ use crate::standing::Standing;
 
 /// An async handle, request or guard whose calls block the thread.
 ///
-/// It has a name for each `T`, where its methods are listed: [`Redlock`](BlockingRedlock), [`Guard`](BlockingGuard) and the others
-/// of this module.
+/// It has a name for each `T`, where its methods are listed: [`Redlock`](BlockingRedlock),
+/// [`Guard`](BlockingGuard) and the others of this module.
 #[must_use = "a lock is given back as soon as its guard is dropped, by `let _ = ..` at once: write `let guard = ..`; a request does nothing until `acquire` or `run`"]
 #[derive(Clone)]
 pub struct Blocking<T> {
@@ -41,18 +41,21 @@ pub struct Blocking<T> {
 
 /// A distributed lock client whose calls block the thread. Made by [`Builder::build_blocking`].
 ///
-/// Build one for the whole program and clone it. Its calls work on every thread, also inside of a tokio runtime, where they block
-/// the tasks of that thread like any blocking call. One thread serves all connections and renews all locks; it ends with the last
-/// handle and guard, when every release has been sent.
+/// Build one for the whole program and clone it. Its calls work on every thread, also inside of a
+/// tokio runtime, where they block the tasks of that thread like any blocking call. One thread
+/// serves all connections and renews all locks; it ends with the last handle and guard, when every
+/// release has been sent.
 ///
-/// It dereferences to the [async handle](Redlock) on the same connections, for `id`, `nodes` and `has_quorum`, and for programs that
-/// are async in part. A process that forks has to build its handles after the fork ([`Error::Forked`]).
+/// It dereferences to the [async handle](Redlock) on the same connections, for `id`, `nodes` and
+/// `has_quorum`, and for programs that are async in part. A process that forks has to build its
+/// handles after the fork ([`Error::Forked`]).
 pub type BlockingRedlock = Blocking<Redlock>;
 
 /// A held lock, released when it is dropped. The lock is renewed while your thread works.
 ///
-/// Nothing can stop a thread that works, so check [`is_valid`](Guard::is_valid) between the parts of long work. It dereferences to
-/// the [async guard](Guard), which has that method and others that do not wait.
+/// Nothing can stop a thread that works, so check [`is_valid`](Guard::is_valid) between the parts
+/// of long work. It dereferences to the [async guard](Guard), which has that method and others that
+/// do not wait.
 ///
 /// # Examples
 ///
@@ -70,22 +73,26 @@ pub type BlockingRedlock = Blocking<Redlock>;
 /// ```
 pub type BlockingGuard = Blocking<Guard>;
 
-/// A lock that is held for reading, released when it is dropped. It dereferences to the [async guard](ReadGuard), for the methods
-/// that do not wait.
+/// A lock that is held for reading, released when it is dropped. It dereferences to the [async
+/// guard](ReadGuard), for the methods that do not wait.
 pub type BlockingReadGuard = Blocking<ReadGuard>;
 
-/// A request for a lock that waits while another client holds it. Made by `lock`, sent by [`acquire`](BlockingLockRequest#method.acquire) or
-/// [`run`](BlockingLockRequest#method.run).
+/// A request for a lock that waits while another client holds it. Made by `lock`, sent by
+/// [`acquire`](BlockingLockRequest#method.acquire) or [`run`](BlockingLockRequest#method.run).
 pub type BlockingLockRequest = Blocking<LockRequest>;
 
-/// A request for a lock that does not wait. Made by `try_lock`, sent by [`acquire`](BlockingTryLockRequest#method.acquire) or [`run`](BlockingTryLockRequest#method.run).
+/// A request for a lock that does not wait. Made by `try_lock`, sent by
+/// [`acquire`](BlockingTryLockRequest#method.acquire) or
+/// [`run`](BlockingTryLockRequest#method.run).
 pub type BlockingTryLockRequest = Blocking<TryLockRequest>;
 
-/// A request to read that waits while another client holds the lock alone. Made by `read`, sent by [`acquire`](BlockingReadRequest#method.acquire) or
-/// [`run`](BlockingReadRequest#method.run).
+/// A request to read that waits while another client holds the lock alone. Made by `read`, sent by
+/// [`acquire`](BlockingReadRequest#method.acquire) or [`run`](BlockingReadRequest#method.run).
 pub type BlockingReadRequest = Blocking<ReadRequest>;
 
-/// A request to read that does not wait. Made by `try_read`, sent by [`acquire`](BlockingTryReadRequest#method.acquire) or [`run`](BlockingTryReadRequest#method.run).
+/// A request to read that does not wait. Made by `try_read`, sent by
+/// [`acquire`](BlockingTryReadRequest#method.acquire) or
+/// [`run`](BlockingTryReadRequest#method.run).
 pub type BlockingTryReadRequest = Blocking<TryReadRequest>;
 
 /// Waits for a call of the async interface.
@@ -126,11 +133,13 @@ impl<T: Fenceable> Fenceable for Blocking<T> {
 }
 
 impl Builder {
-    /// Checks every setting and creates a handle for code that is not async, with a thread for its connections.
+    /// Checks every setting and creates a handle for code that is not async, with a thread for its
+    /// connections.
     ///
     /// # Errors
     ///
-    /// The errors of [`build`](Self::build); [`Error::NoThread`] if the operating system starts no thread.
+    /// The errors of [`build`](Self::build); [`Error::NoThread`] if the operating system starts no
+    /// thread.
     ///
     /// # Examples
     ///
@@ -151,8 +160,9 @@ impl Builder {
 }
 
 impl BlockingRedlock {
-    /// Requests a lock on one or several names, and waits while another client holds it. Configure the request by chaining, then
-    /// call [`acquire`](BlockingLockRequest::acquire) or [`run`](BlockingLockRequest::run). See [`Redlock::lock`].
+    /// Requests a lock on one or several names, and waits while another client holds it. Configure
+    /// the request by chaining, then call [`acquire`](BlockingLockRequest::acquire) or
+    /// [`run`](BlockingLockRequest::run). See [`Redlock::lock`].
     pub fn lock(&self, resources: impl Into<Resources>) -> BlockingLockRequest {
         self.with(self.plain.lock(resources))
     }
@@ -162,7 +172,8 @@ impl BlockingRedlock {
         self.with(self.plain.try_lock(resources))
     }
 
-    /// Requests one of several locks, and waits while all of them are held. See [`Redlock::any_of`].
+    /// Requests one of several locks, and waits while all of them are held. See
+    /// [`Redlock::any_of`].
     pub fn any_of(
         &self,
         locks: impl IntoIterator<Item = impl Into<Resources>>,
@@ -178,7 +189,8 @@ impl BlockingRedlock {
         self.with(self.plain.try_any_of(locks))
     }
 
-    /// Requests a lock for reading, and waits while another client holds it alone. See [`Redlock::read`].
+    /// Requests a lock for reading, and waits while another client holds it alone. See
+    /// [`Redlock::read`].
     pub fn read(&self, resources: impl Into<Resources>) -> BlockingReadRequest {
         self.with(self.plain.read(resources))
     }
@@ -188,17 +200,19 @@ impl BlockingRedlock {
         self.with(self.plain.try_read(resources))
     }
 
-    /// Calls `work` on one of all processes that call this: the leader. The others wait, and one of them takes over when the leader
-    /// ends, dies or loses the lock.
+    /// Calls `work` on one of all processes that call this: the leader. The others wait, and one of
+    /// them takes over when the leader ends, dies or loses the lock.
     ///
-    /// Nothing can stop `work` when its term is over, so it checks the guard between its parts, and returns when that is not
-    /// [valid](crate::Guard::is_valid) any more. It is called again if this process is elected again. When it returns while it
-    /// leads, the leader resigns, and the call ends with its output, also if that is an error. See
+    /// Nothing can stop `work` when its term is over, so it checks the guard between its parts, and
+    /// returns when that is not [valid](crate::Guard::is_valid) any more. It is called again if
+    /// this process is elected again. When it returns while it leads, the leader resigns, and the
+    /// call ends with its output, also if that is an error. See
     /// [`Redlock::lead`](crate::Redlock::lead).
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lead`](crate::Redlock::lead). To end a candidate that waits, [`close`](Self::close) the handle.
+    /// The errors of [`Redlock::lead`](crate::Redlock::lead). To end a candidate that waits,
+    /// [`close`](Self::close) the handle.
     ///
     /// # Examples
     ///
@@ -220,7 +234,8 @@ impl BlockingRedlock {
         self.lock(resources).lead(work)
     }
 
-    /// Resumes a lock that another process has transferred with `into_lease`. See [`Redlock::take_up`].
+    /// Resumes a lock that another process has transferred with `into_lease`. See
+    /// [`Redlock::take_up`].
     ///
     /// # Errors
     ///
@@ -229,7 +244,8 @@ impl BlockingRedlock {
         Ok(self.with(wait(&self.thread, self.plain.take_up(lease))?))
     }
 
-    /// Releases a lock that another process has transferred with `into_lease`. See [`Redlock::give_back`].
+    /// Releases a lock that another process has transferred with `into_lease`. See
+    /// [`Redlock::give_back`].
     ///
     /// # Errors
     ///
@@ -238,7 +254,8 @@ impl BlockingRedlock {
         wait(&self.thread, self.plain.give_back(lease))
     }
 
-    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token. See [`Redlock::fenced`].
+    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token. See
+    /// [`Redlock::fenced`].
     pub fn fenced(self) -> Fenced<Self> {
         Fenced { plain: self, token: () }
     }
@@ -261,7 +278,8 @@ impl BlockingRedlock {
         wait(&self.thread, self.plain.holders(resources))
     }
 
-    /// Looks up for which of `labels` the job of this name has succeeded. See [`Redlock::successes`].
+    /// Looks up for which of `labels` the job of this name has succeeded. See
+    /// [`Redlock::successes`].
     ///
     /// # Errors
     ///
@@ -283,11 +301,11 @@ impl BlockingRedlock {
         wait(&self.thread, self.plain.bootstrap())
     }
 
-    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases, for `limit` at most. See
-    /// [`Redlock::close`].
+    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases, for
+    /// `limit` at most. See [`Redlock::close`].
     ///
-    /// Call it at the end of `main`: the end of the process also ends the thread, and with it the releases of guards that were
-    /// dropped just before.
+    /// Call it at the end of `main`: the end of the process also ends the thread, and with it the
+    /// releases of guards that were dropped just before.
     ///
     /// # Errors
     ///
@@ -330,8 +348,8 @@ impl Fenced<BlockingRedlock> {
 
 /// Runs the connections of a handle, and renews its locks.
 ///
-/// The tasks on the thread refer to it as well. So it ends when the handle and its guards are gone, and every release has been
-/// sent.
+/// The tasks on the thread refer to it as well. So it ends when the handle and its guards are gone,
+/// and every release has been sent.
 #[derive(Debug)]
 pub(crate) struct OwnThread {
     runtime: Handle,
@@ -361,10 +379,11 @@ impl OwnThread {
         Ok(Arc::new(Self { runtime, home, _end: end }))
     }
 
-    /// Blocks the calling thread until `future` is ready. `None` in a forked process, where it may never be.
+    /// Blocks the calling thread until `future` is ready. `None` in a forked process, where it may
+    /// never be.
     ///
-    /// Works on every thread, also on one that runs tasks: the future is polled here, and all that it waits for happens on the
-    /// other thread.
+    /// Works on every thread, also on one that runs tasks: the future is polled here, and all that
+    /// it waits for happens on the other thread.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Option<F::Output> {
         if self.home.is_forked_child() {
             return None;

@@ -47,13 +47,15 @@ impl BlockingLockRequest {
 
     /// Acquires the lock, calls `work`, releases the lock, and returns the output of `work`.
     ///
-    /// The lock is renewed while `work` runs, and released if it panics. Nothing can stop `work` when the lock is lost: long work
-    /// checks the guard that it gets.
+    /// The lock is renewed while `work` runs, and released if it panics. Nothing can stop `work`
+    /// when the lock is lost: long work checks the guard that it gets.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. What `work` has done stays done, and its output is dropped.
-    /// - Every other error is one of [`Redlock::lock`](crate::Redlock::lock): `work` was never called.
+    /// - [`Error::Lost`]: the lock was lost before `work` had ended. What `work` has done stays
+    ///   done, and its output is dropped.
+    /// - Every other error is one of [`Redlock::lock`](crate::Redlock::lock): `work` was never
+    ///   called.
     ///
     /// # Examples
     ///
@@ -75,8 +77,9 @@ impl BlockingLockRequest {
     ///
     /// # Errors
     ///
-    /// The errors of [`LockRequest::run_once`](crate::LockRequest::run_once). Nothing can stop `work` when the lock is lost: long
-    /// work checks the guard that it gets. [`Error::Lost`] is returned even if `work` returns `Ok` after the loss.
+    /// The errors of [`LockRequest::run_once`](crate::LockRequest::run_once). Nothing can stop
+    /// `work` when the lock is lost: long work checks the guard that it gets. [`Error::Lost`] is
+    /// returned even if `work` returns `Ok` after the loss.
     ///
     /// # Examples
     ///
@@ -98,8 +101,9 @@ impl BlockingLockRequest {
         wait(&guard.thread, once.end(guard.plain, output))
     }
 
-    /// Calls `work` whenever this process is the leader, until it returns in time: [`lead`](super::BlockingRedlock::lead) of the handle,
-    /// with the settings of this request. Those mean what they do for [`LockRequest::lead`](crate::LockRequest::lead).
+    /// Calls `work` whenever this process is the leader, until it returns in time:
+    /// [`lead`](super::BlockingRedlock::lead) of the handle, with the settings of this request.
+    /// Those mean what they do for [`LockRequest::lead`](crate::LockRequest::lead).
     ///
     /// # Errors
     ///
@@ -133,8 +137,8 @@ impl BlockingTryLockRequest {
         self.then(TryLockRequest::into_future).map(Blocking::transpose)
     }
 
-    /// Calls `work` while the lock is held, if it is free, and returns the output. `None` if another client holds the lock:
-    /// `work` was not called.
+    /// Calls `work` while the lock is held, if it is free, and returns the output. `None` if
+    /// another client holds the lock: `work` was not called.
     ///
     /// # Errors
     ///
@@ -159,13 +163,15 @@ impl BlockingReadRequest {
         self.then(ReadRequest::into_future)
     }
 
-    /// Acquires the lock for reading, calls `work`, releases the lock, and returns the output of `work`. Nothing can stop `work` when
-    /// the lock is lost: long work checks the guard that it gets.
+    /// Acquires the lock for reading, calls `work`, releases the lock, and returns the output of
+    /// `work`. Nothing can stop `work` when the lock is lost: long work checks the guard that it
+    /// gets.
     ///
     /// # Errors
     ///
     /// - [`Error::Lost`]: the lock was lost before `work` had ended. Its output is dropped.
-    /// - Every other error is one of [`Redlock::read`](crate::Redlock::read): `work` was never called.
+    /// - Every other error is one of [`Redlock::read`](crate::Redlock::read): `work` was never
+    ///   called.
     pub fn run<T>(self, work: impl FnOnce(&BlockingReadGuard) -> T) -> Result<T, Error> {
         let guard = self.acquire()?;
         let output = work(&guard);
@@ -185,8 +191,8 @@ impl BlockingTryReadRequest {
         self.then(TryReadRequest::into_future).map(Blocking::transpose)
     }
 
-    /// Calls `work` while the lock is held for reading, if no other client holds it alone, and returns the output. Else `None`:
-    /// `work` was not called.
+    /// Calls `work` while the lock is held for reading, if no other client holds it alone, and
+    /// returns the output. Else `None`: `work` was not called.
     ///
     /// # Errors
     ///
@@ -218,7 +224,8 @@ impl Fenced<BlockingLockRequest> {
         self.plain.then(|request| request.fenced().into_future()).map(Fenced::blocking)
     }
 
-    /// Acquires the lock, calls `work` with the guard, which has the fencing token, and releases the lock.
+    /// Acquires the lock, calls `work` with the guard, which has the fencing token, and releases
+    /// the lock.
     ///
     /// # Errors
     ///
@@ -229,7 +236,8 @@ impl Fenced<BlockingLockRequest> {
         guard.release().map(|_| output)
     }
 
-    /// Calls `work` with the guard, which has the fencing token, unless it has succeeded for `label` before.
+    /// Calls `work` with the guard, which has the fencing token, unless it has succeeded for
+    /// `label` before.
     ///
     /// # Errors
     ///
@@ -262,8 +270,8 @@ impl Fenced<BlockingTryLockRequest> {
         Ok(guard.transpose().map(Fenced::blocking))
     }
 
-    /// Calls `work` with the guard, which has the fencing token, if the lock is free. `None` if another client holds the lock:
-    /// `work` was not called.
+    /// Calls `work` with the guard, which has the fencing token, if the lock is free. `None` if
+    /// another client holds the lock: `work` was not called.
     ///
     /// # Errors
     ///
@@ -279,7 +287,8 @@ impl Fenced<BlockingTryLockRequest> {
 }
 
 impl BlockingGuard {
-    /// Waits until the lock has ended, and returns why. For another thread than the one that works. See [`Guard::lost`].
+    /// Waits until the lock has ended, and returns why. For another thread than the one that works.
+    /// See [`Guard::lost`].
     pub fn lost(&self) -> LostReason {
         self.thread.block_on(self.plain.lost()).unwrap_or(LostReason::Forked)
     }
@@ -302,7 +311,8 @@ impl BlockingGuard {
         wait(&self.thread, self.plain.extend_for(ttl))
     }
 
-    /// Records on the nodes that the job of this lock has succeeded for `label`. See [`Guard::record_success`].
+    /// Records on the nodes that the job of this lock has succeeded for `label`. See
+    /// [`Guard::record_success`].
     ///
     /// # Errors
     ///
@@ -311,7 +321,8 @@ impl BlockingGuard {
         wait(&self.thread, self.plain.record_success(label))
     }
 
-    /// Turns the lock into one for reading without giving it up in between. See [`Guard::downgrade`](crate::Guard::downgrade).
+    /// Turns the lock into one for reading without giving it up in between. See
+    /// [`Guard::downgrade`](crate::Guard::downgrade).
     ///
     /// # Errors
     ///
@@ -333,12 +344,14 @@ impl BlockingGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during the last part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
+    /// the last part of the work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release())
     }
 
-    /// Releases the lock at once, even if it was requested with `hold_at_least`. See [`Guard::release_now`].
+    /// Releases the lock at once, even if it was requested with `hold_at_least`. See
+    /// [`Guard::release_now`].
     ///
     /// # Errors
     ///
@@ -375,7 +388,8 @@ impl BlockingReadGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have written during the last part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more: another client may have written during
+    /// the last part of the work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release())
     }
@@ -395,12 +409,14 @@ impl Fenced<BlockingGuard> {
         Self { plain: Blocking { plain, thread }, token }
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing order).
+    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing
+    /// order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
 
-    /// Turns the lock into data without releasing it, with its fencing token. See [`Guard::into_lease`].
+    /// Turns the lock into data without releasing it, with its fencing token. See
+    /// [`Guard::into_lease`].
     ///
     /// # Errors
     ///
@@ -414,12 +430,14 @@ impl Fenced<BlockingGuard> {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during the last part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
+    /// the last part of the work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         self.plain.release()
     }
 
-    /// Releases the lock at once, even if it was requested with `hold_at_least`. See [`Guard::release_now`].
+    /// Releases the lock at once, even if it was requested with `hold_at_least`. See
+    /// [`Guard::release_now`].
     ///
     /// # Errors
     ///

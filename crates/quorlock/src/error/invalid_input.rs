@@ -8,8 +8,8 @@ const EXTENDED: &str = "A held lock is extended automatically, so long work need
 
 /// A setting, a node's URL or a resource name that cannot be used. Nothing was sent to any node.
 ///
-/// New variants may be added, but the fields of each are final: a value can be constructed and compared. Its `Debug` form is its
-/// text.
+/// New variants may be added, but the fields of each are final: a value can be constructed and
+/// compared. Its `Debug` form is its text.
 #[derive(Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidInput {
@@ -39,7 +39,8 @@ pub enum InvalidInput {
         /// What is wrong with it, and what would be right.
         reason: String,
     },
-    /// Two URLs of one database on one server, or two nodes with one name: a single node would count twice.
+    /// Two URLs of one database on one server, or two nodes with one name: a single node would
+    /// count twice.
     #[error("node {node} is given twice: each node must be an independent server")]
     DuplicateNode {
         /// The node, as `host:port/db`; in both spellings if they differ.
@@ -59,7 +60,8 @@ pub enum InvalidInput {
         /// The TTL that was requested.
         ttl: Duration,
     },
-    /// A TTL that is not longer than the clock drift which is taken off it: the lock would never be valid.
+    /// A TTL that is not longer than the clock drift which is taken off it: the lock would never be
+    /// valid.
     #[error(
         "a TTL of {ttl:?} is not above its clock drift of {drift:?}, so the lock would never be valid: give a longer one"
     )]
@@ -75,7 +77,8 @@ pub enum InvalidInput {
         /// The TTL that was requested.
         ttl: Duration,
     },
-    /// A TTL above the `max_ttl` of the handle, which is also how long a restarted node refuses new locks.
+    /// A TTL above the `max_ttl` of the handle, which is also how long a restarted node refuses new
+    /// locks.
     #[error("a TTL of {ttl:?} is above `max_ttl`, which is {max_ttl:?}. {EXTENDED}")]
     TtlAboveMax {
         /// The TTL that was requested.
@@ -83,7 +86,8 @@ pub enum InvalidInput {
         /// The longest TTL that is allowed.
         max_ttl: Duration,
     },
-    /// A `max_ttl` above 365 days. It cannot stand for "no limit", since a restarted node refuses new locks for that long.
+    /// A `max_ttl` above 365 days. It cannot stand for "no limit", since a restarted node refuses
+    /// new locks for that long.
     #[error(
         "a `max_ttl` of {max_ttl:?} is too long: give at most 365 days, since a restarted node refuses new locks for that long"
     )]
@@ -97,7 +101,8 @@ pub enum InvalidInput {
         /// The `max_hold` that was requested.
         max_hold: Duration,
     },
-    /// A `hold_at_least` for which no node keeps a lock, since that is longer than the `max_ttl` of the handle.
+    /// A `hold_at_least` for which no node keeps a lock, since that is longer than the `max_ttl` of
+    /// the handle.
     #[error(
         "a `hold_at_least` of {hold_at_least:?} is too long: give at most {longest:?}, or a longer `max_ttl` to all clients"
     )]
@@ -127,7 +132,8 @@ pub enum InvalidInput {
         /// The label.
         label: String,
     },
-    /// A label of a [success](crate::Success) that is empty or above 64 bytes, or has a blank or a control character.
+    /// A label of a [success](crate::Success) that is empty or above 64 bytes, or has a blank or a
+    /// control character.
     #[error("`{}` is no valid label for a success: give 1 to {max} bytes, without blanks and control characters", label.escape_debug(), max = crate::error::invalid_input::MAX_LABEL_BYTES)]
     SuccessLabel {
         /// The label.
@@ -205,5 +211,6 @@ pub(crate) const MAX_RESOURCES: usize = 64;
 pub(crate) const MAX_KEY_BYTES: usize = 1024;
 /// The longest label of a client.
 pub(crate) const MAX_LABEL_BYTES: usize = 64;
-/// Keys with this prefix are quorlock's own (fence counters and membership records), so the key of a lock may not have it.
+/// Keys with this prefix are quorlock's own (fence counters and membership records), so the key of
+/// a lock may not have it.
 pub(crate) const RESERVED_PREFIX: &str = "quorlock:";

@@ -18,17 +18,18 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
 
 /// The reason why a lock could not be acquired or extended, or was lost.
 ///
-/// Its `Debug` form is its text, so that `unwrap`, and a `main` that returns it, print what happened and what to do next.
+/// Its `Debug` form is its text, so that `unwrap`, and a `main` that returns it, print what
+/// happened and what to do next.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting, a URL or a resource name that cannot be used. Nothing was sent to the nodes. Correct it: the same call fails
-    /// again.
+    /// A setting, a URL or a resource name that cannot be used. Nothing was sent to the nodes.
+    /// Correct it: the same call fails again.
     #[error(transparent)]
     InvalidInput(#[from] InvalidInput),
 
-    /// Another client held the lock until the wait was over. Keys that this attempt set are being released. Try again later, or
-    /// wait longer.
+    /// Another client held the lock until the wait was over. Keys that this attempt set are being
+    /// released. Try again later, or wait longer.
     #[error(
         "{resources} is held by {} (waited {waited:.1?}). Try again later, or set a longer `wait_for`{}",
         who(holders),
@@ -45,13 +46,14 @@ pub enum Error {
         holders: Vec<Holder>,
     },
 
-    /// Too few nodes gave a usable answer. After an acquire, keys that it set are being released. After an extend, nothing has
-    /// changed: the lock is valid until its old deadline.
+    /// Too few nodes gave a usable answer. After an acquire, keys that it set are being released.
+    /// After an extend, nothing has changed: the lock is valid until its old deadline.
     ///
-    /// Check the nodes, then try again. That is of no use with nodes that have never accepted this handle, and will not before a
-    /// setting is changed: [`Misconfigured`](NodeErrorKind::Misconfigured), `Cluster`, `SameServer`, `ConfigMismatch`, `MayEvict`.
-    /// If those alone make a quorum impossible, this error comes at once, also from a call that waits, and
-    /// [`is_worth_retrying`](Self::is_worth_retrying) returns `false`.
+    /// Check the nodes, then try again. That is of no use with nodes that have never accepted this
+    /// handle, and will not before a setting is changed:
+    /// [`Misconfigured`](NodeErrorKind::Misconfigured), `Cluster`, `SameServer`, `ConfigMismatch`,
+    /// `MayEvict`. If those alone make a quorum impossible, this error comes at once, also from a
+    /// call that waits, and [`is_worth_retrying`](Self::is_worth_retrying) returns `false`.
     #[error(
         "no quorum for {resources}: {needed} of {total} nodes are needed. Check the nodes, then try again{}",
         list(failures)
@@ -60,7 +62,8 @@ pub enum Error {
     NoQuorum {
         /// The resources that were requested.
         resources: Resources,
-        /// How many nodes are needed: a quorum, or [`certify_on`](crate::Builder::certify_on) for a fenced lock.
+        /// How many nodes are needed: a quorum, or [`certify_on`](crate::Builder::certify_on) for a
+        /// fenced lock.
         needed: usize,
         /// How many nodes are configured.
         total: usize,
@@ -68,8 +71,9 @@ pub enum Error {
         failures: Vec<NodeError>,
     },
 
-    /// Too many nodes are in quarantine: they are new, or were restarted or flushed, and may have forgotten locks that are still
-    /// held. The lock was not acquired. Locks that are held already go on. Try again after `ends_in`.
+    /// Too many nodes are in quarantine: they are new, or were restarted or flushed, and may have
+    /// forgotten locks that are still held. The lock was not acquired. Locks that are held already
+    /// go on. Try again after `ends_in`.
     #[error(
         "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine after a start or flush. Try again then{}",
         list(failures)
@@ -84,9 +88,10 @@ pub enum Error {
         failures: Vec<NodeError>,
     },
 
-    /// A non-lock key: another program has set a key of this name, without expiry, on so many nodes that no client can get the
-    /// lock until it is deleted. Waiting does not help. Lock another name (a [`prefix`](crate::Builder::prefix) keeps locks apart
-    /// from data), or find out which program uses the key, and delete it.
+    /// A non-lock key: another program has set a key of this name, without expiry, on so many nodes
+    /// that no client can get the lock until it is deleted. Waiting does not help. Lock another
+    /// name (a [`prefix`](crate::Builder::prefix) keeps locks apart from data), or find out which
+    /// program uses the key, and delete it.
     #[error(
         "{resources} cannot be locked: another program has set a key of that name without expiry (a non-lock key). Lock another name, or set a `prefix`; delete the key only if no program needs it{}",
         list(failures)
@@ -99,10 +104,12 @@ pub enum Error {
         failures: Vec<NodeError>,
     },
 
-    /// A quorum that granted or extended the lock too late: only what is decided within a third of the TTL counts. The nodes are too
-    /// slow for this TTL, or this process was paused meanwhile. Try again, with a longer TTL if it happens often.
+    /// A quorum that granted or extended the lock too late: only what is decided within a third of
+    /// the TTL counts. The nodes are too slow for this TTL, or this process was paused meanwhile.
+    /// Try again, with a longer TTL if it happens often.
     ///
-    /// After an acquire, keys that it set are being released. After an extend, the lock is valid until its old deadline.
+    /// After an acquire, keys that it set are being released. After an extend, the lock is valid
+    /// until its old deadline.
     #[error(
         "a quorum granted {resources} too late: after {took:?}, for a lock that is valid for {validity:?}; only a third of its TTL counts. Try again with a longer TTL"
     )]
@@ -116,8 +123,8 @@ pub enum Error {
         validity: Duration,
     },
 
-    /// The end of a lock that was held: another client may hold it now. Stop the work, and check what was done before you repeat
-    /// it.
+    /// The end of a lock that was held: another client may hold it now. Stop the work, and check
+    /// what was done before you repeat it.
     #[error(
         "the lock on {resources} is lost: {reason}{}. Stop, and check what was done under it before you repeat it",
         for_pause(stood_still)
@@ -128,13 +135,14 @@ pub enum Error {
         resources: Resources,
         /// How the lock was lost.
         reason: LostReason,
-        /// For how long at least this process, or its async runtime, was paused when the lock ended, if it was: then the nodes
-        /// are not the cause. A clock that was set forward looks the same.
+        /// For how long at least this process, or its async runtime, was paused when the lock
+        /// ended, if it was: then the nodes are not the cause. A clock that was set forward looks
+        /// the same.
         stood_still: Option<Duration>,
     },
 
-    /// A job that another [program](crate::Builder::program) has completed under the same name, for the same label. The work was not
-    /// started. Give each job a name of its own.
+    /// A job that another [program](crate::Builder::program) has completed under the same name, for
+    /// the same label. The work was not started. Give each job a name of its own.
     #[error(
         "{resources} has succeeded for `{label}`, but as a job of another program, `{}`. Give each job a name of its own",
         program.escape_debug()
@@ -149,33 +157,38 @@ pub enum Error {
         program: String,
     },
 
-    /// A [`Redlock::bootstrap`](crate::Redlock::bootstrap) that did not make the nodes grant locks. If a node is in use, or some
-    /// nodes grant locks already (those are not listed), wait: each grants locks no later than one `max_ttl` after its first
-    /// client connected. If a node is down or misconfigured, repair it, and try again.
+    /// A [`Redlock::bootstrap`](crate::Redlock::bootstrap) that did not make the nodes grant locks.
+    /// If a node is in use, or some nodes grant locks already (those are not listed), wait: each
+    /// grants locks no later than one `max_ttl` after its first client connected. If a node is down
+    /// or misconfigured, repair it, and try again.
     #[error(
         "not bootstrapped: every node must be new, and must answer. Repair those that do not answer; if some are in use, wait one `max_ttl` instead{}",
         list(failures)
     )]
     #[non_exhaustive]
     NotNew {
-        /// The nodes that are in use or did not answer. Empty if some nodes, fewer than a quorum, grant locks already.
+        /// The nodes that are in use or did not answer. Empty if some nodes, fewer than a quorum,
+        /// grant locks already.
         failures: Vec<NodeError>,
     },
 
-    /// A handle that was closed by [`Redlock::close`](crate::Redlock::close): it acquires no new locks.
+    /// A handle that was closed by [`Redlock::close`](crate::Redlock::close): it acquires no new
+    /// locks.
     #[error("this handle is closed: `build` another one for new locks")]
     Closed,
 
-    /// A handle that was connected before this process was forked: its connections belong to the parent process. Nothing was
-    /// sent. Build another handle after the fork. (A handle that was not connected before the fork works in both processes.)
+    /// A handle that was connected before this process was forked: its connections belong to the
+    /// parent process. Nothing was sent. Build another handle after the fork. (A handle that was
+    /// not connected before the fork works in both processes.)
     #[error(
         "this handle was connected before this process was forked, and its connections belong to the parent: `build` another one after the fork"
     )]
     Forked,
 
-    /// A `close` that ran out of time before the nodes confirmed every release. Those keys expire with their TTL. A
-    /// [success](crate::LockRequest::run_once) that they have not recorded is lost there, which matters only if too few others have
-    /// it ([`SuccessPending`](crate::Event::SuccessPending)).
+    /// A `close` that ran out of time before the nodes confirmed every release. Those keys expire
+    /// with their TTL. A [success](crate::LockRequest::run_once) that they have not recorded is
+    /// lost there, which matters only if too few others have it
+    /// ([`SuccessPending`](crate::Event::SuccessPending)).
     #[error(
         "closed, but these nodes have not confirmed every release: {}. Nothing to do: the keys expire with their TTL",
         nodes.join(", ")
@@ -213,12 +226,14 @@ impl fmt::Debug for Error {
 }
 
 impl Error {
-    /// Whether the same `lock`, `try_lock`, `extend` or `take_up` may succeed later without any change to the program.
+    /// Whether the same `lock`, `try_lock`, `extend` or `take_up` may succeed later without any
+    /// change to the program.
     ///
-    /// This is `true` for [`Held`](Self::Held), [`TooLate`](Self::TooLate), [`Quarantined`](Self::Quarantined), and for
-    /// [`NoQuorum`](Self::NoQuorum) unless so many nodes refuse this handle, and have never accepted it, that the others are no
-    /// quorum.
-    /// It is about the lock only: after [`Lost`](Self::Lost) your work under the lock had begun, so it is `false`.
+    /// This is `true` for [`Held`](Self::Held), [`TooLate`](Self::TooLate),
+    /// [`Quarantined`](Self::Quarantined), and for [`NoQuorum`](Self::NoQuorum) unless so many
+    /// nodes refuse this handle, and have never accepted it, that the others are no quorum. It is
+    /// about the lock only: after [`Lost`](Self::Lost) your work under the lock had begun, so it is
+    /// `false`.
     pub fn is_worth_retrying(&self) -> bool {
         match self {
             Self::Held { .. } | Self::TooLate { .. } | Self::Quarantined { .. } => true,
@@ -251,7 +266,8 @@ pub(crate) fn is_for_quarantine(failures: &[NodeError]) -> bool {
     failures.iter().any(|error| error.kind() == NodeErrorKind::Quarantined)
 }
 
-/// Which client holds the lock, in the middle of a message. If it is the one that waits, it has to know.
+/// Which client holds the lock, in the middle of a message. If it is the one that waits, it has to
+/// know.
 fn who(holders: &[Holder]) -> String {
     match holders.iter().find(|holder| holder.is_this_handle).or_else(|| last(holders)) {
         Some(holder) if holder.is_this_handle => holder.to_string(),
@@ -296,8 +312,9 @@ pub enum LostReason {
     MaxHold,
     /// This process was forked from the one that holds the lock, which goes on holding it.
     Forked,
-    /// The guard was released, dropped or turned into a lease ([`into_lease`](crate::Guard::into_lease)). This is not a loss: it
-    /// ends the wait of [`Guard::lost`](crate::Guard::lost).
+    /// The guard was released, dropped or turned into a lease
+    /// ([`into_lease`](crate::Guard::into_lease)). This is not a loss: it ends the wait of
+    /// [`Guard::lost`](crate::Guard::lost).
     Released,
 }
 

@@ -43,7 +43,8 @@ impl NodeError {
         &self.failure
     }
 
-    /// The node's name: `host:port/db`, or the one from [`Builder::node_names`](crate::Builder::node_names).
+    /// The node's name: `host:port/db`, or the one from
+    /// [`Builder::node_names`](crate::Builder::node_names).
     pub fn node(&self) -> &str {
         &self.node
     }
@@ -74,9 +75,10 @@ impl StdError for NodeError {
 
 /// The kind of a [`NodeError`].
 ///
-/// Most kinds pass by themselves. `Misconfigured`, `Cluster`, `SameServer`, `ConfigMismatch` and `MayEvict` stay until a setting
-/// of the node or of this client is changed. Calls wait for that only where the node has accepted this handle before, so that a
-/// program that runs survives a changed password, and one with a wrong password hears of it at once.
+/// Most kinds pass by themselves. `Misconfigured`, `Cluster`, `SameServer`, `ConfigMismatch` and
+/// `MayEvict` stay until a setting of the node or of this client is changed. Calls wait for that
+/// only where the node has accepted this handle before, so that a program that runs survives a
+/// changed password, and one with a wrong password hears of it at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NodeErrorKind {
@@ -88,16 +90,18 @@ pub enum NodeErrorKind {
     NoAnswer,
     /// A connection that broke before the answer came. The command may have been carried out.
     Disconnected,
-    /// An error reply for a temporary reason: out of memory, loading, read-only, and so on. Nothing was done.
+    /// An error reply for a temporary reason: out of memory, loading, read-only, and so on. Nothing
+    /// was done.
     Refused,
-    /// An error reply that stays until a configuration is changed, on the node or in this client: a wrong password, a missing
-    /// right, a cluster, an unknown command. If a right is missing in the middle of a script, what the script did before is
-    /// released.
+    /// An error reply that stays until a configuration is changed, on the node or in this client: a
+    /// wrong password, a missing right, a cluster, an unknown command. If a right is missing in the
+    /// middle of a script, what the script did before is released.
     Misconfigured,
-    /// A node in quarantine: it may have forgotten locks that are still held, so it refuses new ones for a while. Nothing was
-    /// sent.
+    /// A node in quarantine: it may have forgotten locks that are still held, so it refuses new
+    /// ones for a while. Nothing was sent.
     Quarantined,
-    /// A node that was flushed, or lost its data in another way, after the request was sent. Its grant does not count.
+    /// A node that was flushed, or lost its data in another way, after the request was sent. Its
+    /// grant does not count.
     Forgot,
     /// A replica, which can lose its keys when it follows its primary. Nothing was sent.
     Replica,
@@ -105,30 +109,34 @@ pub enum NodeErrorKind {
     Cluster,
     /// A server that another URL leads to as well: it would count twice. Nothing was sent.
     SameServer,
-    /// A node whose other clients have another list of nodes, or another `max_ttl`: locks would not exclude each other. Nothing
-    /// was sent.
+    /// A node whose other clients have another list of nodes, or another `max_ttl`: locks would not
+    /// exclude each other. Nothing was sent.
     ConfigMismatch,
     /// A server that may evict locks to make room for other keys, while
     /// [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set. Nothing was sent.
     MayEvict,
-    /// A node that cannot be bootstrapped, since it is not new: it holds keys with an expiry, has other clients, or was in use
-    /// before it restarted.
+    /// A node that cannot be bootstrapped, since it is not new: it holds keys with an expiry, has
+    /// other clients, or was in use before it restarted.
     InUse,
-    /// An unexpected answer, or an error in the middle of a script. The command may have been carried out.
+    /// An unexpected answer, or an error in the middle of a script. The command may have been
+    /// carried out.
     Unclear,
     /// A resource that another client holds on this node.
     HeldByAnother,
-    /// A non-lock key: the key of the resource has no expiry on this node, so another program has set it.
+    /// A non-lock key: the key of the resource has no expiry on this node, so another program has
+    /// set it.
     ForeignKey,
     /// A key of this lock that the node no longer holds.
     KeyGone,
-    /// A key of this lock that was about to expire too early: the clock of the node ran ahead of this client's, or the node
-    /// came back with old data. The node has extended the key, but does not count for this extend. Check the clock of that node.
+    /// A key of this lock that was about to expire too early: the clock of the node ran ahead of
+    /// this client's, or the node came back with old data. The node has extended the key, but does
+    /// not count for this extend. Check the clock of that node.
     ClockRanAhead,
 }
 
 impl NodeErrorKind {
-    /// Whether the node has refused to do anything because of a setting, its own or one of this client.
+    /// Whether the node has refused to do anything because of a setting, its own or one of this
+    /// client.
     pub(crate) fn is_for_setting(self) -> bool {
         use NodeErrorKind::{
             Cluster, ConfigMismatch, MayEvict, Misconfigured, Replica, SameServer,
@@ -208,8 +216,8 @@ impl Failure {
         self.kind
     }
 
-    /// Whether calls do not wait for its end: the node has never accepted this handle, and will not before a setting is changed.
-    /// A replica may become a primary at any time.
+    /// Whether calls do not wait for its end: the node has never accepted this handle, and will not
+    /// before a setting is changed. A replica may become a primary at any time.
     pub(crate) fn is_final(&self) -> bool {
         self.kind.is_for_setting() && self.kind != NodeErrorKind::Replica && !self.was_accepted
     }

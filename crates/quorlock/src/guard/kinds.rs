@@ -15,12 +15,12 @@ use crate::release_report::ReleaseReport;
 use crate::resources::Resources;
 
 /// Adds a [`FencingToken`] to what it wraps: a held lock (`Fenced<Guard>`), a lease, a request
-/// ([`LockRequest::fenced`](crate::LockRequest::fenced)), or a handle ([`Redlock::fenced`](crate::Redlock::fenced)). It
-/// dereferences to the plain one.
+/// ([`LockRequest::fenced`](crate::LockRequest::fenced)), or a handle
+/// ([`Redlock::fenced`](crate::Redlock::fenced)). It dereferences to the plain one.
 ///
-/// A fenced lock takes one round trip like any other. It takes a second one if the nodes have counted its holder differently,
-/// mostly because other clients request the lock at the same moment. The call may then end one time limit after
-/// [`wait_for`](crate::LockRequest::wait_for).
+/// A fenced lock takes one round trip like any other. It takes a second one if the nodes have
+/// counted its holder differently, mostly because other clients request the lock at the same
+/// moment. The call may then end one time limit after [`wait_for`](crate::LockRequest::wait_for).
 ///
 /// # Examples
 ///
@@ -77,7 +77,8 @@ impl Fenced<Guard> {
         Some(Self { plain, token })
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing order).
+    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing
+    /// order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
@@ -86,7 +87,8 @@ impl Fenced<Guard> {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during the last part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
+    /// the last part of the work.
     ///
     /// # Cancel safety
     ///
@@ -95,8 +97,8 @@ impl Fenced<Guard> {
         self.plain.release().await
     }
 
-    /// Releases the lock at once, even if it was requested with [`hold_at_least`](crate::LockRequest::hold_at_least). See
-    /// [`Guard::release_now`].
+    /// Releases the lock at once, even if it was requested with
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least). See [`Guard::release_now`].
     ///
     /// # Errors
     ///
@@ -109,7 +111,8 @@ impl Fenced<Guard> {
         self.plain.release_now().await
     }
 
-    /// Turns the lock into data without releasing it, with its fencing token. See [`Guard::into_lease`].
+    /// Turns the lock into data without releasing it, with its fencing token. See
+    /// [`Guard::into_lease`].
     ///
     /// # Errors
     ///
@@ -162,10 +165,11 @@ mod written {
     }
 }
 
-/// A lock that is held for reading: other clients may read as well, and none has the [lock](crate::Redlock::lock) itself.
+/// A lock that is held for reading: other clients may read as well, and none has the
+/// [lock](crate::Redlock::lock) itself.
 ///
-/// It is extended in the background, lost and released as a [`Guard`] is. It is a type of its own, so that a function that takes a
-/// `&Guard` can rely on being alone.
+/// It is extended in the background, lost and released as a [`Guard`] is. It is a type of its own,
+/// so that a function that takes a `&Guard` can rely on being alone.
 #[must_use = "the lock is given back as soon as the guard is dropped, by `let _ = ..` at once: write `let guard = ..`, or `read(..).run(work)`"]
 #[clippy::has_significant_drop]
 pub struct ReadGuard(pub(crate) Guard);
@@ -181,7 +185,8 @@ impl ReadGuard {
         self.0.valid_for()
     }
 
-    /// The deadline of the lock on this process's monotonic clock; `None` once the lock is lost. See [`Guard::valid_until`].
+    /// The deadline of the lock on this process's monotonic clock; `None` once the lock is lost.
+    /// See [`Guard::valid_until`].
     pub fn valid_until(&self) -> Option<Instant> {
         self.0.valid_until()
     }
@@ -221,7 +226,8 @@ impl ReadGuard {
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the lock for longer.
+    /// If the future is dropped, the deadline stays as it was. The nodes may keep the lock for
+    /// longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.0.extend().await
     }
@@ -230,8 +236,8 @@ impl ReadGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may have written during the last
-    /// part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may
+    /// have written during the last part of the work.
     ///
     /// # Cancel safety
     ///
@@ -242,19 +248,20 @@ impl ReadGuard {
 }
 
 impl Guard {
-    /// Turns the lock into one for [reading](crate::Redlock::read) without giving it up in between: other readers are let in, and no
-    /// client can write before this guard is released.
+    /// Turns the lock into one for [reading](crate::Redlock::read) without giving it up in between:
+    /// other readers are let in, and no client can write before this guard is released.
     ///
-    /// The deadline is the same. A reader has no [fencing token](crate::FencingToken), so do not write with that of the writer.
-    /// [`hold_at_least`](crate::LockRequest::hold_at_least) goes on: until its end no client can write.
+    /// The deadline is the same. A reader has no [fencing token](crate::FencingToken), so do not
+    /// write with that of the writer. [`hold_at_least`](crate::LockRequest::hold_at_least) goes on:
+    /// until its end no client can write.
     ///
-    /// There is no way back: two readers that both wait to write would wait for each other forever. Release the lock,
-    /// [`lock`](crate::Redlock::lock) again, and look at the data again.
+    /// There is no way back: two readers that both wait to write would wait for each other forever.
+    /// Release the lock, [`lock`](crate::Redlock::lock) again, and look at the data again.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Nodes that cannot be reached are no error: they go on refusing other
-    /// clients until an extend reaches them.
+    /// [`Error::Lost`] if the lock was not valid any more. Nodes that cannot be reached are no
+    /// error: they go on refusing other clients until an extend reaches them.
     ///
     /// # Cancel safety
     ///

@@ -23,25 +23,27 @@ use crate::settings::Settings;
 
 /// A held lock, released when it is dropped.
 ///
-/// For work that is a single future use [`lock(..).run(work)`](crate::LockRequest::run), which has no guard that could be
-/// dropped too early.
+/// For work that is a single future use [`lock(..).run(work)`](crate::LockRequest::run), which has
+/// no guard that could be dropped too early.
 ///
 /// The lock is extended in the background while the guard exists, unless the request was made
-/// [`without_keeper`](crate::LockRequest::without_keeper). It can be lost nevertheless, if too few nodes can be reached for too
-/// long. [`lost`](Self::lost) resolves before the validity ends, and [`run`](Self::run) drops its work then. **A process that
-/// stands still does not notice that its lock expires**: what must never happen twice needs a [fencing
-/// token](crate::FencingToken) as well.
+/// [`without_keeper`](crate::LockRequest::without_keeper). It can be lost nevertheless, if too few
+/// nodes can be reached for too long. [`lost`](Self::lost) resolves before the validity ends, and
+/// [`run`](Self::run) drops its work then. **A process that stands still does not notice that its
+/// lock expires**: what must never happen twice needs a [fencing token](crate::FencingToken) as
+/// well.
 ///
 /// # Dropping
 ///
-/// `drop` puts the release onto the queue of every node before it returns, so the same task can lock the name again at once.
-/// [`release`](Self::release) does the same and reports the outcome. Declare the guard before a database transaction, so that
-/// the lock is released after the commit. A lock that was requested with
-/// [`hold_at_least`](crate::LockRequest::hold_at_least) is free only after that time.
+/// `drop` puts the release onto the queue of every node before it returns, so the same task can
+/// lock the name again at once. [`release`](Self::release) does the same and reports the outcome.
+/// Declare the guard before a database transaction, so that the lock is released after the commit.
+/// A lock that was requested with [`hold_at_least`](crate::LockRequest::hold_at_least) is free only
+/// after that time.
 ///
-/// Bind it to a named variable. The compiler warns about `redlock.lock("a").await?;`, but not about `let _ =
-/// redlock.lock("a").await?;` or `redlock.try_lock("a").await?;`, which release the lock at once. Two lints that are off by
-/// default find both; in `Cargo.toml`:
+/// Bind it to a named variable. The compiler warns about `redlock.lock("a").await?;`, but not about
+/// `let _ = redlock.lock("a").await?;` or `redlock.try_lock("a").await?;`, which release the lock
+/// at once. Two lints that are off by default find both; in `Cargo.toml`:
 ///
 /// ```toml
 /// [lints.rust]
@@ -49,9 +51,10 @@ use crate::settings::Settings;
 /// unused_results = "warn"
 /// ```
 ///
-/// A leaked guard ([`std::mem::forget`], a reference cycle) is never released: its lock is extended until its runtime ends or
-/// its [`max_hold`](crate::LockRequest::max_hold) is over. In a forked process the guard of the parent is not valid
-/// ([`LostReason::Forked`]), and dropping it sends nothing.
+/// A leaked guard ([`std::mem::forget`], a reference cycle) is never released: its lock is extended
+/// until its runtime ends or its [`max_hold`](crate::LockRequest::max_hold) is over. In a forked
+/// process the guard of the parent is not valid ([`LostReason::Forked`]), and dropping it sends
+/// nothing.
 #[must_use = "the lock is given back as soon as the guard is dropped, by `let _ = ..` at once: write `let guard = ..`, or `lock(..).run(work)`"]
 #[clippy::has_significant_drop]
 pub struct Guard {
@@ -115,7 +118,8 @@ impl Guard {
 
     /// The deadline of the lock on this process's monotonic clock. `None` once the lock is lost.
     ///
-    /// Each extend moves it, and the time for which the machine was suspended brings it closer. It may have passed.
+    /// Each extend moves it, and the time for which the machine was suspended brings it closer. It
+    /// may have passed.
     pub fn valid_until(&self) -> Option<Instant> {
         if self.owner.is_forked_child() { None } else { self.held().valid_until() }
     }
@@ -125,11 +129,12 @@ impl Guard {
         !self.owner.is_forked_child() && self.held().life.is_valid()
     }
 
-    /// Waits for the end of the lock: resolves when it is lost, or with [`LostReason::Released`] when the guard is released,
-    /// dropped or transferred.
+    /// Waits for the end of the lock: resolves when it is lost, or with [`LostReason::Released`]
+    /// when the guard is released, dropped or transferred.
     ///
-    /// A loss is reported before the validity ends: `max(5 ms, ttl / 100)` earlier, and half of the validity for tiny TTLs. The
-    /// future can be moved into another task. It is late if all threads of its runtime are blocked.
+    /// A loss is reported before the validity ends: `max(5 ms, ttl / 100)` earlier, and half of the
+    /// validity for tiny TTLs. The future can be moved into another task. It is late if all threads
+    /// of its runtime are blocked.
     ///
     /// # Cancel safety
     ///
@@ -141,13 +146,15 @@ impl Guard {
         }))
     }
 
-    /// Runs `work` while the lock is held, and drops it if the lock is lost. The guard keeps the lock afterwards.
+    /// Runs `work` while the lock is held, and drops it if the lock is lost. The guard keeps the
+    /// lock afterwards.
     ///
     /// Tasks that `work` has spawned are not stopped.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost before `work` had ended. What it did until then stays done.
+    /// [`Error::Lost`] if the lock was lost before `work` had ended. What it did until then stays
+    /// done.
     ///
     /// # Cancel safety
     ///
@@ -179,15 +186,17 @@ impl Guard {
         Ok(output)
     }
 
-    /// Records on the nodes that the job of this lock has succeeded for `label`, for [`Redlock::successes`] and
-    /// [`LockRequest::run_once`](crate::LockRequest::run_once), which calls this itself. Returns when a quorum has confirmed it.
+    /// Records on the nodes that the job of this lock has succeeded for `label`, for
+    /// [`Redlock::successes`] and [`LockRequest::run_once`](crate::LockRequest::run_once), which
+    /// calls this itself. Returns when a quorum has confirmed it.
     ///
-    /// Call it before the lock is released. It also works after a loss, since what has succeeded stays so.
+    /// Call it before the lock is released. It also works after a loss, since what has succeeded
+    /// stays so.
     ///
     /// # Errors
     ///
-    /// - [`Error::NoQuorum`]: for ten minutes, too few nodes have confirmed it. They are sent it when they are back, as long as
-    ///   this process lives.
+    /// - [`Error::NoQuorum`]: for ten minutes, too few nodes have confirmed it. They are sent it
+    ///   when they are back, as long as this process lives.
     /// - [`Error::InvalidInput`]: several names, or a label that cannot be used.
     /// - [`Error::Lost`]: this process was forked from the one that holds the lock.
     ///
@@ -204,18 +213,19 @@ impl Guard {
 
     /// Extends the lock by its TTL, counted from now.
     ///
-    /// This happens in the background as well. Call it for a lock without a keeper, or to be sure of the next seconds. At the
-    /// end of `max_hold` it changes nothing and returns `Ok`.
+    /// This happens in the background as well. Call it for a lock without a keeper, or to be sure
+    /// of the next seconds. At the end of `max_hold` it changes nothing and returns `Ok`.
     ///
     /// # Errors
     ///
     /// - [`Error::Lost`]: the lock is over.
-    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lock is valid until its previous
-    ///   deadline.
+    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lock
+    ///   is valid until its previous deadline.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for longer.
+    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for
+    /// longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.check_owner()?;
         self.held().extend(self.held().terms.validity).await
@@ -225,11 +235,13 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// The errors of [`extend`](Self::extend), and [`Error::InvalidInput`] for a TTL that cannot be used.
+    /// The errors of [`extend`](Self::extend), and [`Error::InvalidInput`] for a TTL that cannot be
+    /// used.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for longer.
+    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for
+    /// longer.
     pub async fn extend_for(&self, ttl: Duration) -> Result<(), Error> {
         let resources = self.resources().clone();
         let Terms { validity, .. } = self.settings.terms(resources, Some(ttl))?;
@@ -237,7 +249,8 @@ impl Guard {
         self.held().extend(validity).await
     }
 
-    /// The guard of the same lock for reading, before the nodes know of it: see [`HeldLease::downgrade`].
+    /// The guard of the same lock for reading, before the nodes know of it: see
+    /// [`HeldLease::downgrade`].
     pub(crate) fn into_reader(mut self) -> Result<Self, Error> {
         self.check_owner()?;
         let downgraded = self.registration.downgrade();
@@ -272,16 +285,17 @@ impl Guard {
         }
     }
 
-    /// Releases the lock and reports the outcome on each node, as soon as a quorum has answered or cannot, after one time limit
-    /// at most.
+    /// Releases the lock and reports the outcome on each node, as soon as a quorum has answered or
+    /// cannot, after one time limit at most.
     ///
-    /// A node that could not be reached is no error: the release is sent when it is back, or the key expires there.
-    /// [`is_confirmed`](ReleaseReport::is_confirmed) tells whether a quorum has confirmed it.
+    /// A node that could not be reached is no error: the release is sent when it is back, or the
+    /// key expires there. [`is_confirmed`](ReleaseReport::is_confirmed) tells whether a quorum has
+    /// confirmed it.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may have held it during the last
-    /// part of the work.
+    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may
+    /// have held it during the last part of the work.
     ///
     /// # Cancel safety
     ///
@@ -305,8 +319,9 @@ impl Guard {
         }
     }
 
-    /// Releases the lock at once, even if it was requested with [`hold_at_least`](crate::LockRequest::hold_at_least): for work that
-    /// failed, so that another client can try. For every other lock it is [`release`](Self::release).
+    /// Releases the lock at once, even if it was requested with
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least): for work that failed, so that another
+    /// client can try. For every other lock it is [`release`](Self::release).
     ///
     /// # Errors
     ///
@@ -314,8 +329,8 @@ impl Guard {
     ///
     /// # Cancel safety
     ///
-    /// Safe: the lock is released in the background if the future is dropped. If that happens before it is polled, the lock is
-    /// released as by a drop of the guard.
+    /// Safe: the lock is released in the background if the future is dropped. If that happens
+    /// before it is polled, the lock is released as by a drop of the guard.
     pub async fn release_now(self) -> Result<ReleaseReport, Error> {
         self.held().free_at_once();
         self.release().await

@@ -33,19 +33,22 @@ use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How long after a gap was found the lease is extended; each further failure doubles it. In most cases another client's release
-/// is on its way to the node, and arrives within this time.
+/// How long after a gap was found the lease is extended; each further failure doubles it. In most
+/// cases another client's release is on its way to the node, and arrives within this time.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 
-/// A node cuts the expiry to whole milliseconds when it sets it, and again when it reports what is left.
+/// A node cuts the expiry to whole milliseconds when it sets it, and again when it reports what is
+/// left.
 const ROUNDING: Duration = Duration::from_millis(1);
 
 impl HeldLease {
-    /// Extends the lease for its guard. Does nothing where the deadline is at the end of the maximum hold time already.
+    /// Extends the lease for its guard. Does nothing where the deadline is at the end of the
+    /// maximum hold time already.
     ///
     /// # Errors
     ///
-    /// `Lost` if the lease is over; `NoQuorum` if too few nodes extended it, or `TooLate`: then it is valid until its old deadline.
+    /// `Lost` if the lease is over; `NoQuorum` if too few nodes extended it, or `TooLate`: then it
+    /// is valid until its old deadline.
     pub(crate) async fn extend(&self, validity: Validity) -> Result<(), Error> {
         if self.life.is_at_hold_end() && self.life.is_valid() {
             return Ok(());
@@ -53,7 +56,8 @@ impl HeldLease {
         self.extend_on_quorum(validity).await
     }
 
-    /// Like [`extend`](Self::extend), but always sends the request: success proves that a quorum holds the lease.
+    /// Like [`extend`](Self::extend), but always sends the request: success proves that a quorum
+    /// holds the lease.
     pub(crate) async fn extend_on_quorum(&self, validity: Validity) -> Result<(), Error> {
         self.run_round(validity, NodeSet::EMPTY).await
     }
@@ -95,8 +99,9 @@ impl HeldLease {
             }
             Ok(mut extended) if life.move_deadline(extended.until) => {
                 if validity.ttl() <= self.terms.validity.third() * 2 {
-                    // A client that was granted the lock on such a node before may still be waiting for the keys on the others to
-                    // end. A later extend must not count a key that was set again meanwhile.
+                    // A client that was granted the lock on such a node before may still be waiting
+                    // for the keys on the others to end. A later extend must not count a key that
+                    // was set again meanwhile.
                     extended.missing = NodeSet::EMPTY;
                 }
                 if !extended.missing.is_empty() {
@@ -152,10 +157,12 @@ pub(crate) enum ExtendFailure {
     NoQuorum(Vec<NodeError>),
 }
 
-/// Has every node extend the keys. Waits until `old_deadline` at most, since a later reply must not revive the lease (G6, no revival).
+/// Has every node extend the keys. Waits until `old_deadline` at most, since a later reply must not
+/// revive the lease (G6, no revival).
 ///
-/// `start` has to be read before the call: the new deadline counts from it. `gaps` are nodes that are known not to hold the keys.
-/// The round waits for their replies even after the verdict, since only nodes that reply by then are repaired.
+/// `start` has to be read before the call: the new deadline counts from it. `gaps` are nodes that
+/// are known not to hold the keys. The round waits for their replies even after the verdict, since
+/// only nodes that reply by then are repaired.
 pub(crate) async fn extend_round(
     nodes: &Arc<Nodes>,
     terms: &Terms,
@@ -218,10 +225,12 @@ pub(crate) struct Extended {
     pub(crate) audit: Box<Audit>,
 }
 
-/// Sets the keys again on the nodes that have lost them, and notes gaps among the replies that are still to come.
+/// Sets the keys again on the nodes that have lost them, and notes gaps among the replies that are
+/// still to come.
 ///
-/// It needs an extend that a quorum has just granted, and it never counts as a vote: a lease whose majority is gone is not
-/// brought back (G6, no revival). For the same reason a node that replies later is not repaired at once: the majority may be gone by then.
+/// It needs an extend that a quorum has just granted, and it never counts as a vote: a lease whose
+/// majority is gone is not brought back (G6, no revival). For the same reason a node that replies
+/// later is not repaired at once: the majority may be gone by then.
 pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, extended: Extended) {
     let Extended { missing, late, audit, until } = extended;
     if missing.is_empty() && late.is_done() {
@@ -265,7 +274,8 @@ pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, exte
 /// What is known of the keys of a lease.
 #[derive(Debug)]
 pub(crate) struct Baselines {
-    /// Until when each node has acknowledged to keep them, less the clock drift; `None` where that is unknown.
+    /// Until when each node has acknowledged to keep them, less the clock drift; `None` where that
+    /// is unknown.
     acknowledged: Mutex<PerNode>,
     /// A third of the TTL of the lease.
     third: Duration,
@@ -304,7 +314,8 @@ pub(crate) struct Audit {
 }
 
 impl Audit {
-    /// Has to be called before the extend is sent. The audit is boxed, since the keeper's task has room for many extends.
+    /// Has to be called before the extend is sent. The audit is boxed, since the keeper's task has
+    /// room for many extends.
     pub(crate) fn begin(
         baselines: &Arc<Baselines>,
         sent: Instant,
@@ -316,7 +327,8 @@ impl Audit {
 
     /// Why a reply to the extend does not count; `None` if it does.
     ///
-    /// A node whose clock ran ahead has extended its keys all the same, so its next reply is measured by this extend.
+    /// A node whose clock ran ahead has extended its keys all the same, so its next reply is
+    /// measured by this extend.
     pub(crate) fn failure(
         &self,
         nodes: &Nodes,
@@ -345,11 +357,12 @@ impl Audit {
         Some(NodeErrorKind::ClockRanAhead.into())
     }
 
-    /// Whether a key that is not known from before may have been set in the last third of the lease, by a request that was under way
-    /// for long.
+    /// Whether a key that is not known from before may have been set in the last third of the
+    /// lease, by a request that was under way for long.
     ///
-    /// Another client may have been granted the lock there just before, and the node may have lost its data in between. That attempt
-    /// takes a third of the TTL at most, so it ends before this lease does, unless this node extends it.
+    /// Another client may have been granted the lock there just before, and the node may have lost
+    /// its data in between. That attempt takes a third of the TTL at most, so it ends before this
+    /// lease does, unless this node extends it.
     fn may_be_set_late(&self, found: Duration, now: Instant) -> bool {
         let third = self.baselines.third;
         let is_last_third = saturating_add(now, third) > self.old_deadline;
@@ -364,11 +377,12 @@ impl Audit {
     }
 }
 
-/// How much time a key lacks, beyond drift and rounding: its node had acknowledged to keep it until `acknowledged`, and replied
-/// that it had `found` left. The reply was read at `read`.
+/// How much time a key lacks, beyond drift and rounding: its node had acknowledged to keep it until
+/// `acknowledged`, and replied that it had `found` left. The reply was read at `read`.
 ///
-/// The node may have set the key later than the request was sent, and looked at it earlier than the reply was read. Both only
-/// leave the key more time, so a node whose clock is right is never accused.
+/// The node may have set the key later than the request was sent, and looked at it earlier than the
+/// reply was read. Both only leave the key more time, so a node whose clock is right is never
+/// accused.
 fn missing(acknowledged: Instant, found: Duration, read: Instant) -> Option<Duration> {
     // A key that lasts longer than the platform can count lacks nothing.
     let ends = read.checked_add(found.saturating_add(ROUNDING))?;

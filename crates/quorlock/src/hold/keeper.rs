@@ -6,8 +6,11 @@
 //! for nothing: few are held long enough to be extended.
 //!
 //! 1. [`Keeper::keep`] puts a new lease into the schedule, and its guard gets a [`Registration`].
-//! 2. The schedule sorts leases by their next moment: the next extend, or the *notice*, when the loss has to be reported, whichever comes first. To change that, a lease is removed and inserted again.
-//! 3. [`KeeperTask`] sleeps until the first moment, extends the leases that are due, and reschedules each when its extend has ended.
+//! 2. The schedule sorts leases by their next moment: the next extend, or the *notice*, when the
+//!    loss has to be reported, whichever comes first. To change that, a lease is removed and
+//!    inserted again.
+//! 3. [`KeeperTask`] sleeps until the first moment, extends the leases that are due, and
+//!    reschedules each when its extend has ended.
 //! 4. The lease leaves the schedule when it is lost, or its last registration is dropped.
 
 use std::collections::BTreeMap;
@@ -31,10 +34,11 @@ use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::{Closing, lock, opaque_debug};
 
-/// A lease that is due within this part of its interval is extended together with the first one, so that their requests are sent
-/// together.
+/// A lease that is due within this part of its interval is extended together with the first one, so
+/// that their requests are sent together.
 const BATCH_WINDOW_DIVISOR: u32 = 32;
-/// How many leases can be due at once; the others follow. Fewer would take more system calls where thousands are held.
+/// How many leases can be due at once; the others follow. Fewer would take more system calls where
+/// thousands are held.
 pub(crate) const MOST_AT_ONCE: usize = 256;
 
 /// Whether the keeper extends a lease.
@@ -73,8 +77,8 @@ impl Keeper {
         Registration::of(held, self.schedule())
     }
 
-    /// The callback for when a node may have lost its keys. It extends every lease at once, which repairs the node, or finds out
-    /// that too many nodes have lost the lease.
+    /// The callback for when a node may have lost its keys. It extends every lease at once, which
+    /// repairs the node, or finds out that too many nodes have lost the lease.
     pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::clone(&self.schedules));
         move || {
@@ -83,7 +87,8 @@ impl Keeper {
         }
     }
 
-    /// The callback for when a node does not hold the lease of a token. It has the lease extended soon, which repairs the node.
+    /// The callback for when a node does not hold the lease of a token. It has the lease extended
+    /// soon, which repairs the node.
     pub(crate) fn on_gap(&self) -> OnGap {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::downgrade(&self.schedules));
         OnGap(Arc::new(move |token| {
@@ -99,7 +104,8 @@ impl Keeper {
         }))
     }
 
-    /// Leaves the leases alone when this is dropped, in a forked process; see [`Registration::forget`].
+    /// Leaves the leases alone when this is dropped, in a forked process; see
+    /// [`Registration::forget`].
     pub(crate) fn forget(&mut self) {
         std::mem::forget(std::mem::take(&mut self.schedules));
     }
@@ -116,7 +122,8 @@ impl Keeper {
         if let Some(schedule) = schedules.iter().find(|schedule| schedule.runtime == runtime) {
             return Arc::clone(schedule);
         }
-        // Forgets the schedules of runtimes that have ended: no task and no registration has them any more.
+        // Forgets the schedules of runtimes that have ended: no task and no registration has them
+        // any more.
         schedules.retain(|schedule| Arc::strong_count(schedule) > 1);
         let schedule = Arc::new(Schedule::new(runtime));
         schedules.push(Arc::clone(&schedule));
@@ -137,7 +144,8 @@ pub(crate) struct Registration {
     pub(crate) held: Arc<HeldLease>,
     schedule: Arc<Schedule>,
     is_forgotten: bool,
-    /// For a reader, which may share the lease with others: closed when its guard has given the lease up.
+    /// For a reader, which may share the lease with others: closed when its guard has given the
+    /// lease up.
     left: Option<Arc<Closing>>,
 }
 
@@ -195,8 +203,8 @@ impl Registration {
         Self::of(held, schedule)
     }
 
-    /// Has this dropped without a trace, in a forked process: a thread that only the parent has may have locked any mutex of the
-    /// lease, and never unlocks the copy of it.
+    /// Has this dropped without a trace, in a forked process: a thread that only the parent has may
+    /// have locked any mutex of the lease, and never unlocks the copy of it.
     pub(crate) fn forget(&mut self) {
         self.is_forgotten = true;
         std::mem::forget((Arc::clone(&self.held), Arc::clone(&self.schedule)));
@@ -230,7 +238,8 @@ impl Drop for Registration {
     }
 }
 
-/// The task that serves a schedule. If it ends early, because its runtime has, the leases are kept no longer.
+/// The task that serves a schedule. If it ends early, because its runtime has, the leases are kept
+/// no longer.
 struct KeeperTask {
     schedule: Arc<Schedule>,
     clock: Arc<dyn Clock>,
@@ -290,7 +299,8 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
     (held, next)
 }
 
-/// Soon if there are nodes to repair. Otherwise after the usual interval, unless the deadline cannot move any more.
+/// Soon if there are nodes to repair. Otherwise after the usual interval, unless the deadline
+/// cannot move any more.
 fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
     let can_move = !held.life.is_at_hold_end() && !held.is_only_repaired();
     let next = can_move.then(|| after_interval(held, now));
@@ -303,7 +313,8 @@ fn after_interval(held: &HeldLease, now: Instant) -> Instant {
     saturating_add(now, jittered(interval - interval / 10, interval, &held.entropy))
 }
 
-/// After a fortieth to a twentieth of the TTL, so that there is time for several tries before the deadline.
+/// After a fortieth to a twentieth of the TTL, so that there is time for several tries before the
+/// deadline.
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
     let longest = (held.terms.validity.ttl() / 20).max(Duration::from_millis(1));
     saturating_add(now, jittered(longest / 2, longest, &held.entropy))
@@ -322,7 +333,8 @@ struct Leases {
     by_position: BTreeMap<Position, Scheduled>,
     /// How many positions have been given out.
     positions: u64,
-    /// When the task looks at the schedule next, by its timer or by a notification that is under way.
+    /// When the task looks at the schedule next, by its timer or by a notification that is under
+    /// way.
     wakes_at: Option<Instant>,
     /// Whether a [`KeeperTask`] runs.
     has_task: bool,
@@ -333,7 +345,8 @@ struct Leases {
 /// A lease in the schedule.
 struct Scheduled {
     held: Arc<HeldLease>,
-    /// When to extend the lease next; `None` while an extend is under way, and for a lease that the keeper does not extend.
+    /// When to extend the lease next; `None` while an extend is under way, and for a lease that the
+    /// keeper does not extend.
     extend_at: Option<Instant>,
     /// When to extend the lease after the extend that is under way, if that is sooner than usual.
     then_extend_at: Option<Instant>,
@@ -421,8 +434,8 @@ impl Schedule {
 
     /// What the task has to do next.
     ///
-    /// It keeps the moment for which it was going to wake, even if that lease is gone. Otherwise, where locks follow one another,
-    /// each new one would be due first and wake the task.
+    /// It keeps the moment for which it was going to wake, even if that lease is gone. Otherwise,
+    /// where locks follow one another, each new one would be due first and wake the task.
     pub(crate) fn next(&self, now: Instant) -> Wake {
         let mut leases = lock(&self.leases);
         if leases.is_closed && leases.by_position.is_empty() {
@@ -434,7 +447,8 @@ impl Schedule {
         leases.wakes_at.map_or(Wake::OnChange, Wake::At)
     }
 
-    /// Sets when to extend a lease next, after an extend. Does nothing if the lease was removed in the meantime.
+    /// Sets when to extend a lease next, after an extend. Does nothing if the lease was removed in
+    /// the meantime.
     pub(crate) fn reschedule(&self, held: &HeldLease, extend_at: Option<Instant>) {
         let Some(notice) = held.life.notice_at() else { return self.remove(held) };
         let mut leases = lock(&self.leases);
@@ -464,7 +478,8 @@ impl Schedule {
         }
     }
 
-    /// The lease with this token. The search begins with the leases that are due last, since a new lease is among them.
+    /// The lease with this token. The search begins with the leases that are due last, since a new
+    /// lease is among them.
     pub(crate) fn find(&self, token: &Token) -> Option<Arc<HeldLease>> {
         let leases = lock(&self.leases);
         let mut all = leases.by_position.values().rev().map(|entry| &entry.held);
@@ -508,8 +523,8 @@ impl Schedule {
 }
 
 impl Leases {
-    /// `notice` is when the loss of the lease is reported, unless it is extended before. Returns whether the lease is due before
-    /// the task wakes: then the task has to be notified.
+    /// `notice` is when the loss of the lease is reported, unless it is extended before. Returns
+    /// whether the lease is due before the task wakes: then the task has to be notified.
     fn insert(&mut self, entry: Scheduled, notice: Instant) -> bool {
         let moment = entry.extend_at.map_or(notice, |extend_at| extend_at.min(notice));
         let position = (moment, self.positions);

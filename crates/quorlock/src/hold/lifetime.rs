@@ -1,5 +1,6 @@
-//! The lifetime of a lease: held, then lost or released. Its guard, its keeper and every caller of `Guard::lost` share it. It
-//! reports the loss before the deadline by a timer of its own (G5, loss reported in time), and the keeper does so too, for callers that do not wait.
+//! The lifetime of a lease: held, then lost or released. Its guard, its keeper and every caller of
+//! `Guard::lost` share it. It reports the loss before the deadline by a timer of its own (G5, loss
+//! reported in time), and the keeper does so too, for callers that do not wait.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -17,8 +18,8 @@ use crate::runtime::lock;
 /// How long before the end of the maximum hold time the loss is reported.
 const HOLD_NOTICE: Duration = Duration::from_millis(5);
 
-/// Invariant (G5, loss reported in time; G6, no revival; H3, late extend): `Lost` and `Released` are final, and while the lease is `Held` the deadline only
-/// grows.
+/// Invariant (G5, loss reported in time; G6, no revival; H3, late extend): `Lost` and `Released`
+/// are final, and while the lease is `Held` the deadline only grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
     Held { until: Instant },
@@ -31,7 +32,8 @@ impl LeaseState {
         matches!(self, Self::Held { until } if now < *until)
     }
 
-    /// Moves the deadline to `until` if the old one has not passed at `now`. Returns whether it has not.
+    /// Moves the deadline to `until` if the old one has not passed at `now`. Returns whether it has
+    /// not.
     pub(crate) fn move_deadline(&mut self, now: Instant, until: Instant) -> bool {
         match self {
             Self::Held { until: old } if now < *old => {
@@ -56,8 +58,8 @@ impl LeaseState {
 #[derive(Debug)]
 pub(crate) struct Lifetime {
     state: Mutex<LeaseState>,
-    /// Notified at every change of `state`. It wakes the waiting tasks in their order, where a watch channel has a random one: a
-    /// simulation must repeat itself.
+    /// Notified at every change of `state`. It wakes the waiting tasks in their order, where a
+    /// watch channel has a random one: a simulation must repeat itself.
     changed: Notify,
     validity: Validity,
     max_hold: Option<MaxHold>,
@@ -156,7 +158,8 @@ impl Lifetime {
         });
     }
 
-    /// Ends the lease before a release or a transfer. Returns the reason if it was lost before, or its deadline had passed.
+    /// Ends the lease before a release or a transfer. Returns the reason if it was lost before, or
+    /// its deadline had passed.
     pub(crate) fn end(&self, now: Instant) -> Result<(), LostReason> {
         self.lose_if(|until| (until <= now).then(|| self.reason_to_end_at(until)));
         self.change(|state| state.end(LeaseState::Released));
@@ -167,10 +170,12 @@ impl Lifetime {
         }
     }
 
-    /// Resolves when the lease is released or lost: no later than its [notice](Self::notice_at), before the deadline.
+    /// Resolves when the lease is released or lost: no later than its [notice](Self::notice_at),
+    /// before the deadline.
     ///
-    /// It has a timer of its own, so that it depends on no node and no other task (G5, loss reported in time). It also resolves after a release, so that
-    /// a task that waits for the loss ends with the guard.
+    /// It has a timer of its own, so that it depends on no node and no other task (G5, loss
+    /// reported in time). It also resolves after a release, so that a task that waits for the loss
+    /// ends with the guard.
     pub(crate) async fn ended(&self) -> LostReason {
         loop {
             // Created before the state is read, so that no change is missed.
@@ -194,7 +199,8 @@ impl Lifetime {
         self.held_until().map(|until| self.notice(until))
     }
 
-    /// Ends the lease as lost if its [notice](Self::notice_at) has come. Returns the notice if the lease is still held.
+    /// Ends the lease as lost if its [notice](Self::notice_at) has come. Returns the notice if the
+    /// lease is still held.
     pub(crate) fn lose_at_notice(&self, now: Instant) -> Option<Instant> {
         self.lose_if(|until| (self.notice(until) <= now).then(|| self.reason_to_end_at(until)));
         self.notice_at()

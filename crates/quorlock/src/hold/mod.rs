@@ -26,7 +26,8 @@ use crate::release_report::{NodeRelease, ReleaseReport};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Entropy, lock};
 
-/// A won round. The keys exist on the nodes from now on, so it has to become a [`HeldLease`] or be released.
+/// A won round. The keys exist on the nodes from now on, so it has to become a [`HeldLease`] or be
+/// released.
 #[derive(Debug)]
 pub(crate) struct Acquired {
     pub(crate) token: Arc<Token>,
@@ -44,7 +45,8 @@ pub(crate) struct Acquired {
     pub(crate) margin: usize,
     /// The fencing token, for a fenced lock.
     pub(crate) fencing: Option<FencingToken>,
-    /// How many round trips it took: a fencing token takes a second one where the counters of the nodes differed.
+    /// How many round trips it took: a fencing token takes a second one where the counters of the
+    /// nodes differed.
     pub(crate) rounds: usize,
 }
 
@@ -71,14 +73,16 @@ pub(crate) struct HeldLease {
     position: Mutex<Option<Position>>,
     /// How many extends in a row have found nodes that do not hold the lease.
     failed_repairs: AtomicU32,
-    /// The keeper sets missing keys again, but does not extend the lease: the lock was requested `without_keeper`.
+    /// The keeper sets missing keys again, but does not extend the lease: the lock was requested
+    /// `without_keeper`.
     is_only_repaired: AtomicBool,
-    /// Before this moment a release lets the keys expire instead of deleting them: the lock was requested with `hold_at_least`. By
-    /// the monotonic clock.
+    /// Before this moment a release lets the keys expire instead of deleting them: the lock was
+    /// requested with `hold_at_least`. By the monotonic clock.
     free_at: Option<Instant>,
     /// The caller has given that up, since another client is to get the lock at once.
     is_free_at_once: AtomicBool,
-    /// How many guards have the lease, and [`CLOSED`] from when one of them has given it up: tasks that read share one.
+    /// How many guards have the lease, and [`CLOSED`] from when one of them has given it up: tasks
+    /// that read share one.
     guards: AtomicUsize,
 }
 
@@ -94,7 +98,8 @@ pub(crate) enum Joining {
     Late,
 }
 
-/// When the keeper looks at a lease next, and a number that tells apart leases with the same moment.
+/// When the keeper looks at a lease next, and a number that tells apart leases with the same
+/// moment.
 type Position = (Instant, u64);
 
 /// What a release has to cover.
@@ -147,7 +152,8 @@ impl HeldLease {
         self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
     }
 
-    /// A guard gives the lease up. Returns whether it was the last one: then the lease has to be released.
+    /// A guard gives the lease up. Returns whether it was the last one: then the lease has to be
+    /// released.
     pub(crate) fn leave(&self) -> bool {
         let less = |guards: usize| Some((guards | CLOSED).saturating_sub(1).max(CLOSED));
         let before = self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
@@ -181,7 +187,8 @@ impl HeldLease {
         self.is_free_at_once.store(true, Ordering::Relaxed);
     }
 
-    /// For how long other clients do not get the lock even if it is released now. Zero for a lock without `hold_at_least`.
+    /// For how long other clients do not get the lock even if it is released now. Zero for a lock
+    /// without `hold_at_least`.
     fn free_in(&self) -> Duration {
         match self.free_at {
             Some(free_at) if !self.is_free_at_once.load(Ordering::Relaxed) => {
@@ -197,13 +204,15 @@ impl HeldLease {
         footprint.ttl = footprint.ttl.max(ttl);
     }
 
-    /// Turns the lease into data for another process. Its keys stay on the nodes, and this process sets them no more.
+    /// Turns the lease into data for another process. Its keys stay on the nodes, and this process
+    /// sets them no more.
     ///
     /// # Errors
     ///
     /// How the lease was lost, if it was.
     pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
-        // The time of day is read first: a delay after it can only make the written deadline earlier than the true one.
+        // The time of day is read first: a delay after it can only make the written deadline
+        // earlier than the true one.
         let (wall, now) = (self.nodes.clock.wall(), self.now());
         let until = self.life.held_until();
         let free_in = Some(self.free_in()).filter(|left| !left.is_zero());
@@ -227,12 +236,13 @@ impl HeldLease {
         })
     }
 
-    /// Ends the lease and queues the release for every node before it returns. The first value says whether the lease was still
-    /// valid.
+    /// Ends the lease and queues the release for every node before it returns. The first value says
+    /// whether the lease was still valid.
     pub(crate) fn release(&self) -> (Result<(), LostReason>, Releasing<'_>) {
         let now = self.now();
         let valid_for = self.life.valid_for_at(now);
-        // Retires the token before the footprint is read: a late repair is either part of it or is not sent.
+        // Retires the token before the footprint is read: a late repair is either part of it or is
+        // not sent.
         let was = self.life.end(now);
         let releasing = self.releasing(now);
         self.nodes.events.emit(|| Event::Released {
@@ -243,7 +253,8 @@ impl HeldLease {
         (was, releasing)
     }
 
-    /// Like [`release`](Self::release), for a caller that does not wait and may block its thread next.
+    /// Like [`release`](Self::release), for a caller that does not wait and may block its thread
+    /// next.
     pub(crate) fn release_on_drop(&self) {
         drop(self.release());
         self.nodes.spawner.let_run();
@@ -268,10 +279,12 @@ impl HeldLease {
         release(&self.nodes, &self.terms, &self.token, verb, footprint, now)
     }
 
-    /// Ends the lease, and returns it as that of a reader: with the same token, deadline, maximum and least hold time.
+    /// Ends the lease, and returns it as that of a reader: with the same token, deadline, maximum
+    /// and least hold time.
     ///
-    /// An extend of the writer that is still under way belongs to the lease that has ended. Nodes that know the reader answer it
-    /// with "held by another", which would otherwise count as a loss.
+    /// An extend of the writer that is still under way belongs to the lease that has ended. Nodes
+    /// that know the reader answer it with "held by another", which would otherwise count as a
+    /// loss.
     ///
     /// # Errors
     ///
@@ -293,7 +306,8 @@ impl HeldLease {
         Ok(reading)
     }
 
-    /// Queues the record for every node before it waits, and returns when a quorum has it. Also for a lease that is lost.
+    /// Queues the record for every node before it waits, and returns when a quorum has it. Also for
+    /// a lease that is lost.
     pub(crate) async fn record_success(&self, label: &str, program: &str) -> Result<(), Error> {
         let (nodes, terms) = (&self.nodes, &self.terms);
         let key = key_of(&terms.keys, label)?;
@@ -319,7 +333,8 @@ pub(crate) fn no_quorum(nodes: &Nodes, terms: &Terms, failures: Vec<NodeError>) 
     }
 }
 
-/// Retires the token and queues the release for the nodes of the footprint before it returns (step 5 of the algorithm).
+/// Retires the token and queues the release for the nodes of the footprint before it returns (step
+/// 5 of the algorithm).
 fn release<'a>(
     nodes: &'a Arc<Nodes>,
     terms: &'a Terms,

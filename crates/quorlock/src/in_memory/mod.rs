@@ -1,4 +1,5 @@
-//! Where a program begins that needs no servers: a handle whose locks are in the memory of this process.
+//! Where a program begins that needs no servers: a handle whose locks are in the memory of this
+//! process.
 
 mod store;
 
@@ -20,14 +21,16 @@ use crate::runtime::event_loop::WriteCoalescer;
 use crate::settings::Settings;
 
 impl Redlock {
-    /// Creates a handle whose locks are in the memory of this process, without any server: for tests, and for programs of which
-    /// only one process runs.
+    /// Creates a handle whose locks are in the memory of this process, without any server: for
+    /// tests, and for programs of which only one process runs.
     ///
-    /// **It excludes nothing outside of this process.** Two processes that use it both get every lock.
+    /// **It excludes nothing outside of this process.** Two processes that use it both get every
+    /// lock.
     ///
-    /// Clones share the locks, and every call of this function creates new ones. [`InMemory`] makes several handles for the same
-    /// locks, with settings, and lets a test take a lock from its holder. Everything else is as with servers: waiting, guards,
-    /// extension, fencing tokens, events.
+    /// Clones share the locks, and every call of this function creates new ones. [`InMemory`] makes
+    /// several handles for the same locks, with settings, and lets a test take a lock from its
+    /// holder. Everything else is as with servers: waiting, guards, extension, fencing tokens,
+    /// events.
     ///
     /// # Examples
     ///
@@ -44,13 +47,14 @@ impl Redlock {
     }
 }
 
-/// Locks in the memory of this process, for several handles, and the faults that a test brings about.
+/// Locks in the memory of this process, for several handles, and the faults that a test brings
+/// about.
 ///
-/// **They exclude nothing outside of this process**: see [`Redlock::in_memory`], which is enough for one handle. Clones share the
-/// locks.
+/// **They exclude nothing outside of this process**: see [`Redlock::in_memory`], which is enough
+/// for one handle. Clones share the locks.
 ///
-/// Time is that of tokio, so a test with `start_paused = true` waits for nothing. Use the handles of one `InMemory` on runtimes
-/// with the same time.
+/// Time is that of tokio, so a test with `start_paused = true` waits for nothing. Use the handles
+/// of one `InMemory` on runtimes with the same time.
 ///
 /// # Examples
 ///
@@ -76,7 +80,8 @@ impl InMemory {
         Self { store: Arc::new(Store::new()) }
     }
 
-    /// Creates a handle for these locks, with the default settings. To other handles it is another client.
+    /// Creates a handle for these locks, with the default settings. To other handles it is another
+    /// client.
     pub fn redlock(&self) -> Redlock {
         static HANDLES: AtomicU64 = AtomicU64::new(0);
         // Values of locks have to be unique in this process, and need not be secret.
@@ -93,8 +98,8 @@ impl InMemory {
         Redlock::new(Client::new(nodes, Settings::default(), Arc::new(entropy), id, None))
     }
 
-    /// Starts to build a handle for these locks with other settings, such as a label or an observer. Those that concern servers
-    /// have no effect.
+    /// Starts to build a handle for these locks with other settings, such as a label or an
+    /// observer. Those that concern servers have no effect.
     ///
     /// # Examples
     ///
@@ -108,21 +113,24 @@ impl InMemory {
         Redlock::builder([""; 0]).nodes(vec![self.node()])
     }
 
-    /// Takes a lock from its holder, as if the servers had lost it: [`Guard::lost`](crate::Guard::lost) resolves, and
-    /// [`run`](crate::LockRequest::run) drops its work. Returns whether a client held one of these names.
+    /// Takes a lock from its holder, as if the servers had lost it:
+    /// [`Guard::lost`](crate::Guard::lost) resolves, and [`run`](crate::LockRequest::run) drops its
+    /// work. Returns whether a client held one of these names.
     ///
-    /// Of several names that are locked together, one is enough. If the handle has a [`prefix`](Builder::prefix), the name is
-    /// behind it.
+    /// Of several names that are locked together, one is enough. If the handle has a
+    /// [`prefix`](Builder::prefix), the name is behind it.
     ///
-    /// Other clients get the lock once the holder has dropped its guard, or after its TTL. The holder of a lock
-    /// [`without_keeper`](crate::LockRequest::without_keeper) notices the loss when it calls [`extend`](crate::Guard::extend).
+    /// Other clients get the lock once the holder has dropped its guard, or after its TTL. The
+    /// holder of a lock [`without_keeper`](crate::LockRequest::without_keeper) notices the loss
+    /// when it calls [`extend`](crate::Guard::extend).
     pub fn lose(&self, resources: impl Into<Resources>) -> bool {
         let resources = resources.into();
         resources.names_as_bytes().filter(|key| self.store.lose(key)).count() > 0
     }
 
-    /// Lets every request fail until [`come_back`](Self::come_back), as if no server could be reached: calls that need a lock fail
-    /// with [`Error::NoQuorum`](crate::Error::NoQuorum) when their time is over, and locks that are held are lost after their TTL.
+    /// Lets every request fail until [`come_back`](Self::come_back), as if no server could be
+    /// reached: calls that need a lock fail with [`Error::NoQuorum`](crate::Error::NoQuorum) when
+    /// their time is over, and locks that are held are lost after their TTL.
     pub fn go_down(&self) {
         self.store.go_down();
     }

@@ -25,8 +25,8 @@ use crate::standing::Standing;
 /// From this many requests on, expired keys are removed that no request names.
 const SWEEP_AFTER: usize = 64;
 
-/// For how many milliseconds a handle leaves a lock that it has released to others that wait for it.
-/// It would win every race: it gets the reply before their tasks run.
+/// For how many milliseconds a handle leaves a lock that it has released to others that wait for
+/// it. It would win every race: it gets the reply before their tasks run.
 const OTHERS_FIRST: i64 = 5;
 
 /// For how many of its spans a bar stands. In the last one readers are let in.
@@ -55,7 +55,8 @@ struct Keyspace {
     is_down: bool,
     /// Notified when a lock may be free, by its key and by the handle that waits.
     waiting: BTreeMap<Name, BTreeMap<HandleId, Arc<Notify>>>,
-    /// By key, the handle that has released the lock while others waited, and until when they go first.
+    /// By key, the handle that has released the lock while others waited, and until when they go
+    /// first.
     others_first: BTreeMap<Name, (HandleId, i64)>,
     /// Each has a handle extend its locks at once.
     handles: Vec<Weak<dyn Fn() + Send + Sync>>,
@@ -136,8 +137,8 @@ impl Store {
     pub(crate) fn reply(&self, request: &NodeRequest, to: HandleId) -> Reply {
         let now = self.now();
         let mut state = lock(&self.state);
-        // A release or record is applied all the same, as if it were sent later. Nobody can see the difference
-        // before the end of the fault.
+        // A release or record is applied all the same, as if it were sent later. Nobody can see the
+        // difference before the end of the fault.
         if request.is_revoked() || state.is_down && !request.verb.needs_confirmation() {
             return down();
         }
@@ -314,7 +315,8 @@ impl Keyspace {
         number.map_or(Reply::Granted, Reply::Counted)
     }
 
-    /// Moves the expiry of all keys, or of none. A writer that asks as a reader is one from then on.
+    /// Moves the expiry of all keys, or of none. A writer that asks as a reader is one from then
+    /// on.
     fn extend(&mut self, request: &NodeRequest, now: i64) -> Reply {
         let (keys, token) = (request.keys(), &*request.token());
         let mut found = i64::MAX;

@@ -1,4 +1,5 @@
-//! Handles without servers, in paused time: what is as with servers, and what a test can bring about.
+//! Handles without servers, in paused time: what is as with servers, and what a test can bring
+//! about.
 
 #![expect(clippy::disallowed_methods, reason = "a rule for the library, not for its users")]
 
@@ -186,7 +187,8 @@ async fn the_memory_of_many_thousand_names_is_given_back() -> Result<(), Error> 
     for name in 0..5_000 {
         let name = format!("invoice:{name}");
         let guard = redlock.lock(&*name).without_keeper().await?;
-        // Some are never released, some are waited for without success, and some have a fencing token.
+        // Some are never released, some are waited for without success, and some have a fencing
+        // token.
         match name.len() % 3 {
             0 => std::mem::forget(guard),
             1 => assert!(redlock.lock(&*name).wait_for(Duration::ZERO).await.is_err()),

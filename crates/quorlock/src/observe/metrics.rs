@@ -1,4 +1,5 @@
-//! Events as metrics: counters, gauges and histograms with stable names, for the installed recorder.
+//! Events as metrics: counters, gauges and histograms with stable names, for the installed
+//! recorder.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -61,8 +62,9 @@ const COUNTERS: &[(&str, &str)] = &[
 
 /// Counts every event as metrics, through the recorder that is installed for the crate `metrics`.
 ///
-/// The names are stable. `docs/monitoring.md` in the repository lists them all, with alert rules. The only labels are `node` and
-/// `reason`, never a resource, so the number of series is limited. All handles of a process share its metrics.
+/// The names are stable. `docs/monitoring.md` in the repository lists them all, with alert rules.
+/// The only labels are `node` and `reason`, never a resource, so the number of series is limited.
+/// All handles of a process share its metrics.
 ///
 /// # Examples
 ///
@@ -80,8 +82,9 @@ const COUNTERS: &[(&str, &str)] = &[
 pub struct MetricsObserver(());
 
 impl MetricsObserver {
-    /// Describes every metric to the recorder. Counters and gauges without the label `node` start at zero, so an alert on their
-    /// increase also sees the first event. Histograms have no series before the first lock.
+    /// Describes every metric to the recorder. Counters and gauges without the label `node` start
+    /// at zero, so an alert on their increase also sees the first event. Histograms have no series
+    /// before the first lock.
     #[must_use = "it counts only as the observer of a handle"]
     pub fn new() -> Self {
         for &(name, what) in COUNTERS {

@@ -16,9 +16,9 @@ use crate::resources::Resources;
 
 /// Receives every [`Event`] of a [`Redlock`](crate::Redlock).
 ///
-/// `observe` must return quickly and must not block. It runs inside the operations themselves: while a future is polled, while
-/// a guard is dropped, and in the task that reads the replies of all nodes of the handle. A panic in `observe` is caught and does
-/// not affect the lock.
+/// `observe` must return quickly and must not block. It runs inside the operations themselves:
+/// while a future is polled, while a guard is dropped, and in the task that reads the replies of
+/// all nodes of the handle. A panic in `observe` is caught and does not affect the lock.
 pub trait Observer: Send + Sync + 'static {
     /// Receives one event.
     fn observe(&self, event: &Event);
@@ -54,25 +54,27 @@ pub enum Event {
         took: Duration,
         /// How many nodes had granted the lock by then.
         votes: usize,
-        /// How many more nodes could have failed: all that had neither failed nor denied by then, less those needed.
+        /// How many more nodes could have failed: all that had neither failed nor denied by then,
+        /// less those needed.
         margin: usize,
         /// The number of round trips: one. A fenced lock sometimes needs two.
         rounds: usize,
     },
-    /// An attempt to acquire was denied: another client holds the lock or competes for it. Grants of single nodes are being
-    /// released.
+    /// An attempt to acquire was denied: another client holds the lock or competes for it. Grants
+    /// of single nodes are being released.
     #[non_exhaustive]
     Denied {
         /// The resources that were requested.
         resources: Resources,
     },
-    /// An attempt to acquire failed: too few nodes gave a usable answer, the quorum came too late, or a non-lock key has the name
-    /// of the resource. Grants of single nodes are being released.
+    /// An attempt to acquire failed: too few nodes gave a usable answer, the quorum came too late,
+    /// or a non-lock key has the name of the resource. Grants of single nodes are being released.
     #[non_exhaustive]
     AcquireFailed {
         /// The resources that were requested.
         resources: Resources,
-        /// The nodes that did not grant the lock, each with its reason. Empty if the quorum came too late.
+        /// The nodes that did not grant the lock, each with its reason. Empty if the quorum came
+        /// too late.
         failures: Vec<NodeError>,
     },
     /// A held lock was extended.
@@ -83,8 +85,8 @@ pub enum Event {
         /// How long the lock is valid now.
         valid_for: Duration,
     },
-    /// An extend failed. The lock is still valid until its previous deadline, unless [`Lost`](Self::Lost) follows at once, since a
-    /// majority of the nodes no longer holds it.
+    /// An extend failed. The lock is still valid until its previous deadline, unless
+    /// [`Lost`](Self::Lost) follows at once, since a majority of the nodes no longer holds it.
     #[non_exhaustive]
     ExtendFailed {
         /// The locked resources.
@@ -102,9 +104,9 @@ pub enum Event {
         /// The node.
         node: Arc<str>,
     },
-    /// A node was about to let a key of a held lock expire too early, by more than the clock drift. Its clock ran ahead, or it
-    /// restarted with old data. Its answer to that extend does not count. Check the clock of that node: other locks that it
-    /// granted may have expired too early.
+    /// A node was about to let a key of a held lock expire too early, by more than the clock drift.
+    /// Its clock ran ahead, or it restarted with old data. Its answer to that extend does not
+    /// count. Check the clock of that node: other locks that it granted may have expired too early.
     #[non_exhaustive]
     ClockAnomaly {
         /// The node.
@@ -121,11 +123,12 @@ pub enum Event {
         resources: Resources,
         /// Why it was lost.
         reason: LostReason,
-        /// At least how long this process, or its runtime, was stopped when the lock ran out. `None` if it was not stopped.
+        /// At least how long this process, or its runtime, was stopped when the lock ran out.
+        /// `None` if it was not stopped.
         stood_still: Option<Duration>,
     },
-    /// A lock was released: the request is in the queue of every node. Comes once for each lock that was acquired or resumed,
-    /// also after a loss, unless the lock was transferred.
+    /// A lock was released: the request is in the queue of every node. Comes once for each lock
+    /// that was acquired or resumed, also after a loss, unless the lock was transferred.
     #[non_exhaustive]
     Released {
         /// The resources that were locked.
@@ -136,8 +139,9 @@ pub enum Event {
         /// [`hold_at_least`](crate::LockRequest::hold_at_least). Zero for all other locks.
         free_in: Duration,
     },
-    /// A job has [succeeded](crate::LockRequest::run_once), but too few nodes have recorded it in time. They are sent the record until
-    /// they have it. If the lock ends before a quorum has, another client may do the work again.
+    /// A job has [succeeded](crate::LockRequest::run_once), but too few nodes have recorded it in
+    /// time. They are sent the record until they have it. If the lock ends before a quorum has,
+    /// another client may do the work again.
     #[non_exhaustive]
     SuccessPending {
         /// The name of the job.
@@ -147,7 +151,8 @@ pub enum Event {
         /// The nodes that have not recorded it, each with its reason.
         failures: Vec<NodeError>,
     },
-    /// A lock was transferred as a [`Lease`](crate::Lease): this process no longer extends it, and no key was deleted.
+    /// A lock was transferred as a [`Lease`](crate::Lease): this process no longer extends it, and
+    /// no key was deleted.
     #[non_exhaustive]
     HandedOver {
         /// The resources that were locked.
@@ -169,15 +174,16 @@ pub enum Event {
         /// The number of pending releases that are sent to it now.
         owed: usize,
     },
-    /// A node is down: it cannot be connected, its connection broke, or it did not answer for too long. A connection that ended
-    /// and was replaced at the first attempt is not reported.
+    /// A node is down: it cannot be connected, its connection broke, or it did not answer for too
+    /// long. A connection that ended and was replaced at the first attempt is not reported.
     #[non_exhaustive]
     NodeDown {
         /// The node and the reason.
         error: NodeError,
     },
-    /// A node is in quarantine: it refuses new locks for a while. It is new, has restarted or was flushed, so it may have
-    /// forgotten locks that are still held. Extends, repairs and releases go on.
+    /// A node is in quarantine: it refuses new locks for a while. It is new, has restarted or was
+    /// flushed, so it may have forgotten locks that are still held. Extends, repairs and releases
+    /// go on.
     #[non_exhaustive]
     NodeQuarantined {
         /// The node.
@@ -191,15 +197,17 @@ pub enum Event {
         /// The node.
         node: Arc<str>,
     },
-    /// A node refuses new locks until its configuration, or that of this client, is changed. It is a replica, part of a cluster,
-    /// or the same server as another node; its other clients have another node list or `max_ttl`; the user lacks a right; or it
-    /// may evict keys while [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set.
+    /// A node refuses new locks until its configuration, or that of this client, is changed. It is
+    /// a replica, part of a cluster, or the same server as another node; its other clients have
+    /// another node list or `max_ttl`; the user lacks a right; or it may evict keys while
+    /// [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set.
     #[non_exhaustive]
     NodeRefused {
         /// The node and the reason.
         error: NodeError,
     },
-    /// A node may evict lock keys when its memory is full: set `maxmemory-policy noeviction`, and use the server for locks only.
+    /// A node may evict lock keys when its memory is full: set `maxmemory-policy noeviction`, and
+    /// use the server for locks only.
     #[non_exhaustive]
     NodeMayEvict {
         /// The node.
@@ -207,21 +215,23 @@ pub enum Event {
         /// Its `maxmemory-policy`.
         policy: String,
     },
-    /// A node that could evict lock keys cannot any more. After a new connection, only [`NodeMayEvict`](Self::NodeMayEvict) is
-    /// reported.
+    /// A node that could evict lock keys cannot any more. After a new connection, only
+    /// [`NodeMayEvict`](Self::NodeMayEvict) is reported.
     #[non_exhaustive]
     NodeKeepsLocks {
         /// The node.
         node: Arc<str>,
     },
-    /// An old connection could not be closed on the side of the node, because the user lacks the right to `CLIENT ID`,
-    /// `CLIENT KILL` or `INFO`. Old commands may still arrive on it, so pending releases are sent once more after their TTL.
+    /// An old connection could not be closed on the side of the node, because the user lacks the
+    /// right to `CLIENT ID`, `CLIENT KILL` or `INFO`. Old commands may still arrive on it, so
+    /// pending releases are sent once more after their TTL.
     #[non_exhaustive]
     OldConnectionLeft {
         /// The node.
         node: Arc<str>,
     },
-    /// Too many releases were pending for a node, so one was dropped. Its key, if it is still there, expires by itself.
+    /// Too many releases were pending for a node, so one was dropped. Its key, if it is still
+    /// there, expires by itself.
     #[non_exhaustive]
     OwedReleaseDropped {
         /// The node.
@@ -242,7 +252,8 @@ impl EventSink {
     pub(crate) fn emit(&self, event: impl FnOnce() -> Event) {
         if let Some(observer) = &self.0 {
             let observe = AssertUnwindSafe(|| observer.observe(&event()));
-            // The panic hook has already printed it. If it went on from here, it could keep a release from being sent.
+            // The panic hook has already printed it. If it went on from here, it could keep a
+            // release from being sent.
             drop(catch_unwind(observe));
         }
     }

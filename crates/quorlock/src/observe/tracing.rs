@@ -20,15 +20,16 @@ use crate::runtime::lock;
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired` |
 /// | `DEBUG` | all others |
 ///
-/// If several extends of a lock fail in a row, only the first is a warning. Another warning follows when that ends, with the
-/// number of failures (`failed`). Locks of the same name that two handles of a process hold on different nodes are counted
-/// together.
+/// If several extends of a lock fail in a row, only the first is a warning. Another warning follows
+/// when that ends, with the number of failures (`failed`). Locks of the same name that two handles
+/// of a process hold on different nodes are counted together.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct TracingObserver;
 
 impl Observer for TracingObserver {
-    // `AcquireFailed` comes with every attempt of a wait. `NodeDown` is the warning, and comes once.
+    // `AcquireFailed` comes with every attempt of a wait. `NodeDown` is the warning, and comes
+    // once.
     fn observe(&self, event: &Event) {
         match event {
             Event::Acquired { resources, took, votes, margin, rounds } => {
@@ -121,7 +122,8 @@ fn list(failures: &[NodeError]) -> String {
 /// The most locks that are counted. Each failure of a further lock is logged.
 const MOST: usize = 1024;
 
-/// The number of failed extends in a row, by lock. One table for the process, since a `TracingObserver` has no fields.
+/// The number of failed extends in a row, by lock. One table for the process, since a
+/// `TracingObserver` has no fields.
 static FAILED: LazyLock<Mutex<HashMap<Resources, u64>>> = LazyLock::new(Mutex::default);
 
 /// Counts a failed extend. Returns how many had failed before it in a row.

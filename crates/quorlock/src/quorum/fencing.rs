@@ -30,8 +30,8 @@ impl Fencing {
         }
     }
 
-    /// How many nodes have to grant. With a quorum, two holders share at least one node; with more nodes they share more, so that
-    /// some of them may lose their counter in between.
+    /// How many nodes have to grant. With a quorum, two holders share at least one node; with more
+    /// nodes they share more, so that some of them may lose their counter in between.
     pub(crate) fn needed(self, quorum: usize) -> usize {
         match self {
             Self::Wanted { certify_on } => certify_on.max(quorum),
@@ -45,8 +45,9 @@ pub(crate) fn retention(ttl: Duration) -> Duration {
     RETENTION.max(ttl.saturating_mul(2))
 }
 
-/// The lowest number that an attempt may get: the time of day in microseconds. It is above nearly every counter, so that all
-/// nodes reply the same number and no second round is needed. Correctness does not depend on it.
+/// The lowest number that an attempt may get: the time of day in microseconds. It is above nearly
+/// every counter, so that all nodes reply the same number and no second round is needed.
+/// Correctness does not depend on it.
 pub(crate) fn proposal(wall: SystemTime) -> u64 {
     let since_1970 = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_1970.as_micros()).unwrap_or_default()
@@ -66,7 +67,8 @@ impl Counters {
         self.0.push((node, counter));
     }
 
-    /// The fencing token, if a quorum has granted: it is above that of every earlier holder, since the two quorums share a node.
+    /// The fencing token, if a quorum has granted: it is above that of every earlier holder, since
+    /// the two quorums share a node.
     pub(crate) fn highest(&self) -> Option<FencingToken> {
         self.0.iter().map(|(_, counter)| *counter).max().map(FencingToken)
     }
@@ -77,11 +79,13 @@ impl Counters {
     }
 }
 
-/// A number that is larger for every later holder of the same resource (G2, fencing order): a store that refuses writes with a
-/// smaller one than it has seen is safe from holders that do not know yet that they have lost the lock.
+/// A number that is larger for every later holder of the same resource (G2, fencing order): a store
+/// that refuses writes with a smaller one than it has seen is safe from holders that do not know
+/// yet that they have lost the lock.
 ///
-/// No clock takes part in that order, so it holds also where the lock itself was held twice: `docs/fencing.md` in the
-/// repository has what it needs, and what the store has to do. At most 2^53, so it fits into every database's integers.
+/// No clock takes part in that order, so it holds also where the lock itself was held twice:
+/// `docs/fencing.md` in the repository has what it needs, and what the store has to do. At most
+/// 2^53, so it fits into every database's integers.
 ///
 /// # Examples
 ///

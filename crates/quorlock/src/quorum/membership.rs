@@ -1,5 +1,6 @@
-//! The membership record, or marker: a key on every node that names all nodes and `max_ttl`. Clients that disagree about the
-//! nodes could each have a quorum of their own, so a client refuses a node whose record is another (A6, equal settings; H4, different node lists).
+//! The membership record, or marker: a key on every node that names all nodes and `max_ttl`.
+//! Clients that disagree about the nodes could each have a quorum of their own, so a client refuses
+//! a node whose record is another (A6, equal settings; H4, different node lists).
 
 use std::fmt;
 use std::time::Duration;
@@ -35,7 +36,8 @@ fn is_name(name: &str) -> bool {
     (1..=crate::error::invalid_input::MAX_NODE_NAME_BYTES).contains(&name.len())
 }
 
-/// As the marker has it: the names separated by commas. Commas and blanks within a name are escaped.
+/// As the marker has it: the names separated by commas. Commas and blanks within a name are
+/// escaped.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, name) in self.0.iter().enumerate() {
@@ -62,13 +64,15 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// What a client expects of a node when it connects to it: enough to write the marker or to compare it.
+/// What a client expects of a node when it connects to it: enough to write the marker or to compare
+/// it.
 #[derive(Clone, Debug)]
 pub(crate) struct Assertion {
     /// The key of the marker.
     pub(crate) marker: String,
     pub(crate) nodes: Membership,
-    /// The longest TTL of any lock: a quarantine of this length outlasts every lock that the node may have forgotten.
+    /// The longest TTL of any lock: a quarantine of this length outlasts every lock that the node
+    /// may have forgotten.
     pub(crate) max_ttl: Duration,
     pub(crate) durability: Durability,
     pub(crate) eviction: Eviction,
@@ -83,8 +87,8 @@ impl Assertion {
         (is_other && nodes == self.nodes.to_string()).then_some(max_ttl)
     }
 
-    /// Describes how a marker differs, and what to change: if all clients cannot have the same, `instead`, by default to delete it.
-    /// Names that both have are left out.
+    /// Describes how a marker differs, and what to change: if all clients cannot have the same,
+    /// `instead`, by default to delete it. Names that both have are left out.
     pub(crate) fn mismatch(&self, marker: &str, instead: Option<&str>) -> String {
         // The format is that of `join.lua`.
         let fields: Vec<_> = marker.split(' ').collect();
@@ -131,10 +135,11 @@ fn only_in(names: &[&str], others: &[&str]) -> String {
 /// What happens to the keys of a node when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// Some may be lost, even if others are still there: every restart needs a quarantine (H8, power failure).
+    /// Some may be lost, even if others are still there: every restart needs a quarantine (H8,
+    /// power failure).
     MayForget,
-    /// All or none are lost, so a marker that is still there proves that the locks are too. The operator vouches for this
-    /// (`appendfsync always`).
+    /// All or none are lost, so a marker that is still there proves that the locks are too. The
+    /// operator vouches for this (`appendfsync always`).
     AllOrNothing,
 }
 
@@ -147,7 +152,8 @@ pub(crate) enum Eviction {
     Refuse,
 }
 
-/// The key of the marker. Each key prefix has a marker of its own, since its locks are independent of all others.
+/// The key of the marker. Each key prefix has a marker of its own, since its locks are independent
+/// of all others.
 pub(crate) fn marker_of(prefix: &str) -> String {
     format!("{MARKERS}{prefix}")
 }

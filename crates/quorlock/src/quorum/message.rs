@@ -27,15 +27,18 @@ pub enum Verb {
     Repair,
     /// Delete every key of a lease that holds the token.
     Release,
-    /// Delete the keys of a failed attempt, some of which may never have been set. The reply says what else is there.
+    /// Delete the keys of a failed attempt, some of which may never have been set. The reply says
+    /// what else is there.
     Undo,
-    /// Release a lease that other clients may not get yet: every key that holds the token expires by itself.
+    /// Release a lease that other clients may not get yet: every key that holds the token expires
+    /// by itself.
     Expire {
-        /// How many milliseconds the keys may still last. No expiry gets later. A number, since a `Duration` in here makes
-        /// each comparison of a verb slower.
+        /// How many milliseconds the keys may still last. No expiry gets later. A number, since a
+        /// `Duration` in here makes each comparison of a verb slower.
         within_ms: u64,
     },
-    /// Take a place at the end of the queue of those that wait for a lock, or keep it. The key is that of the queue.
+    /// Take a place at the end of the queue of those that wait for a lock, or keep it. The key is
+    /// that of the queue.
     Enqueue {
         /// The number of the place, or 0 for a new one.
         place: u64,
@@ -44,7 +47,8 @@ pub enum Verb {
     Dequeue {
         /// Its number, or 0 if it is not known.
         place: u64,
-        /// The client has had the lock although more than one was ahead: these are gone, or will ask by themselves.
+        /// The client has had the lock although more than one was ahead: these are gone, or will
+        /// ask by themselves.
         has_passed: bool,
     },
     /// Let no new reader in for the TTL, since a writer waits. The reply does not matter.
@@ -58,7 +62,8 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// Whether it gives up keys: deletes them, or lets them expire. It is sent until the node has confirmed it.
+    /// Whether it gives up keys: deletes them, or lets them expire. It is sent until the node has
+    /// confirmed it.
     pub fn is_release(self) -> bool {
         matches!(
             self,
@@ -99,7 +104,8 @@ pub enum Fence {
         /// The fencing token.
         to: u64,
     },
-    /// With an extend or a repair of a fenced lease: raise the counters to at least its fencing token.
+    /// With an extend or a repair of a fenced lease: raise the counters to at least its fencing
+    /// token.
     Lift(u64),
 }
 
@@ -139,7 +145,8 @@ impl NodeRequest {
         self.keys.as_slice()
     }
 
-    /// The value that the keys get or have to have. That of a lock key is secret: only the node may see it.
+    /// The value that the keys get or have to have. That of a lock key is secret: only the node may
+    /// see it.
     pub(crate) fn token(&self) -> String {
         self.record.as_ref().map_or_else(|| self.token.text(), |record| record.to_string())
     }
@@ -148,12 +155,14 @@ impl NodeRequest {
         self.verb.is_release()
     }
 
-    /// For how long it matters that the node has not confirmed it: until the keys of a release have expired.
+    /// For how long it matters that the node has not confirmed it: until the keys of a release have
+    /// expired.
     pub(crate) fn pending_for(&self) -> Duration {
         if self.verb == Verb::Record { TRIED_FOR } else { self.ttl }
     }
 
-    /// Whether the request must not be sent any more: it sets keys, and their release is already queued.
+    /// Whether the request must not be sent any more: it sets keys, and their release is already
+    /// queued.
     pub(crate) fn is_revoked(&self) -> bool {
         !self.is_release() && self.token.is_retired()
     }
@@ -162,8 +171,8 @@ impl NodeRequest {
 /// What a node replied.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// To an acquire or a repair: every key holds the token. To a certify: every counter is at the fencing token, too. To a record:
-    /// it is written.
+    /// To an acquire or a repair: every key holds the token. To a certify: every counter is at the
+    /// fencing token, too. To a record: it is written.
     Granted,
     /// To an acquire with fencing: every key holds the token, and every counter is at this number.
     Counted(u64),
@@ -172,7 +181,8 @@ pub enum Reply {
         /// For how long.
         left: Duration,
     },
-    /// To an acquire or a repair: another client holds a key. To a certify: another client holds the lock, or has held it since.
+    /// To an acquire or a repair: another client holds a key. To a certify: another client holds
+    /// the lock, or has held it since.
     Denied,
     /// To an extend: every key holds the token and lasts for at least the TTL from now on.
     Kept {

@@ -108,7 +108,8 @@ impl Nodes {
         self.list.iter().all(|node| node.is_settled())
     }
 
-    /// Waits until `needed` nodes are connected or every first attempt to connect has ended, for [`FIRST_CONNECTIONS`] at most.
+    /// Waits until `needed` nodes are connected or every first attempt to connect has ended, for
+    /// [`FIRST_CONNECTIONS`] at most.
     ///
     /// Called before a round starts, so that a short TTL is not used up by connecting.
     pub(crate) async fn connect(&self, needed: usize) {
@@ -118,8 +119,8 @@ impl Nodes {
         }
     }
 
-    /// Waits until `needed` nodes `of` a set are connected. Returns `false` when too few are after the attempts that are under
-    /// way, or at `end`.
+    /// Waits until `needed` nodes `of` a set are connected. Returns `false` when too few are after
+    /// the attempts that are under way, or at `end`.
     pub(crate) async fn connected(&self, of: NodeSet, needed: usize, end: Instant) -> bool {
         let nodes = self.list.iter().enumerate().filter(|(index, _)| of.contains(*index));
         let mut attempts: FuturesUnordered<_> = nodes.map(|(_, node)| node.connected()).collect();
@@ -178,8 +179,8 @@ impl Nodes {
     }
 }
 
-/// The wait for the replies to a request that was sent to many nodes. Dropping it ends the wait: the nodes still receive the
-/// request.
+/// The wait for the replies to a request that was sent to many nodes. Dropping it ends the wait:
+/// the nodes still receive the request.
 #[derive(Debug)]
 pub(crate) struct Broadcast {
     nodes: Arc<Nodes>,
@@ -221,11 +222,12 @@ impl Broadcast {
         poll_fn(|cx| self.inbox.poll_next(cx)).await
     }
 
-    /// Passes replies to `handle` until it breaks with a verdict, all have arrived, or `end` has passed. After a verdict other
-    /// than won it also passes on the replies that have arrived by then, so that the error of a failed round names every node
-    /// that is known to be down.
+    /// Passes replies to `handle` until it breaks with a verdict, all have arrived, or `end` has
+    /// passed. After a verdict other than won it also passes on the replies that have arrived by
+    /// then, so that the error of a failed round names every node that is known to be down.
     ///
-    /// A reply that has arrived is passed on even after `end`: the caller judges whether it came in time.
+    /// A reply that has arrived is passed on even after `end`: the caller judges whether it came in
+    /// time.
     pub(crate) fn until(
         &mut self,
         end: Instant,
@@ -233,7 +235,8 @@ impl Broadcast {
     ) -> impl Future<Output = ()> {
         let Self { nodes, inbox, .. } = &*self;
         let mut timer = None;
-        // An `async fn` would store each of these twice, and they are most of the size of a lock's future.
+        // An `async fn` would store each of these twice, and they are most of the size of a lock's
+        // future.
         poll_fn(move |cx| {
             loop {
                 let Poll::Ready(reply) = inbox.poll_next(cx) else {
@@ -250,7 +253,8 @@ impl Broadcast {
             // The round has failed. Takes the replies that are there, and waits for no more.
             let no_wake = Context::from_waker(Waker::noop());
             while let Poll::Ready(Some((index, reply))) = inbox.poll_next(&no_wake) {
-                // What failed stays failed. These replies add reasons, and may turn a denial into a missing quorum.
+                // What failed stays failed. These replies add reasons, and may turn a denial into a
+                // missing quorum.
                 let _ = handle(index, reply);
             }
             Poll::Ready(())
@@ -275,7 +279,8 @@ pub(crate) struct Ballot {
     /// The nodes that have granted so far.
     pub(crate) granted: NodeSet,
     failures: Vec<(usize, Failure)>,
-    /// The nodes that had not voted when the time limit ended. A node that the round did not wait for is not blamed.
+    /// The nodes that had not voted when the time limit ended. A node that the round did not wait
+    /// for is not blamed.
     silent: NodeSet,
 }
 
@@ -341,7 +346,8 @@ impl Ballot {
         self.tally.verdict()
     }
 
-    /// Why each node did not grant, in the order of the list. `end` is when the time limit of the round ended.
+    /// Why each node did not grant, in the order of the list. `end` is when the time limit of the
+    /// round ended.
     pub(crate) fn errors(self, nodes: &Nodes, end: Instant) -> Vec<NodeError> {
         let late = nodes.clock.now().saturating_duration_since(end);
         // After a pause of this process the replies may have arrived without being read.

@@ -21,8 +21,9 @@ use crate::standing::Standing;
 
 /// How long one attempt to connect may take: the stream, the login and the handshake together.
 pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// How long a call may wait in all for the first connections of its handle. It ends the wait also where the runtime that connects
-/// is blocked, or where another client is about to end a quarantine.
+/// How long a call may wait in all for the first connections of its handle. It ends the wait also
+/// where the runtime that connects is blocked, or where another client is about to end a
+/// quarantine.
 pub(crate) const FIRST_CONNECTIONS: Duration = Duration::from_millis(2500);
 
 /// Called when a node may have lost its keys.
@@ -33,15 +34,17 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// `host:port/db`, without credentials.
     fn name(&self) -> &Arc<str>;
 
-    /// Queues [the request](ReplyTo::request) for the node before it returns. Requests for the same keys are sent in the order
-    /// of the calls. A [revoked](crate::quorum::message::NodeRequest::is_revoked) request is not sent; a release is sent until the
-    /// node has confirmed it.
+    /// Queues [the request](ReplyTo::request) for the node before it returns. Requests for the same
+    /// keys are sent in the order of the calls. A
+    /// [revoked](crate::quorum::message::NodeRequest::is_revoked) request is not sent; a release is
+    /// sent until the node has confirmed it.
     fn ask(&self, to: ReplyTo);
 
     /// Whether the first attempt to connect has ended.
     fn is_settled(&self) -> bool;
 
-    /// Resolves once the first attempt to connect has ended, with whether the node is connected then.
+    /// Resolves once the first attempt to connect has ended, with whether the node is connected
+    /// then.
     fn connected(&self) -> BoxFuture<'static, bool>;
 
     /// Whether the node grants new locks.
@@ -49,22 +52,25 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         Standing::Voting
     }
 
-    /// Reads `keys` and has the node notify this client when one of them changes. `None` where the node does not notify or does
-    /// not reply.
+    /// Reads `keys` and has the node notify this client when one of them changes. `None` where the
+    /// node does not notify or does not reply.
     fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Reports the holder of each of `keys` that the node has, without a secret. Its `resource` is the key, and `nodes` is 1.
+    /// Reports the holder of each of `keys` that the node has, without a secret. Its `resource` is
+    /// the key, and `nodes` is 1.
     fn holders(&self, _keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
-    /// Counts the quarantine of the node from the start of its server process instead of from its first client, if this client
-    /// may: it has written the node's membership record, and did not know the node before. Only for when no client could get a
-    /// lock otherwise (`nobody_can_lock`).
+    /// Counts the quarantine of the node from the start of its server process instead of from its
+    /// first client, if this client may: it has written the node's membership record, and did not
+    /// know the node before. Only for when no client could get a lock otherwise
+    /// (`nobody_can_lock`).
     ///
-    /// Resolves with whether this client wrote the record. If it did not, the client that did may still end the quarantine.
+    /// Resolves with whether this client wrote the record. If it did not, the client that did may
+    /// still end the quarantine.
     fn count_from_start(&self) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
@@ -74,16 +80,18 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(Ok(Acted::Before)))
     }
 
-    /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node has to be connected, and may be
-    /// one that is refused.
+    /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node
+    /// has to be connected, and may be one that is refused.
     fn inquire(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
-    /// Calls `callback` whenever the node is connected again after a restart or without its data: held locks can be repaired then.
+    /// Calls `callback` whenever the node is connected again after a restart or without its data:
+    /// held locks can be repaired then.
     fn on_data_loss(&self, _callback: OnDataLoss) {}
 
-    /// How many releases are pending: the node has not confirmed them, so their keys may still exist.
+    /// How many releases are pending: the node has not confirmed them, so their keys may still
+    /// exist.
     fn pending_releases(&self) -> usize;
 
     /// Resolves when no release is pending.
@@ -109,12 +117,14 @@ impl fmt::Debug for Listening {
 pub(crate) struct HolderId(Vec<u8>);
 
 impl HolderId {
-    /// Takes the client's UUID from the value of a lock key, or as many bytes of what another library has written.
+    /// Takes the client's UUID from the value of a lock key, or as many bytes of what another
+    /// library has written.
     pub(crate) fn of_value(value: &[u8]) -> Self {
         Self(value.iter().copied().take(uuid::fmt::Hyphenated::LENGTH).collect())
     }
 
-    /// Whether it stands for readers, who share the lock. Their value is described in `readers.lua`.
+    /// Whether it stands for readers, who share the lock. Their value is described in
+    /// `readers.lua`.
     pub(crate) fn are_readers(&self) -> bool {
         uuid::Uuid::try_parse_ascii(&self.0).is_ok_and(|client| client.is_nil())
     }
@@ -189,18 +199,19 @@ pub(crate) enum WakePolicy {
     },
 }
 
-/// Receives replies that no task waits for. The task that reads the connections calls it, so it must
-/// not block. A task for late replies would be a good part of what an extend costs.
+/// Receives replies that no task waits for. The task that reads the connections calls it, so it
+/// must not block. A task for late replies would be a good part of what an extend costs.
 pub(crate) type OnReply = Arc<dyn Fn(usize, Reply) + Send + Sync>;
 
-/// Called when a node does not hold a lease that a quorum holds. The task that reads the connections calls it, so it must not
-/// block.
+/// Called when a node does not hold a lease that a quorum holds. The task that reads the
+/// connections calls it, so it must not block.
 #[derive(Clone)]
 pub(crate) struct OnGap(pub(crate) Arc<dyn Fn(&Token) + Send + Sync>);
 
 opaque_debug!(OnGap Inbox);
 
-/// One request and the replies to it, in the order of arrival. All nodes share it, so that a request is one allocation.
+/// One request and the replies to it, in the order of arrival. All nodes share it, so that a
+/// request is one allocation.
 pub(crate) struct Inbox {
     request: NodeRequest,
     replies: Replies,
@@ -219,8 +230,9 @@ struct InboxState {
     outstanding: usize,
     /// Decides when the waiting task is woken; `None` where every reply wakes it.
     ///
-    /// This is no second count of the votes. The verdict is the task's, by a `Ballot`: a success here can be a failure there, for
-    /// a wrong clock or a low fence counter. To count without verdicts would wake the task for replies that cannot decide.
+    /// This is no second count of the votes. The verdict is the task's, by a `Ballot`: a success
+    /// here can be a failure there, for a wrong clock or a low fence counter. To count without
+    /// verdicts would wake the task for replies that cannot decide.
     tally: Option<Tally>,
     waiter: Option<Waker>,
     recipient: Recipient,
@@ -248,7 +260,8 @@ impl Inbox {
         Self { request, replies: Replies::Own(Mutex::new(state)) }
     }
 
-    /// For one more request to one node, whose reply arrives in this inbox. From now on every reply wakes the waiting task.
+    /// For one more request to one node, whose reply arrives in this inbox. From now on every reply
+    /// wakes the waiting task.
     pub(crate) fn for_follow_up(self: &Arc<Self>, request: NodeRequest) -> Self {
         let mut state = self.state();
         state.outstanding += 1;
@@ -290,8 +303,9 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// Ends the wait. Replies that are still to come are dropped, unless [`forward_to`](Self::forward_to) has given them to a
-    /// handler; `on_gap` is called for denials.
+    /// Ends the wait. Replies that are still to come are dropped, unless
+    /// [`forward_to`](Self::forward_to) has given them to a handler; `on_gap` is called for
+    /// denials.
     pub(crate) fn close(&self, on_gap: Option<&OnGap>) {
         let mut state = self.state();
         if matches!(state.recipient, Recipient::Waiter) {
@@ -305,14 +319,16 @@ impl Inbox {
         drop(state);
         for (index, reply) in &arrived {
             if reply.is_denial() {
-                // `on_gap` need not be called: the keeper looks for gaps when it takes over the new lease.
+                // `on_gap` need not be called: the keeper looks for gaps when it takes over the new
+                // lease.
                 self.request.token.note_gap(*index);
             }
         }
         drop(waiter);
     }
 
-    /// Ends the wait. `handler` receives the replies that have arrived and those that are still to come.
+    /// Ends the wait. `handler` receives the replies that have arrived and those that are still to
+    /// come.
     pub(crate) fn forward_to(&self, handler: OnReply) {
         let mut state = self.state();
         if state.outstanding > 0 {
@@ -364,7 +380,8 @@ impl Inbox {
     }
 }
 
-/// A request to one node, and the way back for its reply. Dropped without a reply, it reports that the connection is broken.
+/// A request to one node, and the way back for its reply. Dropped without a reply, it reports that
+/// the connection is broken.
 #[derive(Debug)]
 #[must_use = "a task may wait for the reply"]
 pub(crate) struct ReplyTo {

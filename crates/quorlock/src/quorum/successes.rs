@@ -31,9 +31,11 @@ const BEFORE_PROGRAM: char = '\t';
 pub struct Success {
     /// The label that the job has succeeded for.
     pub label: String,
-    /// When the job ended, by the clock of its machine. `None` if the record does not say it: somebody has written it by hand.
+    /// When the job ended, by the clock of its machine. `None` if the record does not say it:
+    /// somebody has written it by hand.
     pub at: Option<SystemTime>,
-    /// The [label](crate::Builder::label) of the client, or its [id](crate::Redlock::id) if it has none. `None` as for `at`.
+    /// The [label](crate::Builder::label) of the client, or its [id](crate::Redlock::id) if it has
+    /// none. `None` as for `at`.
     pub by: Option<String>,
     /// The [program](crate::Builder::program) of the client, if it has named one.
     pub program: Option<String>,
@@ -54,7 +56,8 @@ impl Success {
     }
 }
 
-/// The record of a success: `1 MILLISECONDS CLIENT`, where 1 is the format, and the program behind it if there is one.
+/// The record of a success: `1 MILLISECONDS CLIENT`, where 1 is the format, and the program behind
+/// it if there is one.
 pub(crate) fn record(at: SystemTime, by: &str, program: &str) -> Arc<String> {
     let millis = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let mut record = format!("1 {millis} {by}");
@@ -65,8 +68,8 @@ pub(crate) fn record(at: SystemTime, by: &str, program: &str) -> Arc<String> {
     Arc::new(record)
 }
 
-/// The key of the record for `label`: that of the lock between a prefix and the label. Labels have no blanks, so the last one
-/// divides.
+/// The key of the record for `label`: that of the lock between a prefix and the label. Labels have
+/// no blanks, so the last one divides.
 ///
 /// # Errors
 ///
@@ -148,12 +151,13 @@ impl Nodes {
         Looked { record, with, without, failures }
     }
 
-    /// Queues the record for every node before it waits, and returns when a quorum has confirmed it. Every node is sent it until
-    /// it has confirmed it, also if the future is dropped.
+    /// Queues the record for every node before it waits, and returns when a quorum has confirmed
+    /// it. Every node is sent it until it has confirmed it, also if the future is dropped.
     ///
     /// # Errors
     ///
-    /// Why nodes have not confirmed it, if that takes longer than [`TRIED_FOR`]. `on_pending` gets the same after `time_limit`.
+    /// Why nodes have not confirmed it, if that takes longer than [`TRIED_FOR`]. `on_pending` gets
+    /// the same after `time_limit`.
     pub(crate) async fn record(
         self: &Arc<Self>,
         key: &Keys,

@@ -26,7 +26,8 @@ pub(crate) struct Terms {
     pub(crate) keys: Keys,
     pub(crate) access: Access,
     pub(crate) validity: Validity,
-    /// For how long other clients do not get the lock, counted from the start of the round, even if it is released earlier.
+    /// For how long other clients do not get the lock, counted from the start of the round, even if
+    /// it is released earlier.
     pub(crate) hold_at_least: Duration,
     pub(crate) fencing: Fencing,
     /// How long the replies of one round may take.
@@ -60,10 +61,11 @@ impl Terms {
     }
 }
 
-/// A TTL in whole milliseconds, and the clock drift that is subtracted from it: `validity = ttl - drift`.
+/// A TTL in whole milliseconds, and the clock drift that is subtracted from it:
+/// `validity = ttl - drift`.
 ///
-/// The formula of <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>, steps 3 and 4:
-/// `deadline = start + ttl - drift`, where `start` is read before the first byte is sent.
+/// The formula of <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>, steps
+/// 3 and 4: `deadline = start + ttl - drift`, where `start` is read before the first byte is sent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Validity {
     ttl: Duration,
@@ -109,7 +111,8 @@ impl Validity {
         self.ttl - self.drift
     }
 
-    /// Zero, so that [`covering`](Self::covering) a lease extends it no further than its present deadline.
+    /// Zero, so that [`covering`](Self::covering) a lease extends it no further than its present
+    /// deadline.
     pub(crate) fn zero(self) -> Self {
         Self { ttl: Duration::ZERO, drift: Duration::ZERO, ..self }
     }
@@ -139,15 +142,17 @@ impl Validity {
         saturating_add(start, self.length())
     }
 
-    /// When the loss of a lease that ends at `deadline` is reported (G5, loss reported in time): `max(5 ms, ttl / 100)` before it, but no more
-    /// than half of the validity, so that a very short lease is not lost from the beginning.
+    /// When the loss of a lease that ends at `deadline` is reported (G5, loss reported in time):
+    /// `max(5 ms, ttl / 100)` before it, but no more than half of the validity, so that a very
+    /// short lease is not lost from the beginning.
     pub(crate) fn notice(self, deadline: Instant) -> Instant {
         let margin = NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2);
         deadline.checked_sub(margin).unwrap_or(deadline)
     }
 
-    /// A third of the TTL. The keeper extends a lease that long after its start, and a verdict counts only within that time after
-    /// the start of its round: a longer one could rest on a node that has lost its data since (`crates/quorlock-model`).
+    /// A third of the TTL. The keeper extends a lease that long after its start, and a verdict
+    /// counts only within that time after the start of its round: a longer one could rest on a node
+    /// that has lost its data since (`crates/quorlock-model`).
     pub(crate) fn third(self) -> Duration {
         self.ttl / 3
     }

@@ -32,11 +32,12 @@ impl Deref for TokenBytes {
     }
 }
 
-/// The client's UUID, by which an operator finds the holder, 128 random bits, and the client's label if it has one:
-/// `UUID:secret:label`.
+/// The client's UUID, by which an operator finds the holder, 128 random bits, and the client's
+/// label if it has one: `UUID:secret:label`.
 ///
-/// Every attempt has a new token (H1, late release), so that a late release of an earlier attempt deletes nothing of a later
-/// one. Once the token is *retired*, no request that sets a key to it is sent: such a request must not follow the release.
+/// Every attempt has a new token (H1, late release), so that a late release of an earlier attempt
+/// deletes nothing of a later one. Once the token is *retired*, no request that sets a key to it is
+/// sent: such a request must not follow the release.
 pub(crate) struct Token {
     client: Uuid,
     secret: Uuid,
@@ -112,8 +113,9 @@ impl Token {
         self.retired.store(true, Ordering::SeqCst);
     }
 
-    /// A node reads this under the mutex under which it queues requests. So no request that sets a key is queued behind the
-    /// release, whether it comes from the keeper, a late repair or a repetition.
+    /// A node reads this under the mutex under which it queues requests. So no request that sets a
+    /// key is queued behind the release, whether it comes from the keeper, a late repair or a
+    /// repetition.
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
@@ -127,7 +129,8 @@ impl Token {
         self.gaps.load(Ordering::SeqCst) != 0
     }
 
-    /// The nodes that were noted, and forgets them. The next extend notes those that still do not hold the keys.
+    /// The nodes that were noted, and forgets them. The next extend notes those that still do not
+    /// hold the keys.
     pub(crate) fn take_gaps(&self) -> NodeSet {
         NodeSet::of_bits(self.gaps.swap(0, Ordering::SeqCst))
     }
@@ -149,7 +152,8 @@ impl Label {
     ///
     /// # Errors
     ///
-    /// A text that is too long, or has a control character: a line feed could make one holder look like two.
+    /// A text that is too long, or has a control character: a line feed could make one holder look
+    /// like two.
     pub(crate) fn parse(text: &str) -> Result<Option<Self>, InvalidInput> {
         if text.len() > MAX_LABEL_BYTES || text.contains(char::is_control) {
             return Err(InvalidInput::Label { label: text.to_owned() });

@@ -14,7 +14,8 @@ pub(crate) enum Vote {
 pub(crate) enum Verdict {
     /// A quorum granted.
     Won,
-    /// No quorum is possible any more, and denials are part of the reason: another client holds the lock or competes for it.
+    /// No quorum is possible any more, and denials are part of the reason: another client holds the
+    /// lock or competes for it.
     Denied,
     /// Failures alone make a quorum impossible.
     NoQuorum,

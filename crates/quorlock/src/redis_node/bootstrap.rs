@@ -1,8 +1,8 @@
 //! Makes a brand-new node grant locks at once, without a quarantine: for `Redlock::bootstrap`.
 //!
 //! Only the caller knows that the nodes are new. What can be seen of it is checked here: the node
-//! was no node before, holds no key with an expiry (without a prefix, the key of a lock may have any
-//! name), and no other client is connected that may hold a lock.
+//! was no node before, holds no key with an expiry (without a prefix, the key of a lock may have
+//! any name), and no other client is connected that may hold a lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::redis_node::quarantine::{Checker, text};
 use crate::redis_node::{Link, NodeCore};
 use crate::runtime::lock;
 
-/// The clients of a server that has restarted are connected again after this time: they try at least once a second.
+/// The clients of a server that has restarted are connected again after this time: they try at
+/// least once a second.
 const CLIENTS_RETURN: Duration = Duration::from_secs(4);
 
 const FORGOT: &str = "it was a node before it restarted or lost its data";

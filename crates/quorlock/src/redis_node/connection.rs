@@ -74,8 +74,8 @@ async fn unwanted(node: &NodeCore, mut alive: watch::Receiver<()>) {
     node.drained().await;
 }
 
-/// Marks the node as idle when the future of [`keep_up`] is dropped, so that the next request starts another. The runtime
-/// may end before that future was ever polled.
+/// Marks the node as idle when the future of [`keep_up`] is dropped, so that the next request
+/// starts another. The runtime may end before that future was ever polled.
 struct IdleOnDrop(Arc<NodeCore>);
 
 impl Drop for IdleOnDrop {
@@ -83,7 +83,8 @@ impl Drop for IdleOnDrop {
         let mut state = lock(&self.0.state);
         let old = state.replace_link(Link::Idle);
         let early_acquires = std::mem::take(&mut state.early_acquires);
-        // Under the mutex: a caller that finds the node unsettled also finds it idle, and starts a service.
+        // Under the mutex: a caller that finds the node unsettled also finds it idle, and starts a
+        // service.
         self.0.settled.set(false);
         drop(state);
         self.0.settled.changed.notify_waiters();
@@ -136,7 +137,8 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     // Before the driver is dropped, which closes the stream.
     abort.set();
     drop(driver);
-    // A server that has restarted, or closes idle connections, takes the next one at once. A silent one does not.
+    // A server that has restarted, or closes idle connections, takes the next one at once. A silent
+    // one does not.
     let reconnects = matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
     down(node, &why.into(), is_useful && reconnects);
     if is_useful { Ended::Useful } else { Ended::Useless }
@@ -178,12 +180,13 @@ async fn open(node: &NodeCore, abort: &Abort) -> Result<Opened, Failure> {
 /// The longest time until an idle connection is noticed.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// Resolves when the node is silent: a request waits, and it gives no answer for half of its patience, and does not answer a `PING`
-/// for the other half (invariant 6). Answers arrive in order, so a connection is silent, and not a request. The `PING` is for a
-/// client that was stopped itself: it finds its patience over, whatever the node has answered meanwhile.
+/// Resolves when the node is silent: a request waits, and it gives no answer for half of its
+/// patience, and does not answer a `PING` for the other half (invariant 6). Answers arrive in
+/// order, so a connection is silent, and not a request. The `PING` is for a client that was stopped
+/// itself: it finds its patience over, whatever the node has answered meanwhile.
 ///
-/// When it finds the connection idle, it also gives back the memory of the last burst. Doing that after each burst would
-/// cost a busy client a good part of its time.
+/// When it finds the connection idle, it also gives back the memory of the last burst. Doing that
+/// after each burst would cost a busy client a good part of its time.
 async fn silent(node: &NodeCore, pipeline: &NodePipeline) {
     let awaited = || match &lock(&node.state).link {
         Link::Up(session) => session.awaited(),
@@ -261,8 +264,8 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     (Origin { number, invalidations }, driver)
 }
 
-/// Publishes that there is no connection. If the next attempt follows at once (`reconnects`), the node is reported as down only
-/// when that fails.
+/// Publishes that there is no connection. If the next attempt follows at once (`reconnects`), the
+/// node is reported as down only when that fails.
 fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
     // What a setting may mend is shown to callers as it is.
     let kind = if why.kind().is_for_setting() { why.kind() } else { NodeErrorKind::Down };
@@ -291,7 +294,8 @@ fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
 ///
 /// # Errors
 ///
-/// Why the stream, the login or the handshake failed. If the server hangs up at every greeting, why it did at the first.
+/// Why the stream, the login or the handshake failed. If the server hangs up at every greeting, why
+/// it did at the first.
 pub(crate) async fn handshake(
     node: &NodeCore,
     previous: Option<&Identity>,
@@ -306,8 +310,9 @@ pub(crate) async fn handshake(
             (Err(failure), _) if failure.kind() == NodeErrorKind::Disconnected => {
                 hung_up = hung_up.or(Some(failure));
             }
-            // The node took a longer greeting before. If it was only away for a moment, it does so again. Without that it
-            // reports no changes, or does not let us close the previous connection.
+            // The node took a longer greeting before. If it was only away for a moment, it does so
+            // again. Without that it reports no changes, or does not let us close the previous
+            // connection.
             (Ok(opened), Some(longer)) => return connect(longer).await.or(Ok(opened)),
             (result, _) => return result,
         }
@@ -357,8 +362,8 @@ async fn connect_and_log_in(
     });
     let (connection, (identity, overlaps, native), check) = tokio::select! {
         biased;
-        // First, so that its commands are queued before anything is read: a server that has too many clients says so without a
-        // request, and hangs up.
+        // First, so that its commands are queued before anything is read: a server that has too
+        // many clients says so without a request, and hangs up.
         result = &mut handshake => result?,
         end = poll_fn(|cx| driver.poll_answers(cx, &mut |_, _| ())) => {
             // The handshake has received all answers by now, and the end of the connection.
@@ -377,9 +382,10 @@ fn name(node: &NodeCore) -> String {
     format!("{}{end}", node.client_name)
 }
 
-/// Names the connection, loads the scripts that the server lacks, and learns who both ends are and which delete command the server
-/// has. Closes the `previous` connection if the server process is the same: after a restart the numbers of clients start again
-/// (H5, late delivery). Returns whether that connection may still deliver commands.
+/// Names the connection, loads the scripts that the server lacks, and learns who both ends are and
+/// which delete command the server has. Closes the `previous` connection if the server process is
+/// the same: after a restart the numbers of clients start again (H5, late delivery). Returns
+/// whether that connection may still deliver commands.
 async fn introduce(
     pipeline: &NodePipeline,
     client_name: &str,
@@ -411,8 +417,9 @@ async fn introduce(
     Ok((identity, overlaps, native_delete(&answers[3])))
 }
 
-/// Queues the scripts that the server lacks, ahead of all requests. `exist` is its answer to `SCRIPT EXISTS`: if it refuses that,
-/// all are sent. Nothing waits for the answers, since a request whose script is missing is sent again with the text.
+/// Queues the scripts that the server lacks, ahead of all requests. `exist` is its answer to
+/// `SCRIPT EXISTS`: if it refuses that, all are sent. Nothing waits for the answers, since a
+/// request whose script is missing is sent again with the text.
 fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
     let exist: Vec<bool> = read(exist).unwrap_or_default();
     for (script, exists) in scripts::LOADED.iter().zip(exist.into_iter().chain(repeat(false))) {

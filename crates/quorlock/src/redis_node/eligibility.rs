@@ -15,10 +15,12 @@ use crate::runtime::lock;
 /// Between two checks of a node that is refused.
 pub(crate) const RECHECK: Duration = Duration::from_secs(1);
 
-/// Between two checks of a node that may evict locks: no server reports that its policy was changed.
+/// Between two checks of a node that may evict locks: no server reports that its policy was
+/// changed.
 const RECHECK_OF_EVICTION: Duration = Duration::from_secs(30);
 
-/// Before the connection to a replica is closed, requests under way get this many pauses to be answered.
+/// Before the connection to a replica is closed, requests under way get this many pauses to be
+/// answered.
 const GRACE: (usize, Duration) = (10, Duration::from_millis(5));
 
 #[derive(Clone, Debug, Default)]
@@ -75,8 +77,9 @@ impl Eligibility {
     }
 }
 
-/// What a node lets a handle do, each after the one before. What it has accepted once it may accept again: its refusal is a
-/// fault that is waited for, and no wrong setting of this program ([`Failure::is_final`]).
+/// What a node lets a handle do, each after the one before. What it has accepted once it may accept
+/// again: its refusal is a fault that is waited for, and no wrong setting of this program
+/// ([`Failure::is_final`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
     #[default]
@@ -95,11 +98,12 @@ impl Step {
     }
 }
 
-/// Checks the node again when its membership record has changed, its quarantine ends, or whatever made it ineligible may be
-/// over.
+/// Checks the node again when its membership record has changed, its quarantine ends, or whatever
+/// made it ineligible may be over.
 ///
-/// Resolves when the connection has to be replaced: the check is not answered, or the server is a replica. After a failover the
-/// node's name leads to another server, while this one may run on for long.
+/// Resolves when the connection has to be replaced: the check is not answered, or the server is a
+/// replica. After a failover the node's name leads to another server, while this one may run on for
+/// long.
 pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
     loop {
         let now = node.clock.now();
@@ -114,8 +118,8 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
         };
         let Some((invalidations, next_check)) = session else { return pending().await };
         if node.checker.is_none() {
-            // Without a membership record only a read-only server requests a check. The next connection may lead to another
-            // one.
+            // Without a membership record only a read-only server requests a check. The next
+            // connection may lead to another one.
             invalidations.check_needed().await;
             node.sleep(RECHECK).await;
             return NodeErrorKind::Disconnected;
@@ -173,8 +177,8 @@ async fn check(node: &NodeCore, own_record: Option<&str>) {
     report_eviction(node, before.1.as_deref(), after.1.as_deref());
 }
 
-/// Checks the node at once. [`keep_checked`] checks it once more after that: it does not know this result, nor until when it
-/// holds.
+/// Checks the node at once. [`keep_checked`] checks it once more after that: it does not know this
+/// result, nor until when it holds.
 pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) {
     check(node, own_record).await;
     if let Link::Up(session) = &lock(&node.state).link {
@@ -182,8 +186,8 @@ pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) {
     }
 }
 
-/// Has the quarantine counted from the start of the server process, if this client wrote the membership record when it first
-/// connected to the node. Returns whether it did.
+/// Has the quarantine counted from the start of the server process, if this client wrote the
+/// membership record when it first connected to the node. Returns whether it did.
 pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
         Link::Up(session) => (session.own_record.take(), session.wrote_record),

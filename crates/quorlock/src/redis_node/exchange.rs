@@ -34,8 +34,8 @@ use crate::runtime::lock;
 
 /// A release that the node refuses is sent again after a random time between these.
 const RESEND: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// A connection gets at least this long to answer, however short the time limits of requests are: a short pause of a node
-/// is not its end.
+/// A connection gets at least this long to answer, however short the time limits of requests are: a
+/// short pause of a node is not its end.
 const MIN_PATIENCE: Duration = Duration::from_millis(100);
 
 /// Why a request is submitted.
@@ -77,7 +77,8 @@ impl NodeCore {
                 Some(failure) => failure,
                 None => {
                     let unsent = self.send(session, to, form, release);
-                    // Not under the mutex: dropping a request sends its caller a reply, and the caller may do anything.
+                    // Not under the mutex: dropping a request sends its caller a reply, and the
+                    // caller may do anything.
                     drop(state);
                     return drop(unsent);
                 }
@@ -98,8 +99,8 @@ impl NodeCore {
         to.send(Reply::Failed(failure));
     }
 
-    /// Queues the request on the connection that is up. If that has ended, the request comes back and has to be dropped; a
-    /// release stays in the outbox for the next connection.
+    /// Queues the request on the connection that is up. If that has ended, the request comes back
+    /// and has to be dropped; a release stays in the outbox for the next connection.
     #[must_use = "its caller gets a reply when it is dropped"]
     pub(crate) fn send(
         &self,
@@ -117,8 +118,8 @@ impl NodeCore {
         session.push(to, form, release).err()
     }
 
-    /// Takes the answers that have arrived on a connection, in their order. All of them are noted before the first caller is
-    /// woken, so that the mutex is locked only once.
+    /// Takes the answers that have arrived on a connection, in their order. All of them are noted
+    /// before the first caller is woken, so that the mutex is locked only once.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
         let (mut has_outbox_shrunk, mut dropped) = (false, 0);
         let mut state = lock(&self.state);
@@ -177,8 +178,8 @@ impl NodeCore {
         }
     }
 
-    /// Decides what becomes of a release that the node has answered: it is over, or sent again on the same connection.
-    /// If that has ended, the next one sends it.
+    /// Decides what becomes of a release that the node has answered: it is over, or sent again on
+    /// the same connection. If that has ended, the next one sends it.
     fn follow_up(
         &self,
         outbox: &mut Outbox,
@@ -286,9 +287,9 @@ pub(crate) struct Session {
     overlap_since: Option<Instant>,
     /// How plain releases are sent, as long as the server does not refuse it.
     plain_release: Form,
-    /// The membership record, if this client wrote it on its first connection to the node, and may still have the quarantine
-    /// counted from the start of the process. A client that knew the node before cannot vouch that its name still leads to the
-    /// same server.
+    /// The membership record, if this client wrote it on its first connection to the node, and may
+    /// still have the quarantine counted from the start of the process. A client that knew the node
+    /// before cannot vouch that its name still leads to the same server.
     pub(crate) own_record: Option<String>,
     /// Whether there was such a record.
     pub(crate) wrote_record: bool,
@@ -326,8 +327,8 @@ impl Session {
         (session, driver)
     }
 
-    /// Replaces the result of the last check. Two checks may run at a time, and the older one must not replace the newer: no
-    /// notification would correct it.
+    /// Replaces the result of the last check. Two checks may run at a time, and the older one must
+    /// not replace the newer: no notification would correct it.
     pub(crate) fn update(&mut self, check: NodeCheck) {
         if check.view.changes >= self.check.view.changes {
             self.check = check;
@@ -335,7 +336,8 @@ impl Session {
         }
     }
 
-    /// Whether callers can wait here for a lock: the node grants locks, and the server reports changes of their keys.
+    /// Whether callers can wait here for a lock: the node grants locks, and the server reports
+    /// changes of their keys.
     pub(crate) fn reports_changes(&self) -> bool {
         self.connection.protocol != ProtocolVersion::RESP2
             && !self.check.view.is_untracked()
@@ -351,8 +353,8 @@ impl Session {
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
     }
 
-    /// Queues the request, in the first form that the node knows unless `form` is another. Returns it if the connection has
-    /// ended.
+    /// Queues the request, in the first form that the node knows unless `form` is another. Returns
+    /// it if the connection has ended.
     fn push(
         &mut self,
         to: ReplyTo,
@@ -388,7 +390,8 @@ impl Session {
         }
     }
 
-    /// How many answers have arrived, and how long the node may take for the next; `None` if no request waits for one.
+    /// How many answers have arrived, and how long the node may take for the next; `None` if no
+    /// request waits for one.
     pub(crate) fn awaited(&self) -> Option<(u64, Duration)> {
         let patience = self.time_limit.saturating_mul(2).max(MIN_PATIENCE);
         (!self.is_idle()).then_some((self.received, patience))

@@ -1,4 +1,5 @@
-//! Entry points for fuzzing: answers, URLs and names from outside, read by the library's own readers.
+//! Entry points for fuzzing: answers, URLs and names from outside, read by the library's own
+//! readers.
 
 use std::io;
 use std::pin::Pin;
@@ -60,7 +61,8 @@ impl From<Form> for Way {
 /// A request, what it does with fence counters, and whether the lock is shared.
 type Request = (Verb, Option<Fence>, Access);
 
-/// What the bytes of a node mean as the answer to each request for a lock on one resource, in every form.
+/// What the bytes of a node mean as the answer to each request for a lock on one resource, in every
+/// form.
 ///
 /// # Errors
 ///

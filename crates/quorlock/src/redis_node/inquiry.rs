@@ -1,4 +1,5 @@
-//! Inquiries to a node: who holds a lock, when that changes, which clients are connected, and what a tool wants to know.
+//! Inquiries to a node: who holds a lock, when that changes, which clients are connected, and what
+//! a tool wants to know.
 //!
 //! Of the key of a lock they read only as much as names the holder: the rest is secret, and a
 //! non-lock key may hold megabytes.
@@ -44,7 +45,8 @@ pub(crate) async fn ask(
     let Ok(permit) = Arc::clone(&node.reports).try_acquire_owned() else {
         return Err(NodeErrorKind::Overloaded.into());
     };
-    // In a task of its own, since a caller may stop waiting, and the command of a frozen node counts until it is answered.
+    // In a task of its own, since a caller may stop waiting, and the command of a frozen node
+    // counts until it is answered.
     let (answered, answer) = oneshot::channel();
     node.spawner.spawn(Box::pin(async move {
         drop(answered.send(pipeline.ask(command).await));
@@ -54,8 +56,8 @@ pub(crate) async fn ask(
     answer.map_err(failure)
 }
 
-/// Sends a command to any node that is connected. Returns the texts of the answer in their order: one for a text, two for each
-/// pair of a map, none for "nothing".
+/// Sends a command to any node that is connected. Returns the texts of the answer in their order:
+/// one for a text, two for each pair of a map, none for "nothing".
 pub(crate) async fn inquire(node: &NodeCore, command: Vec<String>) -> Result<Vec<String>, Failure> {
     let command: Vec<_> = command.iter().map(String::as_str).collect();
     let answer = ask(node, words(&command), |_| None).await?;
@@ -176,8 +178,9 @@ pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) ->
     others(pipeline, own, NEWCOMER).await
 }
 
-/// Whether another client is connected that may have the `max_ttl` of the membership record. This one has another: unless it may
-/// hold a lock, its name says so to clients that look at the same time.
+/// Whether another client is connected that may have the `max_ttl` of the membership record. This
+/// one has another: unless it may hold a lock, its name says so to clients that look at the same
+/// time.
 pub(crate) async fn clients_that_agree(connection: &Connection, node: &NodeCore) -> Others {
     if connection.greeting == Greeting::Minimal {
         return Others::Unknown;
@@ -203,7 +206,8 @@ async fn others(pipeline: &NodePipeline, own: &str, harmless: &str) -> Others {
     if has_others { Others::Connected } else { Others::None }
 }
 
-/// Whether a connection with this name belongs to another client, and does not end as those that are `harmless`.
+/// Whether a connection with this name belongs to another client, and does not end as those that
+/// are `harmless`.
 fn is_other_client(name: &str, own: &str, harmless: &str) -> bool {
     name.starts_with(CLIENTS) && !name.starts_with(own) && !name.ends_with(harmless)
 }
@@ -213,8 +217,8 @@ pub(crate) fn number(info: &str, name: &str) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
 
-/// Reads the keys with tracking on, so that no later change is missed; `None` if the server does not report changes.
-/// `is_tracking`: whether tracking was turned on by the check of the node.
+/// Reads the keys with tracking on, so that no later change is missed; `None` if the server does
+/// not report changes. `is_tracking`: whether tracking was turned on by the check of the node.
 pub(crate) async fn listen(
     Connection { pipeline, invalidations, .. }: Connection,
     keys: Vec<Name>,
@@ -241,8 +245,8 @@ pub(crate) async fn listen(
     Some(Listening { found, changed: Box::pin(listener.changed()) })
 }
 
-/// Whether the server will refuse the command as long as the connection lasts: it does not know it, or the user has no right to
-/// it.
+/// Whether the server will refuse the command as long as the connection lasts: it does not know it,
+/// or the user has no right to it.
 fn is_refused(answer: &RedisResult<Value>) -> bool {
     answer.as_ref().is_err_and(|error| matches!(error.code(), Some("NOPERM" | "ERR")))
 }

@@ -1,4 +1,5 @@
-//! The login of a connection: user, database and protocol, and what the server's answers to that mean.
+//! The login of a connection: user, database and protocol, and what the server's answers to that
+//! mean.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unexpected};
 use crate::redis_node::tracking::Invalidations;
 
-/// Returns the user and the password for a node; see [`Builder::credentials`](crate::Builder::credentials).
+/// Returns the user and the password for a node; see
+/// [`Builder::credentials`](crate::Builder::credentials).
 pub(crate) type AskCredentials = Arc<
     dyn Fn(&str) -> BoxFuture<'static, Result<(String, String), Box<dyn StdError + Send + Sync>>>
         + Send
@@ -32,8 +34,8 @@ pub(crate) struct Connection {
     pub(crate) greeting: Greeting,
 }
 
-/// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up at a command that they do not
-/// know. The longest comes first.
+/// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up
+/// at a command that they do not know. The longest comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Greeting {
     /// `HELLO 3`, and the name and version of this library.
@@ -54,11 +56,13 @@ impl Greeting {
     }
 }
 
-/// The login as the URL has it, with the user and password of the program's callback where there is one.
+/// The login as the URL has it, with the user and password of the program's callback where there is
+/// one.
 pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, Failure> {
     let login = node.address.login.clone();
     let Some(ask) = &node.credentials else { return Ok(login) };
-    // In a task of its own, since one task serves all nodes: a secret store may be slow, and the callback may panic.
+    // In a task of its own, since one task serves all nodes: a secret store may be slow, and the
+    // callback may panic.
     let (mut answered, answer) = oneshot::channel();
     let (ask, name) = (Arc::clone(ask), Arc::clone(&node.name));
     node.spawner.spawn(Box::pin(async move {
@@ -81,12 +85,13 @@ pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, 
     Ok(login.set_password(password))
 }
 
-/// Sends the login and the greeting at once, and waits for all answers. Returns the protocol of the connection.
+/// Sends the login and the greeting at once, and waits for all answers. Returns the protocol of the
+/// connection.
 ///
 /// # Errors
 ///
-/// The server's answer to the first command of the login that it refused. If it hung up: why, if it said so, else how the
-/// connection broke. Never contains the password.
+/// The server's answer to the first command of the login that it refused. If it hung up: why, if it
+/// said so, else how the connection broke. Never contains the password.
 pub(crate) async fn log_in(
     pipeline: &NodePipeline,
     server: &Server,
@@ -119,8 +124,8 @@ pub(crate) async fn log_in(
         if failure.kind() == NodeErrorKind::Disconnected {
             return Err(first_refusal.map_or(failure, why_it_hung_up));
         }
-        // The server may refuse an optional command. But one that has too many clients, or none to let in, says so in answer to
-        // the first command, whichever that is, and hangs up.
+        // The server may refuse an optional command. But one that has too many clients, or none to
+        // let in, says so in answer to the first command, whichever that is, and hangs up.
         first_refusal = first_refusal.or(Some(failure));
     }
     Ok(protocol)
@@ -139,7 +144,8 @@ fn hung_up_at_once(server: &Server, error: RedisError) -> Failure {
     }
 }
 
-/// `refusal` is the server's last answer before it hung up. If it is about one command, a shorter greeting may do.
+/// `refusal` is the server's last answer before it hung up. If it is about one command, a shorter
+/// greeting may do.
 fn why_it_hung_up(refusal: Failure) -> Failure {
     match refusal.kind() {
         NodeErrorKind::Refused => refusal,
@@ -148,7 +154,8 @@ fn why_it_hung_up(refusal: Failure) -> Failure {
     }
 }
 
-/// Whether a server that has no password refuses the one that it got: the words of Redis 6.0 and later, and of older ones.
+/// Whether a server that has no password refuses the one that it got: the words of Redis 6.0 and
+/// later, and of older ones.
 fn needs_no_password(failure: &Failure) -> bool {
     let reason = failure.reason();
     ["without any password configured", "but no password is set"]
@@ -170,7 +177,8 @@ fn required(login: &RedisConnectionInfo) -> Vec<Cmd> {
     commands
 }
 
-/// The commands that the server may refuse: the newer protocol, and what `CLIENT LIST` shows of this client.
+/// The commands that the server may refuse: the newer protocol, and what `CLIENT LIST` shows of
+/// this client.
 fn optional(greeting: Greeting) -> Vec<Cmd> {
     let shown = [("LIB-NAME", env!("CARGO_PKG_NAME")), ("LIB-VER", env!("CARGO_PKG_VERSION"))]
         .map(|(what, value)| words(&["CLIENT", "SETINFO", what, value]));

@@ -1,27 +1,31 @@
-//! One Redis or Valkey server: its connection is kept up in the background, and requests leave in their order. What the server
-//! sends is called an answer; what that means for a request, a reply.
+//! One Redis or Valkey server: its connection is kept up in the background, and requests leave in
+//! their order. What the server sends is called an answer; what that means for a request, a reply.
 //!
-//! A request goes through `exchange.rs` into the `pipeline/` of the connection that `connection.rs` keeps up. What the node
-//! may do is found by the check in `quarantine.rs`.
+//! A request goes through `exchange.rs` into the `pipeline/` of the connection that `connection.rs`
+//! keeps up. What the node may do is found by the check in `quarantine.rs`.
 //!
 //! # Invariants
 //!
-//! 1. Requests are queued under the mutex of `state`, so they leave in the order of the calls: a release that is requested after
-//!    an acquire is behind it on the wire. Only a release that shares a command with others may be overtaken, by requests for
-//!    other keys.
-//! 2. A token is retired before its release is requested, and under the same mutex every request checks whether its token is. So
-//!    nothing that sets a key is queued behind the release of that key, neither on this connection nor on a later one.
-//! 3. A release is in the outbox before it is sent, and leaves it only when the node has confirmed it. A new connection first
-//!    closes the old one on the server, then sends the whole outbox, and only then anything else.
-//! 4. The pipeline takes whatever is pushed, so the bounds are in front of it. At most `MAX_UNANSWERED` requests wait for an
-//!    answer, not counting releases, of which there are no more than locks. As many inquiries may wait
-//!    (`inquiry.rs`). Where calls wait for a lock, one of them at a time adds three commands for each of its keys, to be notified
-//!    of a change (`inquiry.rs`).
-//! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership record did not change
-//!    between the request and the answer: the server has reported no change, or has compared the record itself (G1, exclusion;
-//!    `quarantine.rs`).
-//! 6. A connection is closed if a request waits and the node gives no answer for half of its patience, and does not answer a `PING` for the
-//!    other half. Then all requests on it fail, so a frozen node collects nothing (G7, bounded).
+//! 1. Requests are queued under the mutex of `state`, so they leave in the order of the calls: a
+//!    release that is requested after an acquire is behind it on the wire. Only a release that
+//!    shares a command with others may be overtaken, by requests for other keys.
+//! 2. A token is retired before its release is requested, and under the same mutex every request
+//!    checks whether its token is. So nothing that sets a key is queued behind the release of that
+//!    key, neither on this connection nor on a later one.
+//! 3. A release is in the outbox before it is sent, and leaves it only when the node has confirmed
+//!    it. A new connection first closes the old one on the server, then sends the whole outbox, and
+//!    only then anything else.
+//! 4. The pipeline takes whatever is pushed, so the bounds are in front of it. At most
+//!    `MAX_UNANSWERED` requests wait for an answer, not counting releases, of which there are no
+//!    more than locks. As many inquiries may wait (`inquiry.rs`). Where calls wait for a lock, one
+//!    of them at a time adds three commands for each of its keys, to be notified of a change
+//!    (`inquiry.rs`).
+//! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership
+//!    record did not change between the request and the answer: the server has reported no change,
+//!    or has compared the record itself (G1, exclusion; `quarantine.rs`).
+//! 6. A connection is closed if a request waits and the node gives no answer for half of its
+//!    patience, and does not answer a `PING` for the other half. Then all requests on it fail, so a
+//!    frozen node collects nothing (G7, bounded).
 //! 7. Every answer is read and followed up, whether or not a caller still waits for it.
 
 mod bootstrap;
@@ -164,7 +168,8 @@ impl Node for RedisNode {
                     Some(false) => return false,
                     Some(true) => match core.next_check() {
                         None => return true,
-                        // Only this one: another may always be due, if the record changes all the time.
+                        // Only this one: another may always be due, if the record changes all the
+                        // time.
                         Some(checked) => tokio::select! {
                             biased;
                             () = changed => {}
@@ -273,7 +278,8 @@ pub(crate) struct NodeCore {
     confirmed: Notify,
     /// Notified when a release has to be sent again earlier than all others.
     earlier_resend: Notify,
-    /// A permit for each command that asks who holds locks: until it is answered, whether or not a caller still waits.
+    /// A permit for each command that asks who holds locks: until it is answered, whether or not a
+    /// caller still waits.
     reports: Arc<Semaphore>,
     /// Called when the node may have forgotten locks.
     on_data_loss: OnceLock<OnDataLoss>,
@@ -340,8 +346,8 @@ impl NodeCore {
     }
 }
 
-/// Whether the first attempt to connect has ended. No watch channel: that wakes in random order, and a simulation would not
-/// repeat itself.
+/// Whether the first attempt to connect has ended. No watch channel: that wakes in random order,
+/// and a simulation would not repeat itself.
 #[derive(Default)]
 pub(crate) struct Settled {
     is_settled: AtomicBool,
@@ -361,7 +367,8 @@ impl Settled {
 #[derive(Default)]
 pub(crate) struct NodeState {
     pub(crate) link: Link,
-    /// The last connection was of use, and the next attempt to connect follows at once: the node does not count as down yet.
+    /// The last connection was of use, and the next attempt to connect follows at once: the node
+    /// does not count as down yet.
     pub(crate) reconnects: bool,
     pub(crate) outbox: Outbox,
     /// The last step that the node has accepted.
@@ -372,20 +379,22 @@ pub(crate) struct NodeState {
     has_sent: bool,
     /// The server that the last check found; also after its connection has ended.
     pub(crate) last_server: Option<Box<LastServer>>,
-    /// Whether the node may ever have forgotten locks, as far as this client knows. If so, it is not brand-new.
+    /// Whether the node may ever have forgotten locks, as far as this client knows. If so, it is
+    /// not brand-new.
     pub(crate) has_ever_forgotten: bool,
     /// Acquires that wait for the end of the first attempt to connect.
     pub(crate) early_acquires: Vec<ReplyTo>,
     /// The last connection, which the next one has to close on the server.
     pub(crate) identity: Option<Identity>,
-    /// When a new connection last failed to close the one before it. From then on that one may deliver commands, whatever later
-    /// connections close.
+    /// When a new connection last failed to close the one before it. From then on that one may
+    /// deliver commands, whatever later connections close.
     pub(crate) overlap_since: Option<Instant>,
 }
 
 #[derive(Default)]
 pub(crate) enum Link {
-    /// No task keeps a connection up: nothing was requested yet, or the runtime of that task has ended.
+    /// No task keeps a connection up: nothing was requested yet, or the runtime of that task has
+    /// ended.
     #[default]
     Idle,
     /// The first attempt is being made. Acquires wait for it.
@@ -401,8 +410,8 @@ impl NodeState {
         self.has_sent || matches!(&self.link, Link::Up(session) if session.has_sent())
     }
 
-    /// Whether this is a release and the node cannot have its keys: only this handle could have set them, and it has sent
-    /// nothing.
+    /// Whether this is a release and the node cannot have its keys: only this handle could have set
+    /// them, and it has sent nothing.
     pub(crate) fn has_no_key_of(&self, request: &NodeRequest) -> bool {
         request.is_release() && !self.has_sent() && !request.token.is_from_elsewhere()
     }
@@ -413,7 +422,8 @@ impl NodeState {
         std::mem::replace(&mut self.link, link)
     }
 
-    /// While the connection to a replica is being replaced: what the node was. It stays that until another server answers.
+    /// While the connection to a replica is being replaced: what the node was. It stays that until
+    /// another server answers.
     pub(crate) fn replaced_replica(&self) -> Option<Eligibility> {
         match &self.link {
             Link::Down(failure) if self.reconnects && failure.kind() == NodeErrorKind::Replica => {
@@ -423,8 +433,8 @@ impl NodeState {
         }
     }
 
-    /// Notes what a check has found: whether the node has accepted this handle, and its server. Returns whether the node may have
-    /// forgotten locks since the check before.
+    /// Notes what a check has found: whether the node has accepted this handle, and its server.
+    /// Returns whether the node may have forgotten locks since the check before.
     pub(crate) fn note_check(&mut self, check: &mut NodeCheck) -> bool {
         if let Eligibility::Refused(failure) = &mut check.eligibility {
             *failure = self.accepted.judge(Step::Check, failure.clone());

@@ -1,7 +1,8 @@
 //! Releases that a node has not confirmed yet, and when the connection that is up sends them again.
 //!
-//! A release stays here until the node has confirmed it, not only until its keys must have expired: a command that waits in the
-//! buffers of a frozen node sets its key when the node runs again, for a full TTL from then.
+//! A release stays here until the node has confirmed it, not only until its keys must have expired:
+//! a command that waits in the buffers of a frozen node sets its key when the node runs again, for
+//! a full TTL from then.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -13,24 +14,24 @@ use crate::runtime::clock::saturating_add;
 
 /// The most commands other than releases that wait for the answer of one node.
 pub(crate) const MAX_UNANSWERED: u64 = 8192;
-/// The most pending releases of one node; beyond it the oldest is dropped. Twice what may wait for an answer when a node
-/// freezes, since all of that has to be released.
+/// The most pending releases of one node; beyond it the oldest is dropped. Twice what may wait for
+/// an answer when a node freezes, since all of that has to be released.
 const MAX_PENDING: usize = 2 * MAX_UNANSWERED as usize;
 /// The room for pending releases that is kept after a burst.
 const KEPT: usize = 256;
-/// Redis keeps a key for up to a millisecond longer than its TTL (H36, rounded expiry), and clocks run at slightly different
-/// speeds.
+/// Redis keeps a key for up to a millisecond longer than its TTL (H36, rounded expiry), and clocks
+/// run at slightly different speeds.
 pub(crate) const SLACK: Duration = Duration::from_millis(100);
 
 /// The pending releases of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// In the order of their numbers, in which nearly all are confirmed. A map costs a lock 2% more instructions, and 4% at eight
-    /// locks at once.
+    /// In the order of their numbers, in which nearly all are confirmed. A map costs a lock 2% more
+    /// instructions, and 4% at eight locks at once.
     pending: VecDeque<PendingRelease>,
     next_number: u64,
-    /// Releases that are sent again on the connection that is up, by time. One table with one timer: a task for each would be
-    /// woken by every confirmation.
+    /// Releases that are sent again on the connection that is up, by time. One table with one
+    /// timer: a task for each would be woken by every confirmation.
     resends: BinaryHeap<Reverse<(Instant, u64)>>,
 }
 
@@ -94,7 +95,8 @@ impl Outbox {
         }
     }
 
-    /// The node has confirmed it, but an older connection may set its keys again, for a TTL from `now`.
+    /// The node has confirmed it, but an older connection may set its keys again, for a TTL from
+    /// `now`.
     pub(crate) fn renew(&mut self, number: u64, now: Instant) -> ReleaseState {
         let is_full = self.pending.len() > MAX_PENDING;
         let Some(pending) = self.get_mut(number) else { return ReleaseState::Confirmed };
@@ -106,7 +108,8 @@ impl Outbox {
         ReleaseState::Pending
     }
 
-    /// The node has refused it. Commands that were sent earlier may set its keys until `last`, which is not before `now`.
+    /// The node has refused it. Commands that were sent earlier may set its keys until `last`,
+    /// which is not before `now`.
     pub(crate) fn refuse(&mut self, number: u64, last: Instant, now: Instant) -> ReleaseState {
         let is_full = self.pending.len() > MAX_PENDING;
         let Some(pending) = self.get_mut(number) else { return ReleaseState::Confirmed };
@@ -134,7 +137,8 @@ impl Outbox {
         self.resends.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Takes the releases that have to be sent again by now and are still pending, in the order of their times.
+    /// Takes the releases that have to be sent again by now and are still pending, in the order of
+    /// their times.
     pub(crate) fn take_resends(&mut self, now: Instant) -> Vec<(u64, Arc<Inbox>)> {
         let mut due = Vec::new();
         while self.next_resend().is_some_and(|next| next <= now) {
@@ -149,15 +153,16 @@ impl Outbox {
         due
     }
 
-    /// All pending releases in order, for a new connection to begin with. That replaces what the last one had to send again.
+    /// All pending releases in order, for a new connection to begin with. That replaces what the
+    /// last one had to send again.
     pub(crate) fn restart(&mut self) -> Vec<(u64, Arc<Inbox>)> {
         self.resends = BinaryHeap::new();
         let all = self.pending.iter();
         all.map(|pending| (pending.number, Arc::clone(&pending.release))).collect()
     }
 
-    /// Drops releases beyond the bound: first those whose keys must have expired, then the oldest. Returns how many of the
-    /// latter.
+    /// Drops releases beyond the bound: first those whose keys must have expired, then the oldest.
+    /// Returns how many of the latter.
     ///
     /// For a node that cannot be reached. On a connection that is up, the answers are on their way.
     pub(crate) fn trim(&mut self, now: Instant) -> usize {

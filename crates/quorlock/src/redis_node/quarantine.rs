@@ -22,7 +22,8 @@
 //! The name of a node can lead from server A to B and back to A, which never stopped. The
 //! membership record of A is still its own, so A seems to know every lock, but it knows none that B
 //! has granted. Only clients that knew B can notice this. Servers' clocks may differ, so a client
-//! compares spans: for how long A has had its record, and for how long B has not been heard of ([`LastServer::came_after`]).
+//! compares spans: for how long A has had its record, and for how long B has not been heard of
+//! ([`LastServer::came_after`]).
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -43,7 +44,8 @@ use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts,
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How often the record is read before its changes are left to the node: if it changes all the time, each acquire compares it.
+/// How often the record is read before its changes are left to the node: if it changes all the
+/// time, each acquire compares it.
 const MAX_TRIES: usize = 3;
 
 /// How the last part of the answer begins if the node may have forgotten locks.
@@ -67,9 +69,11 @@ pub(crate) struct NodeCheck {
     pub(crate) view: RecordView,
     /// The server's eviction policy, if it can delete locks to make room.
     pub(crate) eviction_policy: Option<String>,
-    /// Whether this check wrote the membership record, and in it from when the quarantine is counted.
+    /// Whether this check wrote the membership record, and in it from when the quarantine is
+    /// counted.
     pub(crate) wrote_record: bool,
-    /// Whether the node may have forgotten locks before this check: it found the record of another process, or of other data.
+    /// Whether the node may have forgotten locks before this check: it found the record of another
+    /// process, or of other data.
     pub(crate) has_forgotten: bool,
     /// The server, if it has a membership record for this client.
     pub(crate) server: Option<Box<LastServer>>,
@@ -91,16 +95,20 @@ enum Tracking {
     Unsupported,
     /// The same, and scripts may not read `INFO`: it is read behind each acquire.
     UnsupportedWithoutInfo,
-    /// A change may have been missed: it happened after the script, and before the server began to track the record.
+    /// A change may have been missed: it happened after the script, and before the server began to
+    /// track the record.
     Late,
 }
 
 impl Checker {
-    /// Checks the node on `connection`, and has the server report the next change of its membership record.
+    /// Checks the node on `connection`, and has the server report the next change of its membership
+    /// record.
     ///
-    /// The script runs again if this client has a [`Claim`] on the record that it found, or if the record may have changed meanwhile.
+    /// The script runs again if this client has a [`Claim`] on the record that it found, or if the
+    /// record may have changed meanwhile.
     ///
-    /// `own_record` is the record as this client wrote it, to have the quarantine counted from the start of the process.
+    /// `own_record` is the record as this client wrote it, to have the quarantine counted from the
+    /// start of the process.
     pub(crate) async fn check(
         &self,
         connection: &Connection,
@@ -169,7 +177,8 @@ impl Checker {
                 .is_some_and(|last| last.came_after(&joined.record, joined.span, now, durability))
     }
 
-    /// Runs the script and reads the record behind it with tracking on: one round trip, if the server knows the script.
+    /// Runs the script and reads the record behind it with tracking on: one round trip, if the
+    /// server knows the script.
     async fn run_script(
         &self,
         connection: &Connection,
@@ -210,8 +219,8 @@ impl Checker {
         Ok((joined, tracking))
     }
 
-    /// The check where no script may read `INFO`: the script gets what the client has read. Then the client reads it again,
-    /// to be sure that the same process has run the script.
+    /// The check where no script may read `INFO`: the script gets what the client has read. Then
+    /// the client reads it again, to be sure that the same process has run the script.
     async fn run_script_without_info(
         &self,
         pipeline: &NodePipeline,
@@ -236,7 +245,8 @@ impl Checker {
         self.assertion.other_max_ttl(&joined.record).is_some()
     }
 
-    /// Whether the node is refused, in quarantine, or may grant locks. `users`: the clients that may still use a record with another `max_ttl`.
+    /// Whether the node is refused, in quarantine, or may grant locks. `users`: the clients that
+    /// may still use a record with another `max_ttl`.
     fn judge(&self, joined: &Joined, users: Option<Others>, now: Instant) -> Eligibility {
         let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
         let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
@@ -285,8 +295,8 @@ impl Checker {
     }
 }
 
-/// Reads the membership record, and has the server report its next change. `CLIENT CACHING` is for the very next command on the
-/// connection, so both are queued together.
+/// Reads the membership record, and has the server report its next change. `CLIENT CACHING` is for
+/// the very next command on the connection, so both are queued together.
 async fn read_tracked(pipeline: &NodePipeline, record: &str) -> RedisResult<Option<String>> {
     let both = [words(&["CLIENT", "CACHING", "YES"]), words(&["GET", record])];
     let answers: RedisResult<Vec<_>> = pipeline.ask_all(&both).await.into_iter().collect();
@@ -303,7 +313,8 @@ struct Joined {
     /// Whether the server's memory is limited.
     has_maxmemory: bool,
     record: String,
-    /// For how long the node has known every lock, or if the record expires, how long until it is replaced.
+    /// For how long the node has known every lock, or if the record expires, how long until it is
+    /// replaced.
     span: Duration,
     /// How long the server process has run.
     uptime: Duration,
@@ -349,7 +360,8 @@ impl Joined {
         self.state == "joined"
     }
 
-    /// Whether the record has another `max_ttl` than this client, and will be replaced after `span`.
+    /// Whether the record has another `max_ttl` than this client, and will be replaced after
+    /// `span`.
     fn is_expiring(&self) -> bool {
         self.state == "expiring"
     }
@@ -357,7 +369,8 @@ impl Joined {
     /// Why the node is in quarantine, for errors.
     fn quarantine_reason(&self, max_ttl: Duration) -> String {
         match &self.why_not_from_start {
-            // The uptime is in whole seconds, and a quarantine from the start has two of them as a margin.
+            // The uptime is in whole seconds, and a quarantine from the start has two of them as a
+            // margin.
             _ if self.uptime < max_ttl && self.uptime < self.span + Duration::from_secs(5) => {
                 format!("its server started {} s ago", self.uptime.as_secs())
             }
@@ -386,7 +399,8 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The server process that serves each node of a handle. One process must not serve two nodes (H12, one server twice).
+/// The server process that serves each node of a handle. One process must not serve two nodes (H12,
+/// one server twice).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 
@@ -413,12 +427,14 @@ impl Servers {
 pub(crate) struct LastServer {
     /// Its membership record.
     pub(crate) record: String,
-    /// When this client last asked it for something that it has done: for its record, or for a lock.
+    /// When this client last asked it for something that it has done: for its record, or for a
+    /// lock.
     pub(crate) asked: Instant,
 }
 
 impl LastServer {
-    /// Whether this server was the node after another one, with `record`, had been it: that one may then not know every lock.
+    /// Whether this server was the node after another one, with `record`, had been it: that one may
+    /// then not know every lock.
     ///
     /// `known_for`: for how long it has known every lock by its record, as it said before `now`.
     pub(crate) fn came_after(
@@ -440,8 +456,8 @@ impl LastServer {
     }
 }
 
-/// Whether a node whose membership record was `before` may have forgotten locks since: the record names another process, or
-/// other data.
+/// Whether a node whose membership record was `before` may have forgotten locks since: the record
+/// names another process, or other data.
 pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
     match (parts(before), parts(record)) {
         // An earlier moment only means that the quarantine was shortened.
@@ -450,7 +466,8 @@ pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
     }
 }
 
-/// The server process and its data in a membership record, and since when it has known every lock, in milliseconds by its clock.
+/// The server process and its data in a membership record, and since when it has known every lock,
+/// in milliseconds by its clock.
 fn parts(record: &str) -> Option<(&str, u64)> {
     let mut words = record.split(' ').skip(1);
     Some((words.next()?, words.next()?.parse().ok()?))

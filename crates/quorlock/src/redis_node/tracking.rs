@@ -14,14 +14,15 @@ use tokio::sync::futures::OwnedNotified;
 use crate::resources::Name;
 use crate::runtime::lock;
 
-/// How many acquires compare the membership record after a grant that did not count. Where another program flushes its
-/// databases all the time, the next grant would not count either.
+/// How many acquires compare the membership record after a grant that did not count. Where another
+/// program flushes its databases all the time, the next grant would not count either.
 const COMPARED: u32 = 64;
 
 /// The notifications that have arrived on one connection, and who waits for the next.
 ///
-/// A grant counts only if the number of record changes is the same before the acquire is sent and after its answer is read.
-/// That is enough, because the server reports a change before it answers any later command.
+/// A grant counts only if the number of record changes is the same before the acquire is sent and
+/// after its answer is read. That is enough, because the server reports a change before it answers
+/// any later command.
 #[derive(Debug, Default)]
 pub(crate) struct Invalidations {
     /// The key of the membership record, where the node has one.
@@ -83,8 +84,8 @@ impl Invalidations {
         self.check_needed.notified().await;
     }
 
-    /// Resolves at the end of the check that is due because the record has changed since there were `changes`; `None` if it has
-    /// not.
+    /// Resolves at the end of the check that is due because the record has changed since there were
+    /// `changes`; `None` if it has not.
     pub(crate) fn next_check(&self, changes: u64) -> Option<OwnedNotified> {
         (self.changes() != changes).then(|| Arc::clone(&self.checked).notified_owned())
     }
@@ -145,8 +146,8 @@ impl Invalidations {
     }
 }
 
-/// Receives notifications for [`Invalidations`]. It is dropped with the connection: then every listener is notified, because no
-/// change will be reported any more.
+/// Receives notifications for [`Invalidations`]. It is dropped with the connection: then every
+/// listener is notified, because no change will be reported any more.
 pub(crate) struct Receiver(pub(crate) Arc<Invalidations>);
 
 impl Receiver {

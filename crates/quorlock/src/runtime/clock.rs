@@ -14,7 +14,8 @@ use tokio::runtime::{Handle, Id};
 
 use crate::runtime::lock;
 
-/// A smaller difference comes from the time that it takes to read three clocks, or from a clock that is being adjusted.
+/// A smaller difference comes from the time that it takes to read three clocks, or from a clock
+/// that is being adjusted.
 const LEAST: u64 = 10_000_000;
 
 /// Tells the time and waits for it.
@@ -25,8 +26,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn on_std_clock(&self, instant: Instant) -> Instant {
         instant
     }
-    /// Now on a clock that no change of the time of day moves, for what has to last at least so long. It may stand still while the
-    /// machine is suspended.
+    /// Now on a clock that no change of the time of day moves, for what has to last at least so
+    /// long. It may stand still while the machine is suspended.
     #[expect(clippy::disallowed_methods, reason = "this is the one place")]
     fn monotonic(&self) -> Instant {
         tokio::time::Instant::now().into_std()
@@ -41,8 +42,8 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SystemClock;
 
-/// A timer sleeps for half of the remaining time, or for this span if that is longer, and then reads the clock again: tokio's
-/// timers do not count the time in which the machine was suspended.
+/// A timer sleeps for half of the remaining time, or for this span if that is longer, and then
+/// reads the clock again: tokio's timers do not count the time in which the machine was suspended.
 const CHECK_AFTER: Duration = Duration::from_secs(1);
 
 impl Clock for SystemClock {
@@ -63,7 +64,8 @@ impl Clock for SystemClock {
     #[expect(clippy::disallowed_methods, reason = "this is the one place")]
     fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // A cheap reading will do: a suspend from here on is noticed below, and most timers are dropped before that.
+            // A cheap reading will do: a suspend from here on is noticed below, and most timers are
+            // dropped before that.
             let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
             let mut now = saturating_add(tokio::time::Instant::now().into_std(), suspended);
             loop {
@@ -96,7 +98,8 @@ fn suspended() -> Duration {
 #[expect(clippy::disallowed_methods, reason = "this is the one place")]
 fn reading() -> Reading {
     let (before, boot) = (timer_clock(), boot_clock());
-    // The standard library asks the C library for it, as the rest of the program does: a tool may show the program another one.
+    // The standard library asks the C library for it, as the rest of the program does: a tool may
+    // show the program another one.
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Reading { before, boot, wall: nanos(wall.as_secs(), wall.subsec_nanos().into()) }
 }
@@ -116,8 +119,9 @@ fn timer_clock() -> u64 {
     nanos(since.as_secs(), since.subsec_nanos().into())
 }
 
-/// A clock that includes suspended time: `CLOCK_BOOTTIME` on Linux, `CLOCK_MONOTONIC` on Apple's systems. `None` where there is
-/// none, or where the clock of the standard library includes it already.
+/// A clock that includes suspended time: `CLOCK_BOOTTIME` on Linux, `CLOCK_MONOTONIC` on Apple's
+/// systems. `None` where there is none, or where the clock of the standard library includes it
+/// already.
 fn boot_clock() -> Option<u64> {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let time = rustix::time::clock_gettime_dynamic(rustix::time::DynamicClockId::Boottime).ok()?;
@@ -144,8 +148,9 @@ fn nanos(secs: u64, nanos: u64) -> u64 {
 pub trait Spawner: fmt::Debug + Send + Sync + 'static {
     /// Starts `task`. Outside of a runtime it is started on the one that was used last.
     fn spawn(&self, task: BoxFuture<'static, ()>);
-    /// Lets the tasks that this thread has just woken run even if the thread blocks next. tokio keeps the last woken task for the
-    /// thread that woke it; an empty task behind it moves it to the other threads.
+    /// Lets the tasks that this thread has just woken run even if the thread blocks next. tokio
+    /// keeps the last woken task for the thread that woke it; an empty task behind it moves it to
+    /// the other threads.
     fn let_run(&self) {
         self.spawn(Box::pin(ready(())));
     }
@@ -155,15 +160,16 @@ pub trait Spawner: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// Starts tasks on the current tokio runtime, or else on the one that was used last. Without either, the task is dropped (the
-/// exception to G4, no leftovers).
+/// Starts tasks on the current tokio runtime, or else on the one that was used last. Without
+/// either, the task is dropped (the exception to G4, no leftovers).
 #[derive(Debug, Default)]
 pub(crate) struct TokioSpawner {
     last: Mutex<Option<Handle>>,
 }
 
 impl TokioSpawner {
-    /// Calls `use_it` with the current runtime, and remembers that, or else with the remembered one.
+    /// Calls `use_it` with the current runtime, and remembers that, or else with the remembered
+    /// one.
     fn with<T>(&self, use_it: impl FnOnce(&Handle) -> T) -> Option<T> {
         let mut last = lock(&self.last);
         let Ok(current) = Handle::try_current() else {
@@ -196,7 +202,8 @@ impl Spawner for TokioSpawner {
 /// The clocks at one moment, in nanoseconds. Each has its own zero.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reading {
-    /// The clock that timers use, read before the others. It stands still while the machine is suspended.
+    /// The clock that timers use, read before the others. It stands still while the machine is
+    /// suspended.
     pub(crate) before: u64,
     /// A clock that runs on while the machine is suspended, if the operating system has one.
     pub(crate) boot: Option<u64>,
@@ -216,17 +223,19 @@ impl Suspended {
         Self { last: first, total: 0 }
     }
 
-    /// How long the machine was suspended in all up to this reading, in nanoseconds. `after` reads the first clock once more.
+    /// How long the machine was suspended in all up to this reading, in nanoseconds. `after` reads
+    /// the first clock once more.
     ///
-    /// The clock that has run furthest since the last reading counts. So a time of day that is set forward counts as suspended
-    /// time, which only shortens leases; one that is set back changes nothing.
+    /// The clock that has run furthest since the last reading counts. So a time of day that is set
+    /// forward counts as suspended time, which only shortens leases; one that is set back changes
+    /// nothing.
     pub(crate) fn by(&mut self, now: Reading, after: impl FnOnce() -> u64) -> u64 {
         let Reading { before, boot, wall } = self.last;
         let booted = now.boot.zip(boot).map(|(now, then)| now.saturating_sub(then));
         let most = booted.unwrap_or_default().max(now.wall.saturating_sub(wall));
         if most.saturating_sub(now.before.saturating_sub(before)) >= LEAST {
-            // The process may have been held up between its readings. `after` includes that time, so that it does not count as
-            // suspended.
+            // The process may have been held up between its readings. `after` includes that time,
+            // so that it does not count as suspended.
             let ahead = most.saturating_sub(after().saturating_sub(before));
             if ahead >= LEAST {
                 self.total = self.total.saturating_add(ahead);
@@ -242,7 +251,8 @@ pub(crate) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// `instant + span`, or an instant about a century away where the platform cannot represent the sum.
+/// `instant + span`, or an instant about a century away where the platform cannot represent the
+/// sum.
 pub(crate) fn saturating_add(instant: Instant, span: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
     instant.checked_add(span).or_else(|| instant.checked_add(CENTURY)).unwrap_or(instant)

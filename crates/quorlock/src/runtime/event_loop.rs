@@ -27,7 +27,8 @@ use crate::runtime::{Home, lock, opaque_debug};
 
 type Service = BoxFuture<'static, ()>;
 
-/// The task starts with the first service and ends after the last one. The next service starts it again.
+/// The task starts with the first service and ends after the last one. The next service starts it
+/// again.
 pub(crate) struct EventLoop {
     spawner: Arc<dyn Spawner>,
     arrivals: Arc<Mutex<Arrivals>>,
@@ -175,12 +176,14 @@ impl Future for Task {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // A forked process shares the sockets of its parent: it must not read the parent's replies, nor write.
+        // A forked process shares the sockets of its parent: it must not read the parent's replies,
+        // nor write.
         if self.coalescer.home().is_forked_child() {
             return Poll::Pending;
         }
         if self.is_second_half {
-            // The services that are woken here are polled below, so the task need not be woken for them.
+            // The services that are woken here are polled below, so the task need not be woken for
+            // them.
             drop(self.woken.task.take());
             self.coalescer.begin_second_half();
         } else {
@@ -199,7 +202,8 @@ impl Future for Task {
     }
 }
 
-/// There is one service for each node, so none share a bit. If they did, they would be polled more often than necessary.
+/// There is one service for each node, so none share a bit. If they did, they would be polled more
+/// often than necessary.
 fn bit(index: usize) -> u64 {
     1 << (index % u64::BITS as usize)
 }
@@ -211,7 +215,8 @@ impl Drop for Task {
             return;
         }
         if self.coalescer.home().is_forked_child() {
-            // Closing the sockets would remove them from the parent's epoll set, which a forked process shares.
+            // Closing the sockets would remove them from the parent's epoll set, which a forked
+            // process shares.
             return std::mem::forget(std::mem::take(&mut self.services));
         }
         let mut arrivals = lock(&self.arrivals);
@@ -230,8 +235,8 @@ pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
 #[derive(Debug, Default)]
 struct CoalescerState {
     home: Home,
-    /// How many operations wait for a verdict. To count the replies that are still to come would not do: the last ones of
-    /// a lock would delay its release by a turn.
+    /// How many operations wait for a verdict. To count the replies that are still to come would
+    /// not do: the last ones of a lock would delay its release by a turn.
     operations: AtomicUsize,
     turn: Mutex<Turn>,
 }
@@ -251,7 +256,8 @@ impl WriteCoalescer {
         &self.0.home
     }
 
-    /// A caller has queued requests and waits for the verdict, until [`end_operation`](Self::end_operation).
+    /// A caller has queued requests and waits for the verdict, until
+    /// [`end_operation`](Self::end_operation).
     pub(crate) fn begin_operation(&self) {
         self.0.operations.fetch_add(1, Ordering::Relaxed);
     }
@@ -284,7 +290,8 @@ impl WriteCoalescer {
         turn.has_replies = turn.is_first_half;
     }
 
-    /// Whether a connection must write only in the second half. If it `has_some` requests to write, it is woken then.
+    /// Whether a connection must write only in the second half. If it `has_some` requests to write,
+    /// it is woken then.
     #[inline]
     pub(crate) fn defers_write(&self, has_some: impl FnOnce() -> bool, waker: &Waker) -> bool {
         let mut turn = lock(&self.0.turn);

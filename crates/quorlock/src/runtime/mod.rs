@@ -27,8 +27,8 @@ macro_rules! opaque_debug {
 }
 pub(crate) use opaque_debug;
 
-/// Locks `mutex`, even after another thread has panicked while it held it: every critical section of this crate keeps its data
-/// consistent at each step.
+/// Locks `mutex`, even after another thread has panicked while it held it: every critical section
+/// of this crate keeps its data consistent at each step.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -83,14 +83,16 @@ impl Home {
 
     /// Whether another process serves the connections: then this one was forked from it.
     ///
-    /// Reads the process id with a system call, since nothing else shows a fork without unsafe code. The call is cheap, and it is
-    /// made only where dearer ones follow: for each lock, each dropped guard, and each turn that reads and writes sockets.
+    /// Reads the process id with a system call, since nothing else shows a fork without unsafe
+    /// code. The call is cheap, and it is made only where dearer ones follow: for each lock, each
+    /// dropped guard, and each turn that reads and writes sockets.
     pub(crate) fn is_forked_child(&self) -> bool {
         let home = self.0.load(Ordering::Relaxed);
         home != NONE && home != process::id()
     }
 
-    /// The owner of a lock that this process has just acquired. Needs no system call while the connections are served.
+    /// The owner of a lock that this process has just acquired. Needs no system call while the
+    /// connections are served.
     pub(crate) fn owner(&self) -> Owner {
         match self.0.load(Ordering::Relaxed) {
             NONE => Owner(process::id()),
@@ -117,8 +119,9 @@ pub(crate) struct Entropy {
 }
 
 impl Entropy {
-    /// Every token is drawn from the operating system, so that a forked process does not repeat its parent's tokens. None is
-    /// drawn in advance: a machine that is resumed twice from one snapshot would use it twice.
+    /// Every token is drawn from the operating system, so that a forked process does not repeat its
+    /// parent's tokens. None is drawn in advance: a machine that is resumed twice from one snapshot
+    /// would use it twice.
     pub(crate) fn system() -> Result<Self, rand::rngs::SysError> {
         Ok(Self { from_system: true, seeded: Mutex::new(StdRng::try_from_rng(&mut SysRng)?) })
     }

@@ -34,7 +34,8 @@ use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy};
 
-/// A handle that has waited for less takes no place in the queue of a node: few wait then, and they are faster without it.
+/// A handle that has waited for less takes no place in the queue of a node: few wait then, and they
+/// are faster without it.
 const JOIN_QUEUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Why the next request is sent.
@@ -85,8 +86,9 @@ pub(crate) struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    /// Counts a denied request. `by`: the node that denied it first, and so will be the first to know of a release.
-    /// That node is the nearest: a request that follows its notification reaches every other node after the release.
+    /// Counts a denied request. `by`: the node that denied it first, and so will be the first to
+    /// know of a release. That node is the nearest: a request that follows its notification reaches
+    /// every other node after the release.
     pub(crate) fn note_denial(&self, by: Option<usize>, trigger: Trigger) {
         if let Some(node) = by {
             self.place.set_nearest(node);
@@ -109,7 +111,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Stage 1: waits until this call is the first of its handle. `false`: a request is due before that.
+    /// Stage 1: waits until this call is the first of its handle. `false`: a request is due before
+    /// that.
     async fn wait_in_handle(&mut self, timing: &Timing) -> bool {
         let mut departure = LastDeparture::default();
         loop {
@@ -120,7 +123,8 @@ impl<'a> Waiter<'a> {
             if now >= due || self.closing.is_closed() {
                 return false;
             }
-            // Only a call that becomes first or second is notified, and the tasks of those ahead may not be running.
+            // Only a call that becomes first or second is notified, and the tasks of those ahead
+            // may not be running.
             let check_at = timing.at(timing.poll_behind, now).min(due);
             tokio::select! {
                 biased;
@@ -130,8 +134,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Stage 2: waits until at most one other handle goes first, or until those ahead may be gone, since none has left for long. `false`: a
-    /// request is due before that.
+    /// Stage 2: waits until at most one other handle goes first, or until those ahead may be gone,
+    /// since none has left for long. `false`: a request is due before that.
     async fn wait_in_node_queue(&mut self, timing: &Timing) -> bool {
         self.ticket = self.ticket.take().or_else(|| self.place.take_ticket());
         let Some(ticket) = self.ticket.as_mut().filter(|ticket| ticket.is_behind()) else {
@@ -149,7 +153,8 @@ impl<'a> Waiter<'a> {
         true
     }
 
-    /// Stage 3: waits until the lock may be free for this handle; `None` if other handles turn out to go first.
+    /// Stage 3: waits until the lock may be free for this handle; `None` if other handles turn out
+    /// to go first.
     async fn contend(&mut self, timing: &Timing) -> Option<Trigger> {
         let now = self.now();
         let [poll, due] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
@@ -179,7 +184,9 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Reads the keys, and waits for a change if the lock is held, until `due` at most. Where no node notifies of changes, it sleeps until `poll`. `None` if other handles turn out to go first.
+    /// Reads the keys, and waits for a change if the lock is held, until `due` at most. Where no
+    /// node notifies of changes, it sleeps until `poll`. `None` if other handles turn out to go
+    /// first.
     async fn watch(
         &mut self,
         since: Since,
@@ -283,7 +290,8 @@ impl<'a> Waiter<'a> {
             // Its keys are deleted one after the other, on each node.
             back_off = back_off.max(timing.slot);
         }
-        // After a denied request the keys are read first, and to find out which of several locks is free.
+        // After a denied request the keys are read first, and to find out which of several locks is
+        // free.
         let can_skip_read = self.choice.is_empty()
             && !self.place.contention(|contention| contention.should_probe());
         if back_off.is_zero() && can_skip_read {
@@ -317,8 +325,8 @@ impl<'a> Waiter<'a> {
         self.place.contention(|contention| contention.note_held(rival, notified));
     }
 
-    /// The state of the lock, or of the locks that the call can choose from, and what resolves when it may have changed; `None`
-    /// where no node notifies of changes.
+    /// The state of the lock, or of the locks that the call can choose from, and what resolves when
+    /// it may have changed; `None` where no node notifies of changes.
     async fn read_keys(
         &mut self,
         end: Instant,
@@ -356,8 +364,9 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// `found` is the state of each key of `all`, which has the keys of every lock in `choice`. `unit`: random, from 0 to below 1,
-    /// so that clients that look at the same moment ask for different locks.
+    /// `found` is the state of each key of `all`, which has the keys of every lock in `choice`.
+    /// `unit`: random, from 0 to below 1, so that clients that look at the same moment ask for
+    /// different locks.
     pub(crate) fn new(choice: &[Keys], all: &Keys, found: &[Found], unit: f64) -> Self {
         let states = states(choice, all, found);
         let free: Vec<_> = (0..states.len()).filter(|lock| states[*lock] == Found::Free).collect();

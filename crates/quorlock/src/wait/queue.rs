@@ -1,5 +1,6 @@
-//! The queue of the calls on one handle that wait for the same lock. The first one sends requests to the nodes; the others wait
-//! for their turn, and poll now and then in case the task of the first one is not running.
+//! The queue of the calls on one handle that wait for the same lock. The first one sends requests
+//! to the nodes; the others wait for their turn, and poll now and then in case the task of the
+//! first one is not running.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -55,7 +56,8 @@ impl Queue {
 }
 
 impl Queues {
-    /// Whether a new call has to queue: others of this handle wait, or another handle is expected to.
+    /// Whether a new call has to queue: others of this handle wait, or another handle is expected
+    /// to.
     pub(crate) fn is_contended(&self, keys: &Keys, now: Instant, slot: Duration) -> bool {
         let is_contended = |queue: &mut Queue| {
             !queue.waiting.is_empty() || queue.contention.is_expected(now, slot)
@@ -117,7 +119,8 @@ pub(crate) enum Rank {
     Behind(u32),
 }
 
-/// When a call ahead left the queue last, as one of those behind has seen it. If none leaves for long, those ahead may be stuck.
+/// When a call ahead left the queue last, as one of those behind has seen it. If none leaves for
+/// long, those ahead may be stuck.
 #[derive(Debug, Default)]
 pub(crate) struct LastDeparture(Option<(u32, Instant)>);
 

@@ -23,14 +23,15 @@ use crate::wait::timing::Timing;
 /// A bar is set again after this long, as long as somebody reads.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A bar lasts for a TTL, and for at least this long: a writer looks at the lock about every second. One that is killed keeps readers
-/// out for as long.
+/// A bar lasts for a TTL, and for at least this long: a writer looks at the lock about every
+/// second. One that is killed keeps readers out for as long.
 const SHORTEST: Duration = Duration::from_secs(2);
 
 /// How many slots a node has to confirm that it will notify. Then the next node is tried.
 const PATIENCE: u32 = 8;
 
-/// A call for reading that waits while another client holds the lock alone, or while a writer is let in first.
+/// A call for reading that waits while another client holds the lock alone, or while a writer is
+/// let in first.
 pub(crate) struct Reader<'a> {
     nodes: &'a Nodes,
     closing: &'a Closing,
@@ -47,8 +48,9 @@ impl<'a> Reader<'a> {
         Self { nodes, closing, keys, nearest: 0 }
     }
 
-    /// Waits until the next request makes sense, or the handle is closed. `by`: the node that denied the last one first. `held_back`:
-    /// for how long no new reader is let in, if that is why.
+    /// Waits until the next request makes sense, or the handle is closed. `by`: the node that
+    /// denied the last one first. `held_back`: for how long no new reader is let in, if that is
+    /// why.
     pub(crate) async fn wait(
         &mut self,
         timing: &Timing,
@@ -86,7 +88,8 @@ impl<'a> Reader<'a> {
                 return;
             }
             if is_held {
-                // Another writer may wait as well. It asks without a look at the keys, so it would always be ahead.
+                // Another writer may wait as well. It asks without a look at the keys, so it would
+                // always be ahead.
                 return self.sleep_until(timing.earliest.min(timing.latest)).await;
             }
         }
@@ -126,7 +129,8 @@ fn blocker(mut found: Vec<Found>) -> Blocker {
 pub(crate) struct Bars(Mutex<Vec<(Arc<Token>, Terms)>>);
 
 impl Bars {
-    /// Takes back the bar with this token, or all of them. A node that is not reached now gets the request when it is back.
+    /// Takes back the bar with this token, or all of them. A node that is not reached now gets the
+    /// request when it is back.
     pub(crate) fn lift(&self, nodes: &Arc<Nodes>, which: Option<&Arc<Token>>) {
         let mut bars = lock(&self.0);
         let is_lifted =
@@ -165,8 +169,8 @@ impl<'a> Bar<'a> {
         Self { nodes, entropy, bars, set: None }
     }
 
-    /// Keeps new readers out for a while. It asks for no less where this call ends sooner: of several writers that wait, the first one
-    /// decides for how long the bar may stand in all.
+    /// Keeps new readers out for a while. It asks for no less where this call ends sooner: of
+    /// several writers that wait, the first one decides for how long the bar may stand in all.
     pub(crate) fn hold_back(&mut self, terms: &Terms) {
         let now = self.nodes.clock.now();
         let is_recent = |(_, last): &(_, Instant)| now < saturating_add(*last, AGAIN);
@@ -194,7 +198,8 @@ impl Drop for Bar<'_> {
     }
 }
 
-/// Begins with the node `nearest`, and stores there which one will notify. `None` where no node does.
+/// Begins with the node `nearest`, and stores there which one will notify. `None` where no node
+/// does.
 pub(crate) async fn listen(
     nodes: &Nodes,
     keys: &[Name],

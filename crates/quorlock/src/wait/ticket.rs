@@ -1,8 +1,9 @@
-//! The place of a handle in the queue of those that wait for a lock. Only the first two handles ask for the lock after a release, and
-//! all others sleep until they come up. So the cost of a hand-over does not grow with those who wait.
+//! The place of a handle in the queue of those that wait for a lock. Only the first two handles ask
+//! for the lock after a release, and all others sleep until they come up. So the cost of a
+//! hand-over does not grow with those who wait.
 //!
-//! The queue only says who asks next. It is kept by one node, mostly the same one for all handles; where several nodes keep one, or
-//! none does, a few handles more ask at the same time.
+//! The queue only says who asks next. It is kept by one node, mostly the same one for all handles;
+//! where several nodes keep one, or none does, a few handles more ask at the same time.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::quorum::{Broadcast, Nodes};
 use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
 
-/// So many handles ask for the lock after a release: the second one in case the first does not, or is far away.
+/// So many handles ask for the lock after a release: the second one in case the first does not, or
+/// is far away.
 const AT_THE_FRONT: u32 = 2;
 
 /// How long a place lasts if it is not kept: a client that is killed takes one for as long.
@@ -41,7 +43,8 @@ pub(crate) struct Ticket {
     place: u64,
     /// Whether the handle has had the lock.
     pub(crate) has_won: bool,
-    /// Whether those ahead do not count, since none has left for long, and the lock was not seen held since then.
+    /// Whether those ahead do not count, since none has left for long, and the lock was not seen
+    /// held since then.
     has_passed: bool,
     /// Whether the node may have a key for it.
     is_requested: bool,
@@ -206,7 +209,8 @@ impl Ticket {
 
     fn ask(&self, node: usize, verb: Verb) -> Broadcast {
         let mut request = self.terms.request(verb, &self.token, self.nodes.clock.now());
-        // The release of a place is pending for no longer than the lock, so that `close` need not wait until it ends.
+        // The release of a place is pending for no longer than the lock, so that `close` need not
+        // wait until it ends.
         if !request.is_release() {
             request.ttl = LASTS;
         }

@@ -31,10 +31,12 @@ const MAX_COLLISIONS: u32 = 3;
 /// No handle backs off for more slots, or remembers more competitors.
 const MAX_SLOTS: u32 = 64;
 
-/// Bounds of the time after which the first call of a handle sends a request without a notification, since one may get lost.
+/// Bounds of the time after which the first call of a handle sends a request without a
+/// notification, since one may get lost.
 const POLL_ANYWAY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
 
-/// The unit of back-off: what an acquire takes, since no other client can see earlier that a lock was taken.
+/// The unit of back-off: what an acquire takes, since no other client can see earlier that a lock
+/// was taken.
 pub(crate) fn slot(round_trip: Duration) -> Duration {
     round_trip.max(SHORTEST_SLOT)
 }
@@ -88,8 +90,8 @@ struct Competitors {
 }
 
 impl Contention {
-    /// Whether another handle is expected to wait for the lock. After a hold shorter than a slot none is: handing the lock over
-    /// would take longer than the work.
+    /// Whether another handle is expected to wait for the lock. After a hold shorter than a slot
+    /// none is: handing the lock over would take longer than the work.
     pub(crate) fn is_expected(&self, now: Instant, slot: Duration) -> bool {
         let since = self.competitors.acquired.map(|then| now.saturating_duration_since(then));
         self.competitors.expected > 0 && since.is_some_and(|since| (slot..MEMORY).contains(&since))
@@ -115,7 +117,8 @@ impl Contention {
         slot.saturating_mul(self.slots)
     }
 
-    /// This handle sleeps until it comes up in the queue of a node. Then it backs off for nobody: the others had their turns.
+    /// This handle sleeps until it comes up in the queue of a node. Then it backs off for nobody:
+    /// the others had their turns.
     pub(crate) fn note_queued(&mut self) {
         (self.slots, self.last, self.is_queued) = (0, Last::Waited, true);
     }
@@ -130,23 +133,27 @@ impl Contention {
         self.last == Last::Held
     }
 
-    /// Whether to read the keys before the next request even without a back-off, since the last ones collided.
+    /// Whether to read the keys before the next request even without a back-off, since the last
+    /// ones collided.
     pub(crate) fn should_probe(&self) -> bool {
         self.collisions > 0
     }
 
-    /// The lock was free, and the request for it was denied: another client was faster, or several collided.
+    /// The lock was free, and the request for it was denied: another client was faster, or several
+    /// collided.
     pub(crate) fn note_denied(&mut self) {
         self.is_denied = true;
     }
 
-    /// The lock is free, or was a moment ago. After a denied request that was a collision. `unit`: random, from 0 to below 1.
+    /// The lock is free, or was a moment ago. After a denied request that was a collision. `unit`:
+    /// random, from 0 to below 1.
     pub(crate) fn note_free(&mut self, unit: f64) {
         if !std::mem::take(&mut self.is_denied) {
             return;
         }
         self.collisions = (self.collisions + 1).min(MAX_COLLISIONS);
-        // No more slots than there are others to let go first. At least two: two handles may split the nodes again and again.
+        // No more slots than there are others to let go first. At least two: two handles may split
+        // the nodes again and again.
         let others = self.competitors.count().max(2);
         let slots = f64::from(others.min(1 << self.collisions)) * unit;
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is 0 to 7")]
@@ -208,7 +215,8 @@ impl Competitors {
 pub(crate) struct AverageRoundTrip(AtomicU64);
 
 impl AverageRoundTrip {
-    /// `took` is cut to the time limit: beyond that this process stood still, which says nothing about the nodes.
+    /// `took` is cut to the time limit: beyond that this process stood still, which says nothing
+    /// about the nodes.
     pub(crate) fn note(&self, took: Duration, time_limit: Duration) {
         let new = u64::try_from(took.min(time_limit).as_nanos()).unwrap_or(u64::MAX);
         // Of two notes at the same moment one may get lost, which an average can bear.
@@ -232,8 +240,9 @@ pub(crate) enum Next {
 
 /// The limit of one call.
 ///
-/// While another client holds the lock, a call waits as long as its caller sets, by default without end. Without a quorum it
-/// waits as long, by default for [`NO_QUORUM_LIMIT`] from the first failure in a row.
+/// While another client holds the lock, a call waits as long as its caller sets, by default without
+/// end. Without a quorum it waits as long, by default for [`NO_QUORUM_LIMIT`] from the first
+/// failure in a row.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WaitLimit {
     started: Instant,
@@ -330,9 +339,11 @@ pub(crate) struct Timing {
     pub(crate) is_over: bool,
     /// The next request is sent after this long if no node notifies of a release.
     pub(crate) poll: Duration,
-    /// The next request is sent after this long even if a node notifies, since a notification may get lost.
+    /// The next request is sent after this long even if a node notifies, since a notification may
+    /// get lost.
     pub(crate) poll_anyway: Duration,
-    /// A call that is not the first sends a request after this long for each call ahead of it, whose task may not be running.
+    /// A call that is not the first sends a request after this long for each call ahead of it,
+    /// whose task may not be running.
     pub(crate) poll_behind: Duration,
     pub(crate) slot: Duration,
     pub(crate) is_untried: bool,

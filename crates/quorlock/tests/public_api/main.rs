@@ -1,5 +1,5 @@
-//! The public surface of the library, as a list that is checked in: who changes it sees it, and so does who reads the
-//! change. How the list is made from the source lives in `surface.rs`.
+//! The public surface of the library, as a list that is checked in: who changes it sees it, and so
+//! does who reads the change. How the list is made from the source lives in `surface.rs`.
 
 mod surface;
 mod text;
@@ -32,7 +32,8 @@ fn the_public_surface_is_the_one_that_is_checked_in() {
     }
 }
 
-/// What can grow later without breaking anybody is marked so; what is wasted when it is ignored says so, and why.
+/// What can grow later without breaking anybody is marked so; what is wasted when it is ignored
+/// says so, and why.
 #[test]
 fn what_may_grow_and_what_must_be_used_is_marked() {
     let surface = Surface::of(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")).to_string();

@@ -1,5 +1,6 @@
-//! Reads the source for what is public: the names that `lib.rs` exports, and under each its fields, variants, functions
-//! and impls. By syntax alone, so types stand as they are written. Compares nothing.
+//! Reads the source for what is public: the names that `lib.rs` exports, and under each its fields,
+//! variants, functions and impls. By syntax alone, so types stand as they are written. Compares
+//! nothing.
 
 use std::path::Path;
 use std::{fmt, fs};
@@ -212,7 +213,8 @@ fn of_a_trait(block: &ItemImpl, of: &str, name: &str) -> String {
     format!("{}impl{} {of} for {name}{types}", shown(&block.attrs), text(&block.generics))
 }
 
-/// The public functions and constants of a block, those that come from a macro of the crate among them.
+/// The public functions and constants of a block, those that come from a macro of the crate among
+/// them.
 fn inherent(block: &ItemImpl, files: &[&File]) -> Vec<String> {
     let from_macros = block.items.iter().filter_map(|item| match item {
         ImplItem::Macro(call) => Some(expanded(&text(&call.mac.path), files)),

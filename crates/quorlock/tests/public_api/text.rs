@@ -1,4 +1,5 @@
-//! Syntax as one line of text, and the little that is asked of it: is it public, is it hidden, what is written on it.
+//! Syntax as one line of text, and the little that is asked of it: is it public, is it hidden, what
+//! is written on it.
 
 use quote::ToTokens;
 use syn::{Attribute, Item, Meta, Visibility};

@@ -1,4 +1,5 @@
-//! A contender that takes rslock's locks. What it has in common with the others: see `tests/compat/contest.py`.
+//! A contender that takes rslock's locks. What it has in common with the others: see
+//! `tests/compat/contest.py`.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};

@@ -140,7 +140,8 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
     }
 }
 
-/// A client that is stopped between the request and its look at the answers, which wait in its buffers.
+/// A client that is stopped between the request and its look at the answers, which wait in its
+/// buffers.
 #[tokio::test(start_paused = true)]
 async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_wait_for_it() {
     let (nodes, scripted) = nodes(3);
@@ -306,7 +307,8 @@ mod certify {
 
     #[tokio::test(start_paused = true)]
     async fn g2_a_late_grant_is_counted_raised_or_left_out_by_where_it_stands() {
-        // One of three does not certify; of the late ones the first stands higher, the second is raised or alike.
+        // One of three does not certify; of the late ones the first stands higher, the second is
+        // raised or alike.
         for late in [7, 9] {
             let (nodes, scripted) = counting(&[7, 9, 7, 11, late]);
             scripted[0].plan(Verb::Certify, [None]);

@@ -143,7 +143,8 @@ mod repair {
         );
     }
 
-    /// Extends a lease with known gaps. Returns which nodes are to be repaired, and how long the extend took.
+    /// Extends a lease with known gaps. Returns which nodes are to be repaired, and how long the
+    /// extend took.
     async fn extend_with_gaps(
         plans: [Option<(Duration, Reply)>; 5],
         gaps: NodeSet,
@@ -548,7 +549,8 @@ impl Node {
         i64::try_from(shown / 1_000).unwrap()
     }
 
-    /// The time left of a key that was set `set_us` after the request and looked at `found_us` later; `None` if it is gone.
+    /// The time left of a key that was set `set_us` after the request and looked at `found_us`
+    /// later; `None` if it is gone.
     fn found(&self, ttl_ms: u64, set_us: u64, found_us: u64, jump_ms: i64) -> Option<Duration> {
         let ends = self.ms(set_us) + i64::try_from(ttl_ms).unwrap();
         let left = ends - (self.ms(set_us + found_us) + jump_ms);

@@ -20,7 +20,8 @@ use crate::scripted::{KEPT, Scripted, acquire, after, nodes, terms, token};
 use super::*;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
-/// `max(5 ms, ttl / 100)` for the TTL of these tests, written out so that the formula is checked and not repeated.
+/// `max(5 ms, ttl / 100)` for the TTL of these tests, written out so that the formula is checked
+/// and not repeated.
 const NOTICE: Duration = Duration::from_millis(10);
 
 /// A lease with its keeper.
@@ -234,8 +235,8 @@ async fn g6_an_extend_answered_after_the_deadline_revives_nothing() {
     assert_eq!(held.life.held_until(), None);
 }
 
-/// How many extends it takes to move the deadline when the keys have too little time left on every node. `granted` had granted by
-/// the verdict of the acquire.
+/// How many extends it takes to move the deadline when the keys have too little time left on every
+/// node. `granted` had granted by the verdict of the acquire.
 async fn extends_after(granted: NodeSet) -> usize {
     let (nodes, scripted) = nodes(3);
     let found = 100 * MS;
@@ -348,8 +349,8 @@ async fn leases_that_are_held_one_after_the_other_do_not_wake_the_keeper_each() 
         drop(keeper.keep(held, AutoExtend::Extended, SystemClock.now()));
         tokio::task::yield_now().await;
     }
-    // Each wake-up of the keeper starts an empty task: for the first lease, and for each that is due before all earlier ones,
-    // which are about five of a hundred.
+    // Each wake-up of the keeper starts an empty task: for the first lease, and for each that is
+    // due before all earlier ones, which are about five of a hundred.
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, terms(), None).await);
     let kept = keeper.keep(last, AutoExtend::Extended, SystemClock.now());

@@ -1,4 +1,5 @@
-//! The lifetime of a lease under paused time: when its end is reported and why, and what moves the deadline.
+//! The lifetime of a lease under paused time: when its end is reported and why, and what moves the
+//! deadline.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

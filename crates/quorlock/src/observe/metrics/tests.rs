@@ -16,7 +16,8 @@ use super::*;
 /// The page that lists the metrics.
 const DOCUMENT: &str = include_str!("../../../docs/monitoring.md");
 
-/// What is there after these events: counters and gauges as numbers, histograms as what was recorded.
+/// What is there after these events: counters and gauges as numbers, histograms as what was
+/// recorded.
 fn recorded(events: &[Event]) -> BTreeMap<String, String> {
     let recorder = DebuggingRecorder::new();
     with_local_recorder(&recorder, || {

@@ -1,10 +1,13 @@
-//! The commands that wait to be sent, in their order, and the batch in which releases share one command.
+//! The commands that wait to be sent, in their order, and the batch in which releases share one
+//! command.
 //!
-//! Releases that leave at the same moment share one script call, because beginning and ending a script is half of what a
-//! release costs a server. They do not wait for one another: the batch leaves when the driver takes what is queued, behind all
-//! other requests, because a caller waits for an acquire in order to begin, and for a release only in order to continue. It
-//! is closed earlier if it is full, or if a request follows for one of its keys. Acquires do not share a command: with a fencing
-//! token, nearly all that one costs a server is the commands inside of the script.
+//! Releases that leave at the same moment share one script call, because beginning and ending a
+//! script is half of what a release costs a server. They do not wait for one another: the batch
+//! leaves when the driver takes what is queued, behind all other requests, because a caller waits
+//! for an acquire in order to begin, and for a release only in order to continue. It is closed
+//! earlier if it is full, or if a request follows for one of its keys. Acquires do not share a
+//! command: with a fencing token, nearly all that one costs a server is the commands inside of the
+//! script.
 
 use std::collections::VecDeque;
 
@@ -13,10 +16,11 @@ use redis::{Cmd, RedisResult, Value};
 
 use crate::redis_node::pipeline::decoder::MAX_NUMBERS;
 
-/// The most requests in a batch: the decoder's fast path reads as many answers, and a server runs nothing else during a script.
+/// The most requests in a batch: the decoder's fast path reads as many answers, and a server runs
+/// nothing else during a script.
 pub(crate) const MAX_BATCH: usize = MAX_NUMBERS;
-/// Buffers that have grown beyond this in a burst are shrunk to it when the connection is idle: bytes to send, and answers to
-/// wait for.
+/// Buffers that have grown beyond this in a burst are shrunk to it when the connection is idle:
+/// bytes to send, and answers to wait for.
 pub(crate) const KEPT_BYTES: usize = 64 << 10;
 pub(crate) const KEPT_ANSWERS: usize = 256;
 
@@ -36,8 +40,8 @@ pub(crate) trait Batchable: Sized {
     /// Called before `pack` for a batchable request that leaves by itself.
     fn unbatch(&mut self);
 
-    /// Appends one command for the whole batch. The server answers with a list of one answer each, with 1 for all, or with an
-    /// error.
+    /// Appends one command for the whole batch. The server answers with a list of one answer each,
+    /// with 1 for all, or with an error.
     fn pack_batch(batch: &[Self], out: &mut Vec<u8>);
 
     /// Whether the two have to reach the server in their order.
@@ -55,8 +59,8 @@ pub(crate) struct SendQueue<R> {
     awaited: VecDeque<Awaited<R>>,
     /// The open batch: its command will be behind `out`.
     batch: Vec<R>,
-    /// The key marks of the whole batch. Most requests share none of them, and need not be compared with each release: with 64
-    /// tasks that saves a lock a tenth of its instructions.
+    /// The key marks of the whole batch. Most requests share none of them, and need not be compared
+    /// with each release: with 64 tasks that saves a lock a tenth of its instructions.
     marks: u64,
     /// A burst has enlarged the buffers.
     is_large: bool,
@@ -149,8 +153,8 @@ impl<R: Batchable> SendQueue<R> {
         }
     }
 
-    /// Moves everything that is queued into `sending`, which is empty, and behind what is `awaited`. Returns whether there was
-    /// anything.
+    /// Moves everything that is queued into `sending`, which is empty, and behind what is
+    /// `awaited`. Returns whether there was anything.
     #[inline]
     pub(crate) fn drain_into(
         &mut self,
@@ -180,7 +184,8 @@ impl<R: Batchable> SendQueue<R> {
         true
     }
 
-    /// Has the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged them. Returns whether it has to.
+    /// Has the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged
+    /// them. Returns whether it has to.
     pub(crate) fn shrink(&mut self) -> bool {
         self.shrinks |= std::mem::take(&mut self.is_large);
         self.shrinks

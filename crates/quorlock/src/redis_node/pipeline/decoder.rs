@@ -1,7 +1,8 @@
-//! Splits what a server sends into answers. The usual ones are read by a fast path, all others by the parser of `redis`.
+//! Splits what a server sends into answers. The usual ones are read by a fast path, all others by
+//! the parser of `redis`.
 //!
-//! The fast path reads all that healthy nodes answer to a lock: `+OK`, nil, a number, and a short array of numbers. Parsing was
-//! a third of the client's instructions without it.
+//! The fast path reads all that healthy nodes answer to a lock: `+OK`, nil, a number, and a short
+//! array of numbers. Parsing was a third of the client's instructions without it.
 
 use std::io::{self, Read};
 use std::pin::Pin;
@@ -12,17 +13,20 @@ use tokio::io::{AsyncRead, ReadBuf};
 
 /// The bytes that are read at a time, and the longest line that is kept until it is complete.
 const BUFFER: usize = 8 << 10;
-/// An answer that the parser gets in more pieces is a long one. A piece is mostly a line, and a handshake has a few dozen.
+/// An answer that the parser gets in more pieces is a long one. A piece is mostly a line, and a
+/// handshake has a few dozen.
 const MAX_PIECES: usize = 256;
-/// The most lines of a list. No command of this library is answered with as many, and each takes more memory than it has bytes.
+/// The most lines of a list. No command of this library is answered with as many, and each takes
+/// more memory than it has bytes.
 const MAX_LINES: usize = 4096;
-/// The longest line. The parser reads an incomplete line from its beginning each time that more of it arrives, so a line of 4 MB
-/// would keep the runtime busy for seconds.
+/// The longest line. The parser reads an incomplete line from its beginning each time that more of
+/// it arrives, so a line of 4 MB would keep the runtime busy for seconds.
 const MAX_LINE: usize = 64 << 10;
 /// The longest array that the fast path reads.
 pub(crate) const MAX_NUMBERS: usize = 64;
 
-/// The fast path: the answer that `bytes` begin with, and its length. `None` if it is another one, or incomplete.
+/// The fast path: the answer that `bytes` begin with, and its length. `None` if it is another one,
+/// or incomplete.
 fn usual(bytes: &[u8]) -> Option<(usize, Value)> {
     match bytes {
         [b'+', b'O', b'K', b'\r', b'\n', ..] => Some((5, Value::Okay)),
@@ -43,14 +47,16 @@ fn usual(bytes: &[u8]) -> Option<(usize, Value)> {
     }
 }
 
-/// The length of the first line of an array, and how many elements follow, if the fast path reads as many.
+/// The length of the first line of an array, and how many elements follow, if the fast path reads
+/// as many.
 fn array_header(bytes: &[u8]) -> Option<(usize, usize)> {
     let (length, count) = number(b'*', bytes)?;
     let count = usize::try_from(count).ok()?;
     (1..=MAX_NUMBERS).contains(&count).then_some((length, count))
 }
 
-/// The length of a line, and the number in it, if that has no sign and at most 18 digits, so that it cannot overflow.
+/// The length of a line, and the number in it, if that has no sign and at most 18 digits, so that
+/// it cannot overflow.
 fn number(kind: u8, bytes: &[u8]) -> Option<(usize, i64)> {
     let rest = bytes.strip_prefix(&[kind])?;
     let digits = &rest[..rest.iter().take_while(|byte| byte.is_ascii_digit()).count()];
@@ -70,9 +76,9 @@ const TLS_ALERT: u8 = 0x15;
 
 /// Takes answers out of a stream, one after the other.
 ///
-/// The parser does not say how much of its input it has consumed, and it skips a last byte that begins no answer. So it gets
-/// complete lines only, and none that belong to the next answer. Once a connection has brought a long answer, the parser gets
-/// everything from then on.
+/// The parser does not say how much of its input it has consumed, and it skips a last byte that
+/// begins no answer. So it gets complete lines only, and none that belong to the next answer. Once
+/// a connection has brought a long answer, the parser gets everything from then on.
 pub(crate) struct Decoder {
     /// What has been read and not been parsed is in `start..end`.
     buffer: Box<[u8]>,
@@ -179,7 +185,8 @@ fn invalid(why: &str) -> RedisError {
     io::Error::new(io::ErrorKind::InvalidData, why).into()
 }
 
-/// How many of the bytes are complete lines that surely belong to one answer; `None` if there are no such lines.
+/// How many of the bytes are complete lines that surely belong to one answer; `None` if there are
+/// no such lines.
 fn piece_length(bytes: &[u8], is_first: bool) -> Option<usize> {
     let lines = match bytes {
         // Each element of the array has at least one line.
@@ -192,7 +199,8 @@ fn piece_length(bytes: &[u8], is_first: bool) -> Option<usize> {
     complete.or_else(|| (bytes.len() == BUFFER).then_some(BUFFER))
 }
 
-/// The length of the line that is still incomplete behind `piece`, of which `before` bytes have come in earlier pieces.
+/// The length of the line that is still incomplete behind `piece`, of which `before` bytes have
+/// come in earlier pieces.
 fn incomplete_line(before: usize, piece: &[u8]) -> usize {
     let end = piece.iter().rposition(|byte| *byte == b'\n');
     end.map_or(before + piece.len(), |end| piece.len() - end - 1)

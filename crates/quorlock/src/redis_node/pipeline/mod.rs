@@ -33,8 +33,8 @@ use crate::redis_node::transport::ReadLimited;
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::runtime::lock;
 
-/// After this many answers a poll returns, though more may have arrived. With the requests of one more batch they fit into
-/// the room that is kept.
+/// After this many answers a poll returns, though more may have arrived. With the requests of one
+/// more batch they fit into the room that is kept.
 pub(crate) const ANSWERS_PER_POLL: usize = KEPT_ANSWERS - MAX_BATCH;
 
 /// Where commands are queued. `R` is a request that comes back with its answer.
@@ -99,7 +99,8 @@ impl<R: Batchable> Pipeline<R> {
         lock(&self.queue).close_batch();
     }
 
-    /// Gives back the memory that a burst has taken. For an idle connection: a busy one would take it again at once.
+    /// Gives back the memory that a burst has taken. For an idle connection: a busy one would take
+    /// it again at once.
     pub(crate) fn shrink(&self) {
         if lock(&self.queue).shrink() {
             self.driver.wake();
@@ -111,7 +112,8 @@ fn broken() -> RedisError {
     io::Error::from(io::ErrorKind::BrokenPipe).into()
 }
 
-/// Reads and writes. Dropping it closes the connection, and whatever still waits for an answer gets an error.
+/// Reads and writes. Dropping it closes the connection, and whatever still waits for an answer gets
+/// an error.
 pub(crate) struct Driver<R: Batchable> {
     wire: ReadLimited,
     pipeline: Arc<Pipeline<R>>,
@@ -155,8 +157,9 @@ impl<R: Batchable> Driver<R> {
         (pipeline, driver)
     }
 
-    /// Writes what is queued, and gives the requests whose answers have arrived to `receive`. Ready when there was at least
-    /// one. After fewer than [`ANSWERS_PER_POLL`] the task is woken by the next bytes; after more it has to poll again.
+    /// Writes what is queued, and gives the requests whose answers have arrived to `receive`. Ready
+    /// when there was at least one. After fewer than [`ANSWERS_PER_POLL`] the task is woken by the
+    /// next bytes; after more it has to poll again.
     ///
     /// # Errors
     ///
@@ -168,7 +171,8 @@ impl<R: Batchable> Driver<R> {
     ) -> Poll<RedisResult<()>> {
         // Before the queue is looked at: whatever is pushed later wakes the task.
         self.pipeline.driver.register(cx.waker());
-        // While several callers wait for replies, all requests are written together, a moment later (`runtime/event_loop.rs`).
+        // While several callers wait for replies, all requests are written together, a moment later
+        // (`runtime/event_loop.rs`).
         if !self.coalescer.defers_write(|| self.has_output(), cx.waker()) {
             self.write(cx);
         }
@@ -218,7 +222,8 @@ impl<R: Batchable> Driver<R> {
         Poll::Ready(Err(end))
     }
 
-    /// Takes one of `count` answers to the next request. Returns how many requests are answered by that.
+    /// Takes one of `count` answers to the next request. Returns how many requests are answered by
+    /// that.
     fn receive_part(
         &mut self,
         count: usize,
@@ -299,7 +304,8 @@ impl<R: Batchable> Driver<R> {
 
 impl<R: Batchable> Drop for Driver<R> {
     fn drop(&mut self) {
-        // Not under the mutex: dropping a request sends its caller a reply, and the caller may do anything.
+        // Not under the mutex: dropping a request sends its caller a reply, and the caller may do
+        // anything.
         let never_sent = lock(&self.pipeline.queue).close();
         drop(never_sent);
     }
@@ -386,13 +392,15 @@ pub(crate) struct RecordView {
 }
 
 impl RecordView {
-    /// Whether each acquire has to compare the record, because the server does not report its changes.
+    /// Whether each acquire has to compare the record, because the server does not report its
+    /// changes.
     pub(crate) fn is_untracked(&self) -> bool {
         !self.is_tracked && self.record.is_some()
     }
 
-    /// The check for an acquire that is sent now. The node compares its record where the server does not report changes, and
-    /// after it has reported one: that may have been in another database, which is unknown until the record is read again.
+    /// The check for an acquire that is sent now. The node compares its record where the server
+    /// does not report changes, and after it has reported one: that may have been in another
+    /// database, which is unknown until the record is read again.
     pub(crate) fn grant_check(&self, invalidations: &Invalidations) -> GrantCheck {
         let is_current = self.is_tracked
             && invalidations.changes() == self.changes
@@ -402,8 +410,8 @@ impl RecordView {
     }
 }
 
-/// Decides whether a grant counts: only if the node has forgotten nothing since before the acquire was sent (invariant 5 of
-/// `redis_node/mod.rs`).
+/// Decides whether a grant counts: only if the node has forgotten nothing since before the acquire
+/// was sent (invariant 5 of `redis_node/mod.rs`).
 pub(crate) struct GrantCheck {
     /// How many changes of the membership record had been reported when the acquire was sent.
     changes: u64,

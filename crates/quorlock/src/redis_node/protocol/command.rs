@@ -20,7 +20,8 @@ use crate::redis_node::protocol::scripts::{Script, loaded};
 use crate::resources::Name;
 use crate::runtime::clock::millis;
 
-/// Sent right behind an acquire, to learn which server process has run it. Older servers return one section per `INFO`.
+/// Sent right behind an acquire, to learn which server process has run it. Older servers return one
+/// section per `INFO`.
 const INFO: &[u8] =
     b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 /// How many answers an acquire gets with that.
@@ -32,12 +33,13 @@ const KEPT_BYTES: usize = 16 << 10;
 /// What is sent for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// The server's own compare-and-delete: for a plain release, which is that of a held lock on one resource.
+    /// The server's own compare-and-delete: for a plain release, which is that of a held lock on
+    /// one resource.
     Native(NativeDelete),
     /// One `EVALSHA` for all plain releases that are sent at the same moment.
     Together,
-    /// `EVALSHA`, for every kind of request. Only a plain acquire of one resource is `SET NX`, unless the node has to compare its
-    /// membership record.
+    /// `EVALSHA`, for every kind of request. Only a plain acquire of one resource is `SET NX`,
+    /// unless the node has to compare its membership record.
     SetOrEvalsha,
     /// `EVAL`, which also loads the script: the node has answered `NOSCRIPT`.
     Eval,
@@ -49,7 +51,8 @@ impl Form {
         native.map_or(Self::Together, Self::Native)
     }
 
-    /// The first form of a request on a connection where plain releases have the form `plain_release`.
+    /// The first form of a request on a connection where plain releases have the form
+    /// `plain_release`.
     pub(crate) fn first(request: &NodeRequest, plain_release: Self) -> Self {
         // An undo is sent by itself, since its reply has to say whether a key never expires.
         let is_plain_release = request.verb == Verb::Release
@@ -101,8 +104,8 @@ impl NativeDelete {
     }
 }
 
-/// The membership record that a node must still hold when it grants a lock. The node compares it with each acquire, unless the
-/// server notifies this connection of every change of the record.
+/// The membership record that a node must still hold when it grants a lock. The node compares it
+/// with each acquire, unless the server notifies this connection of every change of the record.
 #[derive(Clone, Debug)]
 pub(crate) struct ExpectedRecord {
     pub(crate) key: String,
@@ -117,17 +120,21 @@ impl ToRedisArgs for Name {
     }
 }
 
-/// A membership record that a client has read on a node, and what it knows of it. Without effect if the record has changed since.
+/// A membership record that a client has read on a node, and what it knows of it. Without effect if
+/// the record has changed since.
 pub(crate) enum Claim {
-    /// This client has written it: the quarantine may be counted from the start of the server process.
+    /// This client has written it: the quarantine may be counted from the start of the server
+    /// process.
     Own(String),
     /// Another server was the node after it was written: the quarantine is counted from now on.
     Outdated(String),
-    /// It has another `max_ttl`, and no client is connected that may use it: it is replaced when their locks are over.
+    /// It has another `max_ttl`, and no client is connected that may use it: it is replaced when
+    /// their locks are over.
     Unused(String),
 }
 
-/// `EVALSHA`, or with [`Form::Eval`] `EVAL`, of the script that looks at a node before it may grant locks.
+/// `EVALSHA`, or with [`Form::Eval`] `EVAL`, of the script that looks at a node before it may grant
+/// locks.
 ///
 /// `info`: what `INFO` has returned, where the server forbids it in scripts.
 pub(crate) fn join(
@@ -151,7 +158,8 @@ pub(crate) fn join(
     eval
 }
 
-/// `EVAL` of the script that lets a new node grant locks at once; `db` is the number of its database.
+/// `EVAL` of the script that lets a new node grant locks at once; `db` is the number of its
+/// database.
 pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::BOOTSTRAP);
@@ -159,7 +167,8 @@ pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     eval
 }
 
-/// Writes what `join.lua` and `bootstrap.lua` begin with: the key of the membership record, the names of the nodes, and `max_ttl`.
+/// Writes what `join.lua` and `bootstrap.lua` begin with: the key of the membership record, the
+/// names of the nodes, and `max_ttl`.
 fn with_record<'a>(eval: &'a mut Cmd, assertion: &Assertion) -> &'a mut Cmd {
     let max_ttl = millis(assertion.max_ttl);
     eval.arg(1).arg(&assertion.marker).arg(assertion.nodes.to_string()).arg(max_ttl)
@@ -175,7 +184,8 @@ fn call(cmd: &mut Cmd, script: &Script, form: Form) {
     }
 }
 
-/// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is packed only once.
+/// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is
+/// packed only once.
 pub(crate) fn pack(
     request: &NodeRequest,
     form: Form,
@@ -318,7 +328,8 @@ thread_local! {
     static LAST_TOGETHER: RefCell<PackedReleases> = RefCell::default();
 }
 
-/// Runs `work` with a value of this thread; with a new one where the thread is ending, since a guard may be dropped then.
+/// Runs `work` with a value of this thread; with a new one where the thread is ending, since a
+/// guard may be dropped then.
 fn with_local<T: Default, R>(
     local: &'static LocalKey<RefCell<T>>,
     mut work: impl FnMut(&mut T) -> R,
@@ -326,8 +337,8 @@ fn with_local<T: Default, R>(
     local.try_with(|it| work(&mut it.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
 }
 
-/// The last command for several releases. The nodes of a lock are mostly sent the same releases one after the other: packing
-/// them once saves 8 % of a client's instructions at eight locks at once.
+/// The last command for several releases. The nodes of a lock are mostly sent the same releases one
+/// after the other: packing them once saves 8 % of a client's instructions at eight locks at once.
 #[derive(Default)]
 struct PackedReleases {
     /// The tokens of the released locks, in order: no two locks share one.

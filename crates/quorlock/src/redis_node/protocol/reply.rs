@@ -12,14 +12,16 @@ use crate::redis_node::protocol::command::{ANSWERS_WITH_INFO, ExpectedRecord, Fo
 /// What follows from a server's answer.
 pub(crate) enum Outcome {
     Reply(Reply),
-    /// The node did nothing, or did not report what it did: the request has to be sent in the next form.
+    /// The node did nothing, or did not report what it did: the request has to be sent in the next
+    /// form.
     TryNextForm,
-    /// The same, and all later requests on this connection do without this form: the server lacks the command or the script, or
-    /// forbids it, or cannot run these releases together.
+    /// The same, and all later requests on this connection do without this form: the server lacks
+    /// the command or the script, or forbids it, or cannot run these releases together.
     FormRefused,
 }
 
-/// Reads the answer to a request; only an acquire has an `expected` record. Anything unexpected is a failure, never a grant.
+/// Reads the answer to a request; only an acquire has an `expected` record. Anything unexpected is
+/// a failure, never a grant.
 pub(crate) fn read(
     request: &NodeRequest,
     form: Form,
@@ -91,7 +93,8 @@ fn meaning(
         }
         (Verb::Acquire | Verb::Certify | Verb::Repair, Value::Int(0)) if by_script => Reply::Denied,
         (Verb::Extend, Value::Array(parts)) => match parts.as_slice() {
-            // The TTL found is negative if another program has removed the expiry: that is no answer to rely on.
+            // The TTL found is negative if another program has removed the expiry: that is no
+            // answer to rely on.
             [Value::Int(1), Value::Int(found @ 0..)] => {
                 Reply::Kept { found: Duration::from_millis(found.unsigned_abs()) }
             }
@@ -170,8 +173,8 @@ fn shared(verb: Verb, value: &Value) -> Option<Reply> {
     })
 }
 
-/// What a value means as the answer to an acquire with a fencing token. A single 1 says that the counter is what the client has
-/// proposed.
+/// What a value means as the answer to an acquire with a fencing token. A single 1 says that the
+/// counter is what the client has proposed.
 fn fenced(fence: Fence, value: &Value) -> Option<Reply> {
     match (fence, value) {
         (Fence::Count(proposal @ 1..), Value::Int(1)) => Some(Reply::Counted(proposal)),
@@ -188,7 +191,8 @@ fn fenced(fence: Fence, value: &Value) -> Option<Reply> {
     }
 }
 
-/// Reads the answer to one of the releases that were sent together: its own number, or an error that all of them share.
+/// Reads the answer to one of the releases that were sent together: its own number, or an error
+/// that all of them share.
 fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
     let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
     let error = match answer.and_then(Value::extract_error) {
@@ -215,12 +219,14 @@ fn is_without_native(error: &RedisError) -> bool {
     is_unknown || error.code() == Some("NOPERM")
 }
 
-/// Whether a native command may have failed since the key holds a value of another type. Valkey has a code for that, Redis none.
+/// Whether a native command may have failed since the key holds a value of another type. Valkey has
+/// a code for that, Redis none.
 fn is_about_the_value(error: &RedisError) -> bool {
     matches!(error.code(), Some("ERR" | "WRONGTYPE"))
 }
 
-/// The failure for a value that is no answer to the request. Names only the kind of the value, which could contain a token.
+/// The failure for a value that is no answer to the request. Names only the kind of the value,
+/// which could contain a token.
 pub(crate) fn unexpected(value: &Value) -> Failure {
     let kind = match value {
         Value::Nil => "nil",
@@ -234,8 +240,9 @@ pub(crate) fn unexpected(value: &Value) -> Failure {
     Failure::with_source(NodeErrorKind::Unclear, reason)
 }
 
-/// The answer to an acquire out of `answers`, which also has those to the `INFO` commands behind it. If these do not name the
-/// process of the record, it is -2, as where the script finds that out.
+/// The answer to an acquire out of `answers`, which also has those to the `INFO` commands behind
+/// it. If these do not name the process of the record, it is -2, as where the script finds that
+/// out.
 pub(crate) fn checked_by_info(
     expected: &ExpectedRecord,
     answers: RedisResult<Value>,
@@ -273,8 +280,8 @@ const TEMPORARY: [&str; 10] = [
     "NOSCRIPT",
     "WRONGTYPE",
 ];
-/// Codes that say: nothing was done, and nothing will be until a configuration changes. The last two are those of this library's
-/// scripts.
+/// Codes that say: nothing was done, and nothing will be until a configuration changes. The last
+/// two are those of this library's scripts.
 const PERMANENT: [&str; 10] = [
     "NOAUTH",
     "NOPERM",
@@ -298,7 +305,8 @@ const PERMANENT_ERR: [&str; 6] = [
     "This instance has Lua scripting support disabled",
 ];
 const UNKNOWN_COMMAND: &str = "unknown command";
-/// What servers say when a script calls a command that this user may not run, before and since Redis 7.0.
+/// What servers say when a script calls a command that this user may not run, before and since
+/// Redis 7.0.
 const FORBIDDEN_TO_USER: [&str; 2] =
     ["can't run this command or subcommand", "ACL failure in script"];
 /// What servers say when a script calls a command that no script may run, or that does not exist.
@@ -316,7 +324,8 @@ pub(crate) fn is_temporary(error: &RedisError) -> bool {
     error.code().is_some_and(|code| TEMPORARY.contains(&code))
 }
 
-/// Whether a script has called a command that no script may run. The client may run it outside of scripts.
+/// Whether a script has called a command that no script may run. The client may run it outside of
+/// scripts.
 pub(crate) fn is_forbidden_in_scripts(error: &RedisError) -> bool {
     contains_any(error.detail().unwrap_or_default(), &FORBIDDEN_IN_SCRIPTS)
 }
@@ -341,8 +350,8 @@ pub(crate) fn failure(error: RedisError) -> Failure {
     shortened(classified(error))
 }
 
-/// The failure of the script that looks at a node before it may grant locks; no lock was requested. A replica that has lost its
-/// master answers `MASTERDOWN` to everything.
+/// The failure of the script that looks at a node before it may grant locks; no lock was requested.
+/// A replica that has lost its master answers `MASTERDOWN` to everything.
 pub(crate) fn check_failure(error: RedisError) -> Failure {
     let failure = failure(error).not_sent();
     match failure.reason() {
@@ -382,7 +391,8 @@ fn shortened(failure: Failure) -> Failure {
     }
 }
 
-/// The kind of an error, and whether the node may have done something before it (H26, partly run script).
+/// The kind of an error, and whether the node may have done something before it (H26, partly run
+/// script).
 fn classified(error: RedisError) -> Failure {
     if error.kind() == ErrorKind::Parse {
         // The parser explains itself in several lines, to authors of parsers.
@@ -398,12 +408,14 @@ fn classified(error: RedisError) -> Failure {
     };
     // A server repeats the arguments of a command that it does not know, and a token among them.
     let detail = error.detail().unwrap_or_default().split(", with args").next().unwrap_or_default();
-    // All errors of scripts contain the word, and few others do. `FENCE` names a key, which may be called anything.
+    // All errors of scripts contain the word, and few others do. `FENCE` names a key, which may be
+    // called anything.
     let is_about_script = code != "FENCE" && detail.contains("script");
     let is_forbidden = is_about_script
         && (contains_any(detail, &FORBIDDEN_TO_USER)
             || contains_any(detail, &FORBIDDEN_IN_SCRIPTS));
-    // The server names the place in a script where an error arose: the script may have written before.
+    // The server names the place in a script where an error arose: the script may have written
+    // before.
     let is_in_script =
         is_forbidden || is_about_script && contains_any(detail, &["script:", "@user_script"]);
     let begins =

@@ -1,8 +1,8 @@
 //! The Lua scripts that the nodes run, as they are sent.
 //!
-//! A new script takes three steps: write `lua/NAME.lua`, whose head says what it does and returns; add its text here, and to
-//! `loaded!` if it runs often; call it in `command.rs`. A new kind of request also needs a `Verb` (`quorum/message.rs`), and what
-//! its answers mean (`reply.rs`).
+//! A new script takes three steps: write `lua/NAME.lua`, whose head says what it does and returns;
+//! add its text here, and to `loaded!` if it runs often; call it in `command.rs`. A new kind of
+//! request also needs a `Verb` (`quorum/message.rs`), and what its answers mean (`reply.rs`).
 
 use std::sync::LazyLock;
 
@@ -12,8 +12,8 @@ macro_rules! lua {
 
 /// Sets all keys of a lock, or none.
 pub const ACQUIRE: &str = lua!("same_process" "acquire");
-/// Sets all keys of a lock, or none, and raises their fence counters. The fast path stands in front of the functions that it
-/// does not need: that saves the server 5 % of its time.
+/// Sets all keys of a lock, or none, and raises their fence counters. The fast path stands in front
+/// of the functions that it does not need: that saves the server 5 % of its time.
 pub const ACQUIRE_FENCED: &str =
     lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "acquire_fenced");
 /// Confirms a fencing token.

@@ -36,12 +36,14 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long one address is tried alone before the next one is tried as well.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a fetch is waited for where there is an older value. An attempt to connect has time for two of these.
+/// How long a fetch is waited for where there is an older value. An attempt to connect has time for
+/// two of these.
 const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The most bytes that may come during the handshake, whose answers are a few kilobytes.
 const HANDSHAKE: usize = 64 << 10;
-/// The most bytes that may come without a request after the handshake. Replies about locks have a few bytes.
+/// The most bytes that may come without a request after the handshake. Replies about locks have a
+/// few bytes.
 const WITHOUT_REQUEST: usize = 4 << 20;
 /// How many bytes more may come for each byte that is sent after the handshake.
 const FOR_EACH_BYTE: usize = 64;
@@ -53,7 +55,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Wire for T {}
 
 /// Opens streams.
 pub trait Connector: fmt::Debug + Send + Sync + 'static {
-    /// Opens a stream to `server`. Once `abort` is set, closing the stream discards all that the server has not acknowledged.
+    /// Opens a stream to `server`. Once `abort` is set, closing the stream discards all that the
+    /// server has not acknowledged.
     fn connect(
         &self,
         server: Server,
@@ -61,8 +64,8 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
 }
 
-/// Whether a stream has to be closed with linger 0: the commands that are still on their way on an abandoned connection must not
-/// arrive after those of a newer one (H5, late delivery).
+/// Whether a stream has to be closed with linger 0: the commands that are still on their way on an
+/// abandoned connection must not arrive after those of a newer one (H5, late delivery).
 #[derive(Clone, Debug, Default)]
 pub struct Abort {
     is_set: Arc<AtomicBool>,
@@ -78,7 +81,8 @@ impl Abort {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    /// Whether the server still has to answer the TLS handshake. A server without TLS waits for the end of a line instead.
+    /// Whether the server still has to answer the TLS handshake. A server without TLS waits for the
+    /// end of a line instead.
     pub(crate) fn awaits_tls(&self) -> bool {
         self.awaits_tls.load(Ordering::SeqCst)
     }
@@ -132,7 +136,8 @@ impl Connector for Sockets {
     }
 }
 
-/// Connects to one of these addresses, in their order. A silent address does not delay the next one for long (RFC 8305).
+/// Connects to one of these addresses, in their order. A silent address does not delay the next one
+/// for long (RFC 8305).
 async fn dial(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
     let mut error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
@@ -178,7 +183,8 @@ impl TcpWire {
 impl Drop for TcpWire {
     fn drop(&mut self) {
         if self.abort.is_set() {
-            // If this fails, the next connection still has the server close this one (`CLIENT KILL`).
+            // If this fails, the next connection still has the server close this one
+            // (`CLIENT KILL`).
             drop(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)));
         }
     }
@@ -220,8 +226,8 @@ pub(crate) struct Names(Arc<Mutex<BTreeMap<String, Addresses>>>);
 type Addresses = Arc<LastGood<Vec<SocketAddr>>>;
 
 impl Names {
-    /// Looks a name up. If that fails or takes too long, returns the last addresses: every new connection checks which server
-    /// answers before that may grant locks.
+    /// Looks a name up. If that fails or takes too long, returns the last addresses: every new
+    /// connection checks which server answers before that may grant locks.
     ///
     /// # Errors
     ///
@@ -268,8 +274,8 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
         lock(&self.0).last.clone()
     }
 
-    /// Fetches the value, or waits for the fetch that is running. If that takes too long and there is an older value, returns the
-    /// older one, and the fetch goes on.
+    /// Fetches the value, or waits for the fetch that is running. If that takes too long and there
+    /// is an older value, returns the older one, and the fetch goes on.
     ///
     /// # Errors
     ///

@@ -35,7 +35,8 @@ async fn end_of_a_stream(abort: bool) -> io::Result<usize> {
     peer.read(&mut [0; 8]).await
 }
 
-/// The address of a server that answers no connection, since its queue is full. Other systems than Linux refuse instead.
+/// The address of a server that answers no connection, since its queue is full. Other systems than
+/// Linux refuse instead.
 #[cfg(target_os = "linux")]
 async fn silent() -> (socket2::Socket, Vec<TcpStream>, SocketAddr) {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);

@@ -16,7 +16,8 @@ use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as Refusal, Roo
 
 use crate::redis_node::transport::{LastGood, TcpWire};
 
-/// The files of the certificates. They are read anew for every connection, since certificates are renewed while a process runs.
+/// The files of the certificates. They are read anew for every connection, since certificates are
+/// renewed while a process runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Certificates {
     /// The certificates that may have signed that of a node. `None`: those that the system trusts.
@@ -41,7 +42,8 @@ pub(crate) async fn wrap(
     TlsConnector::from(config).connect(name, tcp).await.map_err(with_hint)
 }
 
-/// Adds what may be wrong with the URL. A server without TLS may hang up at the greeting, and a full one does as well.
+/// Adds what may be wrong with the URL. A server without TLS may hang up at the greeting, and a
+/// full one does as well.
 fn with_hint(error: io::Error) -> io::Error {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref());
     let hint = match (error.kind(), refusal) {
@@ -79,7 +81,8 @@ fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-/// The cryptography that the program has installed for all of its TLS, else that of ring, which needs only a C compiler to build.
+/// The cryptography that the program has installed for all of its TLS, else that of ring, which
+/// needs only a C compiler to build.
 #[allow(
     deprecated,
     reason = "ring lacks post-quantum algorithms; a program that wants them installs another provider"

@@ -119,7 +119,8 @@ fn competitors_that_are_not_seen_are_forgotten() {
     assert_eq!(fewer.competitors.expected, 7, "down slowly");
 }
 
-/// Handles that hold for ten slots each: how often each gets the lock, and how many slots it is free in between.
+/// Handles that hold for ten slots each: how often each gets the lock, and how many slots it is
+/// free in between.
 fn compete(handles: usize, holds: usize) -> (Vec<usize>, usize) {
     let (start, slot) = (SystemClock.now(), MS);
     let mut all: Vec<_> = (0..handles).map(|_| Contention::default()).collect();

@@ -16,7 +16,8 @@ const TLS: &str = "its TLS settings cannot be taken over: quorlock verifies ever
 ///
 /// # Errors
 ///
-/// There is no node, or there are too many; a client has settings that cannot be taken over; two nodes are on one server.
+/// There is no node, or there are too many; a client has settings that cannot be taken over; two
+/// nodes are on one server.
 pub(crate) fn take_over<C: Borrow<Client>>(
     clients: impl IntoIterator<Item = C>,
 ) -> Result<Vec<Address>, InvalidInput> {

@@ -22,7 +22,8 @@ pub(crate) const SEVERAL: &str = "a comma, semicolon, `|`, blank or line break s
 const PLACEHOLDER: &str = "the host or port has a placeholder in it that was not filled in, or is \
     percent-encoded: write the name itself";
 
-/// Reads `host[:port]`. The host that is returned is in lower case, without brackets and without a dot at its end.
+/// Reads `host[:port]`. The host that is returned is in lower case, without brackets and without a
+/// dot at its end.
 pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
     if text.contains(['$', '{', '<']) {
         return Err(PLACEHOLDER);
@@ -51,8 +52,8 @@ pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
     Ok((host, read_port(port)?))
 }
 
-/// Which part of a URL is wrong, and what would be right. Repeats nothing of the URL but the name of a parameter: anything else
-/// can be a part of a password.
+/// Which part of a URL is wrong, and what would be right. Repeats nothing of the URL but the name
+/// of a parameter: anything else can be a part of a password.
 type Reason = Cow<'static, str>;
 
 /// Where a server listens.
@@ -82,8 +83,8 @@ pub enum Server {
 }
 
 impl Server {
-    /// Whether both are one server, with or without TLS and whichever way each is written. Two names or paths of one server are
-    /// found only when the nodes are connected.
+    /// Whether both are one server, with or without TLS and whichever way each is written. Two
+    /// names or paths of one server are found only when the nodes are connected.
     fn is_same(&self, other: &Self) -> bool {
         use Server::{Tcp, Tls, Unix};
         match (self, other) {
@@ -207,8 +208,8 @@ fn read_each<T>(
     Ok(addresses)
 }
 
-/// The nodes of all texts in the types of redis-rs, for programs that connect to them with it. These have no place for
-/// `tls_server_name`.
+/// The nodes of all texts in the types of redis-rs, for programs that connect to them with it.
+/// These have no place for `tls_server_name`.
 ///
 /// # Errors
 ///
@@ -239,11 +240,12 @@ fn has_no_width(char: char) -> bool {
     matches!(char, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }
 
-/// Splits a text into the URLs of its nodes. Commas, blanks and line ends separate nodes, and a node begins only where a scheme
-/// does (`redis://`): any other comma or blank belongs to the node before it, since a password may contain them.
+/// Splits a text into the URLs of its nodes. Commas, blanks and line ends separate nodes, and a
+/// node begins only where a scheme does (`redis://`): any other comma or blank belongs to the node
+/// before it, since a password may contain them.
 ///
-/// Two commas in a row, or one at an end, make an empty URL, which is refused later: a variable that is not set must not make
-/// the list shorter.
+/// Two commas in a row, or one at an end, make an empty URL, which is refused later: a variable
+/// that is not set must not make the list shorter.
 pub(crate) fn split(text: &str) -> Vec<&str> {
     let text = text.trim_matches(is_blank);
     let mut starts = starts(text);
@@ -371,7 +373,8 @@ fn is_in_numbers(host: &str) -> bool {
     })
 }
 
-/// The IPv4 address that a host in numbers stands for. Operating systems also connect to `127.1` and `0x7f000001`.
+/// The IPv4 address that a host in numbers stands for. Operating systems also connect to `127.1`
+/// and `0x7f000001`.
 fn ipv4(host: &str) -> Option<Ipv4Addr> {
     if !is_in_numbers(host) {
         return None;
@@ -395,7 +398,8 @@ pub(crate) fn is_same_host(a: &str, b: &str) -> bool {
     }
 }
 
-/// The address that a host is written as, if it is. Connecting to address 0 reaches the own machine.
+/// The address that a host is written as, if it is. Connecting to address 0 reaches the own
+/// machine.
 fn address(host: &str) -> Option<IpAddr> {
     let address = host.parse().ok().or_else(|| ipv4(host).map(IpAddr::V4))?;
     Some(if address == Ipv4Addr::UNSPECIFIED { Ipv4Addr::LOCALHOST.into() } else { address })

@@ -26,7 +26,8 @@ fn login(text: &str) -> RedisConnectionInfo {
     }
 }
 
-/// Membership records on servers in use contain these names, so they stay as version 0.1.0 (commit d34096c) has written them.
+/// Membership records on servers in use contain these names, so they stay as version 0.1.0 (commit
+/// d34096c) has written them.
 #[test]
 fn a_node_keeps_its_name() {
     for (url, name) in [

@@ -67,8 +67,8 @@ pub(crate) struct Parameters {
     pub(crate) tls_server_name: Option<String>,
 }
 
-/// Parts of the names of ignored parameters, in lower case and without `_` and `-`: with these, other clients say how to connect,
-/// and nothing about which lock is meant.
+/// Parts of the names of ignored parameters, in lower case and without `_` and `-`: with these,
+/// other clients say how to connect, and nothing about which lock is meant.
 const IGNORED: &str = "abortconnect backoff clientname connectionname connmax decoderesponses encoding family \
     healthcheck idle identity keepalive lazy libname library libver maxactive maxconn nodelay offlinequeue \
     persistent pool readsize readycheck retries retry singleconnection timeout";
@@ -105,7 +105,8 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     }
 }
 
-/// Refuses a second URL behind the first, whose password would otherwise be shown as a part of a path or parameter.
+/// Refuses a second URL behind the first, whose password would otherwise be shown as a part of a
+/// path or parameter.
 fn check_single(rest: &str) -> Result<(), &'static str> {
     let urls = ["redis:/", "rediss:/", "valkey:/", "valkeys:/", "unix:/"];
     if urls.iter().any(|url| rest.contains(url)) {
@@ -168,7 +169,8 @@ fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
 
 /// Refuses a text that is not divided as it was meant.
 fn check_parts(text: &str, login: &str, tail: &str) -> Result<(), &'static str> {
-    // A URL parser ends the host at the first `/`, `?` or `#`, and would take the password in front of it for the host.
+    // A URL parser ends the host at the first `/`, `?` or `#`, and would take the password in front
+    // of it for the host.
     Err(if tail.contains('@') {
         "an `@` stands behind a `/`, `?` or `#`: percent-encode the password (`/` is `%2F`, `?` is \
          `%3F`, `#` is `%23`, `@` is `%40`), or use `credentials`"
@@ -185,8 +187,8 @@ fn check_parts(text: &str, login: &str, tail: &str) -> Result<(), &'static str> 
     })
 }
 
-/// Whether the text before the last `@` contains the host of a first node and the login of a second one: `u:p@a,u:p` of
-/// `u:p@a,u:p@b`, or `u@a,u` of `u@a,u@b`.
+/// Whether the text before the last `@` contains the host of a first node and the login of a second
+/// one: `u:p@a,u:p` of `u:p@a,u:p@b`, or `u@a,u` of `u@a,u@b`.
 fn has_host(login: &str) -> bool {
     login.split('@').skip(1).any(|part| {
         let Some((host, second)) = part.split_once([',', ';', '|', ' ']) else { return false };
@@ -209,8 +211,8 @@ fn check_login(login: &str, tail: &str) -> Result<(), &'static str> {
     })
 }
 
-/// Reads what stands before the host and behind it: the login, and the name in the certificate if it is not the host. The driver's
-/// parser undoes the percent-encoding.
+/// Reads what stands before the host and behind it: the login, and the name in the certificate if
+/// it is not the host. The driver's parser undoes the percent-encoding.
 fn read_login(
     login: &str,
     tail: &str,
@@ -247,8 +249,8 @@ fn is_placeholder(text: &str) -> bool {
     })
 }
 
-/// Refuses a path that is not what was meant, as far as its spelling shows. The path becomes the node's name, so it must not
-/// contain a password.
+/// Refuses a path that is not what was meant, as far as its spelling shows. The path becomes the
+/// node's name, so it must not contain a password.
 fn check(path: &str) -> Result<(), &'static str> {
     let separates = |char: char| ",;|".contains(char) || char.is_whitespace();
     let lower_case = path.to_ascii_lowercase();
@@ -394,7 +396,8 @@ fn agrees_with_scheme(known: &str, value: &str, is_tls: bool) -> bool {
     }
 }
 
-/// Why a parameter is refused. Repeats its name only if it looks like one: else it could be a part of a password.
+/// Why a parameter is refused. Repeats its name only if it looks like one: else it could be a part
+/// of a password.
 fn refusal(known: &str, name: &str) -> Reason {
     let is_plain = (1..=MAX_REPEATED_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_-".contains(&byte));
