@@ -1,5 +1,5 @@
-//! A node that was there before the demo: it is only ever asked, rid of what the demo has written, and frozen for a moment
-//! by `CLIENT PAUSE`, which heals by itself. And that only on this machine.
+//! A node that was there before the demo: it is only ever asked, rid of what the demo has written,
+//! and frozen for a moment by `CLIENT PAUSE`, which heals by itself. And that only on this machine.
 
 use std::{net::Ipv4Addr, time::Duration};
 

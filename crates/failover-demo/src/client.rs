@@ -1,5 +1,5 @@
-//! A client that takes locks and writes down what comes of it, in a worker as in the demo itself. What is recorded of a guard
-//! is trimmed, so that the checker never sees more than was promised.
+//! A client that takes locks and writes down what comes of it, in a worker as in the demo itself.
+//! What is recorded of a guard is trimmed, so that the checker never sees more than was promised.
 
 use std::{
     fmt,
@@ -137,7 +137,8 @@ impl<L: Log> Held<'_, L> {
         self.guard.is_valid()
     }
 
-    /// Resolves when the guard says "lost". Meanwhile each extension that is seen goes to the history.
+    /// Resolves when the guard says "lost". Meanwhile each extension that is seen goes to the
+    /// history.
     ///
     /// # Cancel safety
     ///
@@ -153,7 +154,8 @@ impl<L: Log> Held<'_, L> {
                 () = sleep_until(due.into()), if lag.is_none() => None,
                 () = sleep(LOOK_EVERY) => None,
             };
-            // The first look at or after that moment tells how late timers are: "lost" cannot be earlier.
+            // The first look at or after that moment tells how late timers are: "lost" cannot be
+            // earlier.
             let late = Instant::now().checked_duration_since(due);
             lag = lag.or(late);
             if let Some(reason) = reported {

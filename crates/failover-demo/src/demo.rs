@@ -25,9 +25,11 @@ use crate::{
 
 /// How long the last releases of the demo itself may take.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// How long keys may still be seen after the last release: far below the TTL, which would take them away anyway.
+/// How long keys may still be seen after the last release: far below the TTL, which would take them
+/// away anyway.
 const KEYS_GONE_WITHIN: Duration = Duration::from_millis(500);
-/// How long nodes that come back may take until they vote: they are connected, and wait for one TTL.
+/// How long nodes that come back may take until they vote: they are connected, and wait for one
+/// TTL.
 const VOTE_WITHIN: Duration = TTL.saturating_mul(3);
 /// What the workers lock.
 pub(crate) const LEDGER: &str = "ledger";

@@ -1,5 +1,6 @@
-//! The shared ledger: what the lock protects. Each worker appends a line when it enters and one when it leaves, and
-//! the order of the lines alone proves that nobody was inside together: no clock takes part.
+//! The shared ledger: what the lock protects. Each worker appends a line when it enters and one
+//! when it leaves, and the order of the lines alone proves that nobody was inside together: no
+//! clock takes part.
 
 use std::{
     collections::BTreeSet,
@@ -78,13 +79,15 @@ impl Ledger {
         self.path.as_deref().map(Path::to_owned).unwrap_or_default()
     }
 
-    /// Takes its name away once everybody has opened it: it is gone with the last process, however that ends.
+    /// Takes its name away once everybody has opened it: it is gone with the last process, however
+    /// that ends.
     pub(crate) fn hide(&mut self) {
         self.path = None;
     }
 
-    /// Reads it from the first line to the last, but for what the workers in `paused` have written: one that is paused while it is
-    /// inside comes out when its lease has long ended, and no lock can prevent that.
+    /// Reads it from the first line to the last, but for what the workers in `paused` have written:
+    /// one that is paused while it is inside comes out when its lease has long ended, and no lock
+    /// can prevent that.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! The live picture on a terminal: takes the screen, draws it several times a second, listens to the keyboard, and gives the
-//! screen back, also after a panic.
+//! The live picture on a terminal: takes the screen, draws it several times a second, listens to
+//! the keyboard, and gives the screen back, also after a panic.
 
 mod picture;
 

@@ -1,4 +1,5 @@
-//! The failover demo: five nodes, several worker processes, one lock, and a script of faults that it has to survive.
+//! The failover demo: five nodes, several worker processes, one lock, and a script of faults that
+//! it has to survive.
 
 mod attached;
 mod client;

@@ -1,5 +1,5 @@
-//! The nodes as the script sees them, started by the demo or there already: how clients reach them, their faults, and what is on
-//! them.
+//! The nodes as the script sees them, started by the demo or there already: how clients reach them,
+//! their faults, and what is on them.
 
 use std::{
     fmt,
@@ -72,7 +72,8 @@ pub(crate) struct Conditions {
 }
 
 impl Nodes {
-    /// Starts nodes, or looks whether those that are there answer. `behind_proxies`: nodes that it starts can be cut off.
+    /// Starts nodes, or looks whether those that are there answer. `behind_proxies`: nodes that it
+    /// starts can be cut off.
     ///
     /// # Errors
     ///
@@ -175,8 +176,8 @@ impl Nodes {
         }
     }
 
-    /// Makes them vote at once, where they were started for this demo: nobody has locked on them before. Others vote when all that
-    /// they may have forgotten is over.
+    /// Makes them vote at once, where they were started for this demo: nobody has locked on them
+    /// before. Others vote when all that they may have forgotten is over.
     ///
     /// # Errors
     ///
@@ -224,7 +225,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// Brings every node back that does not work, the dead ones last: the others still know something.
+    /// Brings every node back that does not work, the dead ones last: the others still know
+    /// something.
     ///
     /// # Errors
     ///
@@ -272,7 +274,8 @@ impl Nodes {
         }
     }
 
-    /// Every key on every node, with the node's name; of nodes that were there before, those that begin as given.
+    /// Every key on every node, with the node's name; of nodes that were there before, those that
+    /// begin as given.
     ///
     /// # Errors
     ///
@@ -289,7 +292,8 @@ impl Nodes {
         Ok(found)
     }
 
-    /// Takes the markers away from nodes that stay when the demo is over. Nobody may lock there any more.
+    /// Takes the markers away from nodes that stay when the demo is over. Nobody may lock there any
+    /// more.
     ///
     /// # Errors
     ///
@@ -376,7 +380,8 @@ impl fmt::Display for Condition {
 /// The nodes as a client reaches them.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Access {
-    /// Their URLs, one or several in each text, with their passwords if they have some: not for printing.
+    /// Their URLs, one or several in each text, with their passwords if they have some: not for
+    /// printing.
     pub(crate) urls: Vec<String>,
     /// What they are called, by whatever address they are reached.
     pub(crate) names: Vec<String>,
@@ -396,7 +401,8 @@ impl Access {
             .prefix(&self.prefix)
             .label(label)
             .ttl(TTL)
-            // No lock of the demo lasts for longer, so a node that came back empty votes again within a step.
+            // No lock of the demo lasts for longer, so a node that came back empty votes again
+            // within a step.
             .max_ttl(TTL)
             .build()
     }

@@ -8,22 +8,26 @@ use quorlock_testkit::Backend;
 /// The time to live of every lock in the demo.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
 
-/// Shows a lock that survives the loss of two of five nodes, and the restart of all of them in turn.
+/// Shows a lock that survives the loss of two of five nodes, and the restart of all of them in
+/// turn.
 ///
 /// Several processes contend for one lock while nodes are frozen, killed and restarted.
 ///
-/// Exit codes: 0 if every guarantee was kept and every step went as expected, 1 if not, 2 if it could not run, 130 after Ctrl-C.
+/// Exit codes: 0 if every guarantee was kept and every step went as expected, 1 if not, 2 if it
+/// could not run, 130 after Ctrl-C.
 #[derive(Parser, Debug)]
 #[command(version, args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
     #[command(subcommand)]
     command: Option<Command>,
 
-    /// The kind of the five nodes; `auto` is `QUORLOCK_BACKEND`, else the most real kind that this machine has
+    /// The kind of the five nodes; `auto` is `QUORLOCK_BACKEND`, else the most real kind that this
+    /// machine has
     #[arg(long, value_enum, default_value = "auto")]
     pub(crate) backend: BackendName,
 
-    /// Use these running servers instead of starting five. Those on this machine are frozen for moments with CLIENT PAUSE; none is stopped
+    /// Use these running servers instead of starting five. Those on this machine are frozen for
+    /// moments with CLIENT PAUSE; none is stopped
     #[arg(long, value_name = "URL,...")]
     pub(crate) nodes: Vec<String>,
 
@@ -35,7 +39,8 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) headless: bool,
 
-    /// Length of the demo in seconds, about; steps that wait for something take the time that they need
+    /// Length of the demo in seconds, about; steps that wait for something take the time that they
+    /// need
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) seconds: u64,
 
@@ -43,11 +48,13 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
 
-    /// Write the report to this file as a page with a time line; if the name ends in .svg, only the time line
+    /// Write the report to this file as a page with a time line; if the name ends in .svg, only the
+    /// time line
     #[arg(long, value_name = "FILE.html")]
     pub(crate) report: Option<PathBuf>,
 
-    /// Also show what the same failure does to one Redis with a replica that takes over, as hosted Redis is
+    /// Also show what the same failure does to one Redis with a replica that takes over, as hosted
+    /// Redis is
     #[arg(long, value_enum)]
     pub(crate) compare: Option<Compared>,
 }
@@ -87,7 +94,8 @@ impl Options {
     }
 }
 
-/// `cargo demo` ends in `--` itself, and people write another one before the options, as for other programs of cargo.
+/// `cargo demo` ends in `--` itself, and people write another one before the options, as for other
+/// programs of cargo.
 fn without_dashes<T: PartialEq<str>>(line: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     line.enumerate().filter(|(place, word)| *place != 1 || word != "--").map(|(_, word)| word)
 }

@@ -80,8 +80,8 @@ impl fmt::Display for Figures {
     }
 }
 
-/// The times from the begin of a release to the next lease, where somebody was waiting already. The holds are those
-/// of one resource, by their begin.
+/// The times from the begin of a release to the next lease, where somebody was waiting already. The
+/// holds are those of one resource, by their begin.
 pub(crate) fn hand_overs(holds: &[Hold]) -> impl Iterator<Item = Duration> {
     holds.windows(2).filter_map(|pair| {
         let [old, new] = pair else { return None };

@@ -1,4 +1,5 @@
-//! The report as a page with a time line, for people who were not there, or only the time line as a picture.
+//! The report as a page with a time line, for people who were not there, or only the time line as a
+//! picture.
 
 use std::{
     fmt::Write as _,
@@ -26,7 +27,8 @@ use crate::{
 
 const TITLE: &str = "One lock on several Redis servers, while they fail";
 
-/// The file of the page. It is opened before the demo begins, so that nobody waits for a page that cannot be written.
+/// The file of the page. It is opened before the demo begins, so that nobody waits for a page that
+/// cannot be written.
 #[derive(Debug)]
 pub(crate) struct Page {
     path: PathBuf,

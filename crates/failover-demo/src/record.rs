@@ -1,4 +1,5 @@
-//! What is known of the run so far: the history of all clients, what each does, and how long it takes to get a free lock.
+//! What is known of the run so far: the history of all clients, what each does, and how long it
+//! takes to get a free lock.
 
 use std::{
     collections::BTreeMap,
@@ -107,8 +108,8 @@ impl Log for Record {
 /// The pause between two measurements.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A client that nobody contends with: it takes a lock of its own again and again, and measures how long that takes. Ends when it
-/// is dropped.
+/// A client that nobody contends with: it takes a lock of its own again and again, and measures how
+/// long that takes. Ends when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Probe {
     samples: Samples,

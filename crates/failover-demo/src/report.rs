@@ -56,7 +56,8 @@ pub(crate) struct StepSummary {
 }
 
 impl Report {
-    /// Checks everything that was recorded. What the nodes were compared with has no part in the judgement.
+    /// Checks everything that was recorded. What the nodes were compared with has no part in the
+    /// judgement.
     pub(crate) fn new(
         played: &[Played],
         results: Results,
@@ -83,7 +84,8 @@ impl Report {
         Self { summary, proofs }
     }
 
-    /// Whether every guarantee was kept and every step went as expected, as far as it was possible here.
+    /// Whether every guarantee was kept and every step went as expected, as far as it was possible
+    /// here.
     pub(crate) fn passed(&self) -> bool {
         let Summary { violations, lost_late, residue_keys, steps, .. } = &self.summary;
         violations + lost_late + residue_keys == 0

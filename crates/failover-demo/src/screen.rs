@@ -1,5 +1,6 @@
-//! What the person who watches sees while the script runs: on a terminal the live picture, and afterwards the lines that a log
-//! has; else these lines at once, with one about the progress now and then.
+//! What the person who watches sees while the script runs: on a terminal the live picture, and
+//! afterwards the lines that a log has; else these lines at once, with one about the progress now
+//! and then.
 
 use std::{
     io::{self, IsTerminal, Write},

@@ -1,5 +1,6 @@
-//! What the five nodes are compared with: one Redis with a replica that takes over, as hosted Redis has it. Two clients take turns
-//! there while the script runs, and the first fault of the script happens there too.
+//! What the five nodes are compared with: one Redis with a replica that takes over, as hosted Redis
+//! has it. Two clients take turns there while the script runs, and the first fault of the script
+//! happens there too.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ pub(crate) const SERVERS: [&str; 2] = ["primary", "replica"];
 /// How long a client holds the lock: long enough to be seen in a picture of the whole run.
 const INSIDE: Duration = Duration::from_millis(400);
 const AWAY: Duration = Duration::from_millis(40);
-/// How long the monitor does not reach the primary, at least. A lock that the replica has received runs out in that time.
+/// How long the monitor does not reach the primary, at least. A lock that the replica has received
+/// runs out in that time.
 const CUT_OFF: Duration = TTL.saturating_add(Duration::from_secs(1));
 
 /// One Redis with a replica, beside the nodes of the script.
@@ -94,7 +96,8 @@ impl Single {
         }
     }
 
-    /// The monitor cannot reach the primary and promotes the replica; client A still reaches the primary. Says what happened when.
+    /// The monitor cannot reach the primary and promotes the replica; client A still reaches the
+    /// primary. Says what happened when.
     async fn fail_over(&self, lab: &Stage) -> lock_lab::Result<Vec<Note>> {
         let begun = Instant::now();
         let mut a = Client::new(CLIENTS[0], lab, self.clock, &self.record).await?;

@@ -1,4 +1,5 @@
-//! What happens in each step of the script, and what is seen of it. An error is what was not expected.
+//! What happens in each step of the script, and what is seen of it. An error is what was not
+//! expected.
 
 use std::time::{Duration, Instant};
 
@@ -15,19 +16,21 @@ use crate::{
     record::Record,
 };
 
-/// The longest time in which nobody may hold the lock while a majority is there: what a lease takes to run out that
-/// nobody can give back, and a quarter of that until a waiting worker sees it.
+/// The longest time in which nobody may hold the lock while a majority is there: what a lease takes
+/// to run out that nobody can give back, and a quarter of that until a waiting worker sees it.
 const AVAILABLE_WITHIN: Duration = TTL.saturating_add(Duration::from_millis(500));
-/// Within which the lock is available again: leases that nobody could give back run out, and connections come back.
+/// Within which the lock is available again: leases that nobody could give back run out, and
+/// connections come back.
 const BACK_WITHIN: Duration = TTL.saturating_mul(2);
-/// The same for a client that was cut off: connections that were being opened are given up after two seconds, and opened anew
-/// within another.
+/// The same for a client that was cut off: connections that were being opened are given up after
+/// two seconds, and opened anew within another.
 const RECONNECTED_WITHIN: Duration = TTL.saturating_mul(3);
 /// How long taking a guard may take.
 const TAKEN_WITHIN: Duration = Duration::from_secs(5);
 /// How long "lost" is waited for. It is due before one TTL is over.
 const LOST_WITHIN: Duration = TTL.saturating_mul(3);
-/// How long the keeper of a guard may take to give a node its key again. It extends at a third of the TTL.
+/// How long the keeper of a guard may take to give a node its key again. It extends at a third of
+/// the TTL.
 const REPAIRED_WITHIN: Duration = TTL.saturating_mul(3);
 
 /// Nothing happens: what the other steps are compared with.
@@ -54,7 +57,8 @@ pub(crate) async fn kill_two(demo: &Demo, slot: Slot) -> Result<String> {
     went_on(demo, slot.since)
 }
 
-/// So many nodes freeze that a majority is gone: a holder has to hear it in time, and whoever asks has to be told why.
+/// So many nodes freeze that a majority is gone: a holder has to hear it in time, and whoever asks
+/// has to be told why.
 pub(crate) async fn lose_majority(demo: &Demo, slot: Slot) -> Result<String> {
     let (mut holder, mut asker) = (demo.client("holder"), demo.client("asker"));
     let mut held = holder.lock("witness", TAKEN_WITHIN).await?;
@@ -90,14 +94,14 @@ pub(crate) async fn heal(demo: &Demo, slot: Slot) -> Result<String> {
     Ok(format!("{back}; {}", went_on(demo, since)?))
 }
 
-/// Every node dies and comes back empty, one after the other, while one guard is held: after each restart the guard's
-/// keeper gives the node its key again.
+/// Every node dies and comes back empty, one after the other, while one guard is held: after each
+/// restart the guard's keeper gives the node its key again.
 pub(crate) async fn rolling_restart(demo: &Demo, slot: Slot) -> Result<String> {
     let (resource, count) = ("survivor", demo.nodes.count());
     let slowest = hold_through(demo, slot, resource, async {
         let mut slowest = Duration::ZERO;
-        // Nodes that had just come back get the key with the first extend; until then a bare majority may hold it, which no
-        // node may be taken from.
+        // Nodes that had just come back get the key with the first extend; until then a bare
+        // majority may hold it, which no node may be taken from.
         let token = until_everywhere(demo, resource).await?;
         for index in 0..count {
             // So many that the workers can spare one: the node before this one may still not vote.
@@ -114,8 +118,9 @@ pub(crate) async fn rolling_restart(demo: &Demo, slot: Slot) -> Result<String> {
     ))
 }
 
-/// As many nodes as can be spared come back empty, one directly after the other, while a guard is held and a rival asks for
-/// it without a pause: nodes that may have forgotten the guard do not vote, and are given its key again.
+/// As many nodes as can be spared come back empty, one directly after the other, while a guard is
+/// held and a rival asks for it without a pause: nodes that may have forgotten the guard do not
+/// vote, and are given its key again.
 pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
     let (resource, all) = ("coveted", demo.nodes.count());
     let restarted = 0..all - demo.nodes.quorum();
@@ -123,7 +128,8 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
     let mut client = demo.client_on("rival", demo.access.handle("rival")?);
     let mut rival = Rival::default();
     let slowest = hold_through(demo, slot, resource, async {
-        // Where its key arrives after the guard was had already, a rival could for a moment be there before it.
+        // Where its key arrives after the guard was had already, a rival could for a moment be
+        // there before it.
         let token = until_everywhere(demo, resource).await?;
         let restart_all = async {
             for index in restarted.clone() {
@@ -150,7 +156,8 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
     ))
 }
 
-/// One client is cut off from a majority of the nodes while it holds what the workers want; nothing is wrong with the nodes.
+/// One client is cut off from a majority of the nodes while it holds what the workers want; nothing
+/// is wrong with the nodes.
 pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
     let proxies = demo.nodes.proxies().await?;
     let urls = proxies.iter().map(Proxy::url).collect();
@@ -191,7 +198,8 @@ fn judged(is_expected: bool, text: String) -> Result<String> {
     if is_expected { Ok(text) } else { Err(text.into()) }
 }
 
-/// Lets the workers work until a step's time is over, or the person at the keyboard wants the next step.
+/// Lets the workers work until a step's time is over, or the person at the keyboard wants the next
+/// step.
 async fn rest(demo: &Demo, slot: Slot) {
     let left = (slot.since + slot.length).saturating_sub(demo.clock.now());
     tokio::select! {
@@ -208,15 +216,17 @@ fn went_on(demo: &Demo, since: Duration) -> Result<String> {
     judged(taken > 0 && longest <= AVAILABLE_WITHIN, text)
 }
 
-/// Lets one ask for a free lock until the holder of another has heard that his is lost, where a majority is gone. Says what both
-/// heard, and whether that was "lost" in time and a refusal in time that says why.
+/// Lets one ask for a free lock until the holder of another has heard that his is lost, where a
+/// majority is gone. Says what both heard, and whether that was "lost" in time and a refusal in
+/// time that says why.
 async fn without_majority(
     held: &mut Held<'_, Record>,
     asker: &mut Client<Record>,
 ) -> (String, bool) {
     /// How long the one who asks is ready to wait.
     const WAIT_FOR: Duration = Duration::from_secs(1);
-    /// What an acquire may take beyond that: its last round ends within its own limit, which is far below a TTL.
+    /// What an acquire may take beyond that: its last round ends within its own limit, which is far
+    /// below a TTL.
     const ROUND_WITHIN: Duration = TTL;
     let ask = async {
         let asked = Instant::now();
@@ -293,7 +303,8 @@ async fn until_everywhere(demo: &Demo, resource: &str) -> Result<String> {
     Ok(token.unwrap_or_default())
 }
 
-/// Waits until a node holds the guard's key, with that value if one is given. Says which value, and how long it took.
+/// Waits until a node holds the guard's key, with that value if one is given. Says which value, and
+/// how long it took.
 async fn until_kept(
     demo: &Demo,
     index: usize,

@@ -1,4 +1,5 @@
-//! The worker processes, which take turns with one lock: how the demo starts, hears and ends them, and what each does.
+//! The worker processes, which take turns with one lock: how the demo starts, hears and ends them,
+//! and what each does.
 
 use std::{
     io::{self, BufRead, Read, Write},
@@ -152,7 +153,8 @@ const AWAY_MS: std::ops::Range<u64> = 1..10;
 /// How long the last releases may take.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a worker is told, as one line on its standard input: URLs may have passwords, and arguments are public.
+/// What a worker is told, as one line on its standard input: URLs may have passwords, and arguments
+/// are public.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
     /// The worker's name, unique in its demo.
@@ -165,8 +167,8 @@ pub(crate) struct Assignment {
     pub(crate) access: Access,
 }
 
-/// Takes the lock, goes into the ledger, comes out, gives the lock back, again and again, until the standard input ends: so nothing
-/// is left when the demo is killed.
+/// Takes the lock, goes into the ledger, comes out, gives the lock back, again and again, until the
+/// standard input ends: so nothing is left when the demo is killed.
 ///
 /// # Errors
 ///
@@ -237,7 +239,8 @@ impl Log for Lines {
 /// Something that changes when the standard input has ended.
 fn end_of_input() -> watch::Receiver<()> {
     let (sender, receiver) = watch::channel(());
-    // A thread of its own: a runtime waits for its blocking reads when it ends, and this one may never return.
+    // A thread of its own: a runtime waits for its blocking reads when it ends, and this one may
+    // never return.
     std::thread::spawn(move || {
         let sender = sender;
         io::copy(&mut io::stdin().lock().by_ref(), &mut io::sink()).ok();

@@ -1,5 +1,5 @@
-//! The demo as a person runs it: the binary, on embedded nodes, with its real workers. What a step does is seen in its
-//! report; what the modules do is tested beside them.
+//! The demo as a person runs it: the binary, on embedded nodes, with its real workers. What a step
+//! does is seen in its report; what the modules do is tested beside them.
 
 use std::{
     fs::File,
@@ -130,7 +130,8 @@ fn an_interrupted_demo_ends_its_workers_and_says_so() {
     let workers = until("two workers run", || workers_of(demo.0.id()));
     kill(demo.pid(), Signal::SIGINT).unwrap();
     assert_eq!(demo.end().code(), Some(130));
-    // Interrupted while it was still hiring, it has killed them and not waited: a loaded machine needs a moment for that.
+    // Interrupted while it was still hiring, it has killed them and not waited: a loaded machine
+    // needs a moment for that.
     until("no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
 }
 

@@ -1,4 +1,5 @@
-//! The report as a page, and the comparison with one Redis: the binary as a person runs it, on nodes that it starts itself.
+//! The report as a page, and the comparison with one Redis: the binary as a person runs it, on
+//! nodes that it starts itself.
 
 use std::{path::Path, process::Command};
 

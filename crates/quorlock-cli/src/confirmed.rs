@@ -1,4 +1,5 @@
-//! The commands after which two clients may hold one lock, so that the user has to agree: `bootstrap` and `release --force`.
+//! The commands after which two clients may hold one lock, so that the user has to agree:
+//! `bootstrap` and `release --force`.
 
 use std::io::{IsTerminal, Write, stderr, stdin};
 use std::time::{Duration, Instant};
@@ -52,9 +53,10 @@ impl ConfirmArgs {
 
 /// Let new servers grant locks at once, when they are installed
 ///
-/// A server that has just started may have forgotten locks, so it refuses new ones for the longest TTL (60s, or `max_ttl`). With
-/// this command you state that there were none. Run it once, after the first start of new servers, and never from a script that
-/// also runs after a power failure: then two clients could hold the same lock. Waiting for a minute does the same without a risk.
+/// A server that has just started may have forgotten locks, so it refuses new ones for the longest
+/// TTL (60s, or `max_ttl`). With this command you state that there were none. Run it once, after
+/// the first start of new servers, and never from a script that also runs after a power failure:
+/// then two clients could hold the same lock. Waiting for a minute does the same without a risk.
 #[derive(Args, Debug)]
 pub(crate) struct BootstrapArgs {
     #[command(flatten)]
@@ -99,7 +101,8 @@ const LIMIT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 ///
-/// The user does not agree, the key is no lock, too few nodes answer, or the holder has the lock afterwards.
+/// The user does not agree, the key is no lock, too few nodes answer, or the holder has the lock
+/// afterwards.
 pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
     let key = cluster.key(name);
     on_nodes(cluster, async |redlock| {

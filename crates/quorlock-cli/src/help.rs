@@ -1,4 +1,5 @@
-//! The manual: what `--help` and the man page say behind the options, and the completions for shells.
+//! The manual: what `--help` and the man page say behind the options, and the completions for
+//! shells.
 
 use std::io::{self, Write, stdout};
 

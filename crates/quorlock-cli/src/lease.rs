@@ -1,4 +1,5 @@
-//! `quorlock hold`, `extend` and `release`: a lock that spans several commands of a script, as a lease that the script keeps.
+//! `quorlock hold`, `extend` and `release`: a lock that spans several commands of a script, as a
+//! lease that the script keeps.
 
 use std::fs::File;
 use std::io::{IsTerminal, Seek, Write, stdin, stdout};
@@ -18,8 +19,8 @@ use crate::text_file::read_from;
 
 /// Lock names for several commands of a script
 ///
-/// Prints a lease, with which `quorlock extend` and `quorlock release` find the lock. The lock ends after its TTL unless it is extended
-/// before, so prefer `quorlock run`, which does that by itself.
+/// Prints a lease, with which `quorlock extend` and `quorlock release` find the lock. The lock ends
+/// after its TTL unless it is extended before, so prefer `quorlock run`, which does that by itself.
 ///
 /// The lease is a secret: who reads it can release the lock.
 #[derive(Args, Debug)]
@@ -76,7 +77,8 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     on_nodes(&cluster, async |redlock| {
         #[cfg(unix)]
         crate::unix::lock_info::check_not_nested(redlock, &names).await?;
-        // All nodes that answer get the lock, not only the first ones: the next command may reach others first.
+        // All nodes that answer get the lock, not only the first ones: the next command may reach
+        // others first.
         let begun = Instant::now();
         let _ = timeout(OTHER_NODES, redlock.connect()).await;
         let request = redlock.lock(names.clone()).without_keeper();
@@ -152,7 +154,8 @@ impl Draft {
                 path.display()
             ));
         }
-        // In the same folder, since a file cannot be moved to another disk. A name alone has the parent "".
+        // In the same folder, since a file cannot be moved to another disk. A name alone has the
+        // parent "".
         let folder = Path::new(".").join(path.parent().unwrap_or(&path));
         match NamedTempFile::new_in(folder) {
             Ok(file) => Ok(Self { file, path }),
@@ -194,8 +197,8 @@ impl Stored {
         Ok(Self { file: Some((file, path)), lease })
     }
 
-    /// Writes to the same file, so that one that was removed meanwhile stays removed, or to standard
-    /// output.
+    /// Writes to the same file, so that one that was removed meanwhile stays removed, or to
+    /// standard output.
     fn replace(&mut self, lease: &Lease) -> Result<(), Failure> {
         let Some((file, _)) = &mut self.file else { return to_stdout(lease) };
         let text = text(lease)? + "\n";

@@ -1,4 +1,5 @@
-//! How a command works with the nodes: it has a handle that is closed cleanly, and says what it waits for.
+//! How a command works with the nodes: it has a handle that is closed cleanly, and says what it
+//! waits for.
 
 use std::future::pending;
 use std::time::Duration;
@@ -20,7 +21,8 @@ use crate::unix::lock_info::withheld;
 pub(crate) const LAST_RELEASES: Duration = Duration::from_millis(500);
 
 impl ClusterArgs {
-    /// Finds the settings, and checks them. Says which ones are not used although they look as if they were.
+    /// Finds the settings, and checks them. Says which ones are not used although they look as if
+    /// they were.
     ///
     /// # Errors
     ///
@@ -64,7 +66,8 @@ pub(crate) fn on_nodes(
         let _ = redlock.close(LAST_RELEASES).await;
         outcome
     });
-    // Neither a name server that does not answer nor an open question to the user must delay the end.
+    // Neither a name server that does not answer nor an open question to the user must delay the
+    // end.
     runtime.shutdown_background();
     outcome
 }
@@ -89,7 +92,8 @@ impl WaitArgs {
     }
 }
 
-/// Waits for the lock. If that takes long and somebody reads it, says once who has the lock, or which nodes are missing.
+/// Waits for the lock. If that takes long and somebody reads it, says once who has the lock, or
+/// which nodes are missing.
 pub(crate) async fn told<T>(
     redlock: &Redlock,
     names: &[String],

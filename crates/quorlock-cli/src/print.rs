@@ -27,8 +27,8 @@ pub(crate) fn print_json(value: &serde_json::Value) -> Result<()> {
     writeln!(stdout(), "{}", plain_json(value))
 }
 
-/// Writes characters that cannot be seen as escapes: a terminal would obey them, or show the text in
-/// another order.
+/// Writes characters that cannot be seen as escapes: a terminal would obey them, or show the text
+/// in another order.
 pub(crate) fn plain(text: &str) -> String {
     escaped(text, |char| char.escape_default().to_string())
 }
@@ -72,7 +72,8 @@ pub(crate) fn format() -> LogFormat {
     FORMAT.get().copied().unwrap_or_default()
 }
 
-/// Prints one line. Never panics where standard error is closed or the disk is full, as `eprintln!` does.
+/// Prints one line. Never panics where standard error is closed or the disk is full, as `eprintln!`
+/// does.
 pub(crate) fn say(text: impl Display) {
     let text = text.to_string();
     let line = match format() {
@@ -85,8 +86,8 @@ pub(crate) fn say(text: impl Display) {
     let _ = writeln!(stderr(), "{line}");
 }
 
-/// Whether standard error is a terminal, the journal of systemd, or the log of a container of Kubernetes. `cron` would send by mail what
-/// is no fault.
+/// Whether standard error is a terminal, the journal of systemd, or the log of a container of
+/// Kubernetes. `cron` would send by mail what is no fault.
 pub(crate) fn is_read() -> bool {
     #[cfg(windows)]
     let is_journal = || Some(false);

@@ -1,4 +1,5 @@
-//! `quorlock status`: who holds locks, which jobs have succeeded, and whether the nodes grant new locks.
+//! `quorlock status`: who holds locks, which jobs have succeeded, and whether the nodes grant new
+//! locks.
 
 use std::io;
 use std::time::Duration;
@@ -18,14 +19,15 @@ use crate::run::{OnceArgs, time_of, when_and_where};
 
 /// Show who holds locks, for how long, and on how many nodes, and when their jobs have succeeded
 ///
-/// The successes are those of jobs that have to succeed once: `quorlock run --once` and `--once-since`. Shown is the last planned run that
-/// has succeeded, and with --json each of the last 35 dates that has. With --once or --once-since it is that run, and the exit code is 1
-/// if it has not succeeded.
+/// The successes are those of jobs that have to succeed once: `quorlock run --once` and
+/// `--once-since`. Shown is the last planned run that has succeeded, and with --json each of the
+/// last 35 dates that has. With --once or --once-since it is that run, and the exit code is 1 if it
+/// has not succeeded.
 ///
 /// Without a NAME, shows whether each node grants locks, and fails if too few do.
 ///
-/// This is a hint: the answer may be outdated when you read it. To do something only if the lock is free, use `quorlock run
-/// --no-wait`.
+/// This is a hint: the answer may be outdated when you read it. To do something only if the lock is
+/// free, use `quorlock run --no-wait`.
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
     /// Print one JSON object a line
@@ -173,7 +175,8 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
     }
 }
 
-/// Whether the reader of standard output is gone. A write would show it as well, but the next one may be far away.
+/// Whether the reader of standard output is gone. A write would show it as well, but the next one
+/// may be far away.
 #[cfg(unix)]
 fn is_unread() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};

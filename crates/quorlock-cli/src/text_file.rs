@@ -10,7 +10,8 @@ use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
 /// The largest file that is read.
 const MAX_KIB: usize = 64;
 
-/// Reads a file in UTF-8 or UTF-16, with or without a byte-order mark. Lines end with `\n` in the result.
+/// Reads a file in UTF-8 or UTF-16, with or without a byte-order mark. Lines end with `\n` in the
+/// result.
 ///
 /// # Errors
 ///

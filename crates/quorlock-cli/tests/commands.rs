@@ -1,4 +1,5 @@
-//! The small commands, as a user calls them: the real program on embedded nodes. `quorlock run` has tests of its own.
+//! The small commands, as a user calls them: the real program on embedded nodes. `quorlock run` has
+//! tests of its own.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;

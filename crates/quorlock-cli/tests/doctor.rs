@@ -1,4 +1,5 @@
-//! `quorlock doctor` on servers that are misconfigured on purpose: it finds what is wrong, and what it tells to type mends it.
+//! `quorlock doctor` on servers that are misconfigured on purpose: it finds what is wrong, and what
+//! it tells to type mends it.
 
 use std::net::TcpStream;
 use std::process::{Command, Output};
@@ -76,7 +77,8 @@ impl Machine {
         Diagnosis(status.code().expect("no signal has ended it"), json)
     }
 
-    /// Types what mends a finding into each node that it concerns. Returns whether it is something to type.
+    /// Types what mends a finding into each node that it concerns. Returns whether it is something
+    /// to type.
     fn mend(&self, finding: &Value) -> bool {
         let fix = finding["fix"].as_str().expect("each finding has one");
         let is_command = ["CONFIG ", "ACL "].iter().any(|command| fix.starts_with(command));
@@ -228,7 +230,8 @@ fn of_the_settings() -> Vec<Planted> {
     let set = |settings, code, rules| Planted { settings, found: (code, rules), ..PLANTED };
     let durable: Settings = &[("QUORLOCK_DURABLE_NODES", "true")];
     vec![
-        // Nobody else is connected, so the new value is taken when the locks of the old one are over.
+        // Nobody else is connected, so the new value is taken when the locks of the old one are
+        // over.
         set(&[("QUORLOCK_MAX_TTL", "30s")], 2, &["quarantine"]),
         set(&[("QUORLOCK_PREFIX", "new:")], 2, &["quarantine"]),
         Planted { is_setting: true, ..set(durable, 1, &["durability"]) },

@@ -1,4 +1,5 @@
-//! Runs the session of `docs/command.md` as it stands there: each command of a `console` block, in one shell, on real servers.
+//! Runs the session of `docs/command.md` as it stands there: each command of a `console` block, in
+//! one shell, on real servers.
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};

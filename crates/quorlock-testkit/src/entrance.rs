@@ -52,7 +52,7 @@ pub fn rights() -> &'static str {
     *RIGHTS
 }
 
-/// What the commands of `docs/servers.md` have made: certificates, a configuration, users.
+/// What `docs/tls-nodes` has made: certificates, a configuration, users.
 #[derive(Debug)]
 pub struct Tls {
     folder: PathBuf,
@@ -109,7 +109,7 @@ pub(crate) enum Entrance {
     Open,
     /// With the least rights. Without login a client has all rights.
     LeastRights,
-    /// TLS and a login are required, as the commands of `docs/servers.md` set it up.
+    /// TLS and a login are required, as `docs/tls-nodes` sets it up.
     Tls(&'static Tls),
 }
 

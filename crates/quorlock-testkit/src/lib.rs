@@ -27,7 +27,7 @@
 //! | `QUORLOCK_BACKEND` | `containers`, `processes` or `embedded`; `auto`, the default, takes the first that this machine can run |
 //! | `QUORLOCK_REDIS_IMAGE` | the container image. Default: `redis:8`, or `quorlock-node:local` if only that one is present |
 //! | `QUORLOCK_REDIS_SERVER` | the server program. Default: `redis-server` or `valkey-server` from `PATH` |
-//! | `QUORLOCK_TLS` | a folder made by the commands of `docs/servers.md`: clients with the least rights then use TLS to server processes |
+//! | `QUORLOCK_TLS` | a folder made by `docs/tls-nodes`: clients with the least rights then use TLS to server processes |
 //!
 //! Containers and server processes run in real time, so a test with paused time needs embedded
 //! nodes.

@@ -1,4 +1,5 @@
-//! Draws the picture of one moment: the nodes, the turns of the workers, and a time line of the last moments.
+//! Draws the picture of one moment: the nodes, the turns of the workers, and a time line of the
+//! last moments.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -237,7 +238,8 @@ impl Snapshot {
         }
     }
 
-    /// Two lines for words. Those that would cover others are left out: the colour behind the lanes tells of the fault as well.
+    /// Two lines for words. Those that would cover others are left out: the colour behind the lanes
+    /// tells of the fault as well.
     fn name_faults(&self, window: &Window, area: Rect, buffer: &mut Buffer) {
         let mut free = [0; 2];
         for (column, text) in window.labels(&self.faults) {
@@ -263,14 +265,14 @@ impl Snapshot {
         };
         let lane = |(index, name): (usize, &'_ str)| {
             let is_own = index == self.workers.len();
-            let is_here = |hold: &&Hold| match is_own {
-                true => !self.workers.contains(&hold.client),
-                false => hold.client == name,
+            let is_here = |hold: &&Hold| {
+                if is_own { !self.workers.contains(&hold.client) } else { hold.client == name }
             };
             let mark = if is_own { "  ".into() } else { self.mark(self.nodes.len() + index) };
-            let name = match self.paused.contains(name) {
-                true => Span::from("paused").red(),
-                false => Span::from(name.to_owned()),
+            let name = if self.paused.contains(name) {
+                Span::from("paused").red()
+            } else {
+                Span::from(name.to_owned())
             };
             let colour = COLOURS[index % COLOURS.len()];
             Lane {
@@ -332,7 +334,8 @@ const CELL: Duration = Duration::from_millis(200);
 /// The last moments, one for each column.
 #[derive(Clone, Copy, Debug)]
 struct Window {
-    /// The end of the last column. A multiple of [`CELL`], so that what is drawn moves by whole columns.
+    /// The end of the last column. A multiple of [`CELL`], so that what is drawn moves by whole
+    /// columns.
     end: Duration,
     columns: usize,
 }
@@ -382,7 +385,8 @@ impl Window {
         (0..self.columns).map(fails).collect()
     }
 
-    /// The faults in words, each with the column in which it struck. Those of one moment share their words.
+    /// The faults in words, each with the column in which it struck. Those of one moment share
+    /// their words.
     fn labels(&self, faults: &[Fault]) -> Vec<(usize, String)> {
         let mut labels: Vec<(usize, Condition, String)> = Vec::new();
         for fault in

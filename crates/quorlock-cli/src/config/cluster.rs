@@ -1,4 +1,5 @@
-//! The settings that all clients of a cluster share: their values, checked, and the handle that they make.
+//! The settings that all clients of a cluster share: their values, checked, and the handle that
+//! they make.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,8 +23,8 @@ pub(crate) struct Access {
     pub(crate) has_password: bool,
 }
 
-/// The settings that all clients of a cluster share. `quorlock run` sends them to the process that keeps the lock. They may
-/// contain passwords, so there is no `Debug` form.
+/// The settings that all clients of a cluster share. `quorlock run` sends them to the process that
+/// keeps the lock. They may contain passwords, so there is no `Debug` form.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Cluster {
     urls: Vec<String>,
@@ -45,7 +46,8 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Reads the values of the settings, and checks that the library accepts them. `variable` reads the environment.
+    /// Reads the values of the settings, and checks that the library accepts them. `variable` reads
+    /// the environment.
     ///
     /// # Errors
     ///
@@ -281,7 +283,8 @@ impl Login {
     }
 }
 
-/// Reads `30`, `30s`, `30 s`, `500ms`, `2m`, `1h 30m`, `0.5 s`, in capitals as well. A number without a unit is in seconds.
+/// Reads `30`, `30s`, `30 s`, `500ms`, `2m`, `1h 30m`, `0.5 s`, in capitals as well. A number
+/// without a unit is in seconds.
 ///
 /// # Errors
 ///

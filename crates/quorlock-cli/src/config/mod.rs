@@ -40,7 +40,8 @@ const TOLD: [&str; 5] = [
 /// The environment variables whose names are text.
 pub(crate) type Environment = BTreeMap<String, OsString>;
 
-/// The options that say which cluster is meant. There is no `Debug` form, since a refused URL may have a password.
+/// The options that say which cluster is meant. There is no `Debug` form, since a refused URL may
+/// have a password.
 #[derive(Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct ClusterArgs {
@@ -53,8 +54,9 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// Finds the settings, and checks them. `caller` is a `quorlock run` that this process runs under. Also returns what to say of
-    /// settings that are not used although they look as if they were.
+    /// Finds the settings, and checks them. `caller` is a `quorlock run` that this process runs
+    /// under. Also returns what to say of settings that are not used although they look as if they
+    /// were.
     ///
     /// # Errors
     ///
@@ -235,7 +237,8 @@ fn settings_in(path: &Path) -> Result<Settings, String> {
     Ok(settings)
 }
 
-/// The texts of a value or a list, as they were written. `None` for tables, times and lists of lists.
+/// The texts of a value or a list, as they were written. `None` for tables, times and lists of
+/// lists.
 fn values(value: &DeValue<'_>) -> Option<Vec<String>> {
     let one = |value: &DeValue<'_>| match value {
         DeValue::String(text) => Some(text.to_string()),

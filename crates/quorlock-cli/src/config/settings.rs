@@ -1,4 +1,5 @@
-//! Settings as they were written: those of several places put together, and those that a `quorlock run` passes on.
+//! Settings as they were written: those of several places put together, and those that a
+//! `quorlock run` passes on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -122,7 +123,8 @@ impl Settings {
         Some(parts.map(|part| part.trim().to_owned()).collect())
     }
 
-    /// Reads the path of a file. Relative paths begin at the file that names them, `~/` at the home folder.
+    /// Reads the path of a file. Relative paths begin at the file that names them, `~/` at the home
+    /// folder.
     pub(crate) fn path(&self, name: &str) -> Result<Option<PathBuf>, String> {
         let folder = self.0.get(name).map(|written| written.folder.clone()).unwrap_or_default();
         self.one(name, |value| {
@@ -162,7 +164,8 @@ pub(crate) enum Place {
     Named,
     /// The environment, or the options.
     Variables,
-    /// Nobody has asked for it: a file in its usual place, or the settings of a `quorlock run` above.
+    /// Nobody has asked for it: a file in its usual place, or the settings of a `quorlock run`
+    /// above.
     Found,
 }
 
@@ -257,7 +260,8 @@ impl Written {
     }
 }
 
-/// The nodes of these URLs, each by its name. Empty if a URL is wrong, which is reported where it is used.
+/// The nodes of these URLs, each by its name. Empty if a URL is wrong, which is reported where it
+/// is used.
 fn names(nodes: &Written) -> BTreeSet<String> {
     let nodes = parse_addresses(&nodes.values).unwrap_or_default().into_iter();
     let names = nodes.map(|address| address.to_string().to_lowercase());
@@ -286,11 +290,13 @@ pub(crate) fn without_logins(urls: &str) -> Option<String> {
     (has_password(&[text.clone()]) == Ok(false)).then_some(text)
 }
 
-/// The settings of a `quorlock run` for those that run under it. Has no `Debug` form, since there may be passwords in it.
+/// The settings of a `quorlock run` for those that run under it. Has no `Debug` form, since there
+/// may be passwords in it.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Withheld {
     pub(crate) settings: Settings,
-    /// The environment variables with settings as the command gets them; `None` for those that it does not get.
+    /// The environment variables with settings as the command gets them; `None` for those that it
+    /// does not get.
     pub(crate) variables: BTreeMap<String, Option<String>>,
 }
 
@@ -359,8 +365,8 @@ fn stripped(urls: &str) -> Option<String> {
 }
 
 impl Withheld {
-    /// Leaves out the variables that a command has inherited, unless it has chosen its nodes itself: `settings` has them all, and those
-    /// that its caller has not used as well.
+    /// Leaves out the variables that a command has inherited, unless it has chosen its nodes
+    /// itself: `settings` has them all, and those that its caller has not used as well.
     pub(crate) fn leave_own(&self, environment: &mut Environment) {
         let is_inherited = |name: &str, value: &OsString| {
             let theirs = self.variables.get(name).and_then(Option::as_deref);

@@ -1,4 +1,5 @@
-//! What is known of the nodes: how their clients reach them, and what the servers say when they are asked.
+//! What is known of the nodes: how their clients reach them, and what the servers say when they are
+//! asked.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -50,7 +51,8 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Whether the node grants new locks. A server may refuse writes although the library has found nothing against it.
+    /// Whether the node grants new locks. A server may refuse writes although the library has found
+    /// nothing against it.
     pub(crate) fn grants(&self) -> bool {
         matches!(self.status, Status::Grants) && self.refusal().is_none()
     }
@@ -190,7 +192,8 @@ async fn ask(redlock: &Redlock, node: &str, prefix: &str) -> Result<Server, Node
     let info = fields(&redlock.inquire(node, &["INFO"]).await?);
     let (latency, clock) = measure(redlock, node).await?;
     let mut server = Server { info, latency, clock, ..Server::default() };
-    // Redis 6 counts every `CONFIG` as one that may hide a loss of data: after it, a quarantine could take longer.
+    // Redis 6 counts every `CONFIG` as one that may hide a loss of data: after it, a quarantine
+    // could take longer.
     if server.version().is_some_and(|version| version >= (7, 0)) {
         let command = [&["CONFIG", "GET"], &SETTINGS[..]].concat();
         server.config = pairs(redlock.inquire(node, &command).await.unwrap_or_default());
@@ -247,7 +250,8 @@ pub(crate) async fn refusals(
     answers.filter_map(|((right, _), answer)| Some((*right, answer.err()?))).collect()
 }
 
-/// Measures how long the server takes to answer, and how far its clock is from that of this machine.
+/// Measures how long the server takes to answer, and how far its clock is from that of this
+/// machine.
 async fn measure(
     redlock: &Redlock,
     node: &str,

@@ -93,7 +93,8 @@ pub(crate) fn findings(problems: impl IntoIterator<Item = (String, Problem)>) ->
 const WIDTH: usize = 80;
 const MARGIN: &str = "  ";
 
-/// Prints what is wrong, the worst first, and whether locks can be acquired. All is well in one line.
+/// Prints what is wrong, the worst first, and whether locks can be acquired. All is well in one
+/// line.
 ///
 /// # Errors
 ///

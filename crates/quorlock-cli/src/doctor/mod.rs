@@ -17,12 +17,13 @@ use crate::nodes::on_nodes;
 
 /// Find out what is wrong with the nodes, and how to mend it
 ///
-/// Looks at the settings, the state and the clock of every server, as the user that the clients log in as. It takes no lock. Like
-/// each client, it writes the list of the nodes to servers that have none.
+/// Looks at the settings, the state and the clock of every server, as the user that the clients log
+/// in as. It takes no lock. Like each client, it writes the list of the nodes to servers that have
+/// none.
 ///
-/// Each finding is an error (locks cannot be acquired or cannot be trusted), a warning (they work today, and it will hurt) or a
-/// note. The exit code is 2 if there are errors, 1 if there are warnings, 0 if there is nothing or notes, and 125 if the command
-/// itself fails.
+/// Each finding is an error (locks cannot be acquired or cannot be trusted), a warning (they work
+/// today, and it will hurt) or a note. The exit code is 2 if there are errors, 1 if there are
+/// warnings, 0 if there is nothing or notes, and 125 if the command itself fails.
 #[derive(Args, Debug)]
 pub(crate) struct DoctorArgs {
     /// Print the facts and the findings as one JSON object

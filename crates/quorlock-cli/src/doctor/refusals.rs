@@ -96,7 +96,8 @@ fn mismatch(said: &str, facts: &Facts) -> Problem {
     Problem::new("mismatch", Weight::Error, what, why, fix).with_detail(differs)
 }
 
-/// What a server says when it refuses: a part of the text, the name of the rule, what is wrong, why it matters, what mends it.
+/// What a server says when it refuses: a part of the text, the name of the rule, what is wrong, why
+/// it matters, what mends it.
 const REPLIES: [[&str; 5]; 7] = [
     [
         "MISCONF Errors writing to the AOF",
@@ -213,7 +214,8 @@ fn kind(node: &Node) -> NodeErrorKind {
     }
 }
 
-/// A login, a command or a key that the server refuses to the clients. `None` if `said` is about something else.
+/// A login, a command or a key that the server refuses to the clients. `None` if `said` is about
+/// something else.
 pub(crate) fn refused(said: &str, node: &Node, facts: &Facts) -> Option<Problem> {
     let says = |parts: &[&str]| parts.iter().any(|part| said.contains(part));
     let user = &node.access.user;

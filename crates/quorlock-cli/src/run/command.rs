@@ -1,7 +1,7 @@
 //! The command: how it is started, and how it has ended.
 //!
-//! Between fork and exec, a process would need `unsafe` to prepare itself. So this program is started
-//! once more, prepares itself while the keeper waits for the lock, and becomes the command.
+//! Between fork and exec, a process would need `unsafe` to prepare itself. So this program is
+//! started once more, prepares itself while the keeper waits for the lock, and becomes the command.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -33,13 +33,14 @@ use crate::unix::{set_variables, signals};
 /// The name, in the place of the program's own, of the process that becomes the command.
 pub(crate) const NAME: &str = "ql-exec";
 
-/// In these variables, systemd names the process that it has started: only that one takes the sockets, or answers the watchdog.
+/// In these variables, systemd names the process that it has started: only that one takes the
+/// sockets, or answers the watchdog.
 const NAMES_OF_PROCESS: [&str; 3] = ["LISTEN_PID", "WATCHDOG_PID", "SYSTEMD_EXEC_PID"];
 /// The same for the sockets, in a form that another process cannot know of itself.
 const OTHER_NAME_OF_PROCESS: &str = "LISTEN_PIDFDID";
 
-/// What the command is told about its lock: variables, the process that the caller has started, and the
-/// form of messages until then.
+/// What the command is told about its lock: variables, the process that the caller has started, and
+/// the form of messages until then.
 type Told = (BTreeMap<String, Option<String>>, i32, LogFormat);
 
 /// The command and everything that it has started.
@@ -53,7 +54,8 @@ pub(crate) struct Children {
 }
 
 impl Children {
-    /// Prepares a process for the command while the keeper waits for the lock. It ends with the keeper.
+    /// Prepares a process for the command while the keeper waits for the lock. It ends with the
+    /// keeper.
     pub(crate) fn prepare(command: &[OsString]) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
         let mut child = another(NAME)?;
@@ -91,8 +93,9 @@ impl Children {
         }
     }
 
-    /// Takes note of all that have ended, daemons too, and tells `listener` when the command was stopped
-    /// or continued. Returns whether none is left: what the kernel says, not what `/proc` shows.
+    /// Takes note of all that have ended, daemons too, and tells `listener` when the command was
+    /// stopped or continued. Returns whether none is left: what the kernel says, not what `/proc`
+    /// shows.
     pub(crate) fn reap(&mut self, listener: &mut Listener) -> bool {
         let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
         loop {
@@ -128,7 +131,8 @@ impl Children {
     }
 }
 
-/// Waits until the lock is held, and becomes the command. Returns only if there is no lock, or if that fails.
+/// Waits until the lock is held, and becomes the command. Returns only if there is no lock, or if
+/// that fails.
 pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     let keeper = args.next().and_then(|id| id.to_str()?.parse().ok());
     // Outlives exec, but not that of a setuid program.

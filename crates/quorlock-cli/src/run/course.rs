@@ -1,11 +1,13 @@
-//! When the command has to end, and why. All times are those of the [boot clock](crate::unix::signals::boot_time).
+//! When the command has to end, and why. All times are those of the [boot
+//! clock](crate::unix::signals::boot_time).
 
 use std::fmt;
 use std::time::Duration;
 
 use quorlock::LostReason;
 
-/// How long before the end of the lock the front ends everything, if the keeper has not done it a little earlier.
+/// How long before the end of the lock the front ends everything, if the keeper has not done it a
+/// little earlier.
 pub(crate) const FRONT_MARGIN: Duration = Duration::from_millis(10);
 /// The least time before the end of the lock at which the keeper sends SIGKILL.
 const KILL_MARGIN: Duration = Duration::from_millis(20);
@@ -82,8 +84,8 @@ pub(crate) struct Course {
     pub(crate) is_front_gone: bool,
     /// Whether SIGTERM was sent to the command.
     pub(crate) is_asked_to_end: bool,
-    /// Whether the job has to succeed once: if it was interrupted, an exit code of zero does not say that
-    /// it is done.
+    /// Whether the job has to succeed once: if it was interrupted, an exit code of zero does not
+    /// say that it is done.
     pub(crate) is_once: bool,
     /// The last signal by which people and service managers end a program, if the command got one.
     pub(crate) interrupted_by: Option<i32>,
@@ -185,7 +187,8 @@ impl Course {
     }
 }
 
-/// What to say of a lock that nobody has tried to extend: that was due a third of its `validity` after the last time.
+/// What to say of a lock that nobody has tried to extend: that was due a third of its `validity`
+/// after the last time.
 pub(crate) fn stood_still(now: Duration, end: Duration, validity: Duration) -> String {
     let time = (now + validity * 2 / 3).saturating_sub(end);
     format!("This machine, or its container, stood still for at least {time:.1?}")

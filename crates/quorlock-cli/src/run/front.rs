@@ -1,7 +1,7 @@
 //! The front: the process that the shell, cron or systemd has started.
 //!
-//! It passes signals on, stops when the command stops, and ends as the command ended. If the keeper is
-//! gone or hangs, it ends everything.
+//! It passes signals on, stops when the command stops, and ends as the command ended. If the keeper
+//! is gone or hangs, it ends everything.
 
 use std::fs::File;
 use std::io;
@@ -25,8 +25,9 @@ use crate::unix::signals::{self, boot_time};
 use crate::unix::system::{Alarm, Signals, Tree, another};
 use crate::unix::{close_pipes, prepare, reap_all, set_variables};
 
-/// How long the keeper may take to end before the front. After that, the first process of a container would have to reap it, and some do
-/// not. Only a node that does not answer takes that long.
+/// How long the keeper may take to end before the front. After that, the first process of a
+/// container would have to reap it, and some do not. Only a node that does not answer takes that
+/// long.
 const LAST_OF_KEEPER: Duration = Duration::from_millis(100);
 /// For messages.
 const KEEPER: &str = "`ql-keeper`, the process that keeps the lock,";
@@ -162,9 +163,9 @@ fn has_ended(tree: Tree) -> bool {
     reap_all() && !tree.has_orphans()
 }
 
-/// Remembers the terminal, and returns what makes it so again: the command may be ended while it has
-/// changed it, as an editor does. `None` without a terminal, or in the background: then its state is
-/// that of another program.
+/// Remembers the terminal, and returns what makes it so again: the command may be ended while it
+/// has changed it, as an editor does. `None` without a terminal, or in the background: then its
+/// state is that of another program.
 fn terminal() -> Option<impl FnOnce()> {
     let device = File::options().read(true).write(true).open("/dev/tty").ok()?;
     let (modes, group) = (tcgetattr(&device).ok()?, tcgetpgrp(&device).ok()?);

@@ -26,11 +26,13 @@ use crate::unix::lock_info::{Published, answer, check_not_nested};
 use crate::unix::system::Signals;
 use crate::unix::{close_errors, prepare};
 
-/// How long after one machine has started a command the others may start it, if their clocks agree. Within this time, `--hold-at-least`
-/// keeps them from a command that has failed, too; later ones try it again.
+/// How long after one machine has started a command the others may start it, if their clocks agree.
+/// Within this time, `--hold-at-least` keeps them from a command that has failed, too; later ones
+/// try it again.
 const TOGETHER: Duration = Duration::from_secs(3);
 
-/// The name of this process, for `ps`, `top` and `pkill`: those that look for `quorlock` find the front alone.
+/// The name of this process, for `ps`, `top` and `pkill`: those that look for `quorlock` find the
+/// front alone.
 pub(crate) const NAME: &str = "ql-keeper";
 
 pub(crate) fn run(command: Vec<OsString>) -> Code {
@@ -178,7 +180,8 @@ impl Keeper {
         }
     }
 
-    /// Records the success of a job that has to succeed once. Failing to do so does not make it a failure: schedulers would repeat it.
+    /// Records the success of a job that has to succeed once. Failing to do so does not make it a
+    /// failure: schedulers would repeat it.
     async fn record(&mut self, guard: &Guard) {
         let Some(label) = self.args.once.label() else { return };
         let why = tokio::select! {

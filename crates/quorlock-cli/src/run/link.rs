@@ -1,9 +1,10 @@
 //! How the processes of `quorlock run` talk to each other, over sockets.
 //!
 //! Without `unsafe`, a process gets descriptors only as its first three, or over a socket. So the
-//! keeper, and the process that becomes the command, begin with a socket as their standard input. It
-//! hands over the standard input for the command, and settings, which may contain passwords: no other
-//! process sees them, as it would see arguments. Then the front and the keeper exchange messages.
+//! keeper, and the process that becomes the command, begin with a socket as their standard input.
+//! It hands over the standard input for the command, and settings, which may contain passwords: no
+//! other process sees them, as it would see arguments. Then the front and the keeper exchange
+//! messages.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
@@ -33,9 +34,11 @@ pub(crate) enum Notice {
 /// What the keeper reports to the front.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum Report {
-    /// The lock is held, and the command is started. From now on the front watches the end of the lock.
+    /// The lock is held, and the command is started. From now on the front watches the end of the
+    /// lock.
     Begun { command: i32 },
-    /// The command was stopped, as by Ctrl-Z. The front stops now, and not before: the shell takes the terminal back then.
+    /// The command was stopped, as by Ctrl-Z. The front stops now, and not before: the shell takes
+    /// the terminal back then.
     Stopped,
     /// Nothing runs under the lock any more. It may take a while to release it.
     Ended,
@@ -77,7 +80,8 @@ impl Link {
         serde_json::from_str(&line).ok()
     }
 
-    /// Sends a message and never waits: a process that is stopped reads nothing, and has room for thousands of them.
+    /// Sends a message and never waits: a process that is stopped reads nothing, and has room for
+    /// thousands of them.
     pub(crate) fn send(&self, message: &impl Serialize) {
         if let Ok(mut line) = serde_json::to_vec(message) {
             line.push(b'\n');

@@ -1,5 +1,5 @@
-//! Passes signals on: to the command, which gets each of them once, and to the front, which stops when
-//! the command does.
+//! Passes signals on: to the command, which gets each of them once, and to the front, which stops
+//! when the command does.
 
 use std::mem;
 use std::time::Duration;
@@ -101,8 +101,9 @@ impl Listener {
     }
 }
 
-/// Stops the front once for each time that the command was stopped. The kernel reports two stops as one if the command went on
-/// only for a moment in between, so the front says itself when it goes on.
+/// Stops the front once for each time that the command was stopped. The kernel reports two stops as
+/// one if the command went on only for a moment in between, so the front says itself when it goes
+/// on.
 #[derive(Debug, Default)]
 pub(crate) struct Stops {
     /// The front was told to stop, and has not said that it goes on.
@@ -118,7 +119,8 @@ impl Stops {
         self.wait_stopped()
     }
 
-    /// The wait for the lock was stopped, by a signal that may be heard twice. Returns whether the front has to stop now.
+    /// The wait for the lock was stopped, by a signal that may be heard twice. Returns whether the
+    /// front has to stop now.
     pub(crate) fn wait_stopped(&mut self) -> bool {
         !mem::replace(&mut self.is_told, true)
     }
@@ -142,8 +144,9 @@ const REPORTED: Duration = Duration::from_millis(500);
 
 /// Passes on the signals that the command has not got yet.
 ///
-/// A terminal, a shell or systemd often sends one to all processes at once, and then the command has it
-/// already. The keeper, on Linux in the same group, is the witness. All times are those of one clock.
+/// A terminal, a shell or systemd often sends one to all processes at once, and then the command
+/// has it already. The keeper, on Linux in the same group, is the witness. All times are those of
+/// one clock.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
     witnessed: Vec<(Received, Duration)>,
@@ -169,8 +172,8 @@ impl Relay {
         }
     }
 
-    /// As in the kernel, a signal that stops discards those that continue, and the other way round: the command must not go on after
-    /// a Ctrl-Z since it was continued a moment before.
+    /// As in the kernel, a signal that stops discards those that continue, and the other way round:
+    /// the command must not go on after a Ctrl-Z since it was continued a moment before.
     fn discard(&mut self, received: Received) {
         self.reported.retain(|(earlier, _)| !received.undoes(*earlier));
     }

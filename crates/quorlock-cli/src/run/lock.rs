@@ -13,7 +13,8 @@ use crate::run::once::{done, program_of};
 use crate::unix::lock_info::Published;
 use crate::unix::signals::boot_time;
 
-/// How long nodes have at least to say whether a job has succeeded before, and how long to wait before they are asked again.
+/// How long nodes have at least to say whether a job has succeeded before, and how long to wait
+/// before they are asked again.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// A held lock, released when it is dropped.
@@ -48,7 +49,8 @@ impl Lock {
         Ok(Self { guard, fencing_token, valid_until, news, end: None, why: None })
     }
 
-    /// If the end of the lock has moved, writes it where the front and the command read it, and returns it.
+    /// If the end of the lock has moved, writes it where the front and the command read it, and
+    /// returns it.
     pub(crate) fn publish(&mut self) -> Option<Duration> {
         let end = self.guard.valid_until().filter(|end| Some(*end) != self.end)?;
         self.end = Some(end);
@@ -59,7 +61,8 @@ impl Lock {
     }
 }
 
-/// Waits for enough nodes as long as `--wait-for-nodes` says, and for another client as long as `--wait` and `--no-wait` say.
+/// Waits for enough nodes as long as `--wait-for-nodes` says, and for another client as long as
+/// `--wait` and `--no-wait` say.
 async fn acquire_in_time(
     redlock: &Redlock,
     args: &RunArgs,
@@ -89,8 +92,8 @@ async fn acquire_in_time(
     }
 }
 
-/// Looks for the success before the lock, so that a late start needs none, and again under it: another machine may have succeeded
-/// meanwhile.
+/// Looks for the success before the lock, so that a late start needs none, and again under it:
+/// another machine may have succeeded meanwhile.
 async fn acquire_unless_done(
     redlock: &Redlock,
     args: &RunArgs,
@@ -151,7 +154,8 @@ pub(crate) enum Heard {
     Denied,
     /// The lock was acquired or extended.
     Granted,
-    /// Too few nodes have granted or extended the lock, for these reasons. Without any, they were too slow.
+    /// Too few nodes have granted or extended the lock, for these reasons. Without any, they were
+    /// too slow.
     Failed(Vec<NodeError>),
 }
 

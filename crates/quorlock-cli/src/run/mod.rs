@@ -46,8 +46,9 @@ const PATIENCE_OF_ONCE: Duration = Duration::from_secs(10 * 60);
 
 /// Run a command while a lock is held
 ///
-/// Waits for the lock, runs COMMAND, and releases the lock. The lock is extended as long as the command runs. If that is not
-/// possible any more, the command and everything that it has started are ended before another client can get the lock.
+/// Waits for the lock, runs COMMAND, and releases the lock. The lock is extended as long as the
+/// command runs. If that is not possible any more, the command and everything that it has started
+/// are ended before another client can get the lock.
 #[derive(Args, Debug, Deserialize, Serialize)]
 #[command(after_long_help = help::text(&help::sections_of_run()))]
 pub(crate) struct RunArgs {
@@ -55,18 +56,21 @@ pub(crate) struct RunArgs {
     pub(crate) once: OnceArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
-    /// Wait for at most this time until enough nodes grant locks, also with --no-wait [default: 10m with --once and --once-since]
+    /// Wait for at most this time until enough nodes grant locks, also with --no-wait [default: 10m
+    /// with --once and --once-since]
     ///
-    /// Nodes that have restarted refuse locks for a minute. Without this option, a job that starts in that minute does not run. A
-    /// machine that reaches the nodes only when the lock of another one is over runs the job again, unless it has to succeed --once.
+    /// Nodes that have restarted refuse locks for a minute. Without this option, a job that starts
+    /// in that minute does not run. A machine that reaches the nodes only when the lock of another
+    /// one is over runs the job again, unless it has to succeed --once.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait_for_nodes: Option<Duration>,
     /// Let N machines run the command at the same time, and no more
     ///
-    /// There are N locks, and one of them is enough: NAME, NAME#2, .. NAME#N. `quorlock status` and `quorlock release --force` take these
-    /// names, and QUORLOCK_NAME tells the command which one it has. With 1 it is the plain lock. Give the same number everywhere: if
-    /// machines differ, the largest one counts, and those with a smaller one only take the first locks. Fencing tokens can be compared
-    /// for the same lock only.
+    /// There are N locks, and one of them is enough: NAME, NAME#2, .. NAME#N. `quorlock status` and
+    /// `quorlock release --force` take these names, and QUORLOCK_NAME tells the command which one
+    /// it has. With 1 it is the plain lock. Give the same number everywhere: if machines differ,
+    /// the largest one counts, and those with a smaller one only take the first locks. Fencing
+    /// tokens can be compared for the same lock only.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u8).range(1..))]
     at_most: u8,
     /// The exit code if another client holds the lock
@@ -80,9 +84,10 @@ pub(crate) struct RunArgs {
     pub(crate) max_hold: Option<Duration>,
     /// Keep others from the lock for this time, even if the command ends earlier
     ///
-    /// For a short job that several machines start, each a second after the other: the first one runs it. What has failed has not been
-    /// done, so if the command ends with another exit code than zero, the others are kept out for 3 seconds only: the next one that is
-    /// started tries it again. If the command could not be started at all, they may do so at once.
+    /// For a short job that several machines start, each a second after the other: the first one
+    /// runs it. What has failed has not been done, so if the command ends with another exit code
+    /// than zero, the others are kept out for 3 seconds only: the next one that is started tries it
+    /// again. If the command could not be started at all, they may do so at once.
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["once", "once_since"])]
     pub(crate) hold_at_least: Option<Duration>,
     /// Also obtain a fencing token, for a store that refuses writes with an older one
@@ -158,8 +163,8 @@ pub(crate) fn run(_: &ClusterArgs, _: &RunArgs) -> ExitCode {
     Code::Misuse.into()
 }
 
-/// Does the work of the keeper, or becomes the command, if this process was started for that: by the
-/// name in the place of the program's own.
+/// Does the work of the keeper, or becomes the command, if this process was started for that: by
+/// the name in the place of the program's own.
 #[cfg(unix)]
 pub(crate) fn as_part() -> Option<ExitCode> {
     let mut args = std::env::args_os();

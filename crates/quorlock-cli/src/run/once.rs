@@ -24,19 +24,23 @@ const NOT_REPLACED: [char; 3] = ['$', '`', '%'];
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct OnceArgs {
-    /// The run of a job that has to succeed once, on whichever machine. LABEL names it: a date, a month, a version
+    /// The run of a job that has to succeed once, on whichever machine. LABEL names it: a date, a
+    /// month, a version
     ///
-    /// `quorlock run` does nothing and ends with 0 if it has succeeded, and `quorlock status` ends with 1 if it has not.
+    /// `quorlock run` does nothing and ends with 0 if it has succeeded, and `quorlock status` ends
+    /// with 1 if it has not.
     ///
-    /// It has succeeded if the command ends with 0, was not told to end, and the lock was held all the time. Otherwise the next
-    /// machine tries it. The nodes remember a success for 35 days: never use a label again.
+    /// It has succeeded if the command ends with 0, was not told to end, and the lock was held all
+    /// the time. Otherwise the next machine tries it. The nodes remember a success for 35 days:
+    /// never use a label again.
     #[arg(long, value_name = "LABEL", value_parser = label, requires = "names")]
     once: Option<String>,
     /// The same for a job that is planned for this time: it has to succeed once from then on
     ///
-    /// The label is the date on which the clock last showed HH:MM, on one of DAYS if there are any: "02:00", "Mon-Fri 02:00", "Sun
-    /// 02:00", or "1 02:00" for the first of each month (1 to 28). Time and time zone are those of the schedule that starts it.
-    /// `quorlock run` waits for the lock until five minutes before the next run.
+    /// The label is the date on which the clock last showed HH:MM, on one of DAYS if there are any:
+    /// "02:00", "Mon-Fri 02:00", "Sun 02:00", or "1 02:00" for the first of each month (1 to 28).
+    /// Time and time zone are those of the schedule that starts it. `quorlock run` waits for the
+    /// lock until five minutes before the next run.
     #[arg(long, value_name = "[DAYS ]HH:MM", value_parser = run_now, conflicts_with = "once", requires = "names")]
     once_since: Option<Run>,
 }
@@ -47,7 +51,8 @@ impl OnceArgs {
         self.once.as_deref().or_else(|| Some(self.once_since.as_ref()?.date.as_str()))
     }
 
-    /// The labels for which a job may have succeeded: that of this run, else the dates that the nodes may remember, the latest first.
+    /// The labels for which a job may have succeeded: that of this run, else the dates that the
+    /// nodes may remember, the latest first.
     pub(crate) fn labels(&self) -> Vec<String> {
         self.label().map_or_else(last_dates, |label| vec![label.to_owned()])
     }
@@ -85,7 +90,8 @@ fn label(text: &str) -> Result<String, String> {
     }
 }
 
-/// The name under which the success of `command` is recorded. None for `true`, which marks the run of any program as done.
+/// The name under which the success of `command` is recorded. None for `true`, which marks the run
+/// of any program as done.
 pub(crate) fn program_of(command: &[OsString]) -> String {
     let program = command.first().and_then(|program| Path::new(program).file_name());
     let name = program.unwrap_or_default().to_string_lossy();
@@ -96,8 +102,8 @@ pub(crate) fn program_of(command: &[OsString]) -> String {
     if name == "true" { String::new() } else { name }
 }
 
-/// The end of a job that has succeeded before. Says so if somebody reads it: `cron` would send it by
-/// mail. It is a failure if another program has succeeded.
+/// The end of a job that has succeeded before. Says so if somebody reads it: `cron` would send it
+/// by mail. It is a failure if another program has succeeded.
 pub(crate) fn done(success: &Success, args: &RunArgs) -> Failure {
     let text = format!("{} has succeeded for `{}`", args.quoted_names(), success.label);
     let own = program_of(&args.command);
@@ -118,7 +124,8 @@ pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
     Timestamp::try_from(success.at?).ok()
 }
 
-/// The end of a sentence about a success, as far as its record says it: `, at 02:07 on web-2`, with the date if the label is another one.
+/// The end of a sentence about a success, as far as its record says it: `, at 02:07 on web-2`, with
+/// the date if the label is another one.
 pub(crate) fn when_and_where(success: &Success) -> String {
     let at = time_of(success).map(|at| {
         let at = at.to_zoned(TimeZone::system());
@@ -130,7 +137,8 @@ pub(crate) fn when_and_where(success: &Success) -> String {
     [at, by].map(Option::unwrap_or_default).concat()
 }
 
-/// By how much the clock of a machine may be slow, and how long before the next run nobody waits for this one any more.
+/// By how much the clock of a machine may be slow, and how long before the next run nobody waits
+/// for this one any more.
 const EARLY: SignedDuration = SignedDuration::from_mins(5);
 /// For how many days the nodes remember a success.
 const REMEMBERED: usize = 35;
@@ -193,7 +201,8 @@ fn run_at(text: &str, now: &Zoned) -> Result<Run, String> {
     plan(time, is_planned, now).ok_or_else(wrong)
 }
 
-/// The date is that of the local time a little later, less the planned time, then back to a day of the plan.
+/// The date is that of the local time a little later, less the planned time, then back to a day of
+/// the plan.
 fn plan(time: Time, is_planned: impl Fn(&Date) -> bool, now: &Zoned) -> Option<Run> {
     let soon = now.checked_add(EARLY).ok()?.datetime();
     let since_midnight = time.duration_since(Time::midnight());

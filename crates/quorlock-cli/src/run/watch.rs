@@ -31,7 +31,8 @@ struct Watch<'a> {
     relay: Relay,
 }
 
-/// Runs the command, and returns when the lock can be released: the command has ended, or was ended.
+/// Runs the command, and returns when the lock can be released: the command has ended, or was
+/// ended.
 ///
 /// # Errors
 ///
@@ -49,7 +50,8 @@ pub(crate) async fn run(
         return Err(io::Error::other(why));
     }
     let alarm = Alarm::new()?;
-    // Before the command begins: the caller may have had this signal ignored, and then no exit code would come.
+    // Before the command begins: the caller may have had this signal ignored, and then no exit code
+    // would come.
     let mut child = signal(SignalKind::child())?;
     let mut course = Course::new(boot_time(), validity, args.max_hold);
     lock.publish();
@@ -112,8 +114,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Sends the command the signals to all processes that came before it was started. It has them blocked still, so that a second
-    /// one makes no difference.
+    /// Sends the command the signals to all processes that came before it was started. It has them
+    /// blocked still, so that a second one makes no difference.
     fn catch_up(&mut self) {
         if let Some(signal) = self.listener.stopped_by {
             self.send(signal);

@@ -36,8 +36,8 @@ pub(crate) fn withheld() -> Option<Withheld> {
     answers().next().map(|answer| answer.withheld)
 }
 
-/// Makes sure that none of these names is locked by a `quorlock run` that this process runs under: its lock ends after this process,
-/// which would wait for it.
+/// Makes sure that none of these names is locked by a `quorlock run` that this process runs under:
+/// its lock ends after this process, which would wait for it.
 ///
 /// # Errors
 ///
@@ -135,8 +135,8 @@ impl ValidUntil {
     }
 }
 
-/// Seconds on the [clock](crate::unix::signals::boot_time), as `/proc/uptime` has them: a shell script can compare the two. Always of one length, so
-/// that nothing of a longer text stays behind.
+/// Seconds on the [clock](crate::unix::signals::boot_time), as `/proc/uptime` has them: a shell
+/// script can compare the two. Always of one length, so that nothing of a longer text stays behind.
 fn line(end: Duration) -> Vec<u8> {
     let text = format!("{}.{:03}", end.as_secs(), end.subsec_millis());
     format!("{text:<width$}\n", width = BYTES - 1).into_bytes()

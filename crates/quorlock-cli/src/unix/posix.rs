@@ -67,7 +67,8 @@ impl Tree {
         test_kill_process_group(self.command).is_ok()
     }
 
-    /// Asks all to end, also those that are stopped. Returns how many signals it takes to kill them.
+    /// Asks all to end, also those that are stopped. Returns how many signals it takes to kill
+    /// them.
     pub(crate) fn terminate(self) -> usize {
         for signal in [Signal::TERM, Signal::CONT] {
             let _ = kill_process_group(self.command, signal);
@@ -75,8 +76,8 @@ impl Tree {
         1
     }
 
-    /// Kills all, and calls `reap` until the command is gone: the others are for the system to reap.
-    /// Returns the command if this process may not end it, since it belongs to another user.
+    /// Kills all, and calls `reap` until the command is gone: the others are for the system to
+    /// reap. Returns the command if this process may not end it, since it belongs to another user.
     pub(crate) fn destroy(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
         let end = Instant::now() + DEATH;
         while !reap() && Instant::now() < end {

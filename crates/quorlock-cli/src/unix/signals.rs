@@ -1,9 +1,9 @@
 //! The signals that a process of `quorlock run` gets, and its clock.
 //!
-//! The signals are those for the command: all that a process can catch, since an image or a unit may
-//! name any of them to stop a program. The front and the keeper have them blocked, without handlers:
-//! what the caller had ignored (`nohup`) stays ignored for the command, and the default action is
-//! still there to end by.
+//! The signals are those for the command: all that a process can catch, since an image or a unit
+//! may name any of them to stop a program. The front and the keeper have them blocked, without
+//! handlers: what the caller had ignored (`nohup`) stays ignored for the command, and the default
+//! action is still there to end by.
 
 use std::io;
 use std::process::ExitCode;
@@ -13,18 +13,20 @@ use nix::sys::signal::{SigSet, Signal, raise};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// How long the next process may take to end after SIGKILL. One that waits for a disk or a file server ends later.
+/// How long the next process may take to end after SIGKILL. One that waits for a disk or a file
+/// server ends later.
 pub(crate) const DEATH: Duration = Duration::from_secs(1);
 
-/// Blocks the signals for the command, also for the processes that this one starts. Those that were ignored when it began are left
-/// alone. Has to be called before there is a second thread.
+/// Blocks the signals for the command, also for the processes that this one starts. Those that were
+/// ignored when it began are left alone. Has to be called before there is a second thread.
 pub(crate) fn block() -> io::Result<()> {
     // macOS has no such file, and needs none: it discards an ignored signal, blocked or not.
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mut set = SigSet::all();
     // Rust's runtime ignores it, not the caller.
     let ignored = ignored(&status).into_iter().filter(|it| *it != Signal::SIGPIPE);
-    // Without the one for ended children, the keeper would not notice the end of the command. A caller may have blocked it.
+    // Without the one for ended children, the keeper would not notice the end of the command. A
+    // caller may have blocked it.
     ignored.chain([Signal::SIGCHLD]).for_each(|signal| set.remove(signal));
     Ok(set.thread_set_mask()?)
 }
@@ -34,7 +36,8 @@ pub(crate) fn unblock() {
     let _ = SigSet::all().thread_unblock();
 }
 
-/// Stops this process as a terminal does, until it is continued. Does nothing where no shell could continue it.
+/// Stops this process as a terminal does, until it is continued. Does nothing where no shell could
+/// continue it.
 pub(crate) fn stop() {
     let stop = SigSet::from(Signal::SIGTSTP);
     // It is pending first, so that a SIGCONT that comes just now cancels it.
@@ -59,7 +62,8 @@ fn ignored(status: &str) -> Vec<Signal> {
     Signal::iterator().filter(|signal| mask >> (*signal as i32 - 1) & 1 == 1).collect()
 }
 
-/// A signal that this process got. Two processes that got an equal one were sent it together, as members of a group.
+/// A signal that this process got. Two processes that got an equal one were sent it together, as
+/// members of a group.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) struct Received {
     pub(crate) number: u32,
@@ -87,8 +91,8 @@ impl Received {
     }
 }
 
-/// The time since the machine was started: the clock by which a lock ends. It goes on while the machine
-/// is suspended, as the clocks of the nodes do.
+/// The time since the machine was started: the clock by which a lock ends. It goes on while the
+/// machine is suspended, as the clocks of the nodes do.
 pub(crate) fn boot_time() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = ClockId::Boottime;

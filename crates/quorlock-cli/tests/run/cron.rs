@@ -1,4 +1,5 @@
-//! Three machines whose cron starts the same short job within two seconds: each round, exactly one of them runs it.
+//! Three machines whose cron starts the same short job within two seconds: each round, exactly one
+//! of them runs it.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;

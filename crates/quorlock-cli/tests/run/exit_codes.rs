@@ -25,8 +25,8 @@ fn a_command_ends_run_with_its_own_code_and_leaves_no_key() {
 #[test]
 fn a_signal_that_ends_the_command_ends_run() {
     let nodes = Nodes::shared();
-    // None that `nohup` or a shell script may have told this test to ignore. The last one is a real-time signal, which no program of the
-    // library knows by name.
+    // None that `nohup` or a shell script may have told this test to ignore. The last one is a
+    // real-time signal, which no program of the library knows by name.
     for (signal, code) in [(15, None), (9, None), (14, None), (40, Some(168))] {
         let status = nodes.script("killed", &format!("kill -{signal} $$")).status().unwrap();
         let expected = (code, code.is_none().then_some(signal));

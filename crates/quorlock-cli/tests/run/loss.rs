@@ -1,5 +1,6 @@
-//! Everything that the command has started has ended before another client can have the lock, whatever happens to the nodes or to
-//! the processes of `run`. Judged by what those processes note themselves.
+//! Everything that the command has started has ended before another client can have the lock,
+//! whatever happens to the nodes or to the processes of `run`. Judged by what those processes note
+//! themselves.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -11,7 +12,8 @@ use tempfile::TempDir;
 
 use crate::support::{DETACH, Nodes, Process, Started, rounds, until};
 
-/// Ignores SIGTERM, and has a daemon that does so too. Both note the time and the end of their lock each millisecond.
+/// Ignores SIGTERM, and has a daemon that does so too. Both note the time and the end of their lock
+/// each millisecond.
 const TICKER: &str = r#"
 trap '' TERM
 tick() {

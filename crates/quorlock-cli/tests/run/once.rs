@@ -1,4 +1,5 @@
-//! A job that has to succeed once, on machines that start it together, late, or again after a failure.
+//! A job that has to succeed once, on machines that start it together, late, or again after a
+//! failure.
 
 use std::process::Stdio;
 use std::thread::sleep;

@@ -36,8 +36,8 @@ impl Screen {
         Self { program, keys: keys.into(), shown, seen: 0 }
     }
 
-    /// Presses keys once the program in the foreground waits for them, as people do: `less` loses a Ctrl-Z that comes between its
-    /// output and its next read.
+    /// Presses keys once the program in the foreground waits for them, as people do: `less` loses a
+    /// Ctrl-Z that comes between its output and its next read.
     #[track_caller]
     pub(crate) fn press(&mut self, keys: &str) {
         until("the program waits for a key", || self.is_quiet().then_some(()));

@@ -8,7 +8,8 @@ use rustix::process::Signal;
 
 use crate::support::{DETACH, Nodes, Process, Started, until};
 
-/// Prints each signal that it gets, and ends at SIGUSR2. SIGINT may be ignored where these tests run in the background.
+/// Prints each signal that it gets, and ends at SIGUSR2. SIGINT may be ignored where these tests
+/// run in the background.
 const PRINTS_SIGNALS: &str = "\
 trap 'echo TERM' TERM; trap 'echo USR1' USR1; trap 'exit 5' USR2
 echo ready

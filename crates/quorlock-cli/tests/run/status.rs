@@ -1,4 +1,5 @@
-//! What `quorlock status` says about jobs that have to succeed once, and about nodes that grant no lock.
+//! What `quorlock status` says about jobs that have to succeed once, and about nodes that grant no
+//! lock.
 
 use std::process::Command;
 

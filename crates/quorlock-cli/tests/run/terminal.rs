@@ -1,4 +1,5 @@
-//! On a terminal, a command under `run` behaves as without it: the same keys bring the same text to the screen.
+//! On a terminal, a command under `run` behaves as without it: the same keys bring the same text to
+//! the screen.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,7 +17,8 @@ const CTRL_BACKSLASH: &str = "\x1c";
 /// What is pressed, and the text that has to come before the next step.
 type Step = (&'static str, &'static str);
 
-/// Types the steps into two shells: `$RUN` is empty in the first one, and `quorlock run ..` in the second one.
+/// Types the steps into two shells: `$RUN` is empty in the first one, and `quorlock run ..` in the
+/// second one.
 #[track_caller]
 fn same_on_the_screen(programs: &[&str], steps: &[Step]) {
     if let Some(missing) = programs.iter().chain(&["bash", "setsid"]).find(|name| !is_there(name)) {

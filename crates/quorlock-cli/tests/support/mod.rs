@@ -98,10 +98,8 @@ impl Nodes {
     pub(crate) fn freeze_only(&self, frozen: &[usize]) {
         self.runtime.block_on(async {
             for (index, node) in self.cluster.nodes().iter().enumerate() {
-                let done = match frozen.contains(&index) {
-                    true => node.pause().await,
-                    false => node.resume().await,
-                };
+                let done =
+                    if frozen.contains(&index) { node.pause().await } else { node.resume().await };
                 done.unwrap();
             }
         });

@@ -142,7 +142,8 @@ fn read(signals: &SignalFd) -> io::Result<Received> {
     }
 }
 
-/// A timer on the boot clock: it is due when a suspended machine wakes up, where a timer of the runtime would begin to count again.
+/// A timer on the boot clock: it is due when a suspended machine wakes up, where a timer of the
+/// runtime would begin to count again.
 pub(crate) struct Alarm(AsyncFd<OwnedFd>);
 
 impl Alarm {

@@ -52,8 +52,8 @@ impl Tree {
         families.iter().map(|family| family.children.len()).sum()
     }
 
-    /// Ends all, also those that are started meanwhile, until `reap` returns that the kernel knows of no child. Returns those that
-    /// this process may not end, since they belong to another user.
+    /// Ends all, also those that are started meanwhile, until `reap` returns that the kernel knows
+    /// of no child. Returns those that this process may not end, since they belong to another user.
     pub(crate) fn destroy(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
         let mut end = Instant::now() + DEATH;
         let mut killed = HashSet::new();
@@ -64,7 +64,8 @@ impl Tree {
                 break;
             }
             let all: HashSet<_> = children.iter().copied().collect();
-            // What has got SIGKILL starts nothing any more. Those below one that ends slowly got it, too, or are found here later.
+            // What has got SIGKILL starts nothing any more. Those below one that ends slowly got
+            // it, too, or are found here later.
             children.retain(|pid| !killed.contains(pid));
             if !children.is_empty() || all.len() < killed.len() {
                 end = Instant::now() + DEATH;
@@ -112,7 +113,8 @@ impl Family {
             // Only this process can free the ids of its own children.
             return some.iter().copied().filter(|pid| is_denied(kill(*pid))).collect();
         }
-        // All others are held first, then looked for once more. This process has those that have lost their parent meanwhile.
+        // All others are held first, then looked for once more. This process has those that have
+        // lost their parent meanwhile.
         let held: Vec<_> =
             some.iter().map(|pid| (*pid, pidfd_open(*pid, PidfdFlags::empty()))).collect();
         let mut still: HashSet<_> = children(self.parent).into_iter().collect();
