@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use uuid::Uuid;
 
 use crate::error::invalid_input::InvalidInput;
-use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
+use crate::quorum::message::{Access, Fence, Reply, Verb};
 use crate::quorum::token::Token;
 use crate::redis_node::pipeline::decoder::Decoder;
 use crate::redis_node::protocol::address::parse_addresses;
@@ -107,10 +107,10 @@ fn read(
 ) -> Result<Vec<Read>, InvalidInput> {
     let terms = Settings::default().terms("a".into(), None)?;
     let token = Arc::new(Token::new(Uuid::nil(), [0; 16]));
-    let now = SystemClock.now();
+    let mut request = terms.request(Verb::Acquire, &token, SystemClock.now());
     let answer = redis::parse_redis_value(bytes);
     let read = requests.map(|((verb, fence, access), form)| {
-        let request = NodeRequest { access, fence, ..terms.request(verb, &token, now) };
+        (request.verb, request.fence, request.access) = (verb, fence, access);
         let reply = match reply::read(&request, form, None, answer.clone()) {
             Outcome::Reply(reply) => Some(reply),
             Outcome::TryNextForm | Outcome::FormRefused => None,
