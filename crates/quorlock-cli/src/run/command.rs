@@ -83,6 +83,8 @@ impl Children {
         let variables = variables.map(|(name, value)| (name.to_owned(), value));
         let front = getppid().map_or(0, Pid::as_raw_pid);
         let told: Told = (variables.into(), front, format());
+        #[cfg(not(linux))]
+        self.terminal.begin();
         hand_over(&mut self.socket, [stdin.as_fd()], &told)
     }
 

@@ -31,7 +31,7 @@ use crate::unix::{close_errors, prepare};
 /// try it again.
 const TOGETHER: Duration = Duration::from_secs(3);
 
-/// The name of this process, for `ps`, `top` and `pkill`: those that look for `quorlock` find the
+/// Its name on Linux, for `ps`, `top` and `pkill`: those that look for `quorlock` find the
 /// front alone.
 pub(crate) const NAME: &str = "ql-keeper";
 

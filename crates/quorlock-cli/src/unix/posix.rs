@@ -5,6 +5,7 @@
 //! reach the front, and are passed on; the command gets the terminal when it first needs it.
 
 use std::fs::{File, Permissions};
+use std::io::IsTerminal;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{env, io, thread};
 
-use nix::sys::signal::{SIGPIPE, SigSet};
+use nix::sys::signal::{SIGCONT, SIGPIPE, SIGWINCH, SigSet};
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, getpgid, getppid, getuid, kill_process, kill_process_group, test_kill_process,
@@ -22,6 +23,7 @@ use rustix::process::{
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 use tempfile::TempDir;
 pub(crate) use tempfile::tempfile as unnamed_file;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::unix::signals::{DEATH, Received, boot_time};
@@ -98,13 +100,29 @@ pub(crate) struct Terminal {
     /// With the process group of the front. `None` without a terminal.
     device: Option<(File, Pid)>,
     stopped_by: Option<Signal>,
+    /// Whether no script or pipeline needs the terminal beside the command.
+    is_alone: bool,
 }
 
 impl Terminal {
     pub(crate) fn new(tree: Tree) -> Self {
         let device =
             File::open("/dev/tty").ok().and_then(|it| Some((it, getpgid(getppid()).ok()?)));
-        Self { tree, device, stopped_by: None }
+        Self { tree, device, stopped_by: None, is_alone: false }
+    }
+
+    /// The command begins. If it was typed at a prompt it gets the terminal at once, since macOS
+    /// fails a call that lacked it (`EINTR`) instead of repeating it.
+    pub(crate) fn begin(&mut self) {
+        let leads_job = self.device.as_ref().is_some_and(|(_, front)| Some(*front) == getppid());
+        self.is_alone = leads_job && io::stdout().is_terminal();
+        self.lend_if_alone();
+    }
+
+    fn lend_if_alone(&self) {
+        if let Some((device, front)) = self.device.as_ref().filter(|_| self.is_alone) {
+            pass(device, *front, self.tree.command);
+        }
     }
 
     /// The command was stopped. Returns whether it goes on, since it only lacked the terminal.
@@ -123,6 +141,7 @@ impl Terminal {
 
     /// The front goes on. Where no shell could continue it, Ctrl-Z has stopped the command alone.
     pub(crate) fn front_goes_on(&mut self) {
+        self.lend_if_alone();
         if self.stopped_by.take() == Some(Signal::TSTP) {
             self.tree.signal(Signal::CONT);
         }
@@ -192,9 +211,21 @@ pub(crate) struct Signals(UnboundedReceiver<Received>);
 impl Signals {
     pub(crate) fn new() -> io::Result<Self> {
         // A write to a pipe that is closed sends SIGPIPE to whoever writes.
-        let blocked: SigSet =
+        let mut blocked: SigSet =
             SigSet::thread_get_mask()?.iter().filter(|it| *it != SIGPIPE).collect();
         let (send, signals) = unbounded_channel();
+        // macOS discards a blocked SIGWINCH, and takes a process for stopped that has waited for
+        // its SIGCONT. So these two get handlers.
+        for handled in [SIGCONT, SIGWINCH] {
+            let (mut heard, send) = (signal(SignalKind::from_raw(handled as i32))?, send.clone());
+            blocked.remove(handled);
+            SigSet::from(handled).thread_unblock()?;
+            tokio::spawn(async move {
+                while heard.recv().await.is_some() {
+                    let _ = send.send(Received { number: handled as u32, sender: 0 });
+                }
+            });
+        }
         thread::Builder::new().spawn(move || {
             // On macOS, a handler that runs in this thread would end the wait without a signal.
             let _ = SigSet::all().thread_block();
