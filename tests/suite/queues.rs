@@ -235,8 +235,7 @@ async fn a_place_in_the_queue_of_a_node_that_is_gone_is_waited_for_no_longer_tha
     let (nodes, guard, other) = held().await;
     let waiting = wait(&other);
     sleep(150 * MS).await;
-    let is_place = |key: &String| key.starts_with("quorlock:queue:r:");
-    assert!(nodes.iter().any(|node| node.keys().iter().any(is_place)), "it has a place");
+    assert!(!queue_keys(&nodes).is_empty(), "it has a place");
     nodes.iter().for_each(EmbeddedNode::pause);
     waiting.abort();
     sleep(MS).await;
@@ -396,6 +395,35 @@ async fn g4_a_call_that_is_dropped_on_its_way_into_a_queue_leaves_no_key_there()
         let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
         assert!(keys.is_empty(), "dropped after {after}: {keys:?}");
     }
+}
+
+/// The keys of queues and of their places, on all nodes.
+fn queue_keys(nodes: &[EmbeddedNode]) -> Vec<String> {
+    let keys = nodes.iter().flat_map(EmbeddedNode::keys);
+    keys.filter(|key| key.starts_with("quorlock:queue:")).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn g4_a_call_that_is_dropped_before_it_hears_of_its_new_place_leaves_no_key_there() {
+    let (nodes, net, _) = pipes(5);
+    let _guard = handle(&nodes, &net).lock("r").await.unwrap();
+    let crowd = Crowd::wait(2, &nodes, &net).await;
+    crowd.tasks[0].abort();
+    sleep(MS).await;
+    // The second place is lost, as in a restart, so its handle gets the first one when it asks next.
+    for key in queue_keys(&nodes) {
+        nodes.iter().for_each(|node| drop(node.run(&["DEL", &key])));
+    }
+    nodes.iter().for_each(|node| net.relay(&node.name()).slow(2 * MS));
+    let has_new_place = async {
+        while queue_keys(&nodes).is_empty() {
+            sleep(MS).await;
+        }
+    };
+    timeout(BOUND, has_new_place).await.unwrap();
+    crowd.tasks[1].abort();
+    sleep(50 * MS).await;
+    assert_eq!(queue_keys(&nodes), [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -45,7 +45,7 @@ pub enum Verb {
     },
     /// Give up that place.
     Dequeue {
-        /// Its number, or 0 if it is not known.
+        /// Its number as the node last reported it, or 0. The token decides where they differ.
         place: u64,
         /// The client has had the lock although more than one was ahead: these are gone, or will
         /// ask by themselves.
