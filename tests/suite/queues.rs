@@ -427,6 +427,20 @@ async fn g4_a_call_that_is_dropped_before_it_hears_of_its_new_place_leaves_no_ke
 }
 
 #[tokio::test(start_paused = true)]
+async fn g4_close_leaves_no_place_of_a_call_that_still_waits() {
+    let (nodes, _guard, other) = held().await;
+    let mut waiting = Box::pin(other.lock("r").into_future());
+    assert!(timeout(QUEUED, &mut waiting).await.is_err());
+    assert!(!queue_keys(&nodes).is_empty(), "it has a place");
+    // The process may end now, before the call is polled again.
+    other.close(TTL).await.unwrap();
+    assert_eq!(queue_keys(&nodes), [""; 0]);
+    assert!(matches!(waiting.await, Err(Error::Closed)));
+    sleep(MS).await;
+    assert_eq!(queue_keys(&nodes), [""; 0], "it takes no new one");
+}
+
+#[tokio::test(start_paused = true)]
 async fn handles_that_are_frozen_in_a_queue_hold_up_nobody_for_long() {
     for frozen in 1..=4_u32 {
         let (nodes, net, _) = pipes(5);

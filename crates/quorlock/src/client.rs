@@ -27,8 +27,8 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
 use crate::standing::Standing;
+use crate::wait::marks::Marks;
 use crate::wait::queue::Queues;
-use crate::wait::readers::Bars;
 use crate::wait::timing::AverageRoundTrip;
 
 /// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in
@@ -49,7 +49,7 @@ pub(crate) struct Client {
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) keeper: Keeper,
     pub(crate) queues: Queues,
-    pub(crate) bars: Bars,
+    pub(crate) marks: Arc<Marks>,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: Closing,
@@ -75,7 +75,7 @@ impl Client {
             entropy,
             keeper,
             queues: Queues::default(),
-            bars: Bars::default(),
+            marks: Arc::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: Closing::default(),

@@ -413,7 +413,7 @@ impl Redlock {
         }
         self.client.closing.close();
         // The calls that wait have not noticed yet.
-        self.client.bars.lift(nodes, None);
+        self.client.marks.release_all(nodes);
         let drained = join_all(nodes.list.iter().map(|node| node.drained()));
         tokio::select! {
             biased;

@@ -11,6 +11,7 @@
 //! Each stage also ends when a request is due in any case (`timing.rs`), since notifications can
 //! get lost and those ahead can be stuck.
 
+pub(crate) mod marks;
 pub(crate) mod queue;
 pub(crate) mod readers;
 pub(crate) mod ticket;
@@ -23,6 +24,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use uuid::Uuid;
 
+use self::marks::Marks;
 use self::queue::{LastDeparture, Place, Rank};
 use self::readers::{Bar, listen};
 use self::ticket::Ticket;
@@ -30,6 +32,7 @@ use self::timing::{Contention, Notified, Timing};
 use crate::quorum::Nodes;
 use crate::quorum::node::{Found, HolderId, Listening};
 use crate::quorum::terms::Terms;
+use crate::quorum::token::Token;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy};
@@ -77,6 +80,7 @@ pub(crate) struct Waiter<'a> {
     pub(crate) choice: &'a [Keys],
     /// Which of these was free when a node was last read.
     pub(crate) free: Option<usize>,
+    pub(crate) marks: &'a Arc<Marks>,
     /// What keeps new readers out while this call waits.
     pub(crate) bar: Bar<'a>,
     pub(crate) client: Uuid,
@@ -221,7 +225,8 @@ impl<'a> Waiter<'a> {
             let is_crowded = self.place.contention(|contention| contention.is_crowded());
             let pause = if is_crowded { Duration::ZERO } else { JOIN_QUEUE_AFTER };
             let from = saturating_add(timing.started, pause);
-            let new = || Ticket::new(self.nodes, self.terms, self.client, self.entropy, from);
+            let token = || Token::new(self.client, self.entropy.bytes());
+            let new = || Ticket::new(self.nodes, self.marks, self.terms, token(), from);
             self.ticket = Some(self.place.take_ticket().unwrap_or_else(new));
         }
     }

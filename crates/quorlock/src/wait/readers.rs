@@ -5,7 +5,7 @@
 //! nodes let no new reader in, so that the writer gets its turn. A bar only speeds the writer up:
 //! exclusion does not depend on it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use uuid::Uuid;
@@ -17,7 +17,8 @@ use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
 use crate::resources::{Keys, Name};
 use crate::runtime::clock::saturating_add;
-use crate::runtime::{Closing, Entropy, lock};
+use crate::runtime::{Closing, Entropy};
+use crate::wait::marks::{Mark, Marks};
 use crate::wait::timing::Timing;
 
 /// A bar is set again after this long, as long as somebody reads.
@@ -124,49 +125,18 @@ fn blocker(mut found: Vec<Found>) -> Blocker {
     }
 }
 
-/// The bars that a handle has set and not taken back, by the tokens that tell them apart.
-#[derive(Debug, Default)]
-pub(crate) struct Bars(Mutex<Vec<(Arc<Token>, Terms)>>);
-
-impl Bars {
-    /// Takes back the bar with this token, or all of them. A node that is not reached now gets the
-    /// request when it is back.
-    pub(crate) fn lift(&self, nodes: &Arc<Nodes>, which: Option<&Arc<Token>>) {
-        let mut bars = lock(&self.0);
-        let is_lifted =
-            |(token, _): &(Arc<Token>, Terms)| which.is_none_or(|it| Arc::ptr_eq(it, token));
-        let (lifted, kept) = std::mem::take(&mut *bars).into_iter().partition(is_lifted);
-        *bars = kept;
-        drop(bars);
-        let lifted: Vec<_> = lifted;
-        for (token, terms) in lifted {
-            token.retire();
-            ask(nodes, &terms, Verb::LetIn, &token, span(&terms));
-        }
-    }
-}
-
-fn span(terms: &Terms) -> Duration {
-    terms.validity.ttl().max(SHORTEST)
-}
-
-fn ask(nodes: &Arc<Nodes>, terms: &Terms, verb: Verb, token: &Arc<Token>, ttl: Duration) {
-    let request = NodeRequest { ttl, ..terms.request(verb, token, nodes.clock.now()) };
-    drop(nodes.ask(nodes.all(), request, WakePolicy::Each));
-}
-
 /// The bar of one call, which is taken back when this is dropped.
 pub(crate) struct Bar<'a> {
     nodes: &'a Arc<Nodes>,
     entropy: &'a Entropy,
-    bars: &'a Bars,
+    marks: &'a Marks,
     /// Its token, and when it was set last.
     set: Option<(Arc<Token>, Instant)>,
 }
 
 impl<'a> Bar<'a> {
-    pub(crate) fn new(nodes: &'a Arc<Nodes>, entropy: &'a Entropy, bars: &'a Bars) -> Self {
-        Self { nodes, entropy, bars, set: None }
+    pub(crate) fn new(nodes: &'a Arc<Nodes>, entropy: &'a Entropy, marks: &'a Marks) -> Self {
+        Self { nodes, entropy, marks, set: None }
     }
 
     /// Keeps new readers out for a while. It asks for no less where this call ends sooner: of
@@ -177,23 +147,20 @@ impl<'a> Bar<'a> {
         if self.set.as_ref().is_some_and(is_recent) {
             return;
         }
-        let token = match self.set.take() {
-            Some((token, _)) => token,
-            None => {
-                let token = Arc::new(Token::new(Uuid::nil(), self.entropy.bytes()));
-                lock(&self.bars.0).push((Arc::clone(&token), terms.clone()));
-                token
-            }
-        };
-        ask(self.nodes, terms, Verb::HoldBack, &token, span(terms));
+        let new = || Arc::new(Token::new(Uuid::nil(), self.entropy.bytes()));
+        let token = self.set.take().map_or_else(new, |(token, _)| token);
+        let ttl = terms.validity.ttl().max(SHORTEST);
+        let request = |verb| NodeRequest { ttl, ..terms.request(verb, &token, now) };
+        self.marks.add(Mark { on: self.nodes.all(), release: request(Verb::LetIn) });
+        drop(self.nodes.ask(self.nodes.all(), request(Verb::HoldBack), WakePolicy::Each));
         self.set = Some((token, now));
     }
 }
 
 impl Drop for Bar<'_> {
     fn drop(&mut self) {
-        if let Some((token, _)) = &self.set {
-            self.bars.lift(self.nodes, Some(token));
+        if let Some(mark) = self.set.as_ref().and_then(|(token, _)| self.marks.take(token)) {
+            mark.release(self.nodes);
         }
     }
 }

@@ -10,16 +10,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, pending};
-use uuid::Uuid;
 
-use crate::quorum::message::{Reply, Verb};
+use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::{Found, Listening, WakePolicy};
 use crate::quorum::terms::Terms;
 use crate::quorum::token::Token;
 use crate::quorum::verdict::NodeSet;
 use crate::quorum::{Broadcast, Nodes};
-use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
+use crate::wait::marks::{Mark, Marks};
 
 /// So many handles ask for the lock after a release: the second one in case the first does not, or
 /// is far away.
@@ -34,6 +33,7 @@ const MOST_POLLS: u32 = 8;
 /// A place in the queue. Dropped, it is given up.
 pub(crate) struct Ticket {
     nodes: Arc<Nodes>,
+    marks: Arc<Marks>,
     /// Those of the lock, with the key of the queue.
     terms: Terms,
     token: Arc<Token>,
@@ -46,8 +46,6 @@ pub(crate) struct Ticket {
     /// Whether those ahead do not count, since none has left for long, and the lock was not seen
     /// held since then.
     has_passed: bool,
-    /// Whether the node may have a key for it.
-    is_requested: bool,
     /// The request that has no reply yet.
     asked: Option<Broadcast>,
     /// When the place is asked for.
@@ -64,9 +62,9 @@ impl Ticket {
     /// Sends nothing before `from`.
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
+        marks: &Arc<Marks>,
         terms: &Terms,
-        client: Uuid,
-        entropy: &Entropy,
+        token: Token,
         from: Instant,
     ) -> Self {
         let terms = Terms { keys: terms.keys.queue(), ..terms.clone() };
@@ -79,13 +77,13 @@ impl Ticket {
         });
         Self {
             nodes: Arc::clone(nodes),
+            marks: Arc::clone(marks),
             terms,
-            token: Arc::new(Token::new(client, entropy.bytes())),
+            token: Arc::new(token),
             candidates,
             place: 0,
             has_won: false,
             has_passed: false,
-            is_requested: false,
             asked: None,
             from,
             known_since: None,
@@ -155,8 +153,7 @@ impl Ticket {
         }
         loop {
             if self.asked.is_none() {
-                self.is_requested = true;
-                self.asked = Some(self.ask(node, Verb::Enqueue { place: self.place }));
+                self.asked = Some(self.enqueue(NodeSet::EMPTY.with(node)));
             }
             let reply = match &mut self.asked {
                 Some(asked) => asked.next().await,
@@ -168,9 +165,9 @@ impl Ticket {
                     self.place = place;
                     (u32::try_from(ahead).unwrap_or(u32::MAX), nearest)
                 }
-                Some((_, Reply::Failed(failure))) if failure.is_server_reply() => {
-                    // The script reads before it writes, so it has done nothing.
-                    self.is_requested = self.place > 0;
+                Some((_, Reply::Failed(why))) if why.is_server_reply() && self.place == 0 => {
+                    // The script reads before it writes, so there is nothing to release.
+                    self.marks.take(&self.token);
                     return false;
                 }
                 _ => return false,
@@ -194,27 +191,24 @@ impl Ticket {
         }
     }
 
-    /// Gives the place up in the background.
-    fn leave(&mut self) {
-        let Some(node) = self.candidates.last().copied() else { return };
-        if std::mem::take(&mut self.is_requested) {
-            // Before the request, so that nothing that takes a place can follow it.
-            self.token.retire();
-            let has_passed = self.has_won && self.has_passed;
-            drop(self.ask(node, Verb::Dequeue { place: self.place, has_passed }));
-            (self.token, self.place) = (Arc::new(self.token.reissue()), 0);
-            (self.asked, self.nearest) = (None, None);
-        }
+    /// Asks for the place, or to keep it.
+    fn enqueue(&self, on: NodeSet) -> Broadcast {
+        let request = |verb| self.terms.request(verb, &self.token, self.nodes.clock.now());
+        // With the TTL of the lock, so that `close` waits no longer for a node that is gone.
+        let release = request(Verb::Dequeue { place: self.place, has_passed: false });
+        self.marks.add(Mark { on, release });
+        let enqueue = NodeRequest { ttl: LASTS, ..request(Verb::Enqueue { place: self.place }) };
+        self.nodes.ask(on, enqueue, WakePolicy::Each)
     }
 
-    fn ask(&self, node: usize, verb: Verb) -> Broadcast {
-        let mut request = self.terms.request(verb, &self.token, self.nodes.clock.now());
-        // The release of a place is pending for no longer than the lock, so that `close` need not
-        // wait until it ends.
-        if !request.is_release() {
-            request.ttl = LASTS;
-        }
-        self.nodes.ask(NodeSet::EMPTY.with(node), request, WakePolicy::Each)
+    /// Gives the place up in the background.
+    fn leave(&mut self) {
+        let Some(mut mark) = self.marks.take(&self.token) else { return };
+        let has_passed = self.has_won && self.has_passed;
+        mark.release.verb = Verb::Dequeue { place: self.place, has_passed };
+        mark.release(&self.nodes);
+        (self.token, self.place) = (Arc::new(self.token.reissue()), 0);
+        (self.asked, self.nearest) = (None, None);
     }
 }
 

@@ -1,0 +1,56 @@
+//! The keys that waiting calls set on the nodes, bars and places in a queue, and their releases.
+//!
+//! A call releases its own when it ends. `close` releases those of all calls, since the process may
+//! end before they are polled again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use crate::quorum::Nodes;
+use crate::quorum::message::NodeRequest;
+use crate::quorum::node::WakePolicy;
+use crate::quorum::token::Token;
+use crate::quorum::verdict::NodeSet;
+use crate::runtime::{lock, opaque_debug};
+
+/// A bar or a place that a call has asked for.
+pub(crate) struct Mark {
+    /// The nodes that may have its key.
+    pub(crate) on: NodeSet,
+    /// The request that deletes it.
+    pub(crate) release: NodeRequest,
+}
+
+impl Mark {
+    /// Deletes it in the background. A node that is not reached now gets the request when it is
+    /// back.
+    pub(crate) fn release(mut self, nodes: &Arc<Nodes>) {
+        // Before the request, so that nothing that sets the key can follow it.
+        self.release.token.retire();
+        self.release.asked = nodes.clock.now();
+        drop(nodes.ask(self.on, self.release, WakePolicy::Each));
+    }
+}
+
+/// The marks of a handle that are not released yet, by their tokens.
+#[derive(Default)]
+pub(crate) struct Marks(Mutex<BTreeMap<String, Mark>>);
+
+opaque_debug!(Marks);
+
+impl Marks {
+    /// Notes a mark before its key is set.
+    pub(crate) fn add(&self, mark: Mark) {
+        lock(&self.0).insert(mark.release.token.text(), mark);
+    }
+
+    /// The mark with this token; `None` if none was added, or `close` has released it.
+    pub(crate) fn take(&self, token: &Token) -> Option<Mark> {
+        lock(&self.0).remove(&token.text())
+    }
+
+    pub(crate) fn release_all(&self, nodes: &Arc<Nodes>) {
+        let all = std::mem::take(&mut *lock(&self.0));
+        all.into_values().for_each(|mark| mark.release(nodes));
+    }
+}
