@@ -51,14 +51,22 @@ pub(crate) enum Trigger {
     Time,
 }
 
-/// What the first call of a handle does until it sends its next request.
+/// Why a call stops waiting before the lock is seen free.
+enum Interrupt {
+    /// A request is due in any case, or the handle is closed.
+    Due,
+    /// Other handles turn out to go first, so the stages begin again.
+    FellBehind,
+}
+
+/// What the first call of a handle does in stage 3.
 enum Phase {
     /// Leaves the lock to other handles for this long, and then reads the keys.
     BackingOff(Duration, Since),
     /// Reads the keys on one node, and waits for a change there if another client holds the lock.
     Watching(Since),
-    /// Sends the request.
-    Asking(Trigger),
+    /// Sends the request, since the lock is free or may be.
+    Asking,
 }
 
 /// What came before the keys are read.
@@ -106,27 +114,28 @@ impl<'a> Waiter<'a> {
     pub(crate) async fn wait(&mut self, timing: &Timing) -> Trigger {
         self.free = None;
         loop {
-            if !self.wait_in_handle(timing).await || !self.wait_in_node_queue(timing).await {
-                return Trigger::Time;
-            }
-            if let Some(trigger) = self.contend(timing).await {
-                return trigger;
+            match self.pass_stages(timing).await {
+                Ok(()) => return Trigger::Free,
+                Err(Interrupt::Due) => return Trigger::Time,
+                Err(Interrupt::FellBehind) => {}
             }
         }
     }
 
-    /// Stage 1: waits until this call is the first of its handle. `false`: a request is due before
-    /// that.
-    async fn wait_in_handle(&mut self, timing: &Timing) -> bool {
+    async fn pass_stages(&mut self, timing: &Timing) -> Result<(), Interrupt> {
+        self.wait_in_handle(timing).await?;
+        self.wait_in_node_queue(timing).await?;
+        self.wait_until_free(timing).await
+    }
+
+    /// Stage 1: waits until this call is the first of its handle.
+    async fn wait_in_handle(&mut self, timing: &Timing) -> Result<(), Interrupt> {
         let mut departure = LastDeparture::default();
-        loop {
-            let Rank::Behind(others) = self.place.rank() else { return !self.closing.is_closed() };
+        while let Rank::Behind(others) = self.place.rank() {
             let now = self.now();
             let stuck_since = departure.of(others, now);
             let due = timing.at(timing.poll_behind.saturating_mul(others), stuck_since);
-            if now >= due || self.closing.is_closed() {
-                return false;
-            }
+            self.stop_if_due(due)?;
             // Only a call that becomes first or second is notified, and the tasks of those ahead
             // may not be running.
             let check_at = timing.at(timing.poll_behind, now).min(due);
@@ -136,87 +145,81 @@ impl<'a> Waiter<'a> {
                 () = self.sleep_until(check_at) => {}
             }
         }
+        if self.closing.is_closed() { Err(Interrupt::Due) } else { Ok(()) }
     }
 
     /// Stage 2: waits until at most one other handle goes first, or until those ahead may be gone,
-    /// since none has left for long. `false`: a request is due before that.
-    async fn wait_in_node_queue(&mut self, timing: &Timing) -> bool {
+    /// since none has left for long.
+    async fn wait_in_node_queue(&mut self, timing: &Timing) -> Result<(), Interrupt> {
         self.ticket = self.ticket.take().or_else(|| self.place.take_ticket());
         let Some(ticket) = self.ticket.as_mut().filter(|ticket| ticket.is_behind()) else {
-            return true;
+            return Ok(());
         };
         self.place.contention(Contention::note_queued);
         while ticket.is_behind() {
             tokio::select! {
                 biased;
-                () = self.closing.closed() => return false,
-                () = self.nodes.clock.sleep_until(timing.latest) => return false,
+                () = self.closing.closed() => return Err(Interrupt::Due),
+                () = self.nodes.clock.sleep_until(timing.latest) => return Err(Interrupt::Due),
                 () = ticket.moved(timing.poll_anyway) => {}
             }
         }
-        true
+        Ok(())
     }
 
-    /// Stage 3: waits until the lock may be free for this handle; `None` if other handles turn out
-    /// to go first.
-    async fn contend(&mut self, timing: &Timing) -> Option<Trigger> {
+    /// Stage 3: waits until the lock may be free for this handle.
+    async fn wait_until_free(&mut self, timing: &Timing) -> Result<(), Interrupt> {
         let now = self.now();
         let [poll, due] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
         let back_off = self.place.contention(|contention| contention.back_off(now, timing.slot));
-        let since = if back_off.is_zero() { Since::Nothing } else { Since::BackOff };
-        if !back_off.is_zero() {
+        let mut phase = if back_off.is_zero() {
+            Phase::Watching(Since::Nothing)
+        } else {
             self.join_node_queue(timing);
-        }
-        let mut phase = Phase::BackingOff(back_off, since);
+            Phase::BackingOff(back_off, Since::BackOff)
+        };
         loop {
             phase = match phase {
                 Phase::BackingOff(Duration::ZERO, since) => Phase::Watching(since),
                 Phase::BackingOff(pause, since) => {
                     let end = saturating_add(self.now(), pause).min(due);
-                    if self.falls_behind(pending(), end, timing).await {
-                        return None;
-                    }
-                    self.unless_due(due, || Phase::Watching(since))
+                    self.wait_at_front(pending(), end, timing).await?;
+                    self.stop_if_due(due)?;
+                    Phase::Watching(since)
                 }
                 Phase::Watching(since) => self.watch(since, poll, due, timing).await?,
-                Phase::Asking(Trigger::Time) => return Some(Trigger::Time),
-                Phase::Asking(Trigger::Free) => {
-                    self.nodes.clock.sleep_until(timing.earliest.min(timing.latest)).await;
-                    return Some(Trigger::Free);
-                }
+                Phase::Asking => break,
             }
         }
+        self.nodes.clock.sleep_until(timing.earliest.min(timing.latest)).await;
+        Ok(())
     }
 
     /// Reads the keys, and waits for a change if the lock is held, until `due` at most. Where no
-    /// node notifies of changes, it sleeps until `poll`. `None` if other handles turn out to go
-    /// first.
+    /// node notifies of changes, it sleeps until `poll`.
     async fn watch(
         &mut self,
         since: Since,
         poll: Instant,
         due: Instant,
         timing: &Timing,
-    ) -> Option<Phase> {
+    ) -> Result<Phase, Interrupt> {
         let Some((found, changed)) = self.read_keys(due, timing.slot).await else {
             self.sleep_until(poll).await;
-            return Some(Phase::Asking(Trigger::Time));
+            return Err(Interrupt::Due);
         };
-        let Found::Held { by, left } = found else { return Some(self.after_free(since, timing)) };
+        let Found::Held { by, left } = found else { return Ok(self.after_free(since, timing)) };
         if left.is_none() && timing.is_untried {
             // A key of another program, perhaps: a request finds out.
-            return Some(Phase::Asking(Trigger::Time));
+            return Err(Interrupt::Due);
         }
         let has_readers = by.are_readers();
         self.note_holder(by, since, timing);
         let expiry = left.map_or(due, |left| saturating_add(self.now(), left));
-        if self.falls_behind(changed, expiry.min(due), timing).await {
-            return None;
-        }
+        self.wait_at_front(changed, expiry.min(due), timing).await?;
+        self.stop_if_due(due)?;
         // Every extend of a reader is a change: the lock is asked for only when the key is gone.
-        Some(self.unless_due(due, || {
-            if has_readers { Phase::Watching(Since::Change) } else { self.after_change(timing) }
-        }))
+        Ok(if has_readers { Phase::Watching(Since::Change) } else { self.after_change(timing) })
     }
 
     /// Takes a place among the handles that wait.
@@ -231,13 +234,13 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// Waits for `change` or `end`. Returns `true` if other handles turn out to go first.
-    async fn falls_behind(
+    /// Waits for `change` or `end`, and keeps the place in the queue of the node meanwhile.
+    async fn wait_at_front(
         &mut self,
         change: impl Future<Output = ()>,
         end: Instant,
         timing: &Timing,
-    ) -> bool {
+    ) -> Result<(), Interrupt> {
         let Self { nodes, closing, ticket, .. } = self;
         let poll = timing.poll_anyway;
         let falls_behind = async {
@@ -248,10 +251,10 @@ impl<'a> Waiter<'a> {
         };
         tokio::select! {
             biased;
-            () = change => false,
-            () = closing.closed() => false,
-            () = nodes.clock.sleep_until(end) => false,
-            () = falls_behind => true,
+            () = change => Ok(()),
+            () = closing.closed() => Ok(()),
+            () = nodes.clock.sleep_until(end) => Ok(()),
+            () = falls_behind => Err(Interrupt::FellBehind),
         }
     }
 
@@ -271,12 +274,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// The next phase, unless a request is due by now or the handle is closed.
-    fn unless_due(&self, due: Instant, next: impl FnOnce() -> Phase) -> Phase {
-        if self.now() >= due || self.closing.is_closed() {
-            return Phase::Asking(Trigger::Time);
-        }
-        next()
+    fn stop_if_due(&self, due: Instant) -> Result<(), Interrupt> {
+        if self.now() >= due || self.closing.is_closed() { Err(Interrupt::Due) } else { Ok(()) }
     }
 
     /// The lock is free: asks for it, unless a back-off has to come first.
@@ -285,7 +284,7 @@ impl<'a> Waiter<'a> {
         if since == Since::Nothing && !back_off.is_zero() {
             return Phase::BackingOff(back_off, Since::BackOff);
         }
-        Phase::Asking(Trigger::Free)
+        Phase::Asking
     }
 
     /// The keys have changed: asks at once, or backs off and reads them again.
@@ -300,7 +299,7 @@ impl<'a> Waiter<'a> {
         let can_skip_read = self.choice.is_empty()
             && !self.place.contention(|contention| contention.should_probe());
         if back_off.is_zero() && can_skip_read {
-            return Phase::Asking(Trigger::Free);
+            return Phase::Asking;
         }
         Phase::BackingOff(back_off, Since::Change)
     }
