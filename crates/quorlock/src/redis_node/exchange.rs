@@ -5,7 +5,7 @@
 //! 2. [`NodeCore::receive`] gets the answer from the task that reads the connection, and passes the
 //!    reply to the caller. If the server did not know the command or script, the request is
 //!    submitted again in its next [`Form`].
-//! 3. A release also stands in the [`Outbox`], under a number, until the node has confirmed it.
+//! 3. A release also stands in the outbox (`outbox.rs`), under a number, until the node has confirmed it.
 //!    [`NodeCore::follow_up`] removes it there, or plans to send it again.
 //!
 //! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
@@ -22,7 +22,7 @@ use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::eligibility::Step;
 use crate::redis_node::login::{Connection, Greeting, words};
-use crate::redis_node::outbox::{MAX_UNANSWERED, Outbox, ReleaseState, SLACK};
+use crate::redis_node::outbox::{MAX_UNANSWERED, ReleaseState, SLACK};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply::{Outcome, is_for_counter};
@@ -123,49 +123,19 @@ impl NodeCore {
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
         let (mut has_outbox_shrunk, mut dropped) = (false, 0);
         let mut state = lock(&self.state);
-        let NodeState { link, outbox, accepted, last_server, .. } = &mut *state;
-        // `None` if the answers are the last ones of a connection that has been replaced.
-        let mut session = match link {
-            Link::Up(session) if session.number == origin.number => Some(session),
-            _ => None,
-        };
-        if let Some(session) = &mut session {
+        if let Some(session) = state.link.session(origin) {
             session.received += arrived.len() as u64;
         }
         for (sent, outcome) in &mut *arrived {
-            let request = sent.to.request();
-            match (outcome, sent.release, &mut session) {
-                // These need rights of their own, so they prove nothing about those of a lock.
-                _ if matches!(request.verb, Verb::Look | Verb::Enqueue { .. }) => {}
-                // A counter of another program stays, as a non-lock key does.
-                (Outcome::Reply(Reply::Failed(failure)), None, _) if is_for_counter(failure) => {}
-                // A failure: whether it is final depends on what the node has accepted before.
-                (Outcome::Reply(Reply::Failed(failure)), None, _) => {
-                    *failure = accepted.judge(Step::Request, failure.clone());
+            match (outcome, sent.release) {
+                (Outcome::Reply(reply), None) => state.note_reply(origin, sent, reply),
+                (Outcome::Reply(reply), Some(number)) => {
+                    let next = self.follow_up(&mut state, origin, number, sent.to.request(), reply);
+                    has_outbox_shrunk |= next != ReleaseState::Pending;
+                    dropped += usize::from(next == ReleaseState::Dropped);
                 }
-                // A regular reply. A grant also shows that this server was still the node.
-                (Outcome::Reply(reply), None, session) => {
-                    *accepted = Step::Request;
-                    let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
-                    if let Some(server) = last_server
-                        && is_granted
-                        && sent.check.is_some()
-                        && session.is_some()
-                    {
-                        server.asked = request.asked;
-                    }
-                }
-                // The reply to a release.
-                (Outcome::Reply(reply), Some(number), session) => {
-                    match self.follow_up(outbox, session.as_deref(), number, request, reply) {
-                        ReleaseState::Pending => continue,
-                        ReleaseState::Confirmed => {}
-                        ReleaseState::Dropped => dropped += 1,
-                    }
-                    has_outbox_shrunk = true;
-                }
-                (Outcome::FormRefused, _, Some(session)) => session.note_refused(sent.form),
-                _ => {}
+                (Outcome::FormRefused, _) => state.note_refused_form(origin, sent.form),
+                (Outcome::TryNextForm, _) => {}
             }
         }
         drop(state);
@@ -182,12 +152,13 @@ impl NodeCore {
     /// the same connection. If that has ended, the next one sends it.
     fn follow_up(
         &self,
-        outbox: &mut Outbox,
-        session: Option<&Session>,
+        NodeState { link, outbox, .. }: &mut NodeState,
+        origin: &Origin,
         number: u64,
         release: &NodeRequest,
         reply: &Reply,
     ) -> ReleaseState {
+        let session = link.session(origin).map(|session| &*session);
         let overlap_end = session.and_then(|session| session.overlap_end(release));
         let (state, now, delay) = match (reply, overlap_end) {
             (Reply::Released { .. } | Reply::Occupied { .. } | Reply::Granted, None) => {
@@ -248,6 +219,52 @@ impl NodeCore {
                     }
                 }
             }
+        }
+    }
+}
+
+impl NodeState {
+    /// Learns from the reply to a request other than a release: whether this handle has the rights
+    /// for a lock, and until when this server was the node.
+    fn note_reply(&mut self, origin: &Origin, sent: &InFlight, reply: &mut Reply) {
+        let request = sent.to.request();
+        // These need rights of their own, so they prove nothing about those of a lock.
+        if matches!(request.verb, Verb::Look | Verb::Enqueue { .. }) {
+            return;
+        }
+        if let Reply::Failed(failure) = reply {
+            // A refusal is waited for if the node has accepted a request before. Not so a fence
+            // counter that another program has written: that stays.
+            if !is_for_counter(failure) {
+                *failure = self.accepted.judge(Step::Request, failure.clone());
+            }
+            return;
+        }
+        self.accepted = Step::Request;
+        let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
+        if request.verb == Verb::Acquire
+            && is_granted
+            && self.link.session(origin).is_some()
+            && let Some(server) = &mut self.last_server
+        {
+            server.asked = request.asked;
+        }
+    }
+
+    /// The server refuses plain releases in this form, so later ones are sent in another.
+    fn note_refused_form(&mut self, origin: &Origin, form: Form) {
+        if let Some(session) = self.link.session(origin).filter(|it| it.plain_release == form) {
+            session.plain_release = form.after_refusal();
+        }
+    }
+}
+
+impl Link {
+    /// The connection that an answer came from; `None` if it has been replaced since.
+    fn session(&mut self, origin: &Origin) -> Option<&mut Session> {
+        match self {
+            Self::Up(session) if session.number == origin.number => Some(session),
+            _ => None,
         }
     }
 }
@@ -380,13 +397,6 @@ impl Session {
     fn announce(&self, client_name: &str) {
         if self.connection.greeting != Greeting::Minimal {
             self.connection.pipeline.send(&words(&["CLIENT", "SETNAME", client_name]));
-        }
-    }
-
-    /// The server refuses plain releases in this form, so later ones are sent in another.
-    fn note_refused(&mut self, form: Form) {
-        if self.plain_release == form {
-            self.plain_release = form.after_refusal();
         }
     }
 
