@@ -100,12 +100,34 @@ enum Tracking {
     Late,
 }
 
+/// What the earlier runs of the script in one check have found.
+#[derive(Default)]
+struct Findings {
+    /// What this client asks the script to do with the record.
+    claim: Option<Claim>,
+    /// The clients that may use a record with another `max_ttl`; `None` until that matters.
+    users: Option<Others>,
+    /// The record in which a run has written the start of the quarantine. Later runs only find it.
+    written: Option<String>,
+    /// See [`NodeCheck::has_forgotten`].
+    has_forgotten: bool,
+}
+
+impl Findings {
+    fn note(&mut self, joined: &Joined) {
+        if joined.is_expiring() {
+            self.claim = Some(Claim::Unused(joined.record.clone()));
+        }
+        if joined.has_set_start {
+            self.written = Some(joined.record.clone());
+        }
+        self.has_forgotten |= joined.has_forgotten;
+    }
+}
+
 impl Checker {
     /// Checks the node on `connection`, and has the server report the next change of its membership
-    /// record.
-    ///
-    /// The script runs again if this client has a [`Claim`] on the record that it found, or if the
-    /// record may have changed meanwhile.
+    /// record. The check is repeated if the record may have changed meanwhile.
     ///
     /// `own_record` is the record as this client wrote it, to have the quarantine counted from the
     /// start of the process.
@@ -115,55 +137,57 @@ impl Checker {
         node: &NodeCore,
         own_record: Option<&str>,
     ) -> NodeCheck {
-        // Kept over all tries, since a later one finds the record that an earlier one wrote.
-        let (mut written, mut has_forgotten) = (None, false);
-        let mut claim = own_record.map(|record| Claim::Own(record.to_owned()));
-        // Who may use a record with another `max_ttl`.
-        let mut users = None;
-        let mut tries = 0;
-        loop {
-            let (asked, changes) = (node.clock.now(), connection.invalidations.changes());
-            let (check, is_late) = match self.run_script(connection, claim.as_ref()).await {
-                Err(failure) => (NodeCheck::failed(failure, changes), false),
-                // A record with another `max_ttl` may be replaced if none of its clients is left.
-                Ok((joined, _)) if users.is_none() && self.has_other_max_ttl(&joined) => {
-                    users = Some(clients_that_agree(connection, node).await);
-                    if users == Some(Others::None) {
-                        claim = Some(Claim::Unused(joined.record));
-                    }
-                    continue;
-                }
-                // Another server has been this node in between: the quarantine begins anew.
-                Ok((joined, _)) if self.is_outdated(&joined, node) => {
-                    claim = Some(Claim::Outdated(joined.record));
-                    continue;
-                }
-                Ok((joined, tracking)) => {
-                    if joined.is_expiring() {
-                        claim = Some(Claim::Unused(joined.record.clone()));
-                    }
-                    has_forgotten |= joined.has_forgotten;
-                    if joined.has_set_start {
-                        written = Some(joined.record.clone());
-                    }
-                    let is_late = tracking == Tracking::Late && joined.is_accepted();
-                    let server = || Box::new(LastServer { record: joined.record.clone(), asked });
-                    let check = NodeCheck {
-                        eligibility: self.judge(&joined, users, node.clock.now()),
-                        eviction_policy: joined.may_evict().then(|| joined.policy.clone()),
-                        wrote_record: written.as_ref() == Some(&joined.record),
-                        has_forgotten,
-                        server: joined.is_accepted().then(server),
-                        view: self.view(joined, tracking, changes),
-                    };
-                    (check, is_late)
-                }
-            };
-            tries += 1;
-            let is_current = !is_late && connection.invalidations.changes() == changes;
-            if is_current || tries == MAX_TRIES {
+        let claim = own_record.map(|record| Claim::Own(record.to_owned()));
+        let mut findings = Findings { claim, ..Findings::default() };
+        for _ in 1..MAX_TRIES {
+            let (check, is_late) = self.check_once(connection, node, &mut findings).await;
+            if !is_late && connection.invalidations.changes() == check.view.changes {
                 return check;
             }
+        }
+        self.check_once(connection, node, &mut findings).await.0
+    }
+
+    /// Runs the script, and again with a [`Claim`] if this client has one on the record that it
+    /// found. Also returns whether tracking began too late for that record ([`Tracking::Late`]).
+    async fn check_once(
+        &self,
+        connection: &Connection,
+        node: &NodeCore,
+        findings: &mut Findings,
+    ) -> (NodeCheck, bool) {
+        loop {
+            let (asked, changes) = (node.clock.now(), connection.invalidations.changes());
+            let answer = self.run_script(connection, findings.claim.as_ref()).await;
+            let (joined, tracking) = match answer {
+                Ok(answer) => answer,
+                Err(failure) => return (NodeCheck::failed(failure, changes), false),
+            };
+            if findings.users.is_none() && self.has_other_max_ttl(&joined) {
+                // Such a record may be replaced if none of its clients is left.
+                findings.users = Some(clients_that_agree(connection, node).await);
+                if findings.users == Some(Others::None) {
+                    findings.claim = Some(Claim::Unused(joined.record));
+                }
+                continue;
+            }
+            if self.is_outdated(&joined, node) {
+                // Another server has been this node in between: the quarantine begins anew.
+                findings.claim = Some(Claim::Outdated(joined.record));
+                continue;
+            }
+            findings.note(&joined);
+            let is_late = tracking == Tracking::Late && joined.is_accepted();
+            let server = || Box::new(LastServer { record: joined.record.clone(), asked });
+            let check = NodeCheck {
+                eligibility: self.judge(&joined, findings.users, node.clock.now()),
+                eviction_policy: joined.may_evict().then(|| joined.policy.clone()),
+                wrote_record: findings.written.as_ref() == Some(&joined.record),
+                has_forgotten: findings.has_forgotten,
+                server: joined.is_accepted().then(server),
+                view: self.view(joined, tracking, changes),
+            };
+            return (check, is_late);
         }
     }
 
