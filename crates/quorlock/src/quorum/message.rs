@@ -47,9 +47,9 @@ pub enum Verb {
     Dequeue {
         /// Its number as the node last reported it, or 0. The token decides where they differ.
         place: u64,
-        /// The client has had the lock although more than one was ahead: these are gone, or will
-        /// ask by themselves.
-        has_passed: bool,
+        /// Whether those ahead lose their places: the client has had the lock although they did
+        /// not leave, so they are gone, or will ask by themselves.
+        evicts_ahead: bool,
     },
     /// Let no new reader in for the TTL, since a writer waits. The reply does not matter.
     HoldBack,
@@ -199,7 +199,7 @@ pub enum Reply {
         place: u64,
         /// How many are ahead of it; at most so many, if they are more than two.
         ahead: u64,
-        /// The numbers of the two that are nearest ahead; 0 where there is none.
+        /// The numbers of the nearest and the second nearest ahead; 0 where there is none.
         nearest: [u64; 2],
     },
     /// To a release, an undo, an expire or a dequeue.

@@ -43,19 +43,20 @@ pub(crate) struct Ticket {
     place: u64,
     /// Whether the handle has had the lock.
     pub(crate) has_won: bool,
-    /// Whether those ahead do not count, since none has left for long, and the lock was not seen
-    /// held since then.
-    has_passed: bool,
+    /// Whether this handle asks out of turn: none of those ahead has left for long, and the lock
+    /// was not seen held since then. If it wins, they lose their places.
+    may_overtake: bool,
     /// The request that has no reply yet.
     asked: Option<Broadcast>,
     /// When the place is asked for.
     from: Instant,
-    /// When the position was found out last.
+    /// When the position was found out last; `None` while it is out of date.
     known_since: Option<Instant>,
     /// How many other handles go first, at most; 0 as long as that is not known.
-    others: u32,
-    /// The numbers of the places nearest ahead, and what resolves when one of them may be left.
-    nearest: Option<([u64; 2], BoxFuture<'static, ()>)>,
+    ahead: u32,
+    /// The numbers of the nearest and the second nearest place ahead, and what resolves when one
+    /// of them may be left.
+    watched: Option<([u64; 2], BoxFuture<'static, ()>)>,
 }
 
 impl Ticket {
@@ -83,48 +84,63 @@ impl Ticket {
             candidates,
             place: 0,
             has_won: false,
-            has_passed: false,
+            may_overtake: false,
             asked: None,
             from,
             known_since: None,
-            others: 0,
-            nearest: None,
+            ahead: 0,
+            watched: None,
         }
     }
 
     /// Whether this handle sleeps until others have had the lock.
     pub(crate) fn is_behind(&self) -> bool {
-        self.others >= AT_THE_FRONT && !self.has_passed
+        self.ahead >= AT_THE_FRONT && !self.may_overtake
     }
 
     /// Another client holds the lock, so those ahead may be waiting for it.
     pub(crate) fn note_held(&mut self) {
-        self.has_passed = false;
+        self.may_overtake = false;
     }
 
     /// Waits until the position may have changed, and finds it out. Keeps the place.
     ///
     /// Cancel safe: the next call continues.
     pub(crate) async fn moved(&mut self, poll: Duration) {
-        let polls = if self.is_behind() { self.others.min(MOST_POLLS) } else { MOST_POLLS };
-        let pause = poll.saturating_mul(polls);
-        let due = self.known_since.map(|since| saturating_add(since, pause));
-        let due = due.unwrap_or(self.from);
-        let left = async {
-            match &mut self.nearest {
-                Some((_, left)) => left.await,
+        let has_stood_still = self.sleep_until_check(poll).await;
+        let (ahead_before, was_behind) = (self.ahead, self.is_behind());
+        self.find_position().await;
+        self.may_overtake = has_stood_still && was_behind && self.ahead >= ahead_before;
+    }
+
+    /// Sleeps until a watched place changes, or the next poll is due. Returns whether that pause
+    /// has passed without a change.
+    async fn sleep_until_check(&mut self, poll: Duration) -> bool {
+        let Some(known_since) = self.known_since else {
+            self.nodes.clock.sleep_until(self.from).await;
+            return false;
+        };
+        let polls = if self.is_behind() { self.ahead.min(MOST_POLLS) } else { MOST_POLLS };
+        let due = saturating_add(known_since, poll.saturating_mul(polls));
+        let changed = async {
+            match &mut self.watched {
+                Some((_, changed)) => changed.await,
                 None => pending().await,
             }
         };
         let is_due = tokio::select! {
             biased;
-            () = left => false,
+            () = changed => false,
             () = self.nodes.clock.sleep_until(due) => true,
         };
         if !is_due {
-            (self.nearest, self.known_since) = (None, None);
+            (self.watched, self.known_since) = (None, None);
         }
-        let (before, was_behind) = (self.others, self.is_behind());
+        is_due
+    }
+
+    /// Asks the node that keeps the queue. If that fails, the next candidate keeps it from now on.
+    async fn find_position(&mut self) {
         while let Some(node) = self.candidates.last().copied() {
             let limit = saturating_add(self.nodes.clock.now(), self.terms.time_limit);
             let limit = self.nodes.clock.sleep_until(limit);
@@ -139,16 +155,16 @@ impl Ticket {
             self.leave();
             self.candidates.pop();
             // Without a queue all ask, as if each were the first.
-            self.others = 0;
+            self.ahead = 0;
         }
         self.known_since = Some(self.nodes.clock.now());
-        self.has_passed = is_due && was_behind && self.others >= before;
     }
 
-    /// Whether the node keeps the queue, and notifies of changes there.
+    /// Takes or keeps the place on `node`, and watches those ahead if this handle has to sleep.
+    /// Returns whether the node keeps the queue, and notifies of changes there.
     async fn stand_at(&mut self, node: usize) -> bool {
-        let keeper = &self.nodes.list[node];
-        if !keeper.connected().await || keeper.listen(&[]).await.is_none() {
+        let host = &self.nodes.list[node];
+        if !host.connected().await || host.listen(&[]).await.is_none() {
             return false;
         }
         loop {
@@ -172,20 +188,20 @@ impl Ticket {
                 }
                 _ => return false,
             };
-            self.others = ahead;
-            let is_known = self.nearest.as_ref().is_some_and(|(known, _)| *known == nearest);
+            self.ahead = ahead;
+            let is_known = self.watched.as_ref().is_some_and(|(known, _)| *known == nearest);
             if !self.is_behind() || is_known {
                 return true;
             }
-            // Where more are ahead, the nearest one has its turn after the other.
+            // This handle comes to the front when the second nearest leaves, or either of the last two.
             let watched = if ahead == AT_THE_FRONT { &nearest } else { &nearest[1..] };
             let watched: Vec<_> =
                 watched.iter().map(|place| self.terms.keys.place(*place)).collect();
-            let Some(Listening { found, changed }) = keeper.listen(&watched).await else {
+            let Some(Listening { found, changed }) = host.listen(&watched).await else {
                 return false;
             };
             if !found.contains(&Found::Free) {
-                self.nearest = Some((nearest, changed));
+                self.watched = Some((nearest, changed));
                 return true;
             }
         }
@@ -195,7 +211,7 @@ impl Ticket {
     fn enqueue(&self, on: NodeSet) -> Broadcast {
         let request = |verb| self.terms.request(verb, &self.token, self.nodes.clock.now());
         // With the TTL of the lock, so that `close` waits no longer for a node that is gone.
-        let release = request(Verb::Dequeue { place: self.place, has_passed: false });
+        let release = request(Verb::Dequeue { place: self.place, evicts_ahead: false });
         self.marks.add(Mark { on, release });
         let enqueue = NodeRequest { ttl: LASTS, ..request(Verb::Enqueue { place: self.place }) };
         self.nodes.ask(on, enqueue, WakePolicy::Each)
@@ -204,11 +220,11 @@ impl Ticket {
     /// Gives the place up in the background.
     fn leave(&mut self) {
         let Some(mut mark) = self.marks.take(&self.token) else { return };
-        let has_passed = self.has_won && self.has_passed;
-        mark.release.verb = Verb::Dequeue { place: self.place, has_passed };
+        let evicts_ahead = self.has_won && self.may_overtake;
+        mark.release.verb = Verb::Dequeue { place: self.place, evicts_ahead };
         mark.release(&self.nodes);
         (self.token, self.place) = (Arc::new(self.token.reissue()), 0);
-        (self.asked, self.nearest) = (None, None);
+        (self.asked, self.watched) = (None, None);
     }
 }
 

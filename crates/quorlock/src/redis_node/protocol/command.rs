@@ -277,7 +277,7 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 /// | `leave` | | to expire: time left |
 /// | `hold_back` | bars | TTL, or 0 to let readers in |
 /// | `enqueue` | | TTL, place |
-/// | `dequeue` | | place, whether it has passed others |
+/// | `dequeue` | | place, whether those ahead lose theirs |
 ///
 /// An `expected` record adds its key to the keys, and its value to the arguments.
 fn write_arguments(
@@ -300,7 +300,7 @@ fn write_arguments(
         Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
         Verb::Enqueue { place } => _ = cmd.arg(ttl).arg(place),
-        Verb::Dequeue { place, has_passed } => _ = cmd.arg(place).arg(u8::from(has_passed)),
+        Verb::Dequeue { place, evicts_ahead } => _ = cmd.arg(place).arg(u8::from(evicts_ahead)),
         Verb::LetIn => _ = cmd.arg(0),
         Verb::Certify | Verb::Release | Verb::Undo | Verb::Look | Verb::Record => {}
     }
