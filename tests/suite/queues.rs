@@ -410,7 +410,7 @@ async fn g4_a_call_that_is_dropped_before_it_hears_of_its_new_place_leaves_no_ke
     let crowd = Crowd::wait(2, &nodes, &net).await;
     crowd.tasks[0].abort();
     sleep(MS).await;
-    // The second place is lost, as in a restart, so its handle gets the first one when it asks next.
+    // The second place is lost, as in a restart: its handle gets the first one when it asks next.
     for key in queue_keys(&nodes) {
         nodes.iter().for_each(|node| drop(node.run(&["DEL", &key])));
     }

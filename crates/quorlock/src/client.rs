@@ -27,8 +27,8 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
 use crate::standing::Standing;
+use crate::wait::handle_queue::Queues;
 use crate::wait::marks::Marks;
-use crate::wait::queue::Queues;
 use crate::wait::timing::AverageRoundTrip;
 
 /// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in
@@ -163,7 +163,7 @@ impl Client {
 
     async fn try_bootstrap(&self) -> Result<(), Error> {
         let (seen, mut failures) = self.bootstrap_each(Mode::DryRun).await;
-        let done_before = seen.iter().filter(|acted| **acted == Acted::Before).count();
+        let done_before = seen.iter().filter(|acted| **acted == Acted::Unchanged).count();
         if done_before >= self.nodes.quorum() {
             return Ok(());
         }

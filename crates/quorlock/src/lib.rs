@@ -70,7 +70,7 @@
 // 2. `request.rs`: awaiting it calls `RequestOptions::send`, which checks its settings.
 // 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes
 //    the next one.
-// 4. `acquire/attempt.rs`: `Client::attempt` draws a token and starts a round.
+// 4. `acquire/attempt.rs`: `Client::attempt_alone` draws a token and starts a round.
 // 5. `acquire/round.rs`: `acquire` is the published algorithm. It makes one `NodeRequest`.
 // 6. `quorum/mod.rs`: `Nodes::ask` hands that to each node.
 // 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if there is none.

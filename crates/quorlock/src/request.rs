@@ -82,6 +82,7 @@ impl<T> fmt::Debug for Request<T> {
 }
 
 impl<T> Fenceable for Request<T> {
+    // A request has no token yet.
     type Token = ();
 }
 

@@ -1,7 +1,8 @@
 //! How a lock is acquired: attempts until one succeeds or the caller's limit is over.
 //!
 //! - [`Client::lock`] makes the first attempt, which is all that a free lock needs.
-//!   [`Client::wait_and_retry`] is the loop for all later ones, and [`Client::time_out`] its end.
+//!   [`Client::wait_and_retry`] is the loop for all later ones, and
+//!   [`Client::last_try_or_error`] its end.
 //! - [`Client::try_lock`] makes one attempt. After a denial, `contest.rs` finds out whether another
 //!   client holds the lock or only asked at the same moment.
 //! - For `any_of`, [`Client::choose`] picks the lock that each attempt asks for.
@@ -80,8 +81,7 @@ impl Client {
             // An attempt now would overtake those that wait.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
         }
-        let choose = |_| self.choose(params, self.usual_choice(params));
-        let chosen = params.choice.as_ref().and_then(choose);
+        let chosen = self.usual_choice(params).and_then(|usual| self.choose(params, Some(usual)));
         let asked = chosen.as_deref().unwrap_or(params);
         let first = if self.nodes.are_settled() {
             self.attempt(asked, asked.terms.time_limit, started).await
@@ -145,7 +145,8 @@ impl Client {
             if timing.is_over {
                 drop(waiting);
                 let started = pacing.limit.started();
-                return Box::pin(self.time_out(params, failure, started, timing.latest)).await;
+                return Box::pin(self.last_try_or_error(params, failure, started, timing.latest))
+                    .await;
             }
             let poll_at = timing.at(timing.poll, clock.now());
             if let Some(error) = self.non_lock_key(params, &mut failure, poll_at).await {
@@ -202,7 +203,7 @@ impl Client {
     /// Waits until the caller's limit is over (`end`), and returns the error of the call that began
     /// at `started`. If the lock was denied although no client holds it, others ask for it at the
     /// same moment: then it is decided first who gets it.
-    async fn time_out(
+    async fn last_try_or_error(
         self: &Arc<Self>,
         params: &LockParams,
         mut failure: AcquireFailure,

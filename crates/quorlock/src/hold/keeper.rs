@@ -77,8 +77,8 @@ impl Keeper {
         Registration::of(held, self.schedule())
     }
 
-    /// The callback for when a node may have lost its keys. It extends every lease at once, which
-    /// repairs the node, or finds out that too many nodes have lost the lease.
+    /// The callback for when a node may have lost its keys. Every lease that the keeper extends is
+    /// due at once: that repairs the node, or finds out that too many nodes have lost the lease.
     pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::clone(&self.schedules));
         move || {
@@ -494,6 +494,7 @@ impl Schedule {
                 Some(extend_at) => *extend_at = now.min(*extend_at),
                 None => entry.then_extend_at = Some(now),
             }
+            // The old moment stands in for the notice of loss, which is never earlier.
             leases.insert(entry, moment);
         }
         drop(leases);
@@ -548,7 +549,7 @@ impl Leases {
         let mut due = Vec::new();
         for ((moment, _), entry) in &self.by_position {
             let can_join_batch = || !due.is_empty() && entry.is_nearly_due(now);
-            if due.len() == MOST_AT_ONCE || *moment > now && !can_join_batch() {
+            if due.len() == MOST_AT_ONCE || (*moment > now && !can_join_batch()) {
                 break;
             }
             due.push(Arc::clone(&entry.held));

@@ -77,7 +77,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Ends the quarantine of a brand-new node at once. The node has to be connected.
     fn bootstrap(&self, _mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
-        Box::pin(std::future::ready(Ok(Acted::Before)))
+        Box::pin(std::future::ready(Ok(Acted::Unchanged)))
     }
 
     /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node
@@ -146,7 +146,7 @@ pub(crate) enum Found {
 
 impl Found {
     /// Whether readers share the key.
-    pub(crate) fn is_read(&self) -> bool {
+    pub(crate) fn has_readers(&self) -> bool {
         matches!(self, Self::Held { by, .. } if by.are_readers())
     }
 
@@ -184,7 +184,7 @@ pub(crate) enum Acted {
     /// The change was made, or would be.
     Done,
     /// Nothing was to be changed.
-    Before,
+    Unchanged,
 }
 
 /// When the waiting task is woken.
@@ -230,9 +230,9 @@ struct InboxState {
     outstanding: usize,
     /// Decides when the waiting task is woken; `None` where every reply wakes it.
     ///
-    /// This is no second count of the votes. The verdict is the task's, by a `Ballot`: a success
-    /// here can be a failure there, for a wrong clock or a low fence counter. To count without
-    /// verdicts would wake the task for replies that cannot decide.
+    /// It decides nothing else. The verdict is the task's, by a `Ballot`: a success here can be a
+    /// failure there, for a wrong clock or a low fence counter. Without it, the task would be woken
+    /// for replies that cannot decide.
     tally: Option<Tally>,
     waiter: Option<Waker>,
     recipient: Recipient,

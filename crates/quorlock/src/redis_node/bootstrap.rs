@@ -39,11 +39,11 @@ pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Fail
             Link::Idle | Link::Connecting => return Err(NodeErrorKind::Down.into()),
         }
     };
-    let Some(checker) = &node.checker else { return Ok(Acted::Before) };
+    let Some(checker) = &node.checker else { return Ok(Acted::Unchanged) };
     let acted = async {
-        if checker.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Before {
+        if checker.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Unchanged {
             check_now(node, None).await;
-            return Ok(Acted::Before);
+            return Ok(Acted::Unchanged);
         }
         if has_forgotten {
             return Err(in_use(FORGOT));
@@ -93,7 +93,7 @@ impl Checker {
         let Value::Array(parts) = &answer else { return Err(NodeErrorKind::Unclear.into()) };
         match parts.first().and_then(text).as_deref() {
             Some("new") => Ok(Acted::Done),
-            Some("known") => Ok(Acted::Before),
+            Some("known") => Ok(Acted::Unchanged),
             Some("forgot") => Err(in_use(FORGOT)),
             Some("used") => Err(in_use(match parts.get(1) {
                 Some(Value::Int(keys)) => format!("{keys} keys with an expiry"),

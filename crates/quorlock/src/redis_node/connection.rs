@@ -122,7 +122,7 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     let mut ends = FuturesUnordered::<BoxFuture<'_, Option<NodeErrorKind>>>::new();
     ends.push(Box::pin(silent(node, &pipeline).map(|()| Some(NodeErrorKind::NoAnswer))));
     ends.push(Box::pin(keep_checked(node).map(Some)));
-    ends.push(Box::pin(node.resend_refused().map(|never| match never {})));
+    ends.push(Box::pin(node.resend_due().map(|never| match never {})));
     ends.push(Box::pin(unwanted.map(|()| None)));
     let why = tokio::select! {
         biased;

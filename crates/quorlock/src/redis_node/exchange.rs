@@ -6,7 +6,8 @@
 //!    reply to the caller. If the server did not know the command or script, the request is
 //!    submitted again in its next [`Form`].
 //! 3. A release also stands in the outbox (`outbox.rs`), under a number, until the node has confirmed it.
-//!    [`NodeCore::follow_up`] removes it there, or plans to send it again.
+//!    [`NodeCore::follow_up`] removes it there, or plans to send it again. The record of a success
+//!    goes the same way, and counts as a release here.
 //!
 //! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
 //! `redis_node/mod.rs`.
@@ -160,35 +161,30 @@ impl NodeCore {
     ) -> ReleaseState {
         let session = link.session(origin).map(|session| &*session);
         let overlap_end = session.and_then(|session| session.overlap_end(release));
-        let (state, now, delay) = match (reply, overlap_end) {
-            (Reply::Released { .. } | Reply::Occupied { .. } | Reply::Granted, None) => {
-                return outbox.confirm(number);
-            }
-            // Until `end`, an acquire may still arrive on an older connection.
-            (Reply::Released { .. } | Reply::Occupied { .. }, Some(end)) => {
-                let now = self.clock.now();
-                if now >= end {
-                    return outbox.confirm(number);
-                }
-                (outbox.renew(number, now), now, release.ttl.saturating_add(SLACK))
-            }
+        let is_done =
+            matches!(reply, Reply::Released { .. } | Reply::Occupied { .. } | Reply::Granted);
+        if is_done && overlap_end.is_none_or(|end| self.clock.now() >= end) {
+            return outbox.confirm(number);
+        }
+        let now = self.clock.now();
+        let (next, delay) = if is_done {
+            // A late acquire on an older connection may set the keys again: release them once more.
+            (outbox.renew(number, now), release.ttl.saturating_add(SLACK))
+        } else if matches!(reply, Reply::Failed(failure) if failure.is_server_reply()) {
             // The server has refused it, for example while it loads its data.
-            (Reply::Failed(failure), _) if failure.is_server_reply() => {
-                let now = self.clock.now();
-                let delay = jittered(RESEND[0], RESEND[1], &self.entropy);
-                let last = overlap_end.unwrap_or(now).max(now);
-                (outbox.refuse(number, last, now), now, delay)
-            }
+            let last = overlap_end.unwrap_or(now).max(now);
+            (outbox.refuse(number, last, now), jittered(RESEND[0], RESEND[1], &self.entropy))
+        } else {
             // The connection has ended.
-            _ => return ReleaseState::Pending,
+            return ReleaseState::Pending;
         };
-        if state == ReleaseState::Pending
+        if next == ReleaseState::Pending
             && session.is_some()
             && outbox.resend_at(saturating_add(now, delay), number)
         {
             self.earlier_resend.notify_one();
         }
-        state
+        next
     }
 
     /// Gives the reply to the caller, or sends the request once more in its next form.
@@ -206,7 +202,7 @@ impl NodeCore {
     }
 
     /// Sends releases again on the connection that is up, each at its time.
-    pub(crate) async fn resend_refused(&self) -> Infallible {
+    pub(crate) async fn resend_due(&self) -> Infallible {
         loop {
             let next = lock(&self.state).outbox.next_resend();
             tokio::select! {
@@ -233,8 +229,8 @@ impl NodeState {
             return;
         }
         if let Reply::Failed(failure) = reply {
-            // A refusal is waited for if the node has accepted a request before. Not so a fence
-            // counter that another program has written: that stays.
+            // If the node has accepted a request before, the failure is marked as passing, so that
+            // calls wait for its end. A fence counter that another program has written stays.
             if !is_for_counter(failure) {
                 *failure = self.accepted.judge(Step::Request, failure.clone());
             }

@@ -1,4 +1,5 @@
-//! Releases that a node has not confirmed yet, and when the connection that is up sends them again.
+//! Releases that a node has not confirmed yet, and when each is sent again: `exchange.rs` does that
+//! on the connection that is up, and a new connection begins with all of them.
 //!
 //! A release stays here until the node has confirmed it, not only until its keys must have expired:
 //! a command that waits in the buffers of a frozen node sets its key when the node runs again, for

@@ -118,7 +118,7 @@ impl Findings {
         if joined.is_expiring() {
             self.claim = Some(Claim::Unused(joined.record.clone()));
         }
-        if joined.has_set_start {
+        if joined.start != Start::Unchanged {
             self.written = Some(joined.record.clone());
         }
         self.has_forgotten |= joined.has_forgotten;
@@ -150,6 +150,8 @@ impl Checker {
 
     /// Runs the script, and again with a [`Claim`] if this client has one on the record that it
     /// found. Also returns whether tracking began too late for that record ([`Tracking::Late`]).
+    ///
+    /// The loop ends: other clients are counted only once, and an outdated record is written anew.
     async fn check_once(
         &self,
         connection: &Connection,
@@ -337,17 +339,25 @@ struct Joined {
     /// Whether the server's memory is limited.
     has_maxmemory: bool,
     record: String,
-    /// For how long the node has known every lock, or if the record expires, how long until it is
-    /// replaced.
+    /// If the record is accepted: for how long the node has known every lock. If it is expiring:
+    /// how long until it is replaced.
     span: Duration,
     /// How long the server process has run.
     uptime: Duration,
-    /// Whether this client has written from when the quarantine is counted.
-    has_set_start: bool,
-    /// Why the quarantine cannot be counted from the start of the process.
-    why_not_from_start: Option<String>,
+    start: Start,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
+}
+
+/// From when a run of the script has the quarantine counted.
+#[derive(PartialEq, Eq)]
+enum Start {
+    /// From the moment in the record that it found.
+    Unchanged,
+    /// From the start of the server process.
+    OfProcess,
+    /// From the first client, for this reason.
+    FirstClient(String),
 }
 
 impl Joined {
@@ -361,8 +371,11 @@ impl Joined {
         };
         let text = |value| text(value).ok_or_else(unclear);
         let from = text(from)?;
-        let has_forgotten = from.starts_with(FORGOT);
-        let from = from.strip_prefix(FORGOT).unwrap_or(&from);
+        let start = match from.strip_prefix(FORGOT).unwrap_or(&from) {
+            "known" | "" => Start::Unchanged,
+            "start" => Start::OfProcess,
+            why => Start::FirstClient(why.to_owned()),
+        };
         Ok(Self {
             state: text(state)?,
             run_id: text(run_id)?,
@@ -373,9 +386,8 @@ impl Joined {
             record: text(record)?,
             span: Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?),
             uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
-            has_set_start: !["known", ""].contains(&from),
-            why_not_from_start: (!["start", "known", ""].contains(&from)).then(|| from.to_owned()),
-            has_forgotten,
+            start,
+            has_forgotten: from.starts_with(FORGOT),
         })
     }
 
@@ -392,7 +404,7 @@ impl Joined {
 
     /// Why the node is in quarantine, for errors.
     fn quarantine_reason(&self, max_ttl: Duration) -> String {
-        match &self.why_not_from_start {
+        match &self.start {
             // The uptime is in whole seconds, and a quarantine from the start has two of them as a
             // margin.
             _ if self.uptime < max_ttl && self.uptime < self.span + Duration::from_secs(5) => {
@@ -404,8 +416,8 @@ impl Joined {
                     "its server started {uptime} s ago, and its first client came {client} s ago"
                 )
             }
-            Some(why) => format!("counted from its first client, since {why}"),
-            None => "counted from its first client".to_owned(),
+            Start::FirstClient(why) => format!("counted from its first client, since {why}"),
+            _ => "counted from its first client".to_owned(),
         }
     }
 
@@ -457,10 +469,10 @@ pub(crate) struct LastServer {
 }
 
 impl LastServer {
-    /// Whether this server was the node after another one, with `record`, had been it: that one may
-    /// then not know every lock.
+    /// Whether this server (B) was the node after the one that answers now (A) had written its
+    /// `record`. Then A may not know every lock.
     ///
-    /// `known_for`: for how long it has known every lock by its record, as it said before `now`.
+    /// `known_for`: for how long A has known every lock by that record, as A said before `now`.
     pub(crate) fn came_after(
         &self,
         record: &str,
@@ -468,13 +480,12 @@ impl LastServer {
         now: Instant,
         durability: Durability,
     ) -> bool {
-        let (Some((own, own_since)), Some((other, since))) = (parts(&self.record), parts(record))
-        else {
+        let (Some((b, b_since)), Some((a, a_since))) = (parts(&self.record), parts(record)) else {
             return false;
         };
         // A restart with all data changes the process in the record, but not the moment.
-        let has_restarted = durability == Durability::AllOrNothing && own_since == since;
-        run_id(own) != run_id(other)
+        let has_restarted = durability == Durability::AllOrNothing && b_since == a_since;
+        run_id(b) != run_id(a)
             && !has_restarted
             && known_for > now.saturating_duration_since(self.asked)
     }

@@ -1,7 +1,8 @@
-//! The keys that waiting calls set on the nodes, bars and places in a queue, and their releases.
+//! The keys that waiting calls have set on the nodes, each with the request that releases it.
 //!
-//! A call releases its own when it ends. `close` releases those of all calls, since the process may
-//! end before they are polled again.
+//! Such a mark is a place in a queue, or the bar by which a writer keeps new readers out. A call
+//! releases its own when it ends. `close` releases those of all calls, since the process may end
+//! before they are polled again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

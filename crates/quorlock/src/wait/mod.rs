@@ -4,17 +4,29 @@
 //! [`Waiter::wait`] has three stages, so that a release causes few requests however many calls
 //! wait:
 //!
-//! 1. Wait to be the first call of this handle (`queue.rs`).
-//! 2. Wait for this handle to be one of the first two in the queue that a node keeps (`ticket.rs`).
+//! 1. Wait to be the first call of this handle (`handle_queue.rs`).
+//! 2. Wait for this handle to be one of the first two in the queue that a node keeps
+//!    (`node_queue.rs`).
 //! 3. Watch the keys on one node, and back off while it is the turn of other handles ([`Phase`]).
 //!
-//! Each stage also ends when a request is due in any case (`timing.rs`), since notifications can
-//! get lost and those ahead can be stuck.
+//! A handle takes its place on the node only in stage 3, once it has seen another one hold the
+//! lock. So the first pass skips stage 2, and the stages begin again if the place is far back.
+//!
+//! Each stage also ends when a request is due in any case, since notifications can get lost and
+//! those ahead can be stuck. [`Timing`] has these pauses:
+//!
+//! | pause | for a call that |
+//! |---|---|
+//! | `poll` | no node can notify |
+//! | `poll_anyway` | a node has promised to notify |
+//! | `poll_behind` | stands behind others of its handle, once for each |
+//!
+//! All of them end at `latest`, which leaves time for one request before the limit of the caller.
 
+pub(crate) mod handle_queue;
 pub(crate) mod marks;
-pub(crate) mod queue;
+pub(crate) mod node_queue;
 pub(crate) mod readers;
-pub(crate) mod ticket;
 pub(crate) mod timing;
 
 use std::future::pending;
@@ -24,10 +36,10 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use uuid::Uuid;
 
+use self::handle_queue::{LastDeparture, Place, Rank};
 use self::marks::Marks;
-use self::queue::{LastDeparture, Place, Rank};
+use self::node_queue::Ticket;
 use self::readers::{Bar, listen};
-use self::ticket::Ticket;
 use self::timing::{Contention, Notified, Timing};
 use crate::quorum::Nodes;
 use crate::quorum::node::{Found, HolderId, Listening};
@@ -62,16 +74,16 @@ enum Interrupt {
 /// What the first call of a handle does in stage 3.
 enum Phase {
     /// Leaves the lock to other handles for this long, and then reads the keys.
-    BackingOff(Duration, Since),
+    BackingOff(Duration, After),
     /// Reads the keys on one node, and waits for a change there if another client holds the lock.
-    Watching(Since),
+    Watching(After),
     /// Sends the request, since the lock is free or may be.
     Asking,
 }
 
 /// What came before the keys are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Since {
+enum After {
     Nothing,
     BackOff,
     /// A notification, or the expiry of the lock.
@@ -170,24 +182,24 @@ impl<'a> Waiter<'a> {
     /// Stage 3: waits until the lock may be free for this handle.
     async fn wait_until_free(&mut self, timing: &Timing) -> Result<(), Interrupt> {
         let now = self.now();
-        let [poll, due] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
+        let [poll_at, due] = [timing.poll, timing.poll_anyway].map(|pause| timing.at(pause, now));
         let back_off = self.place.contention(|contention| contention.back_off(now, timing.slot));
         let mut phase = if back_off.is_zero() {
-            Phase::Watching(Since::Nothing)
+            Phase::Watching(After::Nothing)
         } else {
             self.join_node_queue(timing);
-            Phase::BackingOff(back_off, Since::BackOff)
+            Phase::BackingOff(back_off, After::BackOff)
         };
         loop {
             phase = match phase {
-                Phase::BackingOff(Duration::ZERO, since) => Phase::Watching(since),
-                Phase::BackingOff(pause, since) => {
+                Phase::BackingOff(Duration::ZERO, after) => Phase::Watching(after),
+                Phase::BackingOff(pause, after) => {
                     let end = saturating_add(self.now(), pause).min(due);
                     self.wait_at_front(pending(), end, timing).await?;
                     self.stop_if_due(due)?;
-                    Phase::Watching(since)
+                    Phase::Watching(after)
                 }
-                Phase::Watching(since) => self.watch(since, poll, due, timing).await?,
+                Phase::Watching(after) => self.watch(after, poll_at, due, timing).await?,
                 Phase::Asking => break,
             }
         }
@@ -196,30 +208,30 @@ impl<'a> Waiter<'a> {
     }
 
     /// Reads the keys, and waits for a change if the lock is held, until `due` at most. Where no
-    /// node notifies of changes, it sleeps until `poll`.
+    /// node notifies of changes, it sleeps until `poll_at`.
     async fn watch(
         &mut self,
-        since: Since,
-        poll: Instant,
+        after: After,
+        poll_at: Instant,
         due: Instant,
         timing: &Timing,
     ) -> Result<Phase, Interrupt> {
         let Some((found, changed)) = self.read_keys(due, timing.slot).await else {
-            self.sleep_until(poll).await;
+            self.sleep_until(poll_at).await;
             return Err(Interrupt::Due);
         };
-        let Found::Held { by, left } = found else { return Ok(self.after_free(since, timing)) };
+        let Found::Held { by, left } = found else { return Ok(self.after_free(after, timing)) };
         if left.is_none() && timing.is_untried {
             // A key of another program, perhaps: a request finds out.
             return Err(Interrupt::Due);
         }
         let has_readers = by.are_readers();
-        self.note_holder(by, since, timing);
+        self.note_holder(by, after, timing);
         let expiry = left.map_or(due, |left| saturating_add(self.now(), left));
         self.wait_at_front(changed, expiry.min(due), timing).await?;
         self.stop_if_due(due)?;
         // Every extend of a reader is a change: the lock is asked for only when the key is gone.
-        Ok(if has_readers { Phase::Watching(Since::Change) } else { self.after_change(timing) })
+        Ok(if has_readers { Phase::Watching(After::Change) } else { self.after_change(timing) })
     }
 
     /// Takes a place among the handles that wait.
@@ -279,17 +291,17 @@ impl<'a> Waiter<'a> {
     }
 
     /// The lock is free: asks for it, unless a back-off has to come first.
-    fn after_free(&self, since: Since, timing: &Timing) -> Phase {
-        let back_off = self.back_off(timing);
-        if since == Since::Nothing && !back_off.is_zero() {
-            return Phase::BackingOff(back_off, Since::BackOff);
+    fn after_free(&self, after: After, timing: &Timing) -> Phase {
+        let back_off = self.note_free_and_back_off(timing);
+        if after == After::Nothing && !back_off.is_zero() {
+            return Phase::BackingOff(back_off, After::BackOff);
         }
         Phase::Asking
     }
 
     /// The keys have changed: asks at once, or backs off and reads them again.
     fn after_change(&self, timing: &Timing) -> Phase {
-        let mut back_off = self.back_off(timing);
+        let mut back_off = self.note_free_and_back_off(timing);
         if self.choice.is_empty() && self.terms.keys.as_slice().len() > 1 {
             // Its keys are deleted one after the other, on each node.
             back_off = back_off.max(timing.slot);
@@ -301,11 +313,11 @@ impl<'a> Waiter<'a> {
         if back_off.is_zero() && can_skip_read {
             return Phase::Asking;
         }
-        Phase::BackingOff(back_off, Since::Change)
+        Phase::BackingOff(back_off, After::Change)
     }
 
-    /// How long to leave a lock that is free, or may be, to other handles.
-    fn back_off(&self, timing: &Timing) -> Duration {
+    /// Notes that the lock is free, or may be, and returns how long to leave it to other handles.
+    fn note_free_and_back_off(&self, timing: &Timing) -> Duration {
         self.place.contention(|contention| {
             contention.note_free(self.entropy.unit());
             contention.back_off(self.now(), timing.slot)
@@ -313,7 +325,7 @@ impl<'a> Waiter<'a> {
     }
 
     /// Another client, or another task of this one, holds the lock.
-    fn note_holder(&mut self, by: HolderId, since: Since, timing: &Timing) {
+    fn note_holder(&mut self, by: HolderId, after: After, timing: &Timing) {
         let own = HolderId::of_value(self.client.hyphenated().to_string().as_bytes());
         let rival = (by != own).then_some(by.clone());
         if rival.is_some() {
@@ -325,7 +337,7 @@ impl<'a> Waiter<'a> {
         if by.are_readers() {
             return self.bar.hold_back(self.terms);
         }
-        let notified = if since == Since::Change { Notified::Yes } else { Notified::NotYet };
+        let notified = if after == After::Change { Notified::Yes } else { Notified::NotYet };
         self.place.contention(|contention| contention.note_held(rival, notified));
     }
 

@@ -118,7 +118,7 @@ enum Blocker {
 /// `found` is the state of the lock keys, then that of their bars.
 fn blocker(mut found: Vec<Found>) -> Blocker {
     let bars = found.split_off(found.len() / 2);
-    match Found::longest(found.into_iter().filter(|found| !found.is_read())) {
+    match Found::longest(found.into_iter().filter(|found| !found.has_readers())) {
         Found::Held { left, .. } => Blocker::Holder(left),
         Found::Free if bars.iter().all(|bar| *bar == Found::Free) => Blocker::Nobody,
         Found::Free => Blocker::Writer,

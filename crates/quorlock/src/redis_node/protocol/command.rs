@@ -151,6 +151,7 @@ pub(crate) fn join(
     };
     let (mode, record) = match claim {
         None => (durable, ""),
+        // The script tells these two apart by the `max_ttl` in the record.
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
@@ -192,16 +193,16 @@ pub(crate) fn pack(
     expected: Option<&ExpectedRecord>,
     out: &mut Vec<u8>,
 ) {
-    let write = |cmd: &mut Cmd| {
+    let build = |cmd: &mut Cmd| {
         cmd.clear();
         write(cmd, request, form, expected);
         cmd.get_packed_command()
     };
     match (form, expected) {
         (Form::SetOrEvalsha, None) => {
-            out.extend_from_slice(request.packed.get_or_pack(|| with_local(&BUILDER, write)));
+            out.extend_from_slice(request.packed.get_or_pack(|| with_local(&BUILDER, build)));
         }
-        _ => out.extend_from_slice(&with_local(&BUILDER, write)),
+        _ => out.extend_from_slice(&with_local(&BUILDER, build)),
     }
     if expected.is_some_and(|record| record.info_follows) {
         out.extend_from_slice(INFO);
@@ -279,7 +280,8 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 /// | `enqueue` | | TTL, place |
 /// | `dequeue` | | place, whether those ahead lose theirs |
 ///
-/// An `expected` record adds its key to the keys, and its value to the arguments.
+/// An `expected` record adds its key to the keys, and its value to the arguments; then `behind`, if
+/// the client reads `INFO` behind the script because scripts may not.
 fn write_arguments(
     cmd: &mut Cmd,
     request: &NodeRequest,

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 
 use crate::resources::{Keys, Name};
 use crate::runtime::lock;
-use crate::wait::ticket::Ticket;
+use crate::wait::node_queue::Ticket;
 use crate::wait::timing::Contention;
 
 /// From this many queues on, those that are empty and out of date are removed.

@@ -193,7 +193,7 @@ impl Ticket {
             if !self.is_behind() || is_known {
                 return true;
             }
-            // This handle comes to the front when the second nearest leaves, or either of the last two.
+            // It comes to the front when the second nearest leaves, or either if only two are left.
             let watched = if ahead == AT_THE_FRONT { &nearest } else { &nearest[1..] };
             let watched: Vec<_> =
                 watched.iter().map(|place| self.terms.keys.place(*place)).collect();
