@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, text};
+use crate::support::{Nodes, Started, text, with_default_signals};
 
 /// The exit code of `quorlock run OPTIONS -- sh -c SCRIPT`, and all that was printed.
 fn end(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, String) {
@@ -70,7 +70,7 @@ fn a_job_that_was_told_to_end_has_not_succeeded_although_it_ends_with_zero() {
     for signal in [Signal::TERM, Signal::INT] {
         let options = format!("--once 1 told-{}", signal.as_raw());
         let script = "trap 'exit 0' TERM INT; echo begun; while :; do sleep 0.01; done";
-        let mut told = Started::new(&mut nodes.script(&options, script));
+        let mut told = Started::new(&mut with_default_signals(&nodes.script(&options, script)));
         assert_eq!(told.line(), "begun");
         told.process().signal(signal);
         assert!(!told.wait().success());

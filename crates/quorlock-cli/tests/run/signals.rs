@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::support::{DETACH, Nodes, Process, Started, until};
+use crate::support::{DETACH, Nodes, Process, Started, until, with_default_signals};
 
 /// Prints each signal that it gets, and ends at SIGUSR2. SIGINT may be ignored where these tests
 /// run in the background.
@@ -40,10 +40,7 @@ fn every_signal_that_can_be_caught_reaches_the_command() {
         numbers.join(" ")
     );
     let run = Nodes::shared().run(["every", "--", "bash", "-c", &script]);
-    // Some are ignored where these tests run in the background.
-    let mut env = Command::new("env");
-    env.arg("--default-signal").arg(run.get_program()).args(run.get_args());
-    let run = Started::new(env.env("QUORLOCK_NODES", Nodes::shared().urls()));
+    let run = Started::new(&mut with_default_signals(&run));
     assert_eq!(run.line(), "ready");
     let front = run.process().id();
     for number in numbers {

@@ -120,6 +120,16 @@ impl Nodes {
     }
 }
 
+/// The same command with no signal ignored. A shell ignores SIGINT for tests that it starts in the
+/// background, and `run` leaves that as it is.
+pub(crate) fn with_default_signals(command: &Command) -> Command {
+    let mut env = Command::new("env");
+    env.arg("--default-signal").arg(command.get_program()).args(command.get_args());
+    env.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    env.stdin(Stdio::null());
+    env
+}
+
 /// A process whose output is read line by line. It is killed if the test ends before it.
 pub(crate) struct Started {
     child: Child,
