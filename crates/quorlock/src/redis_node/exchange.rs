@@ -5,9 +5,9 @@
 //! 2. [`NodeCore::receive`] gets the answer from the task that reads the connection, and passes the
 //!    reply to the caller. If the server did not know the command or script, the request is
 //!    submitted again in its next [`Form`].
-//! 3. A release also stands in the outbox (`outbox.rs`), under a number, until the node has confirmed it.
-//!    [`NodeCore::follow_up`] removes it there, or plans to send it again. The record of a success
-//!    goes the same way, and counts as a release here.
+//! 3. A release also stands in the outbox (`outbox.rs`), under a number, until the node has
+//!    confirmed it. [`NodeCore::follow_up`] removes it there, or plans to send it again. The record
+//!    of a success goes the same way, and counts as a release here.
 //!
 //! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
 //! `redis_node/mod.rs`.

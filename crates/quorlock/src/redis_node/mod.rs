@@ -37,7 +37,13 @@ mod inquiry;
 pub(crate) mod login;
 mod outbox;
 mod pipeline;
-pub(crate) mod protocol;
+/// Requests to a server and its answers, as bytes and as types; and the addresses of servers. Pure.
+pub(crate) mod protocol {
+    pub(crate) mod address;
+    pub(crate) mod command;
+    pub(crate) mod reply;
+    pub mod scripts;
+}
 mod quarantine;
 mod tracking;
 mod transport;
