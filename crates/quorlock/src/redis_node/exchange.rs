@@ -243,7 +243,8 @@ impl NodeState {
             && self.link.session(origin).is_some()
             && let Some(server) = &mut self.last_server
         {
-            server.asked = request.asked;
+            // A request that has waited for the connection is older than the check.
+            server.asked = server.asked.max(request.asked);
         }
     }
 
