@@ -111,7 +111,8 @@ impl Client {
     }
 
     /// Whether the limit leaves time for a turn in the queue. A call with less sends its one
-    /// request at once.
+    /// request at once. Half of the time is for the turn, and half for the one request after it,
+    /// which `Pacing::plan` reserves.
     fn has_time_to_queue(&self, params: &LockParams, round_trip: Duration) -> bool {
         let reserve = self.settings.retry.delays(round_trip, &self.entropy).shortest();
         let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));

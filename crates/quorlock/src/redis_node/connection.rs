@@ -273,7 +273,7 @@ fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
         checker.servers.forget(checker.index);
     }
     let mut state = lock(&node.state);
-    let failure = state.accepted.judge(Step::Login, Failure::with_source(kind, why.reason()));
+    let failure = state.furthest_step.judge(Step::Login, Failure::with_source(kind, why.reason()));
     let old = state.replace_link(Link::Down(failure.clone()));
     let was_reconnecting = std::mem::replace(&mut state.reconnects, reconnects);
     let early_acquires = std::mem::take(&mut state.early_acquires);

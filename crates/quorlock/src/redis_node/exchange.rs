@@ -9,6 +9,9 @@
 //!    confirmed it. [`NodeCore::follow_up`] removes it there, or plans to send it again. The record
 //!    of a success goes the same way, and counts as a release here.
 //!
+//! A connection that could not be closed on the server may still deliver an acquire. For one TTL
+//! after the next one is up, the two *overlap*: then a confirmed release is sent once more, later.
+//!
 //! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
 //! `redis_node/mod.rs`.
 
@@ -229,14 +232,14 @@ impl NodeState {
             return;
         }
         if let Reply::Failed(failure) = reply {
-            // If the node has accepted a request before, the failure is marked as passing, so that
-            // calls wait for its end. A fence counter that another program has written stays.
+            // A node that has served this handle before may do so again: then the failure is marked
+            // as temporary. That for a fence counter which another program has written never is.
             if !is_for_counter(failure) {
-                *failure = self.accepted.judge(Step::Request, failure.clone());
+                *failure = self.furthest_step.judge(Step::Request, failure.clone());
             }
             return;
         }
-        self.accepted = Step::Request;
+        self.furthest_step = Step::Request;
         let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
         if request.verb == Verb::Acquire
             && is_granted

@@ -377,8 +377,8 @@ pub(crate) struct NodeState {
     /// does not count as down yet.
     pub(crate) reconnects: bool,
     pub(crate) outbox: Outbox,
-    /// The last step that the node has accepted.
-    pub(crate) accepted: Step,
+    /// How far the node has ever let this handle come: login, check, or a request for a lock.
+    pub(crate) furthest_step: Step,
     /// How many connections there have been.
     pub(crate) connections: u64,
     /// Whether a request was sent on an earlier connection.
@@ -443,10 +443,10 @@ impl NodeState {
     /// Returns whether the node may have forgotten locks since the check before.
     pub(crate) fn note_check(&mut self, check: &mut NodeCheck) -> bool {
         if let Eligibility::Refused(failure) = &mut check.eligibility {
-            *failure = self.accepted.judge(Step::Check, failure.clone());
-            self.accepted = self.accepted.max(Step::Login);
+            *failure = self.furthest_step.judge(Step::Check, failure.clone());
+            self.furthest_step = self.furthest_step.max(Step::Login);
         } else {
-            self.accepted = self.accepted.max(Step::Check);
+            self.furthest_step = self.furthest_step.max(Step::Check);
         }
         let Some(server) = &check.server else { return false };
         let before = self.last_server.replace(server.clone());

@@ -17,6 +17,14 @@
 //! and a grant counts only if none was reported before it. Where the server cannot report changes,
 //! each acquire has the node compare the record (`same_process.lua`), or the client does.
 //!
+//! Some changes of the record need what only the client knows. It passes that as a [`Claim`]:
+//!
+//! | the record | claim | effect |
+//! |---|---|---|
+//! | this client has just written it | `Own` | the quarantine counts from the start of the server |
+//! | has another `max_ttl`, and no user | `Unused` | it expires, and is then replaced |
+//! | is older than another server of this name | `Outdated` | the quarantine begins anew |
+//!
 //! # A name that changes its server
 //!
 //! The name of a node can lead from server A to B and back to A, which never stopped. The
@@ -115,7 +123,7 @@ struct Findings {
 
 impl Findings {
     fn note(&mut self, joined: &Joined) {
-        if joined.is_expiring() {
+        if joined.replaced_in.is_some() {
             self.claim = Some(Claim::Unused(joined.record.clone()));
         }
         if joined.start != Start::Unchanged {
@@ -197,10 +205,9 @@ impl Checker {
     fn is_outdated(&self, joined: &Joined, node: &NodeCore) -> bool {
         let (now, durability) = (node.clock.now(), self.assertion.durability);
         joined.is_accepted()
-            && lock(&node.state)
-                .last_server
-                .as_ref()
-                .is_some_and(|last| last.came_after(&joined.record, joined.span, now, durability))
+            && lock(&node.state).last_server.as_ref().is_some_and(|last| {
+                last.came_after(&joined.record, joined.known_for, now, durability)
+            })
     }
 
     /// Runs the script and reads the record behind it with tracking on: one round trip, if the
@@ -280,26 +287,24 @@ impl Checker {
         if !joined.run_id.is_empty() && !self.servers.claim(self.index, &joined.run_id) {
             return refused(NodeErrorKind::SameServer);
         }
+        if let Some(replaced_in) = joined.replaced_in {
+            let other = self.assertion.other_max_ttl(&joined.record).unwrap_or_default();
+            let reason = format!("its last clients had a `max_ttl` of {other} ms").into();
+            return Eligibility::Quarantined { until: saturating_add(now, replaced_in), reason };
+        }
         match joined.state.as_str() {
+            "joined" => {}
             "replica" => return refused(NodeErrorKind::Replica),
             "cluster" => return refused(NodeErrorKind::Cluster),
-            _ if joined.is_accepted() => {}
-            _ if joined.is_expiring() => {
-                let until = saturating_add(now, joined.span);
-                let other = self.assertion.other_max_ttl(&joined.record).unwrap_or_default();
-                let reason = format!("its last clients had a `max_ttl` of {other} ms").into();
-                return Eligibility::Quarantined { until, reason };
-            }
             _ => {
-                let instead = users.and_then(Others::remedy);
-                let why = self.assertion.mismatch(&joined.record, instead);
+                let why = self.assertion.mismatch(&joined.record, users.and_then(Others::remedy));
                 return because(NodeErrorKind::ConfigMismatch, why);
             }
         }
         if joined.may_evict() && self.assertion.eviction == Eviction::Refuse {
             return because(NodeErrorKind::MayEvict, joined.policy.clone());
         }
-        let left = self.assertion.max_ttl.saturating_sub(joined.span);
+        let left = self.assertion.max_ttl.saturating_sub(joined.known_for);
         if left.is_zero() {
             return Eligibility::Eligible;
         }
@@ -339,9 +344,10 @@ struct Joined {
     /// Whether the server's memory is limited.
     has_maxmemory: bool,
     record: String,
-    /// If the record is accepted: for how long the node has known every lock. If it is expiring:
-    /// how long until it is replaced.
-    span: Duration,
+    /// For how long the node has known every lock; zero unless the record is accepted.
+    known_for: Duration,
+    /// For a record with another `max_ttl` that is about to be replaced: how long that takes.
+    replaced_in: Option<Duration>,
     /// How long the server process has run.
     uptime: Duration,
     start: Start,
@@ -376,15 +382,18 @@ impl Joined {
             "start" => Start::OfProcess,
             why => Start::FirstClient(why.to_owned()),
         };
+        let state = text(state)?;
+        let span = Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?);
         Ok(Self {
-            state: text(state)?,
+            known_for: if state == "joined" { span } else { Duration::ZERO },
+            replaced_in: (state == "expiring").then_some(span),
+            state,
             run_id: text(run_id)?,
             policy: Some(text(policy)?)
                 .filter(|policy| !policy.is_empty())
                 .unwrap_or_else(|| "which `INFO` does not tell".to_owned()),
             has_maxmemory: text(memory)? != "0",
             record: text(record)?,
-            span: Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?),
             uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
             start,
             has_forgotten: from.starts_with(FORGOT),
@@ -396,22 +405,16 @@ impl Joined {
         self.state == "joined"
     }
 
-    /// Whether the record has another `max_ttl` than this client, and will be replaced after
-    /// `span`.
-    fn is_expiring(&self) -> bool {
-        self.state == "expiring"
-    }
-
     /// Why the node is in quarantine, for errors.
     fn quarantine_reason(&self, max_ttl: Duration) -> String {
         match &self.start {
             // The uptime is in whole seconds, and a quarantine from the start has two of them as a
             // margin.
-            _ if self.uptime < max_ttl && self.uptime < self.span + Duration::from_secs(5) => {
+            _ if self.uptime < max_ttl && self.uptime < self.known_for + Duration::from_secs(5) => {
                 format!("its server started {} s ago", self.uptime.as_secs())
             }
             _ if self.uptime < max_ttl => {
-                let (uptime, client) = (self.uptime.as_secs(), self.span.as_secs());
+                let (uptime, client) = (self.uptime.as_secs(), self.known_for.as_secs());
                 format!(
                     "its server started {uptime} s ago, and its first client came {client} s ago"
                 )

@@ -71,7 +71,15 @@ enum Interrupt {
     FellBehind,
 }
 
-/// What the first call of a handle does in stage 3.
+/// What the first call of a handle does in stage 3. It backs off once for each release:
+///
+/// | phase | finds | next |
+/// |---|---|---|
+/// | `BackingOff` | | `Watching` |
+/// | `Watching` | the lock free at once | `BackingOff` if need be, else `Asking` |
+/// | `Watching` | the lock free after a back-off or a change | `Asking` |
+/// | `Watching` | a holder, and then a change | `BackingOff` if need be, else `Asking` |
+/// | `Watching` | readers, and then a change | `Watching` |
 enum Phase {
     /// Leaves the lock to other handles for this long, and then reads the keys.
     BackingOff(Duration, After),
@@ -81,12 +89,14 @@ enum Phase {
     Asking,
 }
 
-/// What came before the keys are read.
+/// Why the keys are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum After {
+    /// The stage has just begun.
     Nothing,
+    /// The call has backed off, and has seen no change.
     BackOff,
-    /// A notification, or the expiry of the lock.
+    /// A node has notified of a change, or the lock has expired. A back-off may have followed.
     Change,
 }
 
@@ -306,8 +316,8 @@ impl<'a> Waiter<'a> {
             // Its keys are deleted one after the other, on each node.
             back_off = back_off.max(timing.slot);
         }
-        // After a denied request the keys are read first, and to find out which of several locks is
-        // free.
+        // A call with a choice has to read which lock is free. One whose last request has collided
+        // with others reads first as well, since that disturbs nobody.
         let can_skip_read = self.choice.is_empty()
             && !self.place.contention(|contention| contention.should_probe());
         if back_off.is_zero() && can_skip_read {

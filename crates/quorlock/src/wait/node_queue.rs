@@ -110,6 +110,7 @@ impl Ticket {
         let has_stood_still = self.sleep_until_check(poll).await;
         let (ahead_before, was_behind) = (self.ahead, self.is_behind());
         self.find_position().await;
+        // Only until the next check: a handle that overtakes is not behind.
         self.may_overtake = has_stood_still && was_behind && self.ahead >= ahead_before;
     }
 
@@ -204,6 +205,7 @@ impl Ticket {
                 self.watched = Some((nearest, changed));
                 return true;
             }
+            // One of them has left since the reply, so the position is asked for again.
         }
     }
 
