@@ -205,11 +205,7 @@ impl Client {
 
     /// Waits for `work`, unless the handle is closed first.
     pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
-        tokio::select! {
-            biased;
-            () = self.closing.closed() => Err(Error::Closed),
-            done = work => Ok(done),
-        }
+        self.closing.unless(work).await.ok_or(Error::Closed)
     }
 
     /// A place in the queue of the calls on this handle that wait for these keys.

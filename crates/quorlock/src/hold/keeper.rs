@@ -172,7 +172,7 @@ impl Registration {
             tokio::select! {
                 biased;
                 reason = life.ended() => reason,
-                () = left.closed() => LostReason::Released,
+                _ = left.unless(std::future::pending::<()>()) => LostReason::Released,
             }
         }
     }

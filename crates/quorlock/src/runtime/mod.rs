@@ -50,12 +50,17 @@ impl Closing {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// Resolves when the handle is closed.
-    pub(crate) async fn closed(&self) {
+    /// The result of `work`; `None` as soon as the handle is closed.
+    pub(crate) async fn unless<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         // Registered before the flag is read, so that no `close` falls between the two.
-        let notified = self.waiting.notified();
-        if !self.is_closed() {
-            notified.await;
+        let closed = self.waiting.notified();
+        if self.is_closed() {
+            return None;
+        }
+        tokio::select! {
+            biased;
+            () = closed => None,
+            done = work => Some(done),
         }
     }
 }

@@ -164,7 +164,7 @@ impl<'a> Waiter<'a> {
             tokio::select! {
                 biased;
                 () = self.place.moved() => {}
-                () = self.sleep_until(check_at) => {}
+                _ = self.sleep_until(check_at) => {}
             }
         }
         if self.closing.is_closed() { Err(Interrupt::Due) } else { Ok(()) }
@@ -179,10 +179,10 @@ impl<'a> Waiter<'a> {
         };
         self.place.contention(Contention::note_queued);
         while ticket.is_behind() {
+            let latest = self.closing.unless(self.nodes.clock.sleep_until(timing.latest));
             tokio::select! {
                 biased;
-                () = self.closing.closed() => return Err(Interrupt::Due),
-                () = self.nodes.clock.sleep_until(timing.latest) => return Err(Interrupt::Due),
+                _ = latest => return Err(Interrupt::Due),
                 () = ticket.moved(timing.poll_anyway) => {}
             }
         }
@@ -263,19 +263,17 @@ impl<'a> Waiter<'a> {
         end: Instant,
         timing: &Timing,
     ) -> Result<(), Interrupt> {
-        let Self { nodes, closing, ticket, .. } = self;
-        let poll = timing.poll_anyway;
+        let end = self.sleep_until(end);
         let falls_behind = async {
-            let Some(ticket) = ticket else { return pending().await };
+            let Some(ticket) = &mut self.ticket else { return pending().await };
             while !ticket.is_behind() {
-                ticket.moved(poll).await;
+                ticket.moved(timing.poll_anyway).await;
             }
         };
         tokio::select! {
             biased;
             () = change => Ok(()),
-            () = closing.closed() => Ok(()),
-            () = nodes.clock.sleep_until(end) => Ok(()),
+            _ = end => Ok(()),
             () = falls_behind => Err(Interrupt::FellBehind),
         }
     }
@@ -285,15 +283,8 @@ impl<'a> Waiter<'a> {
     }
 
     /// Sleeps until `end`, or until the handle is closed.
-    fn sleep_until(&self, end: Instant) -> impl Future<Output = ()> + use<'a> {
-        let (closing, end) = (self.closing, self.nodes.clock.sleep_until(end));
-        async move {
-            tokio::select! {
-                biased;
-                () = closing.closed() => {}
-                () = end => {}
-            }
-        }
+    fn sleep_until(&self, end: Instant) -> impl Future<Output = Option<()>> + use<'a> {
+        self.closing.unless(self.nodes.clock.sleep_until(end))
     }
 
     fn stop_if_due(&self, due: Instant) -> Result<(), Interrupt> {

@@ -97,11 +97,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn sleep_until(&self, end: Instant) {
-        tokio::select! {
-            biased;
-            () = self.closing.closed() => {}
-            () = self.nodes.clock.sleep_until(end) => {}
-        }
+        self.closing.unless(self.nodes.clock.sleep_until(end)).await;
     }
 }
 
