@@ -213,6 +213,18 @@ async fn a_downgrade_holds_where_nodes_do_not_hear_of_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g4_a_downgraded_lock_is_released_on_nodes_that_have_not_answered_the_downgrade() {
+    let (nodes, net, _) = pipes(3);
+    let writing = handle(&nodes, &net).lock("r").await.unwrap();
+    nodes.iter().for_each(EmbeddedNode::pause);
+    drop(writing.downgrade().await.unwrap());
+    nodes.iter().for_each(EmbeddedNode::resume);
+    sleep(TTL / 4).await;
+    let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
+    assert!(keys.is_empty(), "{keys:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lost_lock_cannot_be_downgraded() {
     let (nodes, net, _) = pipes(3);
     let writing = handle(&nodes, &net).lock("r").await.unwrap();
