@@ -132,12 +132,21 @@ async fn g1_a_node_that_restarts_empty_helps_nobody_to_a_second_lock() {
 /// A power failure can cost a lock and leave the marker, if the marker is older.
 #[tokio::test(start_paused = true)]
 async fn g1_a_marker_that_survived_a_restart_proves_nothing() {
-    let (nodes, _, builder) = pipes(3);
-    let redlock = builder.build().unwrap();
-    redlock.lock("a").await.unwrap().release().await.unwrap();
-    nodes[0].crash_intact();
-    nodes[0].restart().expect("a node without a port needs none");
-    eventually("it is seen", async || quarantined(&redlock) == 1).await;
+    // A client that knew the last process notices the restart by itself. A new one cannot.
+    for is_new in [false, true] {
+        let (nodes, net, builder) = pipes(3);
+        let mut redlock = builder.build().unwrap();
+        redlock.lock("a").await.unwrap().release().await.unwrap();
+        if is_new {
+            redlock = crate::waiters::handle(&nodes, &net);
+            // Until the connections of the old one have ended.
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        nodes[0].crash_intact();
+        nodes[0].restart().expect("a node without a port needs none");
+        redlock.connect().await.unwrap();
+        eventually("it is seen", async || quarantined(&redlock) == 1).await;
+    }
 }
 
 #[tokio::test]
