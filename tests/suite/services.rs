@@ -279,7 +279,7 @@ async fn g1_where_no_script_may_ask_info_locks_are_had_and_a_restart_is_noticed(
     assert!(services.iter().all(|service| service.heard().iter().filter(about).count() >= 3));
     has_restarted.store(true, Ordering::SeqCst);
     let refused = redlock.try_lock("c").await.expect_err("what they held may be gone");
-    assert!(refused.to_string().contains("its server started 9 s ago"), "{refused}");
+    assert!(refused.to_string().contains("its server started 9 s before"), "{refused}");
     redlock.close(BOUND).await.expect("every release is confirmed");
 }
 

@@ -405,19 +405,17 @@ impl Joined {
         self.state == "joined"
     }
 
-    /// Why the node is in quarantine, for errors.
+    /// Why the node is in quarantine, for errors. They repeat it until the next check.
     fn quarantine_reason(&self, max_ttl: Duration) -> String {
         match &self.start {
             // The uptime is in whole seconds, and a quarantine from the start has two of them as a
             // margin.
             _ if self.uptime < max_ttl && self.uptime < self.known_for + Duration::from_secs(5) => {
-                format!("its server started {} s ago", self.uptime.as_secs())
+                format!("its server started {} s before it was checked", self.uptime.as_secs())
             }
             _ if self.uptime < max_ttl => {
-                let (uptime, client) = (self.uptime.as_secs(), self.known_for.as_secs());
-                format!(
-                    "its server started {uptime} s ago, and its first client came {client} s ago"
-                )
+                let unused = self.uptime.saturating_sub(self.known_for).as_secs();
+                format!("its server started {unused} s before its first client came")
             }
             Start::FirstClient(why) => format!("counted from its first client, since {why}"),
             _ => "counted from its first client".to_owned(),
