@@ -26,13 +26,15 @@ async fn serve() -> Result<(), Box<dyn Error>> {
     }
     let mut stop = signal(SignalKind::terminate())?;
     loop {
+        let mut pause = Duration::from_millis(100);
         if let Err(error) = pay_next(&redlock, &store).await {
-            eprintln!("{error}"); // a later turn tries again
+            eprintln!("{error}");
+            pause = Duration::from_secs(1); // a later turn tries again
         }
         tokio::select! {
             biased;
             _ = stop.recv() => break, // never within a payment
-            () = sleep(Duration::from_millis(100)) => {}
+            () = sleep(pause) => {}
         }
     }
     if let Err(undrained) = redlock.close(Duration::from_secs(5)).await {
