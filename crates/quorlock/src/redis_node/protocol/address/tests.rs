@@ -244,6 +244,7 @@ fn a_socket_is_refused_as_a_server_is() {
         ("unix://u:S3cret@/run/redis.sock", "`unix:///path?user=...&pass=...`"),
         ("unix:///u:S3cret@/run/redis.sock", "`unix:///path?user=...&pass=...`"),
         ("unix:///run/a.sock;rdis://:S3cret@b", "`unix:///path?user=...&pass=...`"),
+        ("unix:///run/a.sock;rdis://:S3cret?pass=x@b", "`unix:///path?user=...&pass=...`"),
         ("unix:///run/redis.sock&pass=S3cret", "behind a `?`"),
         ("unix:///run/a.sock;redis://:S3cret@b", "a second URL"),
         ("unix:///run/a.sock,/run/b.sock", "each have their own `unix://`"),

@@ -273,9 +273,10 @@ fn check(path: &str) -> Result<(), &'static str> {
     })
 }
 
-/// Whether a path contains `user:secret@`. An `@` alone is usual: `/run/redis@6379.sock`.
+/// Whether a path contains `user:secret@`, or a URL whose `@` may be behind a `?` in its password.
+/// An `@` alone is usual: `/run/redis@6379.sock`.
 fn is_login(path: &str) -> bool {
-    path.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))
+    path.contains("://") || path.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))
 }
 
 /// Refuses a path at which no socket can be.
