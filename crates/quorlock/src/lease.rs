@@ -57,6 +57,13 @@ impl Lease {
     pub fn valid_until(&self) -> SystemTime {
         self.until
     }
+
+    /// Caps what is left of the lease's `hold_at_least` time at `limit`. This is for the `quorlock`
+    /// command and is not part of the stable API.
+    #[doc(hidden)]
+    pub fn cap_hold_at_least(self, limit: Duration) -> Self {
+        Self { free_in: self.free_in.map(|left| left.min(limit)), free_at: None, ..self }
+    }
 }
 
 impl fmt::Debug for Lease {

@@ -10,12 +10,13 @@ use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, getpgrp, kill_process};
+use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process};
 use rustix::termios::{OptionalActions, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::Code;
+use crate::nodes::LAST_RELEASES;
 use crate::print::{format, say};
 use crate::run::course::{FRONT_MARGIN, stood_still, time_to_end};
 use crate::run::link::{Link, Notice, Outcome, Report, hand_over};
@@ -72,8 +73,10 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
         let (names, keeper, signals) = (args.quoted_names(), Link::new(ours)?, Signals::new()?);
         Front { names, keeper, signals, valid_until }.run(process).await
     });
+    // When PID 1 exits, the kernel kills the keeper, which may still have releases to deliver.
+    let limit = LAST_OF_KEEPER + if getpid().is_init() { LAST_RELEASES } else { Duration::ZERO };
     let begun = Instant::now();
-    while begun.elapsed() < LAST_OF_KEEPER && matches!(keeper.try_wait(), Ok(None)) {
+    while begun.elapsed() < limit && matches!(keeper.try_wait(), Ok(None)) {
         std::thread::sleep(Duration::from_micros(200));
     }
     outcome

@@ -8,9 +8,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use quorlock::Guard;
+use quorlock::{Guard, Redlock};
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::{Code, Failure, in_own_words};
@@ -59,7 +59,7 @@ fn keep(command: Vec<OsString>) -> io::Result<()> {
         let args = RunArgs { command, ..args };
         set_format(log_format);
         let listener = Listener::new(Signals::new()?, front);
-        let keeper = Keeper { args, withheld, listener, failed: None };
+        let keeper = Keeper { args, withheld, listener };
         keeper.run(&cluster, stdin, valid_until).await
     });
     // A name server that does not answer must not delay the end.
@@ -71,8 +71,6 @@ struct Keeper {
     args: RunArgs,
     withheld: Withheld,
     listener: Listener,
-    /// The lock of a command that has failed, with the time until when it is kept.
-    failed: Option<(Guard, Instant)>,
 }
 
 impl Keeper {
@@ -110,7 +108,7 @@ impl Keeper {
                 outcome
             }
             (lock, children) = async { tokio::join!(acquired, prepared) } => match lock {
-                Ok(lock) => self.run_under(lock, children, stdin).await,
+                Ok(lock) => self.run_under(&redlock, lock, children, stdin).await,
                 // Without a message, which `cron` would send by mail.
                 Err(failure) if failure.is(Code::Held) => Outcome::Exit(self.args.busy_code),
                 Err(failure) => refused(failure),
@@ -120,10 +118,6 @@ impl Keeper {
         self.listener.report(Report::Done(outcome));
         // The front ends now. The slowest nodes may not have the release yet.
         close_errors()?;
-        if let Some((guard, until)) = self.failed {
-            sleep_until(until).await;
-            let _ = guard.release_now().await;
-        }
         let _ = redlock.close(LAST_RELEASES).await;
         Ok(())
     }
@@ -131,6 +125,7 @@ impl Keeper {
     /// Runs the command, and releases the lock.
     async fn run_under(
         &mut self,
+        redlock: &Redlock,
         mut lock: Lock,
         children: io::Result<Children>,
         stdin: OwnedFd,
@@ -151,7 +146,7 @@ impl Keeper {
             Ok(Ok(ended @ (Ended::Exited(1..) | Ended::Killed(_))))
                 if Instant::now() < until && lock.guard.is_valid() =>
             {
-                self.failed = Some((lock.guard, until));
+                expire_at(redlock, lock.guard, until).await;
                 ended.into()
             }
             Ok(Ok(Ended::Exited(0)))
@@ -197,6 +192,18 @@ impl Keeper {
         say(format_args!(
             "{names} has succeeded for `{label}`, but too few nodes have recorded it, so it may run again: {why}"
         ));
+    }
+}
+
+/// Makes the lock expire at `until` instead of at the end of `--hold-at-least`.
+///
+/// The nodes do the waiting. This process cannot, because a container kills all of its processes
+/// when the first one exits.
+async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
+    // A lock that was lost in the meantime is released when its guard is dropped.
+    if let Ok(lease) = guard.into_lease() {
+        let lease = lease.cap_hold_at_least(until.saturating_duration_since(Instant::now()));
+        let _ = redlock.give_back(&lease).await;
     }
 }
 

@@ -9,6 +9,7 @@ mod exit_codes;
 mod inherited;
 mod loss;
 mod messages;
+mod namespaces;
 mod once;
 mod schedules;
 mod screen;

@@ -254,3 +254,16 @@ pub(crate) fn in_time<T>(mut look: impl FnMut() -> Option<T>) -> Option<T> {
 pub(crate) fn text(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
 }
+
+/// Starts a command as PID 1 of a new PID namespace, like a container runtime.
+pub(crate) const AS_PID_1: &str = "unshare --pid --kill-child --mount-proc";
+
+/// Returns whether a shell command that needs root or an optional tool succeeds here. If it does
+/// not, reports that the test is skipped.
+pub(crate) fn is_supported(probe: &str) -> bool {
+    let output = Command::new("sh").args(["-c", probe]).output().unwrap();
+    if !output.status.success() {
+        eprintln!("skipped: `{probe}` fails here: {}", text(&output));
+    }
+    output.status.success()
+}
