@@ -16,6 +16,8 @@ use crate::confirmed::{ConfirmArgs, force};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, on_nodes, told};
 use crate::text_file::read_from;
+#[cfg(unix)]
+use crate::unix::lock_info::{callers, check_not_nested};
 
 /// Lock names for several commands of a script
 ///
@@ -76,7 +78,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     let draft = lease.map(Draft::new).transpose()?;
     on_nodes(&cluster, async |redlock| {
         #[cfg(unix)]
-        crate::unix::lock_info::check_not_nested(redlock, &names).await?;
+        check_not_nested(redlock, &names, &callers()).await?;
         // All nodes that answer get the lock, not only the first ones: the next command may reach
         // others first.
         let begun = Instant::now();

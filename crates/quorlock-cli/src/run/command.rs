@@ -72,17 +72,17 @@ impl Children {
 
     /// Starts the command.
     pub(crate) fn start(&mut self, stdin: OwnedFd, args: &RunArgs, lock: &Lock) -> io::Result<()> {
-        let (contact, value) = lock.valid_until.command.variable();
         let variables = [
             ("QUORLOCK_NAME", Some(args.names.join(","))),
-            (contact, Some(value)),
             // Without a value, that of a lock under which this one was taken is removed.
             ("QUORLOCK_FENCING_TOKEN", lock.fencing_token.map(|token| token.to_string())),
             ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
         ];
+        let contact = lock.valid_until.command.variables().into_iter();
+        let variables = contact.map(|(name, value)| (name, Some(value))).chain(variables);
         let variables = variables.map(|(name, value)| (name.to_owned(), value));
         let front = getppid().map_or(0, Pid::as_raw_pid);
-        let told: Told = (variables.into(), front, format());
+        let told: Told = (variables.collect(), front, format());
         #[cfg(not(linux))]
         self.terminal.begin();
         hand_over(&mut self.socket, [stdin.as_fd()], &told)

@@ -21,7 +21,7 @@ use crate::print::{format, say};
 use crate::run::course::{FRONT_MARGIN, stood_still, time_to_end};
 use crate::run::link::{Link, Notice, Outcome, Report, hand_over};
 use crate::run::{RunArgs, keeper};
-use crate::unix::lock_info::ValidUntil;
+use crate::unix::lock_info::{ValidUntil, callers};
 use crate::unix::signals::{self, boot_time};
 use crate::unix::system::{Alarm, Signals, Tree, another};
 use crate::unix::{close_pipes, prepare, reap_all, set_variables};
@@ -56,6 +56,8 @@ pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> Exi
 }
 
 fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<Outcome> {
+    // The keeper cannot look these up itself, because `/proc` may hide this process from it.
+    let callers = callers();
     signals::block()?;
     let valid_until = ValidUntil::new()?;
     let (mut ours, theirs) = UnixStream::pair()?;
@@ -64,7 +66,7 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     let mut keeper = command.args(&args.command).stdin(OwnedFd::from(theirs)).spawn()?;
     // It holds a copy of their end, and with it the keeper's death would go unnoticed.
     drop(command);
-    let (stdin, settings) = (io::stdin(), (cluster, args, format(), withheld));
+    let (stdin, settings) = (io::stdin(), (cluster, args, format(), callers, withheld));
     hand_over(&mut ours, [stdin.as_fd(), valid_until.file().as_fd()], &settings)?;
     let runtime = prepare()?;
     close_pipes()?;

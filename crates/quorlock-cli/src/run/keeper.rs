@@ -55,11 +55,13 @@ fn keep(command: Vec<OsString>) -> io::Result<()> {
     let done = runtime.block_on(async {
         let mut front = Link::new(front)?;
         let settings = front.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let (cluster, args, log_format, withheld): (_, RunArgs, _, _) = settings;
+        let (cluster, args, log_format, callers, withheld): (_, RunArgs, _, _, _) = settings;
         let args = RunArgs { command, ..args };
         set_format(log_format);
+        #[cfg(linux)]
+        valid_until.command.warning().into_iter().for_each(say);
         let listener = Listener::new(Signals::new()?, front);
-        let keeper = Keeper { args, withheld, listener };
+        let keeper = Keeper { args, callers, withheld, listener };
         keeper.run(&cluster, stdin, valid_until).await
     });
     // A name server that does not answer must not delay the end.
@@ -69,6 +71,8 @@ fn keep(command: Vec<OsString>) -> io::Result<()> {
 
 struct Keeper {
     args: RunArgs,
+    /// The client id of every `quorlock run` that this one runs under.
+    callers: Vec<String>,
     withheld: Withheld,
     listener: Listener,
 }
@@ -89,14 +93,14 @@ impl Keeper {
             }
         };
         // Without it, the command only knows less about its lock.
-        let _ = answer(&valid_until.command, &redlock, &self.withheld);
+        let _ = answer(&valid_until.command, &redlock, &self.callers, &self.withheld);
         let prepared = async {
             // The nodes are connected meanwhile.
             yield_now().await;
             Children::prepare(&self.args.command)
         };
         let acquired = async {
-            check_not_nested(&redlock, &self.args.locks().concat()).await?;
+            check_not_nested(&redlock, &self.args.locks().concat(), &self.callers).await?;
             let lock = Lock::acquire(&redlock, &self.args, news, valid_until);
             told(&redlock, &self.args.names, lock).await
         };

@@ -6,6 +6,7 @@
 //! A `quorlock` below the command asks the keeper which client holds the lock, and for the settings
 //! with a password, which the command does not inherit.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;
@@ -27,6 +28,10 @@ const LIMIT: Duration = Duration::from_secs(1);
 struct Answer {
     /// The id of the client that holds the lock.
     client: String,
+    /// The ids of the clients that this keeper itself runs under. A process that cannot see the
+    /// keeper in `/proc` cannot find the keeper's ancestors either.
+    #[serde(default)]
+    callers: Vec<String>,
     /// Without passwords for other users.
     withheld: Withheld,
 }
@@ -36,21 +41,30 @@ pub(crate) fn withheld() -> Option<Withheld> {
     answers().next().map(|answer| answer.withheld)
 }
 
-/// Makes sure that none of these names is locked by a `quorlock run` that this process runs under:
-/// its lock ends after this process, which would wait for it.
+/// Returns the client id of every `quorlock run` that this process runs under.
+pub(crate) fn callers() -> Vec<String> {
+    let ids = answers().flat_map(|answer| answer.callers.into_iter().chain([answer.client]));
+    ids.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// Checks that none of `names` is locked by one of the [`callers`]. A caller releases its lock only
+/// after this process has exited, so waiting for that lock would deadlock.
 ///
 /// # Errors
 ///
-/// One is.
-pub(crate) async fn check_not_nested(redlock: &Redlock, names: &[String]) -> Result<(), Failure> {
-    let clients: Vec<_> = answers().map(|answer| answer.client).collect();
-    if clients.is_empty() {
+/// A caller holds one of the names.
+pub(crate) async fn check_not_nested(
+    redlock: &Redlock,
+    names: &[String],
+    callers: &[String],
+) -> Result<(), Failure> {
+    if callers.is_empty() {
         return Ok(());
     }
     // Without a quorum, there is no lock to wait for.
     let Ok(holders) = redlock.holders(names.to_vec()).await else { return Ok(()) };
     let is_above =
-        |holder: &&Holder| holder.client.as_ref().is_some_and(|client| clients.contains(client));
+        |holder: &&Holder| holder.client.as_ref().is_some_and(|client| callers.contains(client));
     let Some(holder) = holders.by_quorum.iter().chain(&holders.by_fewer).find(is_above) else {
         return Ok(());
     };
@@ -59,11 +73,18 @@ pub(crate) async fn check_not_nested(redlock: &Redlock, names: &[String]) -> Res
 }
 
 /// Answers the processes below this one as long as it lives. Needs a runtime.
-pub(crate) fn answer(contact: &Contact, redlock: &Redlock, withheld: &Withheld) -> io::Result<()> {
+pub(crate) fn answer(
+    contact: &Contact,
+    redlock: &Redlock,
+    callers: &[String],
+    withheld: &Withheld,
+) -> io::Result<()> {
     let listener = contact.listen()?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let answer = |withheld| serde_json::to_string(&Answer { client: redlock.id(), withheld });
+    let answer = |withheld| {
+        serde_json::to_string(&Answer { client: redlock.id(), callers: callers.to_vec(), withheld })
+    };
     let (all, for_others) = (answer(withheld.clone())?, answer(withheld.clone().without_logins())?);
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -164,7 +185,7 @@ mod tests {
         let published = Published::new(file).unwrap();
         for ms in [123_456_789_012, 1_500, 0] {
             published.write(Duration::from_millis(ms)).unwrap();
-            let command = ValidUntil(File::open(published.command.variable().1).unwrap());
+            let command = ValidUntil(File::open(&published.command.variables()[0].1).unwrap());
             assert_eq!(command.read(), front.read());
             assert_eq!(front.read(), Some(Duration::from_millis(ms)));
         }

@@ -23,6 +23,9 @@ pub(crate) use self::linux as system;
 #[cfg(not(linux))]
 pub(crate) use self::posix as system;
 
+/// The environment variable through which a nested `quorlock` finds the keepers above it.
+const KEEPERS: &str = "QUORLOCK_KEEPERS";
+
 /// Sets environment variables of a process, or removes those without a value.
 pub(crate) fn set_variables<'a>(
     command: &mut Command,

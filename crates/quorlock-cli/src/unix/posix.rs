@@ -26,10 +26,9 @@ pub(crate) use tempfile::tempfile as unnamed_file;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
+use crate::unix::KEEPERS;
 use crate::unix::signals::{DEATH, Received, boot_time};
 
-/// Lists the sockets of the keepers above a process, as `PATH` lists folders.
-const KEEPERS: &str = "QUORLOCK_KEEPERS";
 /// How long after a suspended machine has woken up an alarm may ring.
 const WAKING: Duration = Duration::from_millis(100);
 /// What terminals and shells send to all processes of a job.
@@ -174,10 +173,11 @@ impl Contact {
         tempfile::Builder::new().prefix("quorlock").permissions(private).tempdir().map(Self)
     }
 
-    /// The name and the value of an environment variable for the command.
-    pub(crate) fn variable(&self) -> (&'static str, String) {
+    /// Returns the environment variables for the command: the sockets of all keepers above it, in
+    /// the format of `PATH`.
+    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let sockets = env::join_paths([self.socket()].into_iter().chain(sockets_above()));
-        (KEEPERS, sockets.unwrap_or_default().display().to_string())
+        vec![(KEEPERS, sockets.unwrap_or_default().display().to_string())]
     }
 
     /// Does nothing: a script has no clock here with which to compare the end of the lock.

@@ -21,3 +21,57 @@ fn a_failed_job_holds_its_lock_for_three_seconds_even_if_its_container_exits() {
         assert!(start.elapsed() >= Duration::from_secs(3), "{name}: {:?}", start.elapsed());
     }
 }
+
+/// Runs a script as an unprivileged user under `quorlock run outer`, with the given `hidepid` mode.
+/// Returns its output, or `None` if this machine does not allow the setup.
+#[cfg(linux)]
+fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
+    use std::os::unix::fs::PermissionsExt;
+
+    let sandbox = format!(
+        "{AS_PID_1} sh -c 'mount -t proc -o hidepid={mode} proc /proc && \
+         exec setpriv --reuid 65534 --regid 65534 --clear-groups timeout 20 \"$@\"' sh"
+    );
+    is_supported(&format!("{sandbox} true")).then_some(())?;
+    // The user may have no access to the build directory.
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(&directory, PermissionsExt::from_mode(0o755)).unwrap();
+    let mut run = Nodes::shared().shell(&format!(
+        "install \"$QUORLOCK\" . && export QUORLOCK=\"$PWD/quorlock\" && \
+         {sandbox} \"$QUORLOCK\" run {outer} -- sh -c \"$SCRIPT\""
+    ));
+    run.current_dir(&directory).env("HOME", directory.path()).env("SCRIPT", script);
+    Some(text(&run.output().unwrap()))
+}
+
+#[test]
+#[cfg(linux)]
+fn the_deadline_is_readable_and_renewed_when_proc_hides_processes() {
+    let script = r#"
+        read first <"$QUORLOCK_VALID_UNTIL" || exit
+        until read next <"$QUORLOCK_VALID_UNTIL" && [ $next != $first ]; do sleep 0.1; done
+        read now _ </proc/uptime
+        [ ${next%.*} -ge ${now%.*} ] && echo "renewed $QUORLOCK_VALID_UNTIL""#;
+    // Older kernels accept only the numbers for `noaccess` and `invisible`.
+    for mode in ["1", "2"] {
+        let Some(output) = with_hidepid(mode, "--ttl 4s hidden-deadline", script) else { return };
+        let file = output.trim().strip_prefix("renewed ").unwrap_or_else(|| panic!("{output}"));
+        assert!(!std::path::Path::new(file).exists(), "{file} was left behind");
+    }
+}
+
+#[test]
+#[cfg(linux)]
+fn nested_runs_are_detected_when_proc_hides_processes() {
+    // A process that executes a file that it cannot read is hidden, like a setuid program.
+    let script = r#"
+        "$QUORLOCK" run hidden -- true; echo $?
+        "$QUORLOCK" hold hidden; echo $?
+        env -i "$QUORLOCK" run hidden -- true; echo $?
+        "$QUORLOCK" run hidden-2 -- env -i "$QUORLOCK" run hidden -- true; echo $?
+        dir=$(mktemp -d) && install -m 111 /bin/sh $dir/sh
+        $dir/sh -c '"$QUORLOCK" run hidden -- true; echo $?'; rm -rf $dir"#;
+    let Some(output) = with_hidepid("2", "hidden", script) else { return };
+    let message = "quorlock: this command already runs under `hidden`\n";
+    assert_eq!(output, "123\n".repeat(5) + &message.repeat(5));
+}

@@ -3,25 +3,20 @@
 //! All processes stay in the process group of the caller, so that a terminal works as it does for
 //! the command alone.
 
+mod contact;
 mod tree;
 
-use std::fs::{File, read_link};
-use std::io::{self, Write};
+use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::channel;
-use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::SigSet;
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::net::sockopt::socket_peercred;
-use rustix::process::{DumpableBehavior, Pid, getpid, set_child_subreaper, set_dumpable_behavior};
+use rustix::process::{DumpableBehavior, getpid, set_child_subreaper, set_dumpable_behavior};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
     timerfd_settime,
@@ -29,6 +24,7 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+pub(crate) use self::contact::{Contact, keepers_above};
 pub(crate) use self::tree::Tree;
 use crate::unix::signals::Received;
 
@@ -48,61 +44,6 @@ pub(crate) fn supervise() -> io::Result<()> {
 /// A file in memory.
 pub(crate) fn unnamed_file() -> io::Result<File> {
     Ok(memfd_create("quorlock-valid-until", MemfdFlags::CLOEXEC)?.into())
-}
-
-/// How the processes below a keeper reach it: by a socket, and a file with the end of the lock.
-///
-/// Every process can read the file, whoever it runs as and whatever it has closed, since it is the
-/// name of a thread of the keeper. So it needs no folder, no full disk keeps it from being written,
-/// and it is gone with the keeper.
-pub(crate) struct Contact {
-    file: File,
-    path: PathBuf,
-}
-
-impl Contact {
-    pub(crate) fn new() -> io::Result<Self> {
-        let (send, thread) = channel();
-        thread::Builder::new().spawn(move || {
-            let _ = send.send(read_link("/proc/thread-self"));
-            loop {
-                thread::park();
-            }
-        })?;
-        let thread = thread.recv().map_err(io::Error::other)??;
-        let path = Path::new("/proc").join(thread).join("comm");
-        Ok(Self { file: File::options().write(true).open(&path)?, path })
-    }
-
-    /// The name and the value of an environment variable for the command.
-    pub(crate) fn variable(&self) -> (&'static str, String) {
-        ("QUORLOCK_VALID_UNTIL", self.path.display().to_string())
-    }
-
-    pub(crate) fn publish(&self, end: &[u8]) -> io::Result<()> {
-        (&self.file).write_all(end)
-    }
-
-    pub(crate) fn listen(&self) -> io::Result<UnixListener> {
-        UnixListener::bind_addr(&address(getpid())?)
-    }
-}
-
-/// Connects to the keepers among the ancestors of this process, the nearest one first. That works
-/// also where `sudo` or a program in between has dropped all variables.
-pub(crate) fn keepers_above() -> impl Iterator<Item = UnixStream> {
-    tree::parents().filter_map(|keeper| {
-        let socket = UnixStream::connect_addr(&address(keeper).ok()?).ok()?;
-        // Any process may take the name.
-        (socket_peercred(&socket).ok()?.pid == keeper).then_some(socket)
-    })
-}
-
-/// A name without a file. Containers that share a network may have the same process ids.
-fn address(keeper: Pid) -> io::Result<SocketAddr> {
-    let container = read_link("/proc/self/ns/pid")?;
-    let name = format!("quorlock {} {}", container.display(), keeper.as_raw_pid());
-    SocketAddr::from_abstract_name(name)
 }
 
 /// The blocked signals of this process as they come.

@@ -170,7 +170,7 @@ fn children_by_parent(pid: Pid) -> Vec<Pid> {
     all.filter(|child| parent(*child) == Some(pid)).collect()
 }
 
-fn id_of(text: &str) -> Option<Pid> {
+pub(super) fn id_of(text: &str) -> Option<Pid> {
     text.parse().ok().and_then(Pid::from_raw)
 }
 

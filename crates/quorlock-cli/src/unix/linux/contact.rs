@@ -1,0 +1,158 @@
+//! How the descendants of a keeper reach it: through a socket, and through a file that holds the
+//! lock's deadline.
+//!
+//! The front and the keeper are not dumpable, which protects their passwords. If `/proc` is mounted
+//! with `hidepid` (systemd's `ProtectProc=`), that also hides them from their own user, so both
+//! channels have a fallback that does not use the keeper's directory in `/proc`.
+
+use std::fs::{File, Permissions, read, read_link};
+use std::io::{self, Write};
+use std::iter::once_with;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::channel;
+use std::{env, thread};
+
+use rustix::net::sockopt::socket_peercred;
+use rustix::process::{Pid, getpid, getuid};
+use tempfile::NamedTempFile;
+
+use crate::unix::KEEPERS;
+use crate::unix::linux::tree;
+
+/// The keeper's end of both channels. The variants differ in where they store the deadline.
+pub(crate) enum Contact {
+    /// In the name of one of the keeper's threads. That needs no writable directory and no disk
+    /// space, and it disappears with the keeper.
+    ThreadName { file: File, path: PathBuf, is_hidden: bool },
+    /// In a temporary file, because `/proc` hides the keeper.
+    File(NamedTempFile),
+}
+
+impl Contact {
+    pub(crate) fn new() -> io::Result<Self> {
+        let is_hidden = proc_hides_processes();
+        if is_hidden && let Some(file) = public_file() {
+            return Ok(Self::File(file));
+        }
+        let (send, thread) = channel();
+        thread::Builder::new().spawn(move || {
+            let _ = send.send(read_link("/proc/thread-self"));
+            loop {
+                thread::park();
+            }
+        })?;
+        let thread = thread.recv().map_err(io::Error::other)??;
+        let path = Path::new("/proc").join(thread).join("comm");
+        Ok(Self::ThreadName { file: File::options().write(true).open(&path)?, path, is_hidden })
+    }
+
+    /// Returns a warning if the command may be unable to read the deadline.
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        let is_hidden = matches!(self, Self::ThreadName { is_hidden: true, .. });
+        (is_hidden && !getuid().is_root()).then_some(
+            "the command cannot read QUORLOCK_VALID_UNTIL because /proc hides processes and no \
+             temporary directory is writable; set TMPDIR to a writable directory",
+        )
+    }
+
+    /// Returns the environment variables that tell the command about both channels.
+    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
+        let path = match self {
+            Self::ThreadName { path, .. } => path,
+            Self::File(file) => file.path(),
+        };
+        vec![
+            ("QUORLOCK_VALID_UNTIL", path.display().to_string()),
+            (KEEPERS, std::process::id().to_string()),
+        ]
+    }
+
+    pub(crate) fn publish(&self, end: &[u8]) -> io::Result<()> {
+        match self {
+            Self::ThreadName { file, .. } => (&*file).write_all(end),
+            Self::File(file) => file.as_file().write_all_at(end, 0),
+        }
+    }
+
+    pub(crate) fn listen(&self) -> io::Result<UnixListener> {
+        UnixListener::bind_addr(&address(getpid())?)
+    }
+}
+
+/// Connects to the keepers among the ancestors of this process, nearest first.
+///
+/// Following parent PIDs works even if `sudo` or `env -i` has cleared the environment. That search
+/// stops at the first hidden ancestor, so the keeper named in the environment is tried afterwards.
+pub(crate) fn keepers_above() -> impl Iterator<Item = UnixStream> {
+    tree::parents().filter_map(connect).chain(once_with(keeper_in_environment).flatten())
+}
+
+fn keeper_in_environment() -> Option<UnixStream> {
+    let keeper = tree::id_of(&env::var(KEEPERS).ok()?).filter(|_| proc_hides_processes())?;
+    let socket = connect(keeper)?;
+    // A daemon can outlive its keeper, whose PID may then be reused by another user.
+    let owner = socket_peercred(&socket).ok()?.uid;
+    (owner.is_root() || owner == getuid()).then_some(socket)
+}
+
+fn connect(keeper: Pid) -> Option<UnixStream> {
+    let socket = UnixStream::connect_addr(&address(keeper).ok()?).ok()?;
+    // Any process can bind an abstract address.
+    (socket_peercred(&socket).ok()?.pid == keeper).then_some(socket)
+}
+
+/// Returns the keeper's abstract socket address. It includes the PID namespace because containers
+/// that share a network namespace can have the same PIDs.
+fn address(keeper: Pid) -> io::Result<SocketAddr> {
+    let container = read_link("/proc/self/ns/pid")?;
+    let name = format!("quorlock {} {}", container.display(), keeper.as_raw_pid());
+    SocketAddr::from_abstract_name(name)
+}
+
+/// Creates a file that every user can read, preferably in memory.
+fn public_file() -> Option<NamedTempFile> {
+    let create = |directory: PathBuf| {
+        let file =
+            tempfile::Builder::new().prefix("quorlock-valid-until-").tempfile_in(directory)?;
+        file.as_file().set_permissions(Permissions::from_mode(0o444))?;
+        // Allocate the file's only block now, so that a full disk cannot fail a later update.
+        file.as_file().write_all_at(b"0.000\n", 0)?;
+        io::Result::Ok(file)
+    };
+    let runtime = ["RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"].into_iter().filter_map(env::var_os);
+    let runtime = runtime.filter_map(|list| env::split_paths(&list).next());
+    let mut directories = ["/dev/shm".into(), env::temp_dir()].into_iter().chain(runtime);
+    directories.find_map(|directory| create(directory).ok())
+}
+
+fn proc_hides_processes() -> bool {
+    has_hidepid(&String::from_utf8_lossy(&read("/proc/self/mounts").unwrap_or_default()))
+}
+
+/// Returns whether a mount table has `/proc` mounted with `hidepid` enabled.
+fn has_hidepid(mounts: &str) -> bool {
+    let proc = mounts.lines().filter(|line| line.split(' ').nth(1) == Some("/proc"));
+    let options = proc.flat_map(|line| line.split([' ', ',']));
+    options.filter_map(|it| it.strip_prefix("hidepid=")).any(|mode| !["0", "off"].contains(&mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hidepid_is_recognized_by_name_and_by_number() {
+        for (mounts, expected) in [
+            ("proc /proc proc rw,relatime 0 0", false),
+            ("proc /proc proc rw,hidepid=off 0 0", false),
+            ("proc /srv/jail/proc proc rw,hidepid=2 0 0", false),
+            ("proc /proc proc rw,hidepid=2,gid=26 0 0", true),
+            ("proc /proc proc rw 0 0\nproc /proc proc rw,hidepid=invisible 0 0", true),
+        ] {
+            assert_eq!(has_hidepid(mounts), expected, "{mounts}");
+        }
+    }
+}
