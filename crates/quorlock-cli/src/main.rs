@@ -9,6 +9,7 @@ mod failure;
 mod help;
 mod lease;
 mod nodes;
+mod one_shot;
 mod print;
 mod run;
 mod status;

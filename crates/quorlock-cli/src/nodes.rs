@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
 use crate::failure::{Failure, Signal, in_own_words};
-use crate::print::{is_read, say};
+use crate::print::{SILENCE, is_read, say};
 #[cfg(unix)]
 use crate::unix::lock_info::withheld;
 
@@ -71,9 +71,6 @@ pub(crate) fn on_nodes(
     runtime.shutdown_background();
     outcome
 }
-
-/// How long a wait may be silent before it looks like a program that hangs.
-const SILENCE: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct WaitArgs {

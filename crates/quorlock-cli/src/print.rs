@@ -3,11 +3,14 @@
 use std::fmt::Display;
 use std::io::{IsTerminal, Result, Write, stderr, stdout};
 use std::sync::OnceLock;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+/// How long a wait may be silent before it looks like a program that hangs.
+pub(crate) const SILENCE: Duration = Duration::from_secs(1);
 
 /// Prints one line of the result on standard output.
 ///

@@ -2,13 +2,17 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, stdin};
 use std::path::Path;
 
 use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE};
 
-/// The largest file that is read.
+use crate::one_shot::{is_stream, wait_for};
+
+/// The size limit for configuration, password and lease files.
 const MAX_KIB: usize = 64;
+/// The size limit for PEM files. A system's certificate bundle is about 200 KiB.
+const MAX_PEM_KIB: usize = 4096;
 
 /// Reads a file in UTF-8 or UTF-16, with or without a byte-order mark. Lines end with `\n` in the
 /// result.
@@ -17,11 +21,16 @@ const MAX_KIB: usize = 64;
 ///
 /// Names the file and what is wrong with it.
 pub(crate) fn read(path: &Path) -> Result<String, String> {
-    let shown = path.display();
-    match File::open(path) {
-        Ok(file) => read_from(file, shown),
-        Err(error) => Err(format!("{shown} cannot be read: {error}")),
-    }
+    to_text(&read_bytes(path, MAX_KIB)?, path.display())
+}
+
+/// Reads a PEM file, which may be a large certificate bundle with comments in any encoding.
+///
+/// # Errors
+///
+/// Names the file and what is wrong with it.
+pub(crate) fn read_pem(path: &Path) -> Result<String, String> {
+    Ok(String::from_utf8_lossy(&read_bytes(path, MAX_PEM_KIB)?).into_owned())
 }
 
 /// Reads a text as [`read`] does, from a file that is open. `shown` is its name in messages.
@@ -30,15 +39,34 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
 ///
 /// Names the file and what is wrong with it.
 pub(crate) fn read_from(file: impl Read, shown: impl Display) -> Result<String, String> {
+    to_text(&read_limited(file, &shown, MAX_KIB)?, shown)
+}
+
+fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
+    let shown = path.display();
+    let read = || match File::open(path) {
+        Ok(file) => read_limited(file, &shown, max_kib),
+        // Linux cannot reopen a socket, or a pipe that belongs to another user.
+        Err(_) if path == Path::new("/dev/stdin") => read_limited(stdin(), &shown, max_kib),
+        Err(error) => Err(format!("{shown} cannot be read: {error}")),
+    };
+    if is_stream(path) { wait_for(&shown, read) } else { read() }
+}
+
+fn read_limited(file: impl Read, shown: impl Display, max_kib: usize) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let limit = MAX_KIB * 1024 + 1;
+    let limit = max_kib * 1024 + 1;
     file.take(limit as u64)
         .read_to_end(&mut bytes)
         .map_err(|error| format!("{shown} cannot be read: {error}"))?;
     if bytes.len() == limit {
-        return Err(format!("{shown} is larger than {MAX_KIB} KiB: name another file"));
+        return Err(format!("{shown} is larger than {max_kib} KiB: name another file"));
     }
-    decode(&bytes).map_err(|line| {
+    Ok(bytes)
+}
+
+fn to_text(bytes: &[u8], shown: impl Display) -> Result<String, String> {
+    decode(bytes).map_err(|line| {
         format!("{shown}:{line}: a character that is not UTF-8: save the file as UTF-8")
     })
 }

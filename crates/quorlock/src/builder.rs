@@ -360,6 +360,15 @@ impl Builder {
         self
     }
 
+    /// Uses `contents` instead of reading the TLS file `file`. This is for the `quorlock` command,
+    /// which accepts pipes, and is not part of the stable API.
+    #[cfg(feature = "tls")]
+    #[doc(hidden)]
+    pub fn tls_file_contents(mut self, file: PathBuf, contents: Vec<u8>) -> Self {
+        self.certificates.preloaded.0.insert(file, contents);
+        self
+    }
+
     /// Replaces the clock, and the methods below the start of tasks, the connections, the
     /// randomness and the nodes: for quorlock's own test kit, without any promise of stability.
     #[doc(hidden)]

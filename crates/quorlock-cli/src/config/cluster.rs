@@ -2,17 +2,19 @@
 //! they make.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorlock::tools::{Address, parse_addresses};
 use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
+use tokio::task::spawn_blocking;
 
-use crate::config::settings::{NODES, SETTINGS, Settings};
+use crate::config::settings::{NODES, PASSWORD_FILE, SETTINGS, Settings, TLS_FILES};
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
 use crate::failure::in_own_words;
+use crate::one_shot::is_stream;
 use crate::text_file::read;
 
 /// How the clients reach a node. Has no secrets.
@@ -39,6 +41,8 @@ pub(crate) struct Cluster {
     tls_roots: Option<PathBuf>,
     /// The certificate and its key.
     tls_identity: Option<(PathBuf, PathBuf)>,
+    /// The contents of the TLS files that can be read only once.
+    tls_contents: Vec<(PathBuf, String)>,
     label: Option<String>,
     /// As they were written. The process that keeps the lock does not need them.
     #[serde(skip)]
@@ -53,10 +57,10 @@ impl Cluster {
     ///
     /// Names the place of the setting that is wrong, and what would be right.
     pub(crate) fn new(
-        settings: Settings,
+        mut settings: Settings,
         variable: impl Fn(&str) -> Result<Option<String>, String>,
     ) -> Result<Self, String> {
-        let nodes = settings.get(NODES).ok_or("no nodes")?;
+        let nodes = settings.get(NODES).ok_or("no nodes")?.clone();
         let urls = nodes.values.clone();
         let addresses = parse_addresses(&urls)
             .map_err(|error| format!("{}: {}", nodes.place, in_own_words(&error.to_string())))?;
@@ -68,6 +72,8 @@ impl Cluster {
                 return Err("`tls_certificate` and `tls_key` need one another: set both".to_owned());
             }
         };
+        settings.read_one_shot_files(addresses.iter().any(Address::has_tls))?;
+        let contents = |name| Some((settings.path(name).ok()??, settings.contents(name)?.into()));
         let cluster = Self {
             login: Login::find(&settings, &addresses, variable)?,
             urls,
@@ -80,6 +86,7 @@ impl Cluster {
             drift_factor: settings.one("drift_factor", number)?,
             tls_roots: settings.path("tls_roots")?,
             tls_identity,
+            tls_contents: TLS_FILES.into_iter().filter_map(contents).collect(),
             label: settings.text("label")?.or_else(host_name),
             settings: Settings::default(),
         };
@@ -143,11 +150,20 @@ impl Cluster {
         builder = set_some(builder, self.tls_identity.clone(), |builder, (certificate, key)| {
             builder.tls_identity(certificate, key)
         });
+        for (file, contents) in self.tls_contents.clone() {
+            builder = builder.tls_file_contents(file, contents.into());
+        }
         builder = set_some(builder, self.label.clone(), Builder::label);
         set_some(builder, self.login.clone(), |builder, login| {
             builder.credentials(move |_| {
-                let login = login.read().map_err(Into::into);
-                async { login }
+                let login = login.clone();
+                async move {
+                    Ok(match login.password {
+                        Password::Text(password) => (login.user, password),
+                        // A stalled file system must not block signal handling or renewal.
+                        Password::File(_) => spawn_blocking(move || login.read()).await??,
+                    })
+                }
             })
         })
     }
@@ -225,14 +241,19 @@ impl Login {
             // Not by its name: somebody may have written the password there.
             None => Err("the environment variable that it names is not set".to_owned()),
         };
+        let of_file = |path: PathBuf| match settings.contents(PASSWORD_FILE) {
+            Some(text) => password_in(text, &path).map(Password::Text),
+            None => Ok(Password::File(path)),
+        };
+        let place = |name| settings.get(name).map(|it| it.place.as_str()).unwrap_or_default();
+        let file = settings.path(PASSWORD_FILE)?.map(of_file).transpose();
         let given = [
             ("password", settings.text("password")?.map(Password::Text)),
-            ("password_file", settings.path("password_file")?.map(Password::File)),
+            (PASSWORD_FILE, file.map_err(|error| format!("{}: {error}", place(PASSWORD_FILE)))?),
             ("password_env", settings.one("password_env", of_variable)?),
         ];
         let mut given = given.into_iter().filter_map(|(name, password)| Some((name, password?)));
         let user = settings.text("username")?;
-        let place = |name| settings.get(name).map(|it| it.place.as_str()).unwrap_or_default();
         let Some((name, password)) = given.next() else {
             return match user {
                 Some(_) => Err(format!("{}: set `password_file` as well", place("username"))),
@@ -272,14 +293,20 @@ impl Login {
     pub(crate) fn read(&self) -> Result<(String, String), String> {
         let password = match &self.password {
             Password::Text(password) => password.clone(),
-            Password::File(path) => match read(path)?.trim_end_matches('\n') {
-                "" => {
-                    return Err(format!("{} is empty: write the password into it", path.display()));
-                }
-                password => password.to_owned(),
-            },
+            Password::File(path) if is_stream(path) => {
+                return Err(format!("{} is no longer a regular file", path.display()));
+            }
+            Password::File(path) => password_in(&read(path)?, path)?,
         };
         Ok((self.user.clone(), password))
+    }
+}
+
+/// Extracts the password from the contents of a password file.
+fn password_in(contents: &str, path: &Path) -> Result<String, String> {
+    match contents.trim_end_matches('\n') {
+        "" => Err(format!("{} is empty: write the password into it", path.display())),
+        password => Ok(password.to_owned()),
     }
 }
 

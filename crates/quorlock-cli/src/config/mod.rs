@@ -15,6 +15,7 @@ use self::settings::{
     Joined, NODES, PREFIX, Place, Settings, Written, has_password, nearest, variable_of,
 };
 pub(crate) use self::settings::{SETTINGS, Withheld};
+use crate::one_shot::is_descriptor;
 use crate::text_file::{line_at, read};
 
 /// The order of precedence, for the help.
@@ -121,7 +122,7 @@ impl ClusterArgs {
             ));
         }
         let place = "--nodes".to_owned();
-        let written = Written { values: self.nodes.clone(), place, folder: PathBuf::new() };
+        let written = Written::new(self.nodes.clone(), place, PathBuf::new());
         settings.add(NODES, written)?;
         Ok(settings)
     }
@@ -153,7 +154,7 @@ fn variables(environment: &Environment) -> Result<Settings, String> {
     for (name, _) in SETTINGS {
         let place = variable_of(name);
         if let Some(value) = text_of(environment, &place)? {
-            settings.add(name, Written { values: vec![value], place, folder: PathBuf::new() })?;
+            settings.add(name, Written::new(vec![value], place, PathBuf::new()))?;
         }
     }
     Ok(settings)
@@ -225,14 +226,16 @@ fn settings_in(path: &Path) -> Result<Settings, String> {
             if is_copied { "a no-break space: replace it by a blank" } else { error.message() };
         format!("{}: {why}", place(at))
     })?;
-    let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
+    // `<(...)` and `/dev/stdin` have no directory, so relative paths start at the current one.
+    let anchor = if is_descriptor(path) { Path::new(NAME) } else { path };
+    let absolute = std::path::absolute(anchor).map_err(|error| error.to_string())?;
     let folder = absolute.parent().map(Path::to_path_buf).unwrap_or_default();
     let mut settings = Settings::default();
     for (name, value) in table.into_inner() {
         let place = format!("{}: `{}`", place(Some(name.span().start)), name.get_ref());
         let why = "no value that a setting can have. All settings stand at the top level";
         let values = values(value.get_ref()).ok_or_else(|| format!("{place}: {why}"))?;
-        settings.add(name.get_ref(), Written { values, place, folder: folder.clone() })?;
+        settings.add(name.get_ref(), Written::new(values, place, folder.clone()))?;
     }
     Ok(settings)
 }

@@ -10,6 +10,8 @@ use quorlock::tools::{Address, parse_addresses};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{CONFIG_VARIABLE, Environment};
+use crate::one_shot::is_one_shot;
+use crate::text_file::{read, read_pem};
 
 /// All settings: the name in the file, and what it sets. Each has an environment variable as well.
 pub(crate) const SETTINGS: [(&str, &str); 16] = [
@@ -26,7 +28,10 @@ pub(crate) const SETTINGS: [(&str, &str); 16] = [
     ("drift_factor", "By how much the clocks of the nodes may differ. Default: 0.01"),
     ("username", "The user for nodes whose URL has none"),
     ("password", "The password for nodes whose URL has none"),
-    ("password_file", "The file that has the password. It is read for each connection"),
+    (
+        "password_file",
+        "The file that has the password. It is read for each connection, or once if it is a pipe",
+    ),
     ("password_env", "The environment variable that has the password"),
     ("tls_roots", "A PEM file with the certificates that sign those of `rediss://` nodes"),
     ("tls_certificate", "A PEM file with the certificate that this client shows"),
@@ -41,6 +46,10 @@ pub(crate) const PREFIX: &str = "QUORLOCK_";
 /// Three ways to give one thing: the place that has one of them has precedence with that one.
 pub(crate) const PASSWORDS: [&str; 3] = ["password", "password_file", "password_env"];
 
+/// The settings that name PEM files.
+pub(crate) const TLS_FILES: [&str; 3] = ["tls_roots", "tls_certificate", "tls_key"];
+pub(crate) const PASSWORD_FILE: &str = "password_file";
+
 /// One setting as it was written. Has no `Debug` form, since it may be a password.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Written {
@@ -50,6 +59,16 @@ pub(crate) struct Written {
     pub(crate) place: String,
     /// Where relative paths begin.
     pub(crate) folder: PathBuf,
+    /// The contents of the file that the setting names, if that file can be read only once.
+    #[serde(default)]
+    contents: Option<Contents>,
+}
+
+#[derive(Clone, Deserialize, Serialize)]
+enum Contents {
+    Read(String),
+    /// A `quorlock run` of another user has read the file, and does not share its secrets.
+    Withheld,
 }
 
 /// The environment variable for this setting.
@@ -135,6 +154,49 @@ impl Settings {
             // The process that keeps a lock may run in another folder.
             std::path::absolute(path).map_err(|error| error.to_string())
         })
+    }
+
+    /// Reads the password and TLS files that can be read only once. All connections, the keeper and
+    /// nested commands then use these [`contents`](Self::contents).
+    ///
+    /// # Errors
+    ///
+    /// Such a file is unreadable or empty.
+    pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), String> {
+        // The certificate and its key may be in the same file.
+        let mut pem_files = BTreeMap::new();
+        for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
+            let (Some(path), Some(written)) = (self.path(name)?, self.0.get_mut(name)) else {
+                continue;
+            };
+            let text = match &written.contents {
+                Some(Contents::Read(_)) => continue,
+                Some(Contents::Withheld) => {
+                    Err("was read from a pipe, and is not shared with other users".to_owned())
+                }
+                None if !is_one_shot(&path) => continue,
+                None if name == PASSWORD_FILE => read(&path),
+                None => pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path)).clone(),
+            };
+            let text = text.map_err(|error| format!("{}: {error}", written.place))?;
+            if text.is_empty() {
+                return Err(format!(
+                    "{}: {} is empty: either nothing was written to it, or it was already read",
+                    written.place,
+                    path.display()
+                ));
+            }
+            written.contents = Some(Contents::Read(text));
+        }
+        Ok(())
+    }
+
+    /// Returns what [`read_one_shot_files`](Self::read_one_shot_files) has read for a setting.
+    pub(crate) fn contents(&self, name: &str) -> Option<&str> {
+        match self.0.get(name)?.contents.as_ref()? {
+            Contents::Read(text) => Some(text),
+            Contents::Withheld => None,
+        }
     }
 }
 
@@ -251,6 +313,10 @@ impl Joined {
 }
 
 impl Written {
+    pub(crate) fn new(values: Vec<String>, place: String, folder: PathBuf) -> Self {
+        Self { values, place, folder, contents: None }
+    }
+
     fn has_text(&self) -> bool {
         self.values.iter().any(|value| !value.is_empty())
     }
@@ -318,7 +384,17 @@ impl Withheld {
             settings.0.insert("password".to_owned(), Written { values, ..named });
             variables.insert(name, None);
         }
-        for name in ["password_file", "tls_roots", "tls_certificate", "tls_key"] {
+        // A nested command must not wait for a pipe that has already been read.
+        if text(CONFIG_VARIABLE).is_some_and(|path| is_one_shot(path.as_ref())) {
+            variables.insert(CONFIG_VARIABLE.to_owned(), None);
+        }
+        for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES) {
+            let variable = variable_of(name);
+            if settings.contents(name).is_some()
+                && settings.get(name).is_some_and(|written| written.place == variable)
+            {
+                variables.insert(variable, None);
+            }
             // The command may run in another folder, and under another user.
             if let (Ok(Some(path)), Some(written)) = (settings.path(name), settings.0.get_mut(name))
             {
@@ -327,7 +403,7 @@ impl Withheld {
         }
         // That there is none is a setting as well.
         let place = "default".to_owned();
-        let none = Written { values: vec![String::new()], place, folder: "".into() };
+        let none = Written::new(vec![String::new()], place, PathBuf::new());
         settings.0.entry("prefix".to_owned()).or_insert(none);
         for written in settings.0.values_mut() {
             if !written.place.starts_with(ABOVE) {
@@ -343,6 +419,12 @@ impl Withheld {
             (self.settings.0.remove("password"), self.settings.0.get_mut("username"))
         {
             user.place = "other users do not get the password of the quorlock run above".to_owned();
+        }
+        for name in [PASSWORD_FILE, "tls_key"] {
+            if let Some(secret) = self.settings.0.get_mut(name).and_then(|it| it.contents.as_mut())
+            {
+                *secret = Contents::Withheld;
+            }
         }
         if let Some(nodes) = self.settings.0.get_mut(NODES) {
             nodes.values = nodes.values.iter().filter_map(|urls| stripped(urls)).collect();

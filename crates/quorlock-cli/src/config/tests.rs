@@ -183,6 +183,26 @@ fn a_password_comes_from_a_variable_or_a_file_and_is_kept_from_commands() {
     assert_eq!(inherited.as_deref(), Some("redis://a"));
 }
 
+#[cfg(unix)]
+#[test]
+fn other_users_do_not_get_a_password_that_was_read_from_a_pipe() {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"hunter2").unwrap();
+    drop(writer);
+    let machine = Machine::new().with("QUORLOCK_NODES", THREE);
+    let own = withheld(
+        &machine.with("QUORLOCK_PASSWORD_FILE", &format!("/dev/fd/{}", reader.as_raw_fd())),
+    );
+    let others = own.clone().without_logins();
+    let has_password = |it: &Withheld| serde_json::to_string(it).unwrap().contains("hunter2");
+    assert!(has_password(&own) && !has_password(&others));
+    let error = nodes(&[]).resolve_in(Machine::new().environment(), Some(others)).err().unwrap();
+    assert!(error.ends_with("is not shared with other users"), "{error}");
+}
+
 /// What is wrong in a file that begins with the nodes in line 1.
 fn wrong(line: &str) -> String {
     let machine = Machine::new().saved(format!("nodes = '{THREE}'\n{line}\n"));

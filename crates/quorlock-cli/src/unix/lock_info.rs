@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
@@ -16,6 +16,8 @@ use std::time::Duration;
 use quorlock::{Holder, Redlock};
 use rustix::process::getuid;
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
 
 use crate::config::Withheld;
 use crate::failure::{Code, Failure};
@@ -87,12 +89,13 @@ pub(crate) fn answer(
     };
     let (all, for_others) = (answer(withheld.clone())?, answer(withheld.clone().without_logins())?);
     tokio::spawn(async move {
-        while let Ok((socket, _)) = listener.accept().await {
+        while let Ok((mut socket, _)) = listener.accept().await {
             let uid = socket.peer_cred().map(|peer| peer.uid());
             let is_own = uid.is_ok_and(|uid| [0, getuid().as_raw()].contains(&uid));
-            let line = if is_own { &all } else { &for_others };
-            // It fits into the buffer of the socket. Whoever has gone needs no answer.
-            let _ = socket.into_std().and_then(|mut socket| writeln!(socket, "{line}"));
+            let line = format!("{}\n", if is_own { &all } else { &for_others });
+            // An answer with certificates can exceed the socket's buffer, and a slow reader must
+            // not delay the others.
+            tokio::spawn(async move { timeout(LIMIT, socket.write_all(line.as_bytes())).await });
         }
     });
     Ok(())

@@ -10,6 +10,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal, raise};
+#[cfg(target_os = "linux")]
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
@@ -20,11 +22,9 @@ pub(crate) const DEATH: Duration = Duration::from_secs(1);
 /// Blocks the signals for the command, also for the processes that this one starts. Those that were
 /// ignored when it began are left alone. Has to be called before there is a second thread.
 pub(crate) fn block() -> io::Result<()> {
-    // macOS has no such file, and needs none: it discards an ignored signal, blocked or not.
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mut set = SigSet::all();
     // Rust's runtime ignores it, not the caller.
-    let ignored = ignored(&status).into_iter().filter(|it| *it != Signal::SIGPIPE);
+    let ignored = ignored(&status()).into_iter().filter(|it| *it != Signal::SIGPIPE);
     // Without the one for ended children, the keeper would not notice the end of the command. A
     // caller may have blocked it.
     ignored.chain([Signal::SIGCHLD]).for_each(|signal| set.remove(signal));
@@ -54,6 +54,49 @@ pub(crate) fn die_of(number: i32) -> ExitCode {
         let _ = raise(signal);
     }
     u8::try_from(128 + number).unwrap_or(u8::MAX).into()
+}
+
+/// Gives termination signals their usual effect on PID 1 until it is dropped. The kernel discards
+/// the signals that PID 1 neither handles nor blocks.
+#[cfg(target_os = "linux")]
+pub(crate) struct InitSignals {
+    pending: SignalFd,
+    previous_mask: SigSet,
+}
+
+#[cfg(target_os = "linux")]
+impl InitSignals {
+    /// Returns `None` unless this process is PID 1. Must be called while there is only one thread.
+    pub(crate) fn catch() -> Option<Self> {
+        rustix::process::getpid().is_init().then_some(())?;
+        let mut set =
+            SigSet::from_iter([Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM]);
+        ignored(&status()).into_iter().for_each(|signal| set.remove(signal));
+        let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
+        let pending = SignalFd::with_flags(&set, flags).ok()?;
+        let previous_mask = set.thread_swap_mask(nix::sys::signal::SigmaskHow::SIG_BLOCK).ok()?;
+        Some(Self { pending, previous_mask })
+    }
+
+    /// If a signal has arrived, exits with the status that a shell reports for it.
+    pub(crate) fn exit_if_pending(&self) {
+        if let Ok(Some(signal)) = self.pending.read_signal() {
+            std::process::exit(128 + signal.ssi_signo.cast_signed());
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for InitSignals {
+    fn drop(&mut self) {
+        self.exit_if_pending();
+        let _ = self.previous_mask.thread_set_mask();
+    }
+}
+
+/// macOS has no such file, and needs none: it discards an ignored signal, blocked or not.
+fn status() -> String {
+    std::fs::read_to_string("/proc/self/status").unwrap_or_default()
 }
 
 fn ignored(status: &str) -> Vec<Signal> {

@@ -1,6 +1,7 @@
 //! TLS around a TCP stream: which certificates a node may show, and which one the client shows.
 
-use std::fmt::Display;
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +25,28 @@ pub(crate) struct Certificates {
     pub(crate) roots: Option<PathBuf>,
     /// The certificates that the client shows to nodes that request one, and their key.
     pub(crate) identity: Option<(PathBuf, PathBuf)>,
+    pub(crate) preloaded: Preloaded,
     read: Arc<LastGood<Arc<ClientConfig>>>,
+}
+
+/// The contents of files that cannot be read a second time, such as pipes.
+#[derive(Clone, Default)]
+pub(crate) struct Preloaded(pub(crate) BTreeMap<PathBuf, Vec<u8>>);
+
+impl Preloaded {
+    fn open(&self, file: &Path) -> io::Result<Box<dyn io::Read + '_>> {
+        Ok(match self.0.get(file) {
+            Some(contents) => Box::new(contents.as_slice()),
+            None => Box::new(std::fs::File::open(file).map_err(|error| in_file(file, error))?),
+        })
+    }
+}
+
+/// Shows only the paths, because the contents may include a private key.
+impl fmt::Debug for Preloaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
 }
 
 pub(crate) async fn wrap(
@@ -66,15 +88,17 @@ fn with_hint(error: io::Error) -> io::Error {
 
 /// Reads the files.
 fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
+    let files = &certificates.preloaded;
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
-        .with_root_certificates(roots(certificates.roots.as_deref())?);
+        .with_root_certificates(roots(files, certificates.roots.as_deref())?);
     let config = match &certificates.identity {
         None => config.with_no_client_auth(),
         Some((chain, key)) => {
-            let shown = read_certificates(chain)?;
-            let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| in_file(key, error))?;
+            let shown = read_certificates(files, chain)?;
+            let secret = PrivateKeyDer::from_pem_reader(files.open(key)?)
+                .map_err(|error| in_file(key, error))?;
             config.with_client_auth_cert(shown, secret).map_err(|error| in_file(key, error))?
         }
     };
@@ -91,7 +115,7 @@ fn provider() -> Arc<CryptoProvider> {
     CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
 }
 
-fn roots(file: Option<&Path>) -> io::Result<RootCertStore> {
+fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     let Some(file) = file else {
         let found = rustls_native_certs::load_native_certs();
@@ -101,15 +125,14 @@ fn roots(file: Option<&Path>) -> io::Result<RootCertStore> {
             _ => Ok(roots),
         };
     };
-    for certificate in read_certificates(file)? {
+    for certificate in read_certificates(files, file)? {
         roots.add(certificate).map_err(|error| in_file(file, error))?;
     }
     Ok(roots)
 }
 
-fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
-    let all = CertificateDer::pem_file_iter(file).map_err(|error| in_file(file, error))?;
-    let all: Result<Vec<_>, _> = all.collect();
+fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let all: Result<Vec<_>, _> = CertificateDer::pem_reader_iter(files.open(file)?).collect();
     let all = all.map_err(|error| in_file(file, error))?;
     if all.is_empty() {
         return Err(in_file(file, "there is no certificate in it"));

@@ -1,21 +1,20 @@
 //! `quorlock hold`, `extend` and `release`: a lock that spans several commands of a script, as a
 //! lease that the script keeps.
 
-use std::fs::File;
-use std::io::{IsTerminal, Seek, Write, stdin, stdout};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+mod file;
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorlock::{Error, Lease, LockRequest};
-use tempfile::NamedTempFile;
+use quorlock::{Error, LockRequest};
 use tokio::time::timeout;
 
+use self::file::{Destination, Stored};
 use crate::config::{ClusterArgs, duration, set_some};
 use crate::confirmed::{ConfirmArgs, force};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, on_nodes, told};
-use crate::text_file::read_from;
 #[cfg(unix)]
 use crate::unix::lock_info::{callers, check_not_nested};
 
@@ -45,7 +44,7 @@ pub(crate) struct HoldArgs {
 /// Without --lease, reads the lease from standard input and prints the new one, which replaces it.
 #[derive(Args, Debug)]
 pub(crate) struct ExtendArgs {
-    /// The file with the lease. It is updated
+    /// Read the lease from this file and update it. If FILE is a pipe, print the new lease instead
     #[arg(short, long, value_name = "FILE")]
     lease: Option<PathBuf>,
 }
@@ -58,7 +57,7 @@ pub(crate) struct ExtendArgs {
     override_usage = "quorlock release --lease FILE\n       quorlock release <LEASE\n       quorlock release --force NAME"
 )]
 pub(crate) struct ReleaseArgs {
-    /// The file with the lease. It is removed
+    /// Read the lease from this file, and remove the file unless it is a pipe
     #[arg(short, long, value_name = "FILE", conflicts_with = "force")]
     lease: Option<PathBuf>,
     /// Delete the lock on this name, whoever holds it
@@ -75,7 +74,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     let HoldArgs { wait, ttl, lease, names } = args;
     let cluster = cluster.resolve()?;
     // Before the lock, since a folder may refuse new files.
-    let draft = lease.map(Draft::new).transpose()?;
+    let destination = Destination::open(lease)?;
     on_nodes(&cluster, async |redlock| {
         #[cfg(unix)]
         check_not_nested(redlock, &names, &callers()).await?;
@@ -91,10 +90,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
             Err(Error::Held { .. }) if wait.no_wait => return Err(Failure::new(Code::Held, "")),
             guard => guard?.into_lease()?,
         };
-        let written = match draft {
-            Some(draft) => draft.save(&lease),
-            None => to_stdout(&lease),
-        };
+        let written = destination.save(&lease);
         if written.is_err() {
             redlock.give_back(&lease).await?;
         }
@@ -135,101 +131,4 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
         stored.remove()?;
     }
     released
-}
-
-/// A file for a lease that is not there yet. Nothing stays behind if it is dropped.
-struct Draft {
-    file: NamedTempFile,
-    path: PathBuf,
-}
-
-impl Draft {
-    /// # Errors
-    ///
-    /// The file cannot be written, or has a lease that is needed to release its lock.
-    fn new(path: PathBuf) -> Result<Self, String> {
-        if let Ok(Stored { lease, .. }) = Stored::read(Some(path.clone()))
-            && lease.valid_until() > SystemTime::now()
-        {
-            return Err(format!(
-                "{} has the lease of a lock that is still held: release it, or name another file",
-                path.display()
-            ));
-        }
-        // In the same folder, since a file cannot be moved to another disk. A name alone has the
-        // parent "".
-        let folder = Path::new(".").join(path.parent().unwrap_or(&path));
-        match NamedTempFile::new_in(folder) {
-            Ok(file) => Ok(Self { file, path }),
-            Err(error) => Err(format!("{} cannot be written: {error}", path.display())),
-        }
-    }
-
-    /// Replaces the file if there is one, and its rights: only the owner can read the new one.
-    fn save(mut self, lease: &Lease) -> Result<(), Failure> {
-        writeln!(self.file, "{}", text(lease)?)?;
-        self.file.persist(&self.path).map_err(|error| error.error)?;
-        Ok(())
-    }
-}
-
-/// A lease as the script has passed it on.
-struct Stored {
-    /// Other commands that use the file wait until it is closed. `None` for standard input.
-    file: Option<(File, PathBuf)>,
-    lease: Lease,
-}
-
-impl Stored {
-    /// Reads the lease from this file, or from standard input.
-    fn read(path: Option<PathBuf>) -> Result<Self, String> {
-        let Some(path) = path else {
-            if stdin().is_terminal() {
-                let why = "no lease: name its file with --lease, or pass it on standard input";
-                return Err(why.to_owned());
-            }
-            let lease = parse(&read_from(stdin(), "standard input")?, "standard input")?;
-            return Ok(Self { file: None, lease });
-        };
-        let shown = path.display().to_string();
-        let file = File::options().read(true).write(true).open(&path);
-        let file = file.and_then(|file| file.lock().map(|()| file));
-        let file = file.map_err(|error| format!("{shown} cannot be opened: {error}"))?;
-        let lease = parse(&read_from(&file, &shown)?, &shown)?;
-        Ok(Self { file: Some((file, path)), lease })
-    }
-
-    /// Writes to the same file, so that one that was removed meanwhile stays removed, or to
-    /// standard output.
-    fn replace(&mut self, lease: &Lease) -> Result<(), Failure> {
-        let Some((file, _)) = &mut self.file else { return to_stdout(lease) };
-        let text = text(lease)? + "\n";
-        file.rewind()?;
-        file.write_all(text.as_bytes())?;
-        // Last, so that there is a lease in the file at any time.
-        file.set_len(text.len() as u64)?;
-        Ok(())
-    }
-
-    /// Removes the file, if there is one.
-    fn remove(self) -> Result<(), Failure> {
-        Ok(self.file.map_or(Ok(()), |(_, path)| std::fs::remove_file(path))?)
-    }
-}
-
-fn to_stdout(lease: &Lease) -> Result<(), Failure> {
-    let text = text(lease)?;
-    let mut out = stdout().lock();
-    writeln!(out, "{text}")?;
-    Ok(out.flush()?)
-}
-
-fn text(lease: &Lease) -> Result<String, String> {
-    serde_json::to_string(lease).map_err(|error| error.to_string())
-}
-
-/// Reads a lease, and shows nothing of the text in an error.
-fn parse(text: &str, place: &str) -> Result<Lease, String> {
-    serde_json::from_str(text.trim())
-        .map_err(|_| format!("{place} has no lease: pass on what `quorlock hold` has printed"))
 }

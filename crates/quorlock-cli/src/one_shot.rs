@@ -1,0 +1,57 @@
+//! Files that can be read only once, such as named pipes, `<(...)` and `/dev/stdin`.
+
+use std::fmt::Display;
+use std::panic::resume_unwind;
+use std::path::Path;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::print::{SILENCE, is_read, say};
+
+/// How often a wait checks for signals.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns whether opening `path` again, possibly in another process, could block or yield
+/// different data.
+pub(crate) fn is_one_shot(path: &Path) -> bool {
+    is_descriptor(path) || is_stream(path)
+}
+
+/// Returns whether `path` is a pipe, a socket or a device.
+pub(crate) fn is_stream(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| !file.is_file() && !file.is_dir())
+}
+
+/// Returns whether `path` names a file descriptor of this process, directly or through a symlink.
+pub(crate) fn is_descriptor(path: &Path) -> bool {
+    const DESCRIPTORS: [&str; 5] =
+        ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
+    let matches = |path: &Path| DESCRIPTORS.iter().any(|prefix| path.starts_with(prefix));
+    matches(path) || path.read_link().is_ok_and(|target| matches(&target))
+}
+
+/// Runs `operation`, which may block on `file` until another process acts. A termination signal
+/// ends the wait by terminating this process, so call this only while no lock is held.
+///
+/// If the wait is long and someone is watching, prints what it is waiting for.
+pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> T + Send) -> T {
+    #[cfg(target_os = "linux")]
+    let signals = crate::unix::signals::InitSignals::catch();
+    let (running, finished) = channel::<()>();
+    let mut start = Some(Instant::now());
+    thread::scope(|scope| {
+        let thread = scope.spawn(move || {
+            let _running = running;
+            operation()
+        });
+        while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            #[cfg(target_os = "linux")]
+            signals.iter().for_each(|signals| signals.exit_if_pending());
+            if start.take_if(|start| start.elapsed() > SILENCE).is_some() && is_read() {
+                say(format_args!("waiting for another process to open or close {file}"));
+            }
+        }
+        thread.join().unwrap_or_else(|panic| resume_unwind(panic))
+    })
+}
