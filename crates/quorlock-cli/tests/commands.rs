@@ -139,6 +139,62 @@ async fn a_lost_lock_is_reported_once_and_its_lease_removed() {
 }
 
 #[tokio::test]
+async fn a_lease_is_kept_when_it_is_used_with_other_settings() {
+    let (machine, other) = (Machine::ready().await, Machine::ready().await);
+    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let path = machine.folder.path().join("a.lease");
+    let lease = std::fs::read_to_string(&path).unwrap();
+    let (own, foreign) = (machine.nodes.urls(), other.nodes.urls());
+    for (variable, value, cause) in [
+        ("QUORLOCK_PREFIX", "other:".to_owned(), "prefix"),
+        ("QUORLOCK_NODES", foreign.join(","), "nodes"),
+        ("QUORLOCK_NODES", own.join("/1,") + "/1", "nodes"),
+        ("QUORLOCK_NODES", own[0].clone(), "nodes"),
+        ("QUORLOCK_NODES", [&own[..1], &foreign[1..]].concat().join(","), "nodes"),
+        ("QUORLOCK_NODES", [&own[..], &foreign[..]].concat().join(","), "nodes"),
+    ] {
+        for args in [&["release", "-l", "a.lease"][..], &["extend", "-l", "a.lease"], &["release"]]
+        {
+            let mut command = machine.command(args);
+            command.env(variable, &value);
+            let (code, _, err) = ended(command, &lease).await;
+            let expected = format!("quorlock: the lease was acquired with the {cause} ");
+            assert!(code == 125 && err.starts_with(&expected), "{value} {args:?}: {code} {err}");
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), lease);
+        }
+    }
+    let (_, held, _) = machine.run(&["status", "a"]).await;
+    assert!(held.ends_with("on 3 of 3 nodes"), "{held}");
+    // Other addresses of the same servers are not a mismatch.
+    let mut command = machine.command(&["release", "--lease", "a.lease"]);
+    command.env("QUORLOCK_NODES", own.join(",").replace("127.0.0.1", "localhost"));
+    assert_eq!(ended(command, "").await, success(""));
+    assert!(!path.exists());
+}
+
+#[tokio::test]
+async fn a_lease_that_does_not_record_its_settings_is_kept_while_its_lock_may_be_held() {
+    let machine = Machine::ready().await;
+    let (_, lease, _) = machine.run(&["hold", "a"]).await;
+    // The library can read the command's leases.
+    assert_eq!(serde_json::from_str::<quorlock::Lease>(&lease).unwrap().ttl(), MAX_TTL);
+    // The first release wrote only these fields.
+    let fields =
+        ["version", "resources", "token", "ttl_ms", "lasts_ms", "until_ms", "hold_until_ms"];
+    let mut lease: serde_json::Map<_, _> = serde_json::from_str(&lease).unwrap();
+    lease.retain(|field, _| fields.contains(&field.as_str()));
+    let path = machine.folder.path().join("a.lease");
+    std::fs::write(&path, serde_json::to_string(&lease).unwrap()).unwrap();
+    let mut command = machine.command(&["release", "--lease", "a.lease"]);
+    command.env("QUORLOCK_PREFIX", "other:");
+    let (code, _, err) = ended(command, "").await;
+    assert!(code == 124 && err.contains("different nodes, database or prefix"), "{err}");
+    assert_eq!(machine.run(&["extend", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(machine.run(&["release", "--lease", "a.lease"]).await, success(""));
+    assert!(!path.exists());
+}
+
+#[tokio::test]
 async fn only_a_confirmed_command_deletes_the_lock_of_another_client() {
     let machine = Machine::ready().await;
     let (_, lease, _) = machine.run(&["hold", "a"]).await;

@@ -31,7 +31,7 @@ pub(crate) struct Access {
 pub(crate) struct Cluster {
     urls: Vec<String>,
     login: Option<Login>,
-    node_names: Option<Vec<String>>,
+    pub(crate) node_names: Option<Vec<String>>,
     prefix: Option<String>,
     ttl: Option<Duration>,
     max_ttl: Option<Duration>,

@@ -6,11 +6,33 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use quorlock::Lease;
+use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
 use crate::failure::Failure;
+use crate::lease::origin::Origin;
 use crate::one_shot::{is_descriptor, is_one_shot, is_stream, wait_for};
 use crate::text_file::{read, read_from};
+
+/// The contents of a lease file. The library and older releases ignore `origin`, so they can still
+/// read the file as a plain [`Lease`].
+#[derive(Deserialize, Serialize)]
+pub(super) struct Record {
+    #[serde(flatten)]
+    pub(super) lease: Lease,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) origin: Option<Origin>,
+}
+
+impl Record {
+    pub(super) fn has_expired(&self) -> bool {
+        self.lease.valid_until() <= SystemTime::now()
+    }
+
+    fn line(&self) -> Result<String, String> {
+        Ok(serde_json::to_string(self).map_err(|error| error.to_string())? + "\n")
+    }
+}
 
 /// Where a new lease will be written. Dropping it leaves no file behind.
 pub(super) enum Destination {
@@ -37,8 +59,8 @@ impl Destination {
             let file = wait_for(&shown, || File::options().append(true).open(&path));
             return file.map(Self::Stream).map_err(unwritable);
         }
-        if let Ok(Stored { lease, .. }) = Stored::read(Some(path.clone()))
-            && lease.valid_until() > SystemTime::now()
+        if let Ok(Stored { record, .. }) = Stored::read(Some(path.clone()))
+            && !record.has_expired()
         {
             return Err(format!(
                 "{shown} has the lease of a lock that is still held: release it, or name another file"
@@ -51,8 +73,8 @@ impl Destination {
     }
 
     /// Writes the lease. A regular file is replaced by one that only its owner can read.
-    pub(super) fn save(self, lease: &Lease) -> Result<(), Failure> {
-        let line = line(lease)?;
+    pub(super) fn save(self, record: &Record) -> Result<(), Failure> {
+        let line = record.line()?;
         match self {
             Self::Stdout => {
                 let mut out = stdout().lock();
@@ -74,7 +96,7 @@ pub(super) struct Stored {
     /// Other commands that use the file wait until it is closed. `None` if the lease came from
     /// standard input or a pipe.
     file: Option<(File, PathBuf)>,
-    pub(super) lease: Lease,
+    pub(super) record: Record,
 }
 
 impl Stored {
@@ -102,17 +124,17 @@ impl Stored {
 
     /// Reads a lease, and shows nothing of the text in an error.
     fn parse(text: &str, shown: &str, file: Option<(File, PathBuf)>) -> Result<Self, String> {
-        let lease = serde_json::from_str(text.trim()).map_err(|_| {
+        let record = serde_json::from_str(text.trim()).map_err(|_| {
             format!("{shown} has no lease: pass on what `quorlock hold` has printed")
         })?;
-        Ok(Self { file, lease })
+        Ok(Self { file, record })
     }
 
     /// Writes to the same file, so that one that was removed meanwhile stays removed, or to
     /// standard output.
-    pub(super) fn replace(&mut self, lease: &Lease) -> Result<(), Failure> {
-        let Some((file, _)) = &mut self.file else { return Destination::Stdout.save(lease) };
-        let line = line(lease)?;
+    pub(super) fn replace(&mut self, record: &Record) -> Result<(), Failure> {
+        let Some((file, _)) = &mut self.file else { return Destination::Stdout.save(record) };
+        let line = record.line()?;
         file.rewind()?;
         file.write_all(line.as_bytes())?;
         // Last, so that there is a lease in the file at any time.
@@ -134,8 +156,4 @@ fn open_locked(path: &Path) -> io::Result<File> {
         locked => locked?,
     }
     Ok(file)
-}
-
-fn line(lease: &Lease) -> Result<String, String> {
-    Ok(serde_json::to_string(lease).map_err(|error| error.to_string())? + "\n")
 }

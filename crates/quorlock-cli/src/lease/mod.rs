@@ -2,6 +2,7 @@
 //! lease that the script keeps.
 
 mod file;
+mod origin;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,8 +11,9 @@ use clap::Args;
 use quorlock::{Error, LockRequest};
 use tokio::time::timeout;
 
-use self::file::{Destination, Stored};
-use crate::config::{ClusterArgs, duration, set_some};
+use self::file::{Destination, Record, Stored};
+use self::origin::{Match, Origin};
+use crate::config::{Cluster, ClusterArgs, duration, set_some};
 use crate::confirmed::{ConfirmArgs, force};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, on_nodes, told};
@@ -90,9 +92,10 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
             Err(Error::Held { .. }) if wait.no_wait => return Err(Failure::new(Code::Held, "")),
             guard => guard?.into_lease()?,
         };
-        let written = destination.save(&lease);
+        let record = Record { lease, origin: Some(origin_of(&cluster)) };
+        let written = destination.save(&record);
         if written.is_err() {
-            redlock.give_back(&lease).await?;
+            redlock.give_back(&record.lease).await?;
         }
         written
     })
@@ -101,10 +104,18 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
 pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
     let mut stored = Stored::read(args.lease)?;
+    let settings = check_settings(&stored.record, &cluster)?;
     on_nodes(&cluster, async |redlock| {
-        let guard = redlock.take_up(&stored.lease).await?;
+        let guard = match redlock.take_up(&stored.record.lease).await {
+            Ok(guard) => guard,
+            Err(error) => {
+                return Err(
+                    mismatch(&error, &stored.record, &settings).unwrap_or_else(|| error.into())
+                );
+            }
+        };
         guard.extend().await?;
-        stored.replace(&guard.into_lease()?)
+        stored.replace(&Record { lease: guard.into_lease()?, origin: stored.record.origin.clone() })
     })
 }
 
@@ -114,21 +125,66 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
         return force(&cluster, name, &args.confirm);
     }
     let stored = Stored::read(args.lease)?;
+    let settings = check_settings(&stored.record, &cluster)?;
+    let mut may_be_held = false;
     let released = on_nodes(&cluster, async |redlock| {
-        match redlock.take_up(&stored.lease).await {
+        match redlock.take_up(&stored.record.lease).await {
             Ok(guard) => guard.release().await?,
-            // The lock was lost before, so the script was not alone.
             Err(error) => {
+                if let Some(failure) = mismatch(&error, &stored.record, &settings) {
+                    may_be_held = true;
+                    return Err(failure);
+                }
                 // Where a node can be reached, the key need not last until it expires.
-                redlock.give_back(&stored.lease).await?;
+                redlock.give_back(&stored.record.lease).await?;
                 return Err(error.into());
             }
         };
         Ok(())
     });
     // With any other error, it may be worth a second attempt.
-    if released.as_ref().err().is_none_or(|failure| failure.is(Code::Lost)) {
+    if !may_be_held && released.as_ref().err().is_none_or(|failure| failure.is(Code::Lost)) {
         stored.remove()?;
     }
     released
+}
+
+const RETRY: &str = "The lease is unchanged; retry with the settings that `quorlock hold` used";
+
+fn origin_of(cluster: &Cluster) -> Origin {
+    let nodes = cluster.access().into_iter().map(|node| node.address.to_string()).collect();
+    Origin::new(cluster.key(""), nodes, cluster.node_names.clone().unwrap_or_default())
+}
+
+/// Compares the current settings with those of a lease, before anything is sent to the nodes.
+///
+/// # Errors
+///
+/// The settings certainly lead to other keys.
+fn check_settings(record: &Record, cluster: &Cluster) -> Result<Match, String> {
+    match record.origin.as_ref().map_or(Match::Unknown, |it| it.compare(&origin_of(cluster))) {
+        Match::Different(difference) => Err(format!("{difference}. {RETRY}")),
+        settings => Ok(settings),
+    }
+}
+
+/// Returns the failure to report if `error` may only mean that the settings lead to other keys.
+fn mismatch(error: &Error, record: &Record, settings: &Match) -> Option<Failure> {
+    let is_missing = matches!(error, Error::Lost { .. }) && !record.has_expired();
+    let names = record.lease.resources();
+    match settings {
+        Match::OtherAddresses(difference) if is_missing => Some(Failure::new(
+            Code::Misuse,
+            format!("{difference}, where the lock on {names} was not found. {RETRY}"),
+        )),
+        Match::Unknown if is_missing => Some(Failure::new(
+            Code::Lost,
+            format!(
+                "the lock on {names} was not found: either it is lost, or it was acquired with \
+                 different nodes, database or prefix, which this lease does not record. The lease \
+                 is unchanged"
+            ),
+        )),
+        _ => None,
+    }
 }
