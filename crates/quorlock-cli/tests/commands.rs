@@ -285,6 +285,61 @@ async fn nodes_and_password_come_from_a_file() {
     assert!(!err.contains("hunter"), "{err}");
 }
 
+#[tokio::test]
+async fn a_placeholder_is_reported_but_does_not_change_the_keys() {
+    let machine = Machine::ready().await;
+    machine.nodes.bootstrap("${STAGE}:", MAX_TTL).await.unwrap();
+    for (variable, value, name, code, start) in [
+        ("QUORLOCK_PREFIX", "${STAGE}:", "a", 0, "QUORLOCK_PREFIX: `${STAGE}:` contains an"),
+        ("QUORLOCK_LABEL", "$HOSTNAME", "b", 0, "QUORLOCK_LABEL: `$HOSTNAME` contains an"),
+        ("QUORLOCK_LABEL", "web", "job-$(ID)", 0, "the lock name `job-$(ID)` contains an"),
+        ("QUORLOCK_PASSWORD_FILE", "$HOME/secret", "c", 125, "QUORLOCK_PASSWORD_FILE:"),
+        ("QUORLOCK_PASSWORD_ENV", "${SECRET}", "c", 125, "QUORLOCK_PASSWORD_ENV:"),
+    ] {
+        let mut command = machine.command(&["hold", name]);
+        command.env(variable, value);
+        let (status, _, err) = ended(command, "").await;
+        let expected = format!("quorlock: {start} unexpanded placeholder");
+        assert!(status == code && err.starts_with(&expected), "{status} {err}");
+    }
+    assert!(machine.nodes.node(0).get("${STAGE}:a").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
+    let machine = Machine::ready().await;
+    for node in machine.nodes.nodes() {
+        node.embedded().unwrap().set_password(Some("hunter2"));
+    }
+    std::fs::write(machine.folder.path().join("secret"), "hunter2 \n").unwrap();
+    let urls = |login: &str| machine.nodes.urls().join(",").replace("://", &format!("://{login}@"));
+    for (variable, value, cause) in [
+        ("QUORLOCK_PASSWORD", "hunter3", "no"),
+        ("QUORLOCK_PASSWORD", "hunter2\r", "QUORLOCK_PASSWORD starts or ends with whitespace"),
+        ("QUORLOCK_PASSWORD", "${hunter}", "QUORLOCK_PASSWORD looks like an unexpanded"),
+        ("QUORLOCK_PASSWORD_FILE", "secret", "_FILE starts or ends with whitespace"),
+        ("QUORLOCK_PASSWORD_ENV", "PADDED", "_ENV starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":hunter2%20"), "_NODES starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":$hunter"), "_NODES looks like an unexpanded"),
+    ] {
+        for args in [&["run", "a", "--", "true"][..], &["status", "a"], &["bootstrap", "--yes"]] {
+            let mut command = machine.command(args);
+            command.env(variable, value).env("PADDED", " hunter2");
+            let (_, _, err) = ended(command, "").await;
+            let first = err.lines().next().unwrap_or_default();
+            assert!(first.starts_with("quorlock: authentication failed: "), "{args:?}: {err}");
+            assert!(first.contains(cause) && !err.contains("hunter"), "{args:?}: {err}");
+        }
+    }
+    // A password that really contains whitespace keeps working, without a message.
+    for node in machine.nodes.nodes() {
+        node.embedded().unwrap().set_password(Some("hunter2 "));
+    }
+    let mut command = machine.command(&["status", "a"]);
+    command.env("QUORLOCK_PASSWORD_FILE", "secret");
+    assert_eq!(ended(command, "").await, success("`a`: held by nobody"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn whoever_watches_a_lock_sees_each_change_until_a_signal_comes() {
     let machine = Machine::ready().await;

@@ -159,6 +159,24 @@ async fn tls_files_are_read_once_for_all_connections_and_processes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_tls_failure_is_reported_first() {
+    let mut host = Host::new().await;
+    host.require_tls().await;
+    let stranger = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    host.write("stranger.pem", &stranger.cert.pem());
+    for (settings, cause) in [
+        ("QUORLOCK_TLS_ROOTS=<(cat stranger.pem)", "the TLS handshake failed"),
+        ("QUORLOCK_TLS_ROOTS=cert.pem", "the TLS handshake failed"),
+        ("QUORLOCK_TLS_ROOTS=<(echo junk)", "the TLS certificates cannot be loaded"),
+        ("QUORLOCK_TLS_ROOTS=missing.pem", "the TLS certificates cannot be loaded"),
+        ("QUORLOCK_NODES=${QUORLOCK_NODES//rediss/redis}", "the URL scheme may not match"),
+    ] {
+        let error = text(&host.bash(&format!("{settings} q status a")).output().unwrap());
+        assert!(error.starts_with(&format!("quorlock: {cause}")), "{settings}: {error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lease_can_be_passed_through_pipes() {
     let script = "
         timeout 20 cat fifo >first & q hold --lease fifo a; wait

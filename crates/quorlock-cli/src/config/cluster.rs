@@ -10,7 +10,8 @@ use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::config::settings::{NODES, PASSWORD_FILE, SETTINGS, Settings, TLS_FILES};
+use crate::config::lint::{LoginHint, credential_mistake, url_mistake};
+use crate::config::settings::{NODES, PASSWORD_FILE, PASSWORDS, SETTINGS, Settings, TLS_FILES};
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
 use crate::failure::in_own_words;
@@ -31,6 +32,8 @@ pub(crate) struct Access {
 pub(crate) struct Cluster {
     urls: Vec<String>,
     login: Option<Login>,
+    /// What to tell the user if a node rejects the credentials.
+    login_hint: Option<String>,
     pub(crate) node_names: Option<Vec<String>>,
     prefix: Option<String>,
     ttl: Option<Duration>,
@@ -74,8 +77,10 @@ impl Cluster {
         };
         settings.read_one_shot_files(addresses.iter().any(Address::has_tls))?;
         let contents = |name| Some((settings.path(name).ok()??, settings.contents(name)?.into()));
+        let login = Login::find(&settings, &addresses, variable)?;
         let cluster = Self {
-            login: Login::find(&settings, &addresses, variable)?,
+            login_hint: login_hint(login.as_ref(), &settings),
+            login,
             urls,
             node_names: settings.list("node_names"),
             prefix: settings.text("prefix")?,
@@ -134,9 +139,15 @@ impl Cluster {
         parse_addresses(&self.urls).unwrap_or_default().into_iter().map(access).collect()
     }
 
+    /// Returns the observer that [`builder`](Self::builder) installs. A caller that sets its own
+    /// observer must include this one.
+    pub(crate) fn observer(&self) -> LoginHint {
+        LoginHint::new(self.login_hint.clone())
+    }
+
     /// Starts to build a handle for the cluster.
     pub(crate) fn builder(&self) -> Builder {
-        let mut builder = Redlock::builder(self.urls.iter().cloned());
+        let mut builder = Redlock::builder(self.urls.iter().cloned()).observer(self.observer());
         if self.has_durable_nodes {
             builder = builder.durable_nodes();
         }
@@ -175,6 +186,19 @@ pub(crate) fn set_some<B, T>(builder: B, value: Option<T>, set: impl FnOnce(B, T
         Some(value) => set(builder, value),
         None => builder,
     }
+}
+
+/// Describes what looks wrong with the credentials, and where they come from.
+fn login_hint(login: Option<&Login>, settings: &Settings) -> Option<String> {
+    let describe = |what: &str, names: &[&str], mistake: Option<&str>| {
+        let written = names.iter().find_map(|name| settings.get(name))?;
+        Some(format!("{what} from {} {}", written.place, mistake?))
+    };
+    let (user, password) = login.and_then(|login| login.read().ok()).unwrap_or_default();
+    let urls = settings.get(NODES)?.values.join(",");
+    describe("the password", &PASSWORDS, credential_mistake(&password))
+        .or_else(|| describe("the user name", &["username"], credential_mistake(&user)))
+        .or_else(|| describe("a user name or password in a URL", &[NODES], url_mistake(&urls)))
 }
 
 /// Where the setting stands that the library refuses.

@@ -1,6 +1,7 @@
 //! Where settings are found: in options, environment variables and files.
 
 mod cluster;
+mod lint;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ use clap::Args;
 use toml::de::{DeTable, DeValue};
 
 pub(crate) use self::cluster::{Access, Cluster, duration, set_some};
+pub(crate) use self::lint::warn_about_names;
 use self::settings::{
     Joined, NODES, PREFIX, Place, Settings, Written, has_password, nearest, variable_of,
 };
@@ -56,8 +58,7 @@ pub(crate) struct ClusterArgs {
 
 impl ClusterArgs {
     /// Finds the settings, and checks them. `caller` is a `quorlock run` that this process runs
-    /// under. Also returns what to say of settings that are not used although they look as if they
-    /// were.
+    /// under. Also returns warnings about settings that are ignored or look like mistakes.
     ///
     /// # Errors
     ///
@@ -66,7 +67,7 @@ impl ClusterArgs {
         &self,
         mut environment: Environment,
         caller: Option<Withheld>,
-    ) -> Result<(Cluster, Option<String>), String> {
+    ) -> Result<(Cluster, Vec<String>), String> {
         let mut joined = Joined::default();
         joined.add(self.options()?, Place::Variables)?;
         if let Some(path) = &self.config {
@@ -107,7 +108,9 @@ impl ClusterArgs {
         if settings.get(NODES).is_none() {
             return Err(no_nodes(file.as_deref()));
         }
-        Ok((Cluster::new(settings, |name| text_of(&environment, name))?, notice))
+        let warnings = notice.into_iter().chain(lint::warnings(&settings)).collect();
+        let cluster = Cluster::new(settings.clone(), |name| text_of(&environment, name));
+        Ok((cluster.map_err(|error| lint::explain(error, &settings))?, warnings))
     }
 
     fn options(&self) -> Result<Settings, String> {

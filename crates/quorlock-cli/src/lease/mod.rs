@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use self::file::{Destination, Record, Stored};
 use self::origin::{Match, Origin};
-use crate::config::{Cluster, ClusterArgs, duration, set_some};
+use crate::config::{Cluster, ClusterArgs, duration, set_some, warn_about_names};
 use crate::confirmed::{ConfirmArgs, force};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, on_nodes, told};
@@ -74,6 +74,7 @@ const OTHER_NODES: Duration = Duration::from_millis(500);
 
 pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure> {
     let HoldArgs { wait, ttl, lease, names } = args;
+    warn_about_names(&names);
     let cluster = cluster.resolve()?;
     // Before the lock, since a folder may refuse new files.
     let destination = Destination::open(lease)?;

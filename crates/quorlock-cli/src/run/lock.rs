@@ -200,6 +200,7 @@ impl Observer for News {
 
 /// The handle for a lock as `args` say.
 pub(crate) fn handle(cluster: &Cluster, args: &RunArgs, news: News) -> Result<Redlock, Error> {
-    let builder = cluster.builder().program(program_of(&args.command)).observer(news);
+    let builder =
+        cluster.builder().program(program_of(&args.command)).observer((cluster.observer(), news));
     set_some(builder, args.ttl, Builder::ttl).build()
 }

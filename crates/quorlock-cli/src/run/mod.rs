@@ -146,6 +146,7 @@ impl RunArgs {
 
 #[cfg(unix)]
 pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
+    crate::config::warn_about_names(&args.names);
     match args.check().and_then(|()| cluster.resolve()) {
         Ok(resolved) => front::run(&resolved, args, &resolved.withheld()),
         Err(error) => {

@@ -1,5 +1,6 @@
 //! The errors of the library: what happened, and what to do next (G8, typed errors).
 
+mod cause;
 pub(crate) mod invalid_input;
 mod node;
 
@@ -8,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::cause::{describe_no_quorum, leading_causes};
 use self::invalid_input::InvalidInput;
 pub use self::node::{Failure, NodeError, NodeErrorKind};
 use crate::holders::{Holder, last};
@@ -55,7 +57,8 @@ pub enum Error {
     /// `MayEvict`. If those alone make a quorum impossible, this error comes at once, also from a
     /// call that waits, and [`is_worth_retrying`](Self::is_worth_retrying) returns `false`.
     #[error(
-        "no quorum for {resources}: {needed} of {total} nodes are needed. Check the nodes, then try again{}",
+        "{}{}",
+        describe_no_quorum(resources, *needed, *total, failures),
         list(failures)
     )]
     #[non_exhaustive]
@@ -162,7 +165,8 @@ pub enum Error {
     /// grants locks no later than one `max_ttl` after its first client connected. If a node is down
     /// or misconfigured, repair it, and try again.
     #[error(
-        "not bootstrapped: every node must be new, and must answer. Repair those that do not answer; if some are in use, wait one `max_ttl` instead{}",
+        "{}not bootstrapped: every node must be new, and must answer. Repair those that do not answer; if some are in use, wait one `max_ttl` instead{}",
+        leading_causes(failures),
         list(failures)
     )]
     #[non_exhaustive]

@@ -127,7 +127,7 @@ fn what_makes_one_cluster_comes_from_one_place() {
         match (options.resolve_in(machine.environment(), None), expected) {
             (Ok((cluster, told)), Ok((nodes, prefix, login))) => {
                 let names = names(&cluster).join(" ").replace(":6379/0", "");
-                let told = told.unwrap_or_default().replace(&home, "~");
+                let told = told.concat().replace(&home, "~");
                 assert!(
                     told.contains(notice) && told.is_empty() == notice.is_empty(),
                     "{index}: {told}"

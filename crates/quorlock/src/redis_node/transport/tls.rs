@@ -141,7 +141,7 @@ fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<Certifica
 }
 
 fn in_file(file: &Path, error: impl Display) -> io::Error {
-    io::Error::other(format!("{}: {error}", file.display()))
+    io::Error::other(format!("cannot load TLS file {}: {error}", file.display()))
 }
 
 #[cfg(test)]

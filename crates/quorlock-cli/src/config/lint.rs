@@ -1,0 +1,160 @@
+//! Detects values that are valid but probably not what the user meant: placeholders that nothing
+//! has expanded, and stray whitespace.
+//!
+//! These values are reported and never corrected. Correcting a prefix or a lock name would change
+//! the keys, so this release would no longer exclude earlier ones. A password may contain anything.
+
+use std::sync::Once;
+
+use quorlock::{Event, Observer};
+
+use crate::config::settings::{NODES, Settings};
+use crate::print::say;
+
+const NOT_EXPANDED: &str = "quorlock does not expand variables";
+const SHARED_LOCKS: &str = "so every client with this literal text shares the same locks";
+
+/// Returns warnings about the settings whose mistakes would not cause any error.
+pub(super) fn warnings(settings: &Settings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for name in ["prefix", "node_names", "label"] {
+        let Some(written) = settings.get(name) else { continue };
+        let (place, value) = (&written.place, written.values.join(","));
+        if has_placeholder(&value) {
+            let effect = if name == "prefix" { SHARED_LOCKS } else { "so it is used literally" };
+            warnings.push(format!(
+                "{place}: `{value}` contains an unexpanded placeholder; {NOT_EXPANDED}, {effect}"
+            ));
+        } else if name == "prefix" && value.trim() != value {
+            warnings.push(format!(
+                "{place}: {value:?} starts or ends with whitespace, so it does not share locks \
+                 with {:?}",
+                value.trim()
+            ));
+        }
+    }
+    warnings
+}
+
+/// Prints a warning for each lock name that contains a placeholder.
+pub(crate) fn warn_about_names(names: &[String]) {
+    for name in names.iter().filter(|name| has_placeholder(name)) {
+        say(format_args!(
+            "the lock name `{name}` contains an unexpanded placeholder; {NOT_EXPANDED}, {SHARED_LOCKS}"
+        ));
+    }
+}
+
+/// If `error` is about a setting that contains a placeholder, names the placeholder as the cause.
+/// Does not add the value, which may be a password.
+pub(super) fn explain(error: String, settings: &Settings) -> String {
+    let suspects =
+        settings.0.iter().filter(|(name, _)| !["password", NODES].contains(&name.as_str()));
+    let mut suspects = suspects.filter(|(_, it)| it.values.iter().any(|it| has_placeholder(it)));
+    let explained = suspects.find_map(|(_, written)| {
+        let place = &written.place;
+        let rest = error.strip_prefix(place)?.strip_prefix(": ")?;
+        Some(format!("{place}: unexpanded placeholder ({NOT_EXPANDED}): {rest}"))
+    });
+    explained.unwrap_or(error)
+}
+
+/// Returns the likely reason if a node rejects this user name or password, without revealing it.
+pub(super) fn credential_mistake(value: &str) -> Option<&'static str> {
+    let is_quoted = |quote| value.len() > 1 && value.starts_with(quote) && value.ends_with(quote);
+    if value.trim() != value {
+        Some(
+            "starts or ends with whitespace (a space, tab or line break), which is sent as part of it",
+        )
+    } else if value.contains('\n') {
+        Some("has several lines, which are all sent as part of it")
+    } else if has_placeholder(value) {
+        Some("looks like an unexpanded placeholder, which is sent literally")
+    } else if is_quoted('"') || is_quoted('\'') {
+        Some("is enclosed in quotes, which are sent as part of it")
+    } else {
+        None
+    }
+}
+
+/// Returns the [`credential_mistake`] in the user names and passwords of a list of URLs.
+pub(super) fn url_mistake(urls: &str) -> Option<&'static str> {
+    let escapes =
+        [("%20", " "), ("%09", "\t"), ("%0A", "\n"), ("%0a", "\n"), ("%0D", "\r"), ("%0d", "\r")];
+    let unescape =
+        |part: &str| escapes.iter().fold(part.to_owned(), |it, (from, to)| it.replace(from, to));
+    let mut parts = urls.split([',', ' ', '\n', ':', '@', '/', '?', '&', '=']);
+    parts.find_map(|part| credential_mistake(&unescape(part.trim())))
+}
+
+/// Prints a hint the first time that a node rejects the credentials.
+pub(crate) struct LoginHint {
+    hint: Option<String>,
+    printed: Once,
+}
+
+impl LoginHint {
+    pub(super) fn new(hint: Option<String>) -> Self {
+        Self { hint, printed: Once::new() }
+    }
+}
+
+impl Observer for LoginHint {
+    fn observe(&self, event: &Event) {
+        if let (Some(hint), Event::NodeDown { error, .. }) = (&self.hint, event)
+            && error.to_string().contains("WRONGPASS")
+        {
+            self.printed.call_once(|| say(format_args!("authentication failed: {hint}")));
+        }
+    }
+}
+
+/// Returns whether `text` contains `${VAR}`, `$(VAR)`, `$VAR`, `%VAR%` or `{{ var }}`.
+///
+/// A Redis hash tag (`{app}`), a JVM class name (`Outer$Inner`) and percent-encoded text do not
+/// count.
+fn has_placeholder(text: &str) -> bool {
+    let is_word = |char: char| char.is_ascii_alphanumeric() || char == '_';
+    let is_name = |word: &str| word.starts_with(|char: char| is_word(char) && !char.is_numeric());
+    let is_uppercase = |word: &str| is_name(word) && !word.contains(char::is_lowercase);
+    let has_dollar = text.match_indices('$').any(|(at, _)| {
+        let (before, after) = (&text[..at], &text[at + 1..]);
+        let word = after.split(|char| !is_word(char)).next().unwrap_or_default();
+        after.starts_with(['{', '('])
+            || (is_name(word) && !before.ends_with(is_word))
+            || (is_uppercase(word) && word.len() > 1)
+    });
+    let mut between_percents = text.rsplit_once('%').unwrap_or_default().0.split('%').skip(1);
+    let is_variable = |word: &str| {
+        let is_escape = word.bytes().take(2).all(|byte| byte.is_ascii_hexdigit()) && word.len() < 4;
+        is_uppercase(word) && word.chars().all(is_word) && !is_escape
+    };
+    has_dollar
+        || between_percents.any(is_variable)
+        || text.split_once("{{").is_some_and(|(_, rest)| rest.contains("}}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_of_shells_and_templates_are_recognized() {
+        for text in [
+            "${STAGE}:",
+            "${stage:-dev}",
+            "$STAGE:",
+            "app$STAGE",
+            "app:$stage",
+            "$(STAGE)",
+            "%STAGE%:",
+            "%ENV%",
+            "{{ .Values.stage }}:",
+        ] {
+            assert!(has_placeholder(text), "{text}");
+        }
+        for text in ["", "{app}:", "Outer$Inner", "US$", "$5", "caf%C3%A9%20", "50%-60%", "é$é"] {
+            assert!(!has_placeholder(text), "{text}");
+        }
+    }
+}
