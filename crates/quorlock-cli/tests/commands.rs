@@ -320,6 +320,7 @@ async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
         ("QUORLOCK_PASSWORD_FILE", "secret", "_FILE starts or ends with whitespace"),
         ("QUORLOCK_PASSWORD_ENV", "PADDED", "_ENV starts or ends with whitespace"),
         ("QUORLOCK_NODES", &urls(":hunter2%20"), "_NODES starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":hunter2 "), "_NODES starts or ends with whitespace"),
         ("QUORLOCK_NODES", &urls(":$hunter"), "_NODES looks like an unexpanded"),
     ] {
         for args in [&["run", "a", "--", "true"][..], &["status", "a"], &["bootstrap", "--yes"]] {

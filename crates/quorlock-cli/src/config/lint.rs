@@ -83,8 +83,12 @@ pub(super) fn url_mistake(urls: &str) -> Option<&'static str> {
         [("%20", " "), ("%09", "\t"), ("%0A", "\n"), ("%0a", "\n"), ("%0D", "\r"), ("%0d", "\r")];
     let unescape =
         |part: &str| escapes.iter().fold(part.to_owned(), |it, (from, to)| it.replace(from, to));
-    let mut parts = urls.split([',', ' ', '\n', ':', '@', '/', '?', '&', '=']);
-    parts.find_map(|part| credential_mistake(&unescape(part.trim())))
+    urls.split("://").skip(1).find_map(|url| {
+        let (login, rest) = url.rsplit_once('@').unwrap_or(("", url));
+        let rest = rest.split(|char: char| char == ',' || char.is_whitespace()).next()?;
+        let parameters = rest.split(['?', '&']).filter_map(|it| Some(it.split_once('=')?.1));
+        login.splitn(2, ':').chain(parameters).find_map(|it| credential_mistake(&unescape(it)))
+    })
 }
 
 /// Prints a hint the first time that a node rejects the credentials.
@@ -137,6 +141,14 @@ fn has_placeholder(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_credentials_of_a_url_are_checked() {
+        for urls in ["redis://u:pw @a", "redis://a,redis://u%20:pw@b", "unix:///a?password=$PW"] {
+            assert!(url_mistake(urls).is_some(), "{urls}");
+        }
+        assert_eq!(url_mistake(" redis://u:p%20w@a?db=1 ,\r\nunix:///$a?password=pw\r\n"), None);
+    }
 
     #[test]
     fn placeholders_of_shells_and_templates_are_recognized() {
