@@ -4,7 +4,6 @@
 //! was no node before, holds no key with an expiry (without a prefix, the key of a lock may have
 //! any name), and no other client is connected that may hold a lock.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use redis::Value;
@@ -13,10 +12,10 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::{Acted, CONNECT_LIMIT, Mode};
 use crate::redis_node::eligibility::check_now;
 use crate::redis_node::inquiry::{Others, clients_that_may_hold, number};
-use crate::redis_node::login::{read, words};
+use crate::redis_node::login::{Connection, Greeting, read, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::command;
-use crate::redis_node::protocol::reply::failure;
+use crate::redis_node::protocol::reply::{failure, is_forbidden_in_scripts};
 use crate::redis_node::quarantine::{Checker, text};
 use crate::redis_node::{Link, NodeCore};
 use crate::runtime::lock;
@@ -27,14 +26,18 @@ const CLIENTS_RETURN: Duration = Duration::from_secs(4);
 
 const FORGOT: &str = "it was a node before it restarted or lost its data";
 
+// `NodeErrorKind::InUse` is displayed as "in use", followed by one of these in parentheses.
+const CLIENTS_HIDDEN: &str = "possibly: quorlock cannot see through the proxy or managed service, \
+    or lacks the permission for `CLIENT LIST`, so other clients may hold locks";
+const KEYS_HIDDEN: &str = "possibly: quorlock cannot see through this managed service, which \
+    forbids `INFO` in scripts, so the server may hold locks";
+
 /// Makes the node grant locks, if it is brand-new, and checks it after that.
 pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Failure> {
-    let (pipeline, has_forgotten) = {
+    let (Connection { pipeline, greeting, .. }, has_forgotten) = {
         let state = lock(&node.state);
         match &state.link {
-            Link::Up(session) => {
-                (Arc::clone(&session.connection.pipeline), state.has_ever_forgotten)
-            }
+            Link::Up(session) => (session.connection.clone(), state.has_ever_forgotten),
             Link::Down(failure) => return Err(failure.clone()),
             Link::Idle | Link::Connecting => return Err(NodeErrorKind::Down.into()),
         }
@@ -47,6 +50,10 @@ pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Fail
         }
         if has_forgotten {
             return Err(in_use(FORGOT));
+        }
+        if greeting == Greeting::Minimal {
+            // Connections have no names here, and asking about them would close this one.
+            return Err(in_use(CLIENTS_HIDDEN));
         }
         node.sleep(CLIENTS_RETURN.saturating_sub(uptime(&pipeline).await)).await;
         refuse_other_clients(&pipeline, &node.client_name).await?;
@@ -79,9 +86,7 @@ async fn refuse_other_clients(pipeline: &NodePipeline, client_name: &str) -> Res
         Others::Connected => {
             Err(in_use("another quorlock client is connected, and may hold a lock"))
         }
-        Others::Unknown => Err(in_use(
-            "other clients are connected, and without the right to `CLIENT LIST` it is unknown whether they hold locks",
-        )),
+        Others::Unknown => Err(in_use(CLIENTS_HIDDEN)),
     }
 }
 
@@ -89,6 +94,9 @@ impl Checker {
     /// Runs the script that makes the node grant locks if none of its keys can be a lock.
     async fn bootstrap(&self, pipeline: &NodePipeline, mode: Mode) -> Result<Acted, Failure> {
         let answer = pipeline.ask(command::bootstrap(mode, &self.assertion, self.db)).await;
+        if answer.as_ref().is_err_and(is_forbidden_in_scripts) {
+            return Err(in_use(KEYS_HIDDEN));
+        }
         let answer = answer.map_err(failure)?;
         let Value::Array(parts) = &answer else { return Err(NodeErrorKind::Unclear.into()) };
         match parts.first().and_then(text).as_deref() {

@@ -167,7 +167,7 @@ impl Others {
             Self::None => None,
             Self::Connected => Some("end the other clients, whose locks then have to be over"),
             Self::Unknown => Some(
-                "let this client use `CLIENT LIST`, without which it is unknown whether others are connected",
+                "let this client use `CLIENT LIST` without a proxy, so that it can see whether other clients are connected",
             ),
         }
     }
