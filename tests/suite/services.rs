@@ -145,10 +145,7 @@ async fn a_sentinel_is_told_by_name() {
         _ => Act::HandOn,
     };
     let reported = reported(rule).await;
-    assert!(
-        reported.contains("a Sentinel: give the address of the server that it watches"),
-        "{reported}"
-    );
+    assert!(reported.contains("a Sentinel: use the fixed address of one server"), "{reported}");
 }
 
 /// What a try says of servers that do not speak as the URLs say.

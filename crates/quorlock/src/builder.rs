@@ -258,6 +258,10 @@ impl Builder {
     /// that do not lose confirmed writes. All clients of the nodes need the same setting: the first
     /// one to connect after a restart decides. It does not hold for data from elsewhere, such as a
     /// backup or a promoted replica: delete the key `quorlock:marker:...` there first.
+    ///
+    /// On a server that already holds data, run `CONFIG SET appendonly yes` and wait for the
+    /// rewrite to finish before you change its configuration file. A server that starts with
+    /// `appendonly yes` and no append-only file ignores its snapshot and starts empty.
     pub fn durable_nodes(mut self) -> Self {
         self.settings.durability = Durability::AllOrNothing;
         self

@@ -12,8 +12,7 @@ const ACCESS: [(&str, &str); 5] = [
     ("ACL failure in script", MISSING_RIGHT),
     ("can't run this command", MISSING_RIGHT),
 ];
-const MISSING_RIGHT: &str =
-    "give the user the right to the command that `ACL LOG` on this node names";
+const MISSING_RIGHT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
 
 /// A node's failure without the node's name.
 #[derive(Clone, Debug)]
@@ -116,7 +115,8 @@ pub enum NodeErrorKind {
     /// [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set. Nothing was sent.
     MayEvict,
     /// A node that cannot be bootstrapped, since it is not new: it holds keys with an expiry, has
-    /// other clients, or was in use before it restarted.
+    /// other clients, or was in use before it restarted. Also reported if a proxy or a managed
+    /// service makes it impossible to check.
     InUse,
     /// An unexpected answer, or an error in the middle of a script. The command may have been
     /// carried out.
@@ -164,7 +164,9 @@ impl fmt::Display for NodeErrorKind {
             Self::ConfigMismatch => {
                 "its other clients have another list of nodes, or another `max_ttl`"
             }
-            Self::MayEvict => "may evict locks: set `maxmemory-policy noeviction`",
+            Self::MayEvict => {
+                "may evict locks: use a dedicated server with `maxmemory-policy noeviction`"
+            }
             Self::InUse => "in use",
             Self::Unclear => "an unexpected answer",
             Self::HeldByAnother => "held by another client",

@@ -206,8 +206,9 @@ pub enum Event {
         /// The node and the reason.
         error: NodeError,
     },
-    /// A node may evict lock keys when its memory is full: set `maxmemory-policy noeviction`, and
-    /// use the server for locks only.
+    /// A node may evict lock keys when its memory is full. Use a dedicated server with
+    /// `maxmemory-policy noeviction`. Do not set that policy on a cache, which would then reject
+    /// all writes when it is full.
     #[non_exhaustive]
     NodeMayEvict {
         /// The node.

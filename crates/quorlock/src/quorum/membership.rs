@@ -119,7 +119,7 @@ impl Assertion {
         let delete = || {
             let key = self.marker.escape_debug();
             format!(
-                "delete the key `{key}` on every node, if no client needs the other setting any more"
+                "stop all clients, wait for the longest `max_ttl`, and delete the key `{key}` on every node"
             )
         };
         format!("{}; or {}", all.join("; "), instead.map_or_else(delete, str::to_owned))
@@ -219,7 +219,7 @@ mod tests {
                 "its membership record cannot be read, perhaps it is of a later version: 2\\nx",
             ),
         ] {
-            let remedy = "; or delete the key `quorlock:marker:` on every node, if no client needs the other setting any more";
+            let remedy = "; or stop all clients, wait for the longest `max_ttl`, and delete the key `quorlock:marker:` on every node";
             let mismatch = assertion.mismatch(marker, None);
             assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), said);
             assert_eq!(mismatch.ends_with(remedy), marker.starts_with("1 "), "{mismatch}");

@@ -432,7 +432,7 @@ fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
 fn refuse_sentinel(info: &RedisResult<Value>) -> Result<(), Failure> {
     let info: String = read(info).unwrap_or_default();
     if info.lines().any(|line| line.trim_end().ends_with("_mode:sentinel")) {
-        let what = "a Sentinel: give the address of the server that it watches";
+        let what = "a Sentinel: use the fixed address of one server, never an address that follows a failover";
         return Err(Failure::with_source(NodeErrorKind::Misconfigured, what));
     }
     Ok(())
