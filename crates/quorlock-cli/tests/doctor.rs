@@ -183,9 +183,13 @@ fn of_the_server() -> Vec<Planted> {
         ),
         typed("CONFIG SET maxmemory {slightly more}", 1, &["memory"]),
         typed("CONFIG SET maxmemory 10mb", 1, &["full"]),
-        typed("CONFIG SET min-replicas-to-write 1", 1, &["needs-replicas"]),
+        Planted {
+            undo: "CONFIG SET min-replicas-to-write 0",
+            ..typed("CONFIG SET min-replicas-to-write 1", 1, &["needs-replicas"])
+        },
         Planted {
             until: "rdb_last_bgsave_status:err",
+            undo: "CONFIG SET save ''",
             ..typed("CONFIG SET save '3600 1'\nBGSAVE", 1, &["cannot-save"])
         },
         typed("CONFIG SET maxclients 100", 1, &["clients"]),
@@ -281,7 +285,8 @@ async fn each_misconfiguration_is_found_and_mended_by_what_the_doctor_says() {
     std::fs::create_dir_all(folder.expect("it has a folder")).expect("there is a disk");
     let _clients: Vec<_> = (0..93).map(|_| TcpStream::connect(node.addr()).unwrap()).collect();
     let mut cli = Cli::of(node);
-    cli.run("SETRANGE pad 20000000 x");
+    // In quorlock's namespace, so that the server still counts as dedicated.
+    cli.run("SETRANGE quorlock:pad 20000000 x");
     let limit = cli.slightly_more();
     let is_old = cli.info().contains("redis_version:6.");
     let all = [of_the_server(), of_the_user(), of_the_settings(), of_the_urls()];
@@ -329,6 +334,7 @@ async fn a_cluster_a_wrong_clock_and_a_slow_server_are_found() {
     b.embedded().unwrap().jump_clock(Duration::from_secs(5), ClockJump::Forward);
     c.embedded().unwrap().slow(Duration::from_millis(300));
     let diagnosis = machine.examine(&machine.addresses(), &[]).await;
-    let found = ["cluster", "slow", "clock", "one-host"];
+    // Embedded nodes have no `CONFIG`, like many managed services.
+    let found = ["cluster", "slow", "clock", "one-host", "hidden"];
     assert_eq!((diagnosis.0, &*diagnosis.rules()), (1, &found[..]), "{}", diagnosis.1);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
-use quorlock::tools::key_patterns;
+use quorlock::tools::{MARKERS, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, Redlock, Standing};
 use tokio::time::timeout;
 
@@ -55,6 +55,11 @@ impl Node {
     /// nothing against it.
     pub(crate) fn grants(&self) -> bool {
         matches!(self.status, Status::Grants) && self.refusal().is_none()
+    }
+
+    /// Whether the node is unreachable, or cannot be used as it is configured.
+    pub(crate) fn is_refused(&self) -> bool {
+        matches!(self.status, Status::Refused { .. })
     }
 
     /// What the server says to a write, if it refuses all of them.
@@ -113,6 +118,18 @@ pub(crate) struct Server {
     pub(crate) missing_rights: Vec<String>,
     /// What it says to a write, if it refuses all of them.
     pub(crate) refusal: Option<String>,
+    pub(crate) sample: KeySample,
+    /// The commands that a proxy or a managed service did not pass on to the server.
+    pub(crate) hidden: Vec<&'static str>,
+}
+
+/// Who owns a sample of the keys in the node's database. Both counts are zero if that is unknown.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KeySample {
+    /// Keys in quorlock's namespace.
+    pub(crate) own: u64,
+    /// Keys that are neither in that namespace nor locks.
+    pub(crate) foreign: u64,
 }
 
 impl Server {
@@ -123,6 +140,18 @@ impl Server {
     /// Zero if there is no such field.
     pub(crate) fn number(&self, field: &str) -> u64 {
         self.text(field).parse().unwrap_or_default()
+    }
+
+    /// Sums `keys` or `expires` over the lines of `INFO` such as `db0:keys=5,expires=3,avg_ttl=0`.
+    pub(crate) fn count(&self, name: &str) -> u64 {
+        let databases = self.info.iter().filter(|(field, _)| field.starts_with("db"));
+        let parts = databases.flat_map(|(_, line)| line.split(','));
+        let values = parts.filter_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+        values.filter_map(|value| value.parse().ok()).fold(0, u64::saturating_add)
+    }
+
+    pub(crate) fn is_cluster_member(&self) -> bool {
+        self.text("cluster_enabled") == "1"
     }
 
     /// A setting of the server; `None` if the server does not show it.
@@ -146,7 +175,7 @@ pub(crate) struct ClockReading {
     pub(crate) uncertainty: f64,
 }
 
-/// How long a server may take for everything that it is asked.
+/// How long a server may take to answer one group of questions.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// The round trips that are measured, at most, and for how long.
 const ROUND_TRIPS: usize = 5;
@@ -164,43 +193,89 @@ const SETTINGS: [&str; 5] =
 pub(crate) async fn examine(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
     let prefix = cluster.key("");
     let standings = redlock.connect().await?;
-    let looks = standings.iter().map(|(node, _)| timeout(PATIENCE, ask(redlock, node, &prefix)));
-    let servers = join_all(looks).await;
-    let nodes = standings.into_iter().zip(cluster.access()).zip(servers);
+    let record = format!("{MARKERS}{prefix}");
+    let probe = |node| Probe { redlock, node, record: &record };
+    let asked = standings.iter().map(|(node, _)| timeout(PATIENCE, ask(probe(node), &prefix)));
+    let servers = join_all(asked).await;
+    let nodes = standings.iter().zip(cluster.access()).zip(servers);
     let nodes = nodes.map(|(((name, standing), access), server)| {
         // A node may have gone silent since it was connected.
         let refused = |said| Status::Refused { kind: NodeErrorKind::NoAnswer, said };
-        let (status, server) = match (Status::from(&standing), server) {
+        let (status, server) = match (Status::from(standing), server) {
             (status @ Status::Refused { .. }, server) => (status, server.ok().and_then(Result::ok)),
             (status, Ok(Ok(server))) => (status, Some(server)),
             (_, Ok(Err(error))) => (refused(without_node(&error)), None),
             (_, Err(_)) => (refused(format!("no answer within {PATIENCE:?}")), None),
         };
-        Node { name, access, status, server }
+        Node { name: name.clone(), access, status, server }
     });
+    let mut nodes: Vec<_> = nodes.collect();
+    let are_new = redlock.is_new().await;
+    // These questions come last, because a proxy may close the connection in response.
+    let servers = standings
+        .iter()
+        .zip(&mut nodes)
+        .filter_map(|((name, _), node)| Some(ask_without_keys(probe(name), node.server.as_mut()?)));
+    join_all(servers).await;
+    for node in nodes.iter_mut().filter(|node| node.is_refused()) {
+        // A server that rejects the login, for example, has revealed nothing.
+        node.server.take_if(|server| server.info.is_empty());
+    }
     Ok(Facts {
-        nodes: nodes.collect(),
-        are_new: redlock.is_new().await,
+        nodes,
+        are_new,
         prefix,
         has_durable_nodes: cluster.has_durable_nodes,
         time_limit: redlock.time_limit(),
     })
 }
 
-/// Asks a server what the rules want to know. Changes nothing on it.
-async fn ask(redlock: &Redlock, node: &str, prefix: &str) -> Result<Server, NodeError> {
-    let info = fields(&redlock.inquire(node, &["INFO"]).await?);
-    let (latency, clock) = measure(redlock, node).await?;
-    let mut server = Server { info, latency, clock, ..Server::default() };
-    // Redis 6 counts every `CONFIG` as one that may hide a loss of data: after it, a quarantine
-    // could take longer.
-    if server.version().is_some_and(|version| version >= (7, 0)) {
-        let command = [&["CONFIG", "GET"], &SETTINGS[..]].concat();
-        server.config = pairs(redlock.inquire(node, &command).await.unwrap_or_default());
+/// Sends read-only commands to one node.
+#[derive(Clone, Copy)]
+struct Probe<'a> {
+    redlock: &'a Redlock,
+    node: &'a str,
+    /// The key of the membership record.
+    record: &'a str,
+}
+
+impl Probe<'_> {
+    /// Runs a script with a key. Proxies route commands by key, and some, such as twemproxy, close
+    /// the connection on a command that has none.
+    async fn script(self, script: &str) -> Result<Vec<String>, NodeError> {
+        self.redlock.inquire(self.node, &["EVAL", script, "1", self.record]).await
     }
+
+    /// Sends a command that has no key. Returns `None` if it fails, and adds it to `hidden` unless
+    /// the user merely lacks the permission.
+    async fn keyless(
+        self,
+        command: &[&'static str],
+        hidden: &mut Vec<&'static str>,
+    ) -> Option<Vec<String>> {
+        match timeout(PATIENCE, self.redlock.inquire(self.node, command)).await {
+            Ok(Ok(reply)) => return Some(reply),
+            Ok(Err(error)) if error.to_string().contains("NOPERM") => {}
+            _ => hidden.extend(command.first()),
+        }
+        None
+    }
+}
+
+/// Collects the facts that commands with a key can reveal. Changes nothing on the server.
+///
+/// # Errors
+///
+/// The node does not answer even the command that acquires a lock.
+async fn ask(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeError> {
+    let Probe { redlock, node, .. } = probe;
+    let mut server = Server::default();
     for (right, error) in refusals(redlock, node, prefix).await {
         let said = without_node(&error);
         match error.kind() {
+            NodeErrorKind::Down | NodeErrorKind::Disconnected if right == "+set" => {
+                return Err(error);
+            }
             NodeErrorKind::Misconfigured if said.contains("to run the '") => {
                 server.missing_rights.push(right.to_owned());
             }
@@ -221,7 +296,32 @@ async fn ask(redlock: &Redlock, node: &str, prefix: &str) -> Result<Server, Node
         let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(look)).await;
         server.missing_rights.extend(missing.into_iter().flatten());
     }
+    server.info = fields(&probe.script("return redis.call('INFO')").await.unwrap_or_default());
+    server.measure(async || probe.script("return redis.call('TIME')").await.ok()).await;
+    let sample = probe.script(include_str!("sample_keys.lua")).await.unwrap_or_default();
+    if let [own, foreign] = &sample[..] {
+        let count = |text: &str| text.parse().unwrap_or_default();
+        server.sample = KeySample { own: count(own), foreign: count(foreign) };
+    }
     Ok(server)
+}
+
+/// Adds the facts that scripts could not read. A failure here does not make the node unusable.
+async fn ask_without_keys(probe: Probe<'_>, server: &mut Server) {
+    let mut hidden = Vec::new();
+    if server.info.is_empty() {
+        server.info = fields(&probe.keyless(&["INFO"], &mut hidden).await.unwrap_or_default());
+    }
+    if server.clock.is_none() {
+        server.measure(async || probe.keyless(&["TIME"], &mut hidden).await).await;
+    }
+    // Redis 6 counts every `CONFIG` as one that may hide a loss of data: after it, a quarantine
+    // could take longer.
+    if server.version().is_some_and(|version| version >= (7, 0)) {
+        let command = [&["CONFIG", "GET"], &SETTINGS[..]].concat();
+        server.config = pairs(probe.keyless(&command, &mut hidden).await.unwrap_or_default());
+    }
+    server.hidden = hidden;
 }
 
 /// Whether a server refuses a command because of its keys.
@@ -230,7 +330,7 @@ pub(crate) fn is_for_keys(said: &str) -> bool {
 }
 
 /// What a node refuses of that which every client needs, each with the right to it. The commands do
-/// nothing, since their key does not exist.
+/// nothing, since their key does not exist. Each has a key, so that a proxy can route it.
 pub(crate) async fn refusals(
     redlock: &Redlock,
     node: &str,
@@ -243,36 +343,35 @@ pub(crate) async fn refusals(
         ("+pttl", &["PTTL", key]),
         ("+del", &["DEL", key]),
         ("+exists", &["EXISTS", key]),
-        ("+eval", &["EVAL", "return 1", "0"]),
+        ("+eval", &["EVAL", "return 1", "1", key]),
     ];
     let answers = join_all(tries.iter().map(|(_, command)| redlock.inquire(node, command))).await;
     let answers = tries.iter().zip(answers);
     answers.filter_map(|((right, _), answer)| Some((*right, answer.err()?))).collect()
 }
 
-/// Measures how long the server takes to answer, and how far its clock is from that of this
-/// machine.
-async fn measure(
-    redlock: &Redlock,
-    node: &str,
-) -> Result<(Duration, Option<ClockReading>), NodeError> {
-    let begin = Instant::now();
-    let (mut round_trips, mut best) = (Vec::new(), None::<ClockReading>);
-    while round_trips.len() < ROUND_TRIPS && begin.elapsed() < MEASURE_FOR {
-        let (here, sent) = (SystemTime::now(), Instant::now());
-        let time = redlock.inquire(node, &["TIME"]).await?;
-        let round_trip = sent.elapsed();
-        round_trips.push(round_trip);
-        let uncertainty = round_trip.as_secs_f64() / 2.0;
-        let is_better = best.is_none_or(|best| uncertainty < best.uncertainty);
-        if let (Some(there), true) = (seconds(&time), is_better) {
-            let here = here.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            let ahead = there - (here.as_secs_f64() + uncertainty);
-            best = Some(ClockReading { ahead, uncertainty });
+impl Server {
+    /// Measures the server's latency, and its clock's offset from the local clock. `time` returns
+    /// the reply to `TIME`; the measurement stops at its first failure.
+    async fn measure(&mut self, mut time: impl AsyncFnMut() -> Option<Vec<String>>) {
+        let begin = Instant::now();
+        let mut round_trips = Vec::new();
+        while round_trips.len() < ROUND_TRIPS && begin.elapsed() < MEASURE_FOR {
+            let (here, sent) = (SystemTime::now(), Instant::now());
+            let Some(time) = time().await else { break };
+            let round_trip = sent.elapsed();
+            round_trips.push(round_trip);
+            let uncertainty = round_trip.as_secs_f64() / 2.0;
+            let is_better = self.clock.is_none_or(|best| uncertainty < best.uncertainty);
+            if let (Some(there), true) = (seconds(&time), is_better) {
+                let here = here.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                let ahead = there - (here.as_secs_f64() + uncertainty);
+                self.clock = Some(ClockReading { ahead, uncertainty });
+            }
         }
+        round_trips.sort_unstable();
+        self.latency = round_trips.get(round_trips.len() / 2).copied().unwrap_or_default();
     }
-    round_trips.sort_unstable();
-    Ok((round_trips.get(round_trips.len() / 2).copied().unwrap_or_default(), best))
 }
 
 /// The answer of `TIME`: seconds and microseconds.

@@ -233,13 +233,14 @@ pub(crate) fn show_json(facts: &Facts, findings: &[Finding], places: &Places) ->
 
 fn node(node: &Node) -> Value {
     let server = node.server.as_ref();
+    let measured = server.filter(|server| server.clock.is_some());
     let millis = |seconds: f64| (seconds * 1e6).round() / 1e3;
     json!({
         "node": node.name,
         "grants": node.grants(),
         "quarantine_s": node.status.quarantine_secs(),
-        "version": server.map(|server| server.text("redis_version")),
-        "latency_ms": server.map(|server| millis(server.latency.as_secs_f64())),
+        "version": server.and_then(|server| server.info.get("redis_version")),
+        "latency_ms": measured.map(|server| millis(server.latency.as_secs_f64())),
         "clock_ahead_ms": server.and_then(|server| server.clock).map(|clock| millis(clock.ahead)),
     })
 }
@@ -288,8 +289,12 @@ mod tests {
         let expected = "\
 error: a may evict locks (lru)
 error: b may evict locks (lru)
-  It deletes locks to make room, and another client gets them.
-  fix, in redis-cli: CONFIG SET maxmemory-policy noeviction
+  It deletes locks to make room, and another client gets them. Other
+  applications may use this server. With `noeviction`, a full cache rejects all
+  writes.
+  fix: only on a dedicated lock server:
+       - CONFIG SET maxmemory-policy noeviction
+       otherwise, move the locks to dedicated servers (docs/maintenance.md)
 
 A restart undoes CONFIG SET and ACL SETUSER, unless CONFIG REWRITE or ACL SAVE
 follows.

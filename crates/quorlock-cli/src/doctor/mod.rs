@@ -4,6 +4,7 @@ mod facts;
 mod findings;
 mod refusals;
 mod rules;
+mod usage;
 
 use std::process::ExitCode;
 
@@ -20,6 +21,9 @@ use crate::nodes::on_nodes;
 /// Looks at the settings, the state and the clock of every server, as the user that the clients log
 /// in as. It takes no lock. Like each client, it writes the list of the nodes to servers that have
 /// none.
+///
+/// Some fixes are safe only on a server that is dedicated to locks, and say so. If a server holds
+/// other data, is a replica or belongs to a cluster, the report suggests an alternative instead.
 ///
 /// Each finding is an error (locks cannot be acquired or cannot be trusted), a warning (they work
 /// today, and it will hurt) or a note. The exit code is 2 if there are errors, 1 if there are

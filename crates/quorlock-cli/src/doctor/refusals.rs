@@ -5,8 +5,9 @@ use std::net::IpAddr;
 use quorlock::NodeErrorKind;
 use quorlock::tools::{Address, MARKERS, key_patterns};
 
-use crate::doctor::facts::{Facts, Node, Status, is_for_keys};
+use crate::doctor::facts::{Facts, Node, Server, Status, is_for_keys};
 use crate::doctor::findings::{Problem, Weight};
+use crate::doctor::usage::{MOVE_LOCKS, Usage};
 
 /// Every node that grants no locks has exactly this finding.
 pub(crate) fn blocked(node: &Node, facts: &Facts) -> Option<Problem> {
@@ -14,6 +15,10 @@ pub(crate) fn blocked(node: &Node, facts: &Facts) -> Option<Problem> {
         return Some(quarantined(facts).with_detail(format!("for another {left}s")));
     }
     let problem = match &node.status {
+        // A member may also be refused as a replica, or redirect the check to another member.
+        Status::Refused { .. } if node.server.as_ref().is_some_and(Server::is_cluster_member) => {
+            cluster()
+        }
         Status::Grants | Status::Quarantined { .. } => by_reply(node.refusal()?, node, facts),
         Status::Refused { kind: NodeErrorKind::Replica, .. } => replica(node),
         Status::Refused { kind: NodeErrorKind::Cluster, .. } => cluster(),
@@ -57,14 +62,17 @@ fn replica(node: &Node) -> Problem {
         Some((host, port)) if !host.is_empty() => format!("of {host}:{port}"),
         _ => String::new(),
     };
-    let why = "It loses locks when it follows its primary.";
-    problem("replica", "is a replica", why, "REPLICAOF NO ONE").with_detail(detail)
+    let why = "It loses locks when it follows its primary. Do not promote it: a Sentinel group or \
+               a managed service may need it for failover.";
+    problem("replica", "is a replica", why, REPLACE_NODE).with_detail(detail)
 }
 
+const REPLACE_NODE: &str = "replace this node with an independent server (docs/maintenance.md)";
+
 fn cluster() -> Problem {
-    let why = "A failover of the cluster can lose locks.";
-    let fix = "use a server that has `cluster-enabled no` in its redis.conf";
-    problem("cluster", "is part of a cluster", why, fix)
+    let why = "A failover of the cluster can lose locks. Do not reconfigure this server: the \
+               cluster needs it.";
+    problem("cluster", "is part of a cluster", why, REPLACE_NODE)
 }
 
 fn same_server(node: &Node, facts: &Facts) -> Problem {
@@ -84,7 +92,8 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
 fn mismatch(said: &str, facts: &Facts) -> Problem {
     let fix = format!(
         "give all clients the same `nodes` and `max_ttl`\n\
-         or, once the others are gone for good, on every node:\n\
+         or stop all clients, wait for the longest `max_ttl` that any of them has,\n\
+         and run this in the database of every node (redis-cli -n DB):\n\
          DEL '{MARKERS}{}'",
         facts.prefix
     );
@@ -110,39 +119,45 @@ const REPLIES: [[&str; 5]; 7] = [
         "MISCONF ",
         "cannot-save",
         "refuses writes, since it could not save its data",
-        "It can neither grant nor release locks. They need no snapshots.",
-        "CONFIG SET save ''",
+        "It can neither grant nor release locks. Its log says why; the disk may be full. Turning \
+         snapshots off would lose any other data at the next restart.",
+        "free disk space or make its `dir` writable, then run BGSAVE",
     ],
     [
         "NOREPLICAS ",
         "needs-replicas",
         "refuses writes, since it lacks replicas",
-        "It can neither grant nor release locks. A node needs no replicas.",
-        "CONFIG SET min-replicas-to-write 0",
+        "It can neither grant nor release locks. `min-replicas-to-write` limits how much data a \
+         failover can lose, so set it to 0 only on a dedicated lock server without failover.",
+        "reconnect its replicas",
     ],
     ["LOADING ", "loading", "is loading its data", "It has just restarted.", "wait"],
     [
         "BUSY ",
         "busy",
         "runs a script that does not end",
-        "It answers nothing else until then.",
-        "SCRIPT KILL",
+        "It answers nothing else until then. SCRIPT KILL aborts a script that has not written yet. \
+         SHUTDOWN NOSAVE, which the server suggests otherwise, loses all unsaved data.",
+        "wait for the script, or ask its owner whether it can be aborted",
     ],
     [
         "max number of clients",
         "too-many-clients",
         "lets no more clients in",
         "Clients that lose their connection lose this node. CLIENT LIST shows who has many.",
-        "CONFIG SET maxclients 20000",
+        "stop the program that leaks connections, or raise `maxclients`",
     ],
     [
         "DENIED ",
         "protected",
         "lets only its own machine in",
-        "It is in protected mode, because it has no password.",
-        "set `requirepass` in its redis.conf, and the clients' `password_file`",
+        "It is in protected mode, because it has no password. Setting one locks out every \
+         application and replica that does not have it yet.",
+        REQUIRE_PASSWORD,
     ],
 ];
+
+const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md";
 
 /// What follows from the words of a server, or of the library.
 fn by_reply(said: &str, node: &Node, facts: &Facts) -> Problem {
@@ -150,8 +165,8 @@ fn by_reply(said: &str, node: &Node, facts: &Facts) -> Problem {
         return problem;
     }
     if said.contains("OOM ") {
-        let why = "It has no memory left for locks. Remove other data, or give it more.";
-        return Problem::new("full", Weight::Error, "is full", why, more_memory(node));
+        let why = "It has no memory left for locks.";
+        return more_memory(Problem::new("full", Weight::Error, "is full", why, ""), node);
     }
     let known = REPLIES.iter().find(|[reply, ..]| said.contains(reply));
     if let Some(&[_, rule, what, why, fix]) = known {
@@ -174,10 +189,19 @@ fn by_reply(said: &str, node: &Node, facts: &Facts) -> Problem {
     problem.with_detail(detail.unwrap_or(&said).to_owned())
 }
 
-/// The command that doubles the memory of a server.
-pub(crate) fn more_memory(node: &Node) -> String {
-    let now = node.server.as_ref().map(|server| server.number("maxmemory") >> 20);
-    format!("CONFIG SET maxmemory {}mb", 2 * now.unwrap_or_default().max(64))
+/// Adds the fix for a server that is running out of memory. It suggests a new limit only if the
+/// current one is known, and the machine has room for the new one and for a forked copy of it.
+pub(crate) fn more_memory(problem: Problem, node: &Node) -> Problem {
+    let megabytes = |field| node.server.as_ref().map_or(0, |server| server.number(field) >> 20);
+    let limit = 2 * megabytes("maxmemory").max(megabytes("used_memory")).max(64);
+    let otherwise = "raise `maxmemory` if its machine and replicas have the RAM,\nor ";
+    let otherwise = format!("{otherwise}{MOVE_LOCKS}");
+    if 2 * limit > megabytes("total_system_memory") {
+        return Problem { fix: otherwise.into(), ..problem };
+    }
+    let risk = "A server that outgrows its machine or container is killed.";
+    let fix = format!("CONFIG SET maxmemory {limit}mb").into();
+    Problem { fix, ..problem }.if_dedicated(Usage::of(node), risk, &otherwise)
 }
 
 /// Faults of TLS: a part of the text, and what mends it. The first one that fits counts.
@@ -218,7 +242,6 @@ fn kind(node: &Node) -> NodeErrorKind {
 /// something else.
 pub(crate) fn refused(said: &str, node: &Node, facts: &Facts) -> Option<Problem> {
     let says = |parts: &[&str]| parts.iter().any(|part| said.contains(part));
-    let user = &node.access.user;
     if says(&["WRONGPASS", "NOAUTH"]) {
         let has_password = node.access.has_password;
         let what = if has_password { "refuses the password" } else { "needs a password" };
@@ -228,18 +251,40 @@ pub(crate) fn refused(said: &str, node: &Node, facts: &Facts) -> Option<Problem>
     }
     let why = "Its clients cannot lock there.";
     if is_for_keys(said) {
-        let fix = format!("ACL SETUSER {user} {}", key_patterns(&facts.prefix).join(" "));
-        return Some(Problem::new("rights", Weight::Error, "refuses the keys of locks", why, fix));
+        let problem = Problem::new("rights", Weight::Error, "refuses the keys of locks", why, "");
+        return Some(grant(problem, node, &key_patterns(&facts.prefix)));
     }
     says(&["NOPERM", "ACL failure in script", "can't run this command"]).then(|| {
-        let command = said.split_once("run the '").and_then(|(_, rest)| rest.split_once('\''));
-        let fix = match command {
-            Some((command, _)) => format!("ACL SETUSER {user} +{command}"),
-            // Redis 6 does not name a command that a script may not call.
-            None => "give the user the right that ACL LOG names".to_owned(),
-        };
-        Problem::new("rights", Weight::Error, "refuses a command that locks need", why, fix)
+        // Redis 6 does not name a command that a script may not call.
+        let fix = "give the user the right that ACL LOG names";
+        let what = "refuses a command that locks need";
+        let problem = Problem::new("rights", Weight::Error, what, why, fix);
+        match said.split_once("run the '").and_then(|(_, rest)| rest.split_once('\'')) {
+            Some((command, _)) => grant(problem, node, &[format!("+{command}")]),
+            None => problem,
+        }
     })
+}
+
+/// Adds the fix that grants ACL permissions to the clients' user.
+fn grant(problem: Problem, node: &Node, permissions: &[String]) -> Problem {
+    let user = &node.access.user;
+    let fix = format!("ACL SETUSER {user} {}", permissions.join(" ")).into();
+    let problem = Problem { fix, ..problem };
+    let (risk, otherwise) = if user == "default" {
+        (
+            "Every client of the default user would get these permissions.",
+            "create a user for quorlock (docs/servers.md, \"Rights\")",
+        )
+    } else if permissions.iter().any(|permission| permission == "~*") {
+        (
+            "`~*` lets the user read and delete every key.",
+            "set a `prefix`, and allow only its keys (docs/servers.md)",
+        )
+    } else {
+        return problem;
+    };
+    problem.if_dedicated(Usage::of(node), risk, otherwise)
 }
 
 /// Rights that show to be missing only when a lock is held or released. The worst comes first.
@@ -257,16 +302,16 @@ pub(crate) fn missing_rights(node: &Node, _: &Facts) -> Option<Problem> {
         }
         _ => (Weight::Warning, "After a SCRIPT FLUSH, locks cannot be extended there."),
     };
-    let fix = format!("ACL SETUSER {} {}", node.access.user, missing.join(" "));
-    Some(Problem::new("rights", weight, "refuses a command that locks need", why, fix))
+    let problem = Problem::new("rights", weight, "refuses a command that locks need", why, "");
+    Some(grant(problem, node, missing))
 }
 
 pub(crate) fn without_password(node: &Node, _: &Facts) -> Option<Problem> {
     let is_open = node.server.is_some() && !node.access.has_password;
     (is_open && is_remote(&node.access.address)).then(|| {
-        let why = "Every program that can reach it can delete locks.";
-        let fix = "set `requirepass` in its redis.conf, and the clients' `password_file`";
-        Problem::new("open", Weight::Note, "has no password", why, fix)
+        let why = "Every program that can reach it can delete locks. Setting a password locks out \
+                   every application and replica that does not have it yet.";
+        Problem::new("open", Weight::Note, "has no password", why, REQUIRE_PASSWORD)
     })
 }
 
@@ -275,7 +320,7 @@ pub(crate) fn readable(node: &Node, _: &Facts) -> Option<Problem> {
         .then(|| {
             let what = "gets the password without encryption";
             let why = "Who can listen on the way can log in, and delete locks.";
-            let fix = "set up TLS (docs/servers.md), and write rediss:// in the setting `nodes`";
+            let fix = "follow \"From plain connections to TLS\" in docs/servers.md";
             Problem::new("plain", Weight::Note, what, why, fix)
         })
 }

@@ -5,12 +5,13 @@ use std::time::Duration;
 use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Weight, findings};
 use crate::doctor::refusals::{self, is_loopback, more_memory};
+use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
 
 /// Looks at one node, and at the others where they matter for it.
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// Findings of the same weight are printed in this order.
-const RULES: [Rule; 17] = [
+const RULES: [Rule; 18] = [
     refusals::blocked,
     refusals::missing_rights,
     evicts,
@@ -28,6 +29,7 @@ const RULES: [Rule; 17] = [
     refusals::without_password,
     refusals::readable,
     hides_persistence,
+    hides_commands,
 ];
 
 /// Applies every rule to every node.
@@ -83,8 +85,6 @@ const NEARLY: f64 = 0.9;
 const CLOCKS_APART: f64 = 1.0;
 /// The oldest version that is supported.
 const OLDEST: (u32, u32) = (6, 2);
-/// Each prefix has one key without expiry.
-const MANY_KEYS: u64 = 100;
 
 fn evicts(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
@@ -92,8 +92,10 @@ fn evicts(node: &Node, _: &Facts) -> Option<Problem> {
     let evicts = server.number("maxmemory") > 0 && !["", "noeviction"].contains(&policy);
     let why = "It deletes locks to make room, and another client gets them.";
     let fix = "CONFIG SET maxmemory-policy noeviction";
+    let risk = "With `noeviction`, a full cache rejects all writes.";
     evicts.then(|| {
         Problem::new("eviction", Weight::Error, "may evict locks", why, fix)
+            .if_dedicated(Usage::of(node), risk, MOVE_LOCKS)
             .with_detail(policy.to_owned())
     })
 }
@@ -104,9 +106,9 @@ fn nearly_full(node: &Node, _: &Facts) -> Option<Problem> {
     // One that evicts has another problem.
     (server.text("maxmemory_policy") == "noeviction").then(|| {
         let why = "A full server grants no locks, and all nodes fill alike.";
-        let fix = more_memory(node);
         let detail = format!("{share:.0}% of {} MB", server.number("maxmemory") >> 20);
-        Problem::new("memory", Weight::Warning, "is nearly full", why, fix).with_detail(detail)
+        let problem = Problem::new("memory", Weight::Warning, "is nearly full", why, "");
+        more_memory(problem, node).with_detail(detail)
     })
 }
 
@@ -152,7 +154,15 @@ fn not_durable(node: &Node, facts: &Facts) -> Option<Problem> {
     };
     let what = "may lose what it has confirmed";
     let fix = commands.collect::<Vec<_>>().join("\n");
-    Some(Problem::new("durability", weight, what, why, fix))
+    let mut risk = "`appendfsync always` makes every write wait for the disk.".to_owned();
+    if *first == "appendonly" {
+        risk += " A server that starts with `appendonly yes` and no append-only file loses all its \
+                 data, so wait for the first rewrite before you run CONFIG REWRITE or edit \
+                 redis.conf (docs/servers.md).";
+    }
+    let otherwise = "turn `durable_nodes` off in all clients (docs/servers.md)";
+    let problem = Problem::new("durability", weight, what, why, fix);
+    Some(problem.if_dedicated(Usage::of(node), &risk, otherwise))
 }
 
 fn hides_persistence(node: &Node, facts: &Facts) -> Option<Problem> {
@@ -162,6 +172,17 @@ fn hides_persistence(node: &Node, facts: &Facts) -> Option<Problem> {
     let fix = "look for `appendfsync always` in its redis.conf";
     let what = "does not show how it writes to disk";
     is_hidden.then(|| Problem::new("durability-unknown", Weight::Note, what, why, fix))
+}
+
+fn hides_commands(node: &Node, _: &Facts) -> Option<Problem> {
+    let hidden = &node.server.as_ref().filter(|_| !node.is_refused())?.hidden;
+    let why = "These commands are disabled, or quorlock cannot see through a proxy or managed \
+               service, so the checks that need them were skipped. Locks work without them.";
+    let fix = "compare the server's own settings with docs/servers.md";
+    (!hidden.is_empty()).then(|| {
+        Problem::new("hidden", Weight::Note, "could not be fully checked", why, fix)
+            .with_detail(format!("{} unavailable", hidden.join(", ")))
+    })
 }
 
 fn slow(node: &Node, facts: &Facts) -> Option<Problem> {
@@ -189,57 +210,51 @@ fn clock_apart(node: &Node, facts: &Facts) -> Option<Problem> {
         let what = "has another time than the others";
         let millis = (uncertainty * 1e3).ceil();
         let detail = format!("{:.1}s {side}, ±{millis}ms", ahead.abs());
-        Problem::new("clock", Weight::Warning, what, why, fix).with_detail(detail)
+        let risk =
+            "A restart interrupts every client, loses unsaved data, and may cause a failover.";
+        let otherwise = "let NTP slew the clock instead of stepping it";
+        Problem::new("clock", Weight::Warning, what, why, fix)
+            .if_dedicated(Usage::of(node), risk, otherwise)
+            .with_detail(detail)
     })
 }
 
 fn old_version(node: &Node, _: &Facts) -> Option<Problem> {
     let server = node.server.as_ref()?;
     let why = "quorlock is not tested with it.";
-    let fix = "install Redis 6.2 or later, or Valkey, on one node after the other";
+    let fix = "upgrade to Redis 6.2 or later, or Valkey (docs/maintenance.md)";
     (server.version()? < OLDEST).then(|| {
         Problem::new("version", Weight::Warning, "has an old version", why, fix)
             .with_detail(server.text("redis_version").to_owned())
     })
 }
 
+/// The replicas may belong to a Sentinel group or a managed service, so the fix leaves them alone.
 fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
-    let replicas = node.server.as_ref()?.number("connected_slaves");
-    let why = "Whenever it gets the first or loses the last one, it refuses new locks for a time.";
-    let fix = "on each replica: REPLICAOF NO ONE";
-    (replicas > 0).then(|| {
-        Problem::new("replicas", Weight::Note, "has replicas, which no node needs", why, fix)
-    })
+    let server = node.server.as_ref().filter(|_| !node.is_refused())?;
+    let why = "If the node's address follows a failover, the old and the new primary can grant the \
+               same lock. Sentinel and many managed services do not stop the old primary.";
+    let fix = "keep the replicas, and use an address that always leads to this server\n\
+               (docs/servers.md, \"Replicas and failover\")";
+    (server.number("connected_slaves") > 0)
+        .then(|| Problem::new("replicas", Weight::Note, "has replicas", why, fix))
 }
 
 fn has_other_data(node: &Node, _: &Facts) -> Option<Problem> {
-    let server = node.server.as_ref()?;
-    // `db0:keys=5,expires=3,avg_ttl=0`
-    let count = |text: &str, name: &str| -> Option<u64> {
-        text.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
-    };
-    let databases = server.info.iter().filter(|(field, _)| field.starts_with("db"));
-    let lasting = databases
-        .filter_map(|(_, text)| Some(count(text, "keys")?.saturating_sub(count(text, "expires")?)));
-    let lasting: u64 = lasting.sum();
-    (lasting > MANY_KEYS).then(|| {
-        let why = "A flush of that data deletes the locks as well, and it takes memory from them.";
-        let fix = "move the data, or the locks, to servers of their own";
-        Problem::new("other-data", Weight::Note, "has data that is no locks", why, fix)
-            .with_detail(format!("{lasting} keys without expiry"))
-    })
+    let keys = persistent_data(node.server.as_ref()?)?;
+    let why = "A flush of that data deletes the locks as well, and it takes memory from them.";
+    let problem = Problem::new("other-data", Weight::Note, "holds other data", why, MOVE_LOCKS);
+    Some(problem.with_detail(format!("{keys} keys without expiry")))
 }
 
 fn closes_idle_connections(node: &Node, _: &Facts) -> Option<Problem> {
     let after = node.server.as_ref()?.setting("timeout").filter(|after| *after != "0")?;
     let why = "A lock that comes just then waits until its client is connected again.";
-    let problem = Problem::new(
-        "timeout",
-        Weight::Note,
-        "closes idle connections",
-        why,
-        "CONFIG SET timeout 0",
-    );
+    let risk = "Without a timeout, leaked connections accumulate until `maxclients` is reached.";
+    let otherwise = "keep the timeout; quorlock reconnects automatically";
+    let what = "closes idle connections";
+    let problem = Problem::new("timeout", Weight::Note, what, why, "CONFIG SET timeout 0");
+    let problem = problem.if_dedicated(Usage::of(node), risk, otherwise);
     Some(problem.with_detail(format!("after {after}s")))
 }
 

@@ -6,7 +6,7 @@ use quorlock::NodeErrorKind;
 use quorlock::tools::{Address, parse_addresses};
 
 use crate::config::Access;
-use crate::doctor::facts::{ClockReading, Facts, Node, Server, Status};
+use crate::doctor::facts::{ClockReading, Facts, KeySample, Node, Server, Status};
 use crate::doctor::findings::Weight::{Error, Note, Warning};
 use crate::doctor::findings::{Finding, Weight};
 use crate::doctor::rules::judge;
@@ -56,6 +56,13 @@ fn info(fields: &[(&str, &str)]) -> impl FnOnce(&mut Node) {
     let info = fields.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let info = info.collect();
     move |node| node.server = Some(Server { info, ..Server::default() })
+}
+
+/// A server whose only key is the membership record, with these additional fields in `INFO`.
+fn dedicated(fields: &[(&str, &str)]) -> Server {
+    let all = [("db0", "keys=1,expires=0"), ("connected_slaves", "0")].iter().chain(fields);
+    let info = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    Server { info, sample: KeySample { own: 1, foreign: 0 }, ..Server::default() }
 }
 
 fn refused(kind: NodeErrorKind, said: &str) -> impl FnOnce(&mut Node) {
@@ -133,9 +140,8 @@ fn durable_nodes_need_a_server_that_writes_before_it_answers() {
         let mut facts = cluster(3);
         facts.has_durable_nodes = true;
         let config = config.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let info = [("aof_enabled".to_owned(), aof.to_owned())].into();
-        facts.nodes[0].server =
-            Some(Server { config: config.collect(), info, ..Server::default() });
+        let server = dedicated(&[("aof_enabled", aof)]);
+        facts.nodes[0].server = Some(Server { config: config.collect(), ..server });
         judge(&facts)
             .into_iter()
             .map(|it| (it.problem.weight, it.problem.fix.into_owned()))
@@ -179,8 +185,8 @@ fn every_node_that_grants_no_locks_has_a_finding_that_says_what_to_do() {
         SameServer, Unclear,
     };
     for (kind, said, rule, fix) in [
-        (Replica, "a replica", "replica", "REPLICAOF NO ONE"),
-        (Cluster, "part of a cluster", "cluster", "cluster-enabled no"),
+        (Replica, "a replica", "replica", "an independent server"),
+        (Cluster, "part of a cluster", "cluster", "an independent server"),
         (SameServer, "the same server", "same-server", "another server"),
         (ConfigMismatch, "its other clients (x)", "mismatch", "DEL 'quorlock:marker:app:'"),
         (Down, "not connected (NOAUTH Authentication required.)", "password", "`password_file`"),
@@ -207,13 +213,13 @@ fn every_node_that_grants_no_locks_has_a_finding_that_says_what_to_do() {
             Down,
             "not connected (ERR max number of clients reached)",
             "too-many-clients",
-            "CONFIG SET",
+            "raise `maxclients`",
         ),
         (
             Down,
             "not connected (DENIED Redis is running in protected mode)",
             "protected",
-            "requirepass",
+            "Require a password",
         ),
         (
             Refused,
@@ -222,8 +228,8 @@ fn every_node_that_grants_no_locks_has_a_finding_that_says_what_to_do() {
             "disk",
         ),
         (Refused, "refused (LOADING Redis is loading)", "loading", "wait"),
-        (Refused, "refused (BUSY Redis is busy)", "busy", "SCRIPT KILL"),
-        (Refused, "refused (OOM command not allowed)", "full", "CONFIG SET maxmemory 128mb"),
+        (Refused, "refused (BUSY Redis is busy)", "busy", "ask its owner"),
+        (Refused, "refused (OOM command not allowed)", "full", "raise `maxmemory`"),
         (NoAnswer, "no answer within 5s", "unreachable", "start the server"),
         (Disconnected, "disconnected before it answered", "unreachable", "start the server"),
         (Unclear, "an unexpected answer", "refused", "docs/errors.md"),
@@ -297,4 +303,109 @@ fn a_missing_right_weighs_as_much_as_what_fails_without_it() {
         assert_eq!(names(&findings), [(weight, "rights")]);
         assert_eq!(findings[0].problem.fix, fix);
     }
+}
+
+/// The fixes for a server with `fields` in its `INFO` and every problem that a setting could fix.
+fn fixes_with(fields: &[(&str, &str)], sample: KeySample) -> Vec<(&'static str, String)> {
+    let mut facts = cluster(3);
+    facts.has_durable_nodes = true;
+    let memory =
+        [("maxmemory", "100"), ("used_memory", "99"), ("total_system_memory", "8000000000")];
+    let mut all = Vec::new();
+    for policy in ["allkeys-lru", "noeviction"] {
+        let problems = [("maxmemory_policy", policy), ("aof_enabled", "0")];
+        facts.nodes[0].access.user = "default".to_owned();
+        facts.nodes[0].server = Some(Server {
+            config: [("timeout".to_owned(), "60".to_owned())].into(),
+            clock: Some(ClockReading { ahead: 9.0, uncertainty: 0.001 }),
+            missing_rights: vec!["+del".to_owned()],
+            sample,
+            ..dedicated(&[&memory[..], &problems, fields].concat())
+        });
+        all.extend(judge(&facts).into_iter().map(|it| (it.problem.rule, it.problem.fix.into())));
+    }
+    all.retain(|(rule, _)| !["other-data", "replicas"].contains(rule));
+    all.sort();
+    all.dedup();
+    let rules: Vec<_> = all.iter().map(|(rule, _)| *rule).collect();
+    assert_eq!(rules, ["clock", "durability", "eviction", "memory", "rights", "timeout"]);
+    all
+}
+
+fn changes_the_server(fix: &str) -> bool {
+    ["CONFIG SET", "ACL SETUSER", "stop the server"].iter().any(|change| fix.contains(change))
+}
+
+const ONLY_THE_RECORD: KeySample = KeySample { own: 1, foreign: 0 };
+
+#[test]
+fn a_dedicated_server_gets_the_direct_fix() {
+    for (rule, fix) in fixes_with(&[], ONLY_THE_RECORD) {
+        assert!(changes_the_server(&fix) && !fix.contains("otherwise"), "{rule}: {fix}");
+    }
+}
+
+#[test]
+fn no_fix_changes_a_shared_server() {
+    for (fields, sample) in [
+        (&[("db0", "keys=2,expires=1")][..], KeySample { own: 1, foreign: 1 }),
+        (&[("db3", "keys=500,expires=0")], ONLY_THE_RECORD),
+        (&[("role", "slave")], ONLY_THE_RECORD),
+        (&[("cluster_enabled", "1")], ONLY_THE_RECORD),
+    ] {
+        for (rule, fix) in fixes_with(fields, sample) {
+            assert!(!changes_the_server(&fix), "{fields:?}, {rule}: {fix}");
+        }
+    }
+}
+
+#[test]
+fn the_fix_is_conditional_if_the_server_may_be_shared() {
+    for (fields, sample) in [
+        (&[("db0", "keys=9000,expires=8999")][..], ONLY_THE_RECORD),
+        (&[("db3", "keys=1,expires=0")], ONLY_THE_RECORD),
+        (&[("connected_slaves", "1")], ONLY_THE_RECORD),
+        (&[], KeySample::default()),
+    ] {
+        for (rule, fix) in fixes_with(fields, sample) {
+            let is_conditional = fix.starts_with("only on a dedicated lock server:\n");
+            assert!(is_conditional && fix.contains("\notherwise, "), "{fields:?}, {rule}: {fix}");
+        }
+    }
+}
+
+#[test]
+fn a_new_memory_limit_exceeds_the_current_usage_and_fits_the_machine() {
+    let fix = |limit: u64, used: u64, machine: u64| {
+        let [limit, used, machine] = [limit, used, machine].map(|mb| (mb << 20).to_string());
+        let memory =
+            [("maxmemory", &*limit), ("used_memory", &used), ("total_system_memory", &machine)];
+        let server = Server { refusal: Some("OOM command".to_owned()), ..dedicated(&memory) };
+        found(|node| node.server = Some(server)).remove(0).problem.fix
+    };
+    assert_eq!(fix(256, 256, 4096), "CONFIG SET maxmemory 512mb");
+    assert_eq!(fix(10, 900, 4096), "CONFIG SET maxmemory 1800mb");
+    assert!(!changes_the_server(&fix(3000, 3000, 4096)));
+    assert!(!changes_the_server(&fix(0, 0, 0)), "the current limit is unknown");
+}
+
+#[test]
+fn a_cluster_member_is_reported_as_one_whatever_it_replies() {
+    for (kind, said) in
+        [(NodeErrorKind::Replica, "a replica"), (NodeErrorKind::Misconfigured, "MOVED 7 a:1")]
+    {
+        let findings = found(|node| {
+            refused(kind, said)(node);
+            node.server = Some(dedicated(&[("cluster_enabled", "1"), ("connected_slaves", "1")]));
+        });
+        assert_eq!(names(&findings), [(Warning, "cluster")], "{said}");
+    }
+}
+
+#[test]
+fn commands_that_a_proxy_hides_are_a_note() {
+    let server = Server { hidden: vec!["INFO", "CONFIG"], ..Server::default() };
+    let findings = found(|node| node.server = Some(server));
+    assert_eq!(names(&findings), [(Note, "hidden")]);
+    assert_eq!(findings[0].nodes[0].detail, "INFO, CONFIG unavailable");
 }
