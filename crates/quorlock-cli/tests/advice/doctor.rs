@@ -41,7 +41,7 @@ fn shared(config: &str, set_options: &[&str]) -> Option<(Server, Server)> {
     Some((server, replica))
 }
 
-/// Waits until the server's quarantine is over, so that `doctor` reports why it refuses writes.
+/// Waits until the server's quarantine has ended, so that `doctor` reports why it refuses writes.
 fn short_quarantine(server: &Server) -> impl Fn() -> Value + use<> {
     let url = server.url();
     let ttls = [("QUORLOCK_MAX_TTL", "1s"), ("QUORLOCK_TTL", "1s")];
