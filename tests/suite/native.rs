@@ -1,6 +1,5 @@
 //! What a lock costs in commands, and which command releases it: the server's own
-//! compare-and-delete where it has one, else the script. `tests/servers/run` reads what the first
-//! of these tests prints.
+//! compare-and-delete where it has one, otherwise the script.
 
 use crate::support::{
     BOUND, MINUTE, assert_no_residue, builder, cluster, cluster_in_plain, connected, delete,
@@ -77,8 +76,7 @@ async fn cycle<const N: usize>(
 async fn one_resource_is_released_natively_where_the_server_can_and_a_set_by_script() {
     let cluster = cluster(5).await;
     let native = native(&cluster).await;
-    let mut way = [String::new(), String::new()];
-    for (resources, way) in [1, 2].into_iter().zip(&mut way) {
+    for resources in [1, 2] {
         let mut before = Vec::new();
         for command in [DELETES[0], DELETES[1], "evalsha"] {
             before.push((command, runs(&cluster, command).await));
@@ -97,12 +95,8 @@ async fn one_resource_is_released_natively_where_the_server_can_and_a_set_by_scr
                 _ => 0,
             };
             assert_eq!(runs, expected, "{command}, {resources} resources, {native:?}");
-            if runs > 0 {
-                *way = format!("{} {runs}", command.to_uppercase());
-            }
         }
     }
-    eprintln!("wire: one by {}, set by {}", way[0], way[1]);
     let redlock = patient(&cluster).without_quarantine().build().unwrap();
     assert_no_residue(&redlock, &cluster).await;
 }

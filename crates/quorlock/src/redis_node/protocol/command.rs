@@ -185,24 +185,36 @@ fn call(cmd: &mut Cmd, script: &Script, form: Form) {
     }
 }
 
-/// Appends the command for a request to `out`. The usual form is the same for all nodes, so it is
-/// packed only once.
+/// Appends the command for a request to `out`. The nodes usually all get the same form, so the
+/// first node's command is cached in the request.
 pub(crate) fn pack(
     request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
     out: &mut Vec<u8>,
 ) {
-    let build = |cmd: &mut Cmd| {
-        cmd.clear();
-        write(cmd, request, form, expected);
-        cmd.get_packed_command()
+    let encode = |out: &mut Vec<u8>| {
+        with_local(&BUILDER, |cmd| {
+            cmd.clear();
+            write(cmd, request, form, expected);
+            cmd.write_packed_command(out);
+        });
     };
-    match (form, expected) {
-        (Form::SetOrEvalsha, None) => {
-            out.extend_from_slice(request.packed.get_or_pack(|| with_local(&BUILDER, build)));
-        }
-        _ => out.extend_from_slice(&with_local(&BUILDER, build)),
+    let variant = match (form, expected) {
+        (Form::SetOrEvalsha, None) => Some(0),
+        (Form::Native(delete), None) => Some(1 + delete as u8),
+        _ => None,
+    };
+    let cached = variant.and_then(|variant| {
+        request.packed.get_or_pack(variant, || {
+            let mut bytes = Vec::new();
+            encode(&mut bytes);
+            bytes
+        })
+    });
+    match cached {
+        Some(bytes) => out.extend_from_slice(bytes),
+        None => encode(out),
     }
     if expected.is_some_and(|record| record.info_follows) {
         out.extend_from_slice(INFO);

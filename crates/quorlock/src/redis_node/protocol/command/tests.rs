@@ -70,6 +70,25 @@ fn a_held_lock_on_one_resource_is_released_natively_where_the_server_can() {
 }
 
 #[test]
+fn a_release_is_cached_in_its_first_form_and_other_nodes_still_get_their_own() {
+    let forms = [
+        (Form::Native(NativeDelete::Delex), "DELEX"),
+        (Form::Native(NativeDelete::Delifeq), "DELIFEQ"),
+        (Form::SetOrEvalsha, "EVALSHA"),
+    ];
+    for (first, _) in forms {
+        let mut request = ask(Verb::Release, &["a"]);
+        let original = packed(&request, first);
+        for (form, command) in forms {
+            assert_eq!(words(&request, form)[0], command, "after {first:?}");
+        }
+        // Only a cached command can still name the old key.
+        request.keys = ask(Verb::Release, &["b"]).keys;
+        assert_eq!(packed(&request, first), original);
+    }
+}
+
+#[test]
 fn only_plain_releases_are_sent_together_and_one_alone_by_itself() {
     let plain = [Form::plain_release(None), Form::plain_release(Some(NativeDelete::Delex))];
     assert_eq!(plain, [Form::Together, Form::Native(NativeDelete::Delex)]);
