@@ -426,6 +426,43 @@ async fn g4_a_call_that_is_dropped_before_it_hears_of_its_new_place_leaves_no_ke
     assert_eq!(queue_keys(&nodes), [""; 0]);
 }
 
+/// Changes the lock key more often than a slow waiter can read it, so that the waiter is in the
+/// middle of a read when its periodic request is due.
+async fn keep_waiters_reading(nodes: &[EmbeddedNode], net: &PipeNet) {
+    nodes.iter().for_each(|node| net.relay(&node.name()).slow(2 * MS));
+    let end = Instant::now() + ANYWAY[1] + 100 * MS;
+    while Instant::now() < end {
+        nodes.iter().for_each(|node| drop(node.run(&["PEXPIRE", "r", "2000"])));
+        sleep(MS).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_whose_read_is_cut_short_does_not_fall_back_to_polling() {
+    let (nodes, net, _) = pipes(5);
+    let reading = handle(&nodes, &net).read("r").await.unwrap();
+    let writer = wait(&handle(&nodes, &net));
+    sleep(MS).await;
+    keep_waiters_reading(&nodes, &net).await;
+    reading.release().await.unwrap();
+    drop(timeout(100 * MS, writer).await.expect("the writer is notified").unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_whose_read_is_cut_short_does_not_fall_back_to_polling() {
+    let (nodes, net, _) = pipes(5);
+    let _reading = handle(&nodes, &net).read("r").await.unwrap();
+    let writer = wait(&handle(&nodes, &net));
+    sleep(MS).await;
+    let other = handle(&nodes, &net);
+    let reader = tokio::spawn(async move { other.read("r").await.map(drop) });
+    sleep(MS).await;
+    keep_waiters_reading(&nodes, &net).await;
+    assert!(!reader.is_finished(), "the waiting writer blocks new readers");
+    writer.abort();
+    timeout(100 * MS, reader).await.expect("the reader is notified").unwrap().unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn g4_close_leaves_no_place_of_a_call_that_still_waits() {
     let (nodes, _guard, other) = held().await;

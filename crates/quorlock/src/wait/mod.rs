@@ -227,6 +227,8 @@ impl<'a> Waiter<'a> {
         timing: &Timing,
     ) -> Result<Phase, Interrupt> {
         let Some((found, changed)) = self.read_keys(due, timing.slot).await else {
+            // A read that was cut short by `due` does not show that no node notifies.
+            self.stop_if_due(due)?;
             self.sleep_until(poll_at).await;
             return Err(Interrupt::Due);
         };

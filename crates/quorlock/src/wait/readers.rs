@@ -65,7 +65,11 @@ impl<'a> Reader<'a> {
         loop {
             let listening = listen(self.nodes, &self.keys, &mut self.nearest, anyway, timing.slot);
             let Some(Listening { found, changed }) = listening.await else {
-                return self.sleep_until(timing.at(timing.poll, now)).await;
+                // A read that was cut short by `anyway` does not show that no node notifies.
+                if self.nodes.clock.now() < anyway {
+                    self.sleep_until(timing.at(timing.poll, now)).await;
+                }
+                return;
             };
             let now = self.nodes.clock.now();
             let blocker = blocker(found);
