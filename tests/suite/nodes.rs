@@ -36,7 +36,9 @@ async fn a_node_that_was_away_is_used_again() {
         cluster.node(4).crash().await.unwrap();
         eventually("it is reported", async || !events.is_connected(&name)).await;
         let why = why_down(&events, &name).unwrap();
-        assert!(why.contains("disconnected") || why.contains("refused"), "{why}");
+        // A container's published port may still accept connections for a moment.
+        let reasons = ["disconnected", "refused", "the server may be down"];
+        assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
         redlock.lock("a").await.unwrap().release().await.unwrap();
 
         cluster.node(4).restart().await.unwrap();

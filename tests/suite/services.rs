@@ -6,14 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorlock::seam::{MARKERS, text};
-use quorlock::{Error, NodeErrorKind, Redlock, Standing};
+use quorlock::{Error, Event, NodeErrorKind, Redlock, Standing};
 use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, Role};
 use redis::Script;
 
 use crate::in_between::Forwarding;
 use crate::in_between::{Act, InBetween, in_front_of_last};
-use crate::support::{BOUND, MAX_TTL, MINUTE, by, cluster_in_plain, eventually};
+use crate::support::{
+    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, by, cluster_in_plain, eventually,
+};
 
 fn patient(cluster: &Cluster, urls: Vec<String>) -> Redlock {
     by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings are good")
@@ -177,6 +179,50 @@ async fn a_server_that_speaks_tls_or_does_not_is_told_with_the_other_scheme() {
         let said = said_of_others("rediss", act.clone()).await;
         assert!(said.contains("`redis://`"), "{act:?}: {said}");
     }
+}
+
+/// A proxy, or a container's published port, accepts and closes connections while its server is down.
+#[tokio::test]
+async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_down() {
+    for scheme in ["redis", "rediss"] {
+        let said = said_of_others(scheme, Act::HangsUp(b"")).await;
+        assert!(said.contains("the server may be down behind a proxy"), "{scheme}: {said}");
+    }
+}
+
+#[tokio::test]
+async fn a_port_that_accepts_and_hangs_up_does_not_count_as_a_connection() {
+    let (cluster, events) =
+        (Cluster::builder(1).proxied().start().await.unwrap(), Events::default());
+    // Without the quarantine or a password, the shortest handshake needs no command.
+    let builder = crate::support::patient(&cluster).without_quarantine().observer(events.clone());
+    let redlock = builder.build().unwrap();
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    cluster.node(0).crash().await.unwrap();
+    let accepted = cluster.proxy(0).accepted();
+    eventually("it has tried every handshake twice", async || {
+        cluster.proxy(0).accepted() > accepted + 6
+    })
+    .await;
+    assert_eq!(events.count(|event| matches!(event, Event::NodeConnected { .. })), 1);
+
+    // The client still recognizes the restart, so it does not wait for the old connection's TTL.
+    cluster.node(0).restart().await.unwrap();
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    assert_no_residue(&redlock, &cluster).await;
+}
+
+#[tokio::test]
+async fn tls_is_not_suggested_for_a_node_that_has_worked_without_it() {
+    let cluster = crate::support::proxied(1).await;
+    let redlock = crate::support::patient(&cluster).build().unwrap();
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    cluster.node(0).crash().await.unwrap();
+    let message = async || redlock.try_lock("a").await.unwrap_err().to_string();
+    let has_reconnected = async || message().await.contains("at the first command");
+    eventually("the proxy closes a new connection", has_reconnected).await;
+    let said = message().await;
+    assert!(said.contains("the server may be down") && !said.contains("TLS"), "{said}");
 }
 
 /// The old primary lives on as a replica, and the name leads to the new one.

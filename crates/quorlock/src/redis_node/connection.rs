@@ -24,6 +24,7 @@ use crate::redis_node::login::{Connection, Greeting, credentials, log_in, read, 
 use crate::redis_node::pipeline::{
     ANSWERS_PER_POLL, Driver, InFlight, NodeDriver, NodePipeline, Origin,
 };
+use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::command::NativeDelete;
 use crate::redis_node::protocol::reply::failure;
 use crate::redis_node::protocol::scripts;
@@ -337,7 +338,8 @@ async fn connect_and_log_in(
     let (pipeline, mut driver) =
         Driver::new(ReadLimited::new(wire), node.coalescer.clone(), on_push);
     let mut handshake = Box::pin(async {
-        let protocol = match log_in(&pipeline, server, login, greeting).await {
+        let may_need_tls = previous.is_none() && matches!(server, Server::Tcp { .. });
+        let protocol = match log_in(&pipeline, may_need_tls, login, greeting).await {
             Err(failure) if failure.kind() == NodeErrorKind::Misconfigured => {
                 // A Sentinel refuses `SELECT`, for example.
                 refuse_sentinel(&pipeline.ask(words(&["INFO", "server"])).await)?;

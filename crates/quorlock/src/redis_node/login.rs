@@ -13,9 +13,9 @@ use redis::{
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::NodeCore;
 use crate::redis_node::pipeline::NodePipeline;
-use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unexpected};
 use crate::redis_node::tracking::Invalidations;
+use crate::redis_node::transport::DOWN_BEHIND_PROXY;
 
 /// Returns the user and the password for a node; see
 /// [`Builder::credentials`](crate::Builder::credentials).
@@ -86,7 +86,8 @@ pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, 
 }
 
 /// Sends the login and the greeting at once, and waits for all answers. Returns the protocol of the
-/// connection.
+/// connection. `may_need_tls` is false if the node is known to work without TLS, or if the
+/// connection is not plain TCP.
 ///
 /// # Errors
 ///
@@ -94,20 +95,25 @@ pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, 
 /// said so, else how the connection broke. Never contains the password.
 pub(crate) async fn log_in(
     pipeline: &NodePipeline,
-    server: &Server,
+    may_need_tls: bool,
     login: &RedisConnectionInfo,
     greeting: Greeting,
 ) -> Result<ProtocolVersion, Failure> {
     let (required, password) = (required(login), login.password().unwrap_or_default());
-    let commands: Vec<_> = required.iter().cloned().chain(optional(greeting)).collect();
+    let mut commands: Vec<_> = required.iter().cloned().chain(optional(greeting)).collect();
+    if commands.is_empty() {
+        // A proxy accepts connections even if its server is down, so only a reply proves anything.
+        commands.push(words(&["PING"]));
+    }
     let answers = pipeline.ask_all(&commands).await;
     let (mut protocol, mut first_refusal) = (ProtocolVersion::RESP2, None);
     for (index, answer) in answers.into_iter().enumerate() {
         if index == 0 && answer.as_ref().is_err_and(RedisError::is_connection_dropped) {
-            return answer.map(|_| protocol).map_err(|error| hung_up_at_once(server, error));
+            return answer.map(|_| protocol).map_err(|error| hung_up_at_once(may_need_tls, error));
         }
         let failure = match answer.map_err(|error| login_failure(error, password)) {
             Ok(Value::Okay) => continue,
+            Ok(Value::SimpleString(reply)) if required.is_empty() && reply == "PONG" => continue,
             // The answer to `HELLO 3`.
             Ok(Value::Map(_)) => {
                 protocol = ProtocolVersion::RESP3;
@@ -131,17 +137,15 @@ pub(crate) async fn log_in(
     Ok(protocol)
 }
 
-/// A server that expects TLS may hang up at the first command without an answer.
-fn hung_up_at_once(server: &Server, error: RedisError) -> Failure {
+/// Explains a connection that was accepted and then closed without a reply.
+///
+/// A proxy or a container's published port does this while the server behind it is down. So does a
+/// server that requires TLS, and the client cannot tell the two apart.
+fn hung_up_at_once(may_need_tls: bool, error: RedisError) -> Failure {
     let failure = Failure::with_source(NodeErrorKind::Disconnected, error);
-    match server {
-        Server::Tcp { .. } => {
-            let reason = failure.reason();
-            let hint = "where the server speaks TLS, its URL begins with `rediss://`";
-            failure.in_words(format!("{reason} at the first command: {hint}"))
-        }
-        _ => failure,
-    }
+    let tls = if may_need_tls { ", or it may require TLS (`rediss://`)" } else { "" };
+    let reason = failure.reason();
+    failure.in_words(format!("{reason} at the first command: {DOWN_BEHIND_PROXY}{tls}"))
 }
 
 /// `refusal` is the server's last answer before it hung up. If it is about one command, a shorter

@@ -31,6 +31,10 @@ use crate::redis_node::protocol::address::Server;
 use crate::runtime::clock::{Clock, SystemClock, saturating_add};
 use crate::runtime::lock;
 
+/// The most common reason why a connection is accepted and then closed without a reply.
+pub(crate) const DOWN_BEHIND_PROXY: &str =
+    "the server may be down behind a proxy or a published container port";
+
 /// After how long a silent server is probed, and how long sent bytes may stay unacknowledged.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 /// How long one address is tried alone before the next one is tried as well.

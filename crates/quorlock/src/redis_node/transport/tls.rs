@@ -15,6 +15,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as Refusal, RootCertStore};
 
+use crate::redis_node::transport::DOWN_BEHIND_PROXY;
 use crate::redis_node::transport::{LastGood, TcpWire};
 
 /// The files of the certificates. They are read anew for every connection, since certificates are
@@ -64,14 +65,14 @@ pub(crate) async fn wrap(
     TlsConnector::from(config).connect(name, tcp).await.map_err(with_hint)
 }
 
-/// Adds what may be wrong with the URL. A server without TLS may hang up at the greeting, and a
-/// full one does as well.
+/// Adds the likely causes to the error of a failed TLS handshake.
 fn with_hint(error: io::Error) -> io::Error {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref());
     let hint = match (error.kind(), refusal) {
-        (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => {
-            "it hung up at the greeting: it is full, or speaks no TLS; then its URL begins with `redis://`"
-        }
+        (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => &format!(
+            "the connection was closed during the TLS handshake: {DOWN_BEHIND_PROXY}, \
+             have too many clients, or not support TLS (`redis://`)"
+        ),
         (_, Some(Refusal::InvalidMessage(_))) => {
             "it speaks no TLS; then its URL begins with `redis://`"
         }
