@@ -1,8 +1,12 @@
 //! The embedded node against a real server: the same commands at the same time, the same replies.
 //! The clocks of both stand still but for the steps that a test makes, so times are compared to the
-//! millisecond. Skipped, and said aloud, where no `redis-server` is on PATH, or where it cannot be
-//! given another clock.
+//! millisecond.
+//!
+//! The embedded node models Redis 7.0, and must match that version exactly. Against newer servers,
+//! the tests ignore a few known changes that the library does not depend on. They are skipped, with
+//! a message, if there is no server, if it is older than 7.0, or if its clock cannot be replaced.
 
+use std::ffi::OsStr;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
@@ -21,28 +25,47 @@ use super::scripts::{
     ACQUIRE, ACQUIRE_FENCED, CERTIFY, EXPIRE, EXTEND, RELEASE, RELEASE_TOGETHER, REPAIR,
 };
 
+const MODELED_VERSION: (u32, u32) = (7, 0);
+
+/// Equivalent texts in the replies of different versions. Each is replaced with the shorter one.
+const REWORDED: [(&str, &str); 3] = [
+    ("'FOO', with args beginning with: \")", "'FOO'\")"),
+    ("avg_ttl=0,subexpiry=0", "avg_ttl=0"),
+    ("0.10000000000000001", "0.1"),
+];
+
 /// A real server on a socket in a folder of its own, so that nobody else can be asked by mistake.
 /// Ended when dropped.
 pub(crate) struct RealServer {
     child: Child,
     folder: TempDir,
+    /// Whether the server is newer than the version that the embedded node models.
+    pub(crate) is_newer: bool,
 }
 
 impl RealServer {
     /// None, said aloud, where there is no server to start, or none that takes this clock.
     pub(crate) async fn start() -> Option<Self> {
+        let program = std::env::var_os("QUORLOCK_REDIS_SERVER").filter(|name| !name.is_empty());
+        let program = program.unwrap_or_else(|| "redis-server".into());
+        let Some(version) = version_of(&program) else {
+            return skipped("no redis-server on PATH or in QUORLOCK_REDIS_SERVER");
+        };
+        if version < MODELED_VERSION {
+            return skipped(
+                "this server lacks commands of Redis 7.0, which the embedded node models",
+            );
+        }
         let folder = TempDir::new().expect("a folder for the socket");
         let clock = folder.path().join("clock");
         std::fs::write(&clock, START_US.to_ne_bytes()).expect("the folder is writable");
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new(program);
         command.args(["--port", "0", "--save", "", "--appendonly", "no"]);
         command.args(["--enable-debug-command", "local"]);
         command.arg("--unixsocket").arg(folder.path().join("socket"));
         command.env("QUORLOCK_CLOCK", &clock).env("LD_PRELOAD", still_clock(&folder)?);
-        let Ok(child) = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn() else {
-            return skipped("no redis-server on PATH");
-        };
-        let server = Self { child, folder };
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("it starts");
+        let server = Self { child, folder, is_newer: version > MODELED_VERSION };
         for _ in 0..1000 {
             if let Ok(mut connection) = server.try_connect("").await {
                 if time_us(&mut connection).await != START_US {
@@ -83,6 +106,14 @@ impl Drop for RealServer {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// The major and minor version of a server program, or `None` if it does not run.
+fn version_of(program: &OsStr) -> Option<(u32, u32)> {
+    let output = Command::new(program).arg("--version").output().ok()?;
+    let output = String::from_utf8_lossy(&output.stdout);
+    let mut numbers = output.split_once(" v=")?.1.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
 /// Builds what shows a server the time of a file. None, said aloud, without a C compiler.
@@ -263,10 +294,13 @@ async fn odd_commands_are_answered_as_by_a_real_server() {
     let mut different = Vec::new();
     for words in commands.chain(scripts) {
         let words: Vec<&str> = words;
-        let [embedded, real] = pair.answers(&words).await;
+        let [embedded, real] = pair.answers(&words).await.map(|answer| {
+            let reworded = REWORDED.iter().filter(|_| server.is_newer);
+            reworded.fold(format!("{answer:?}"), |text, (long, short)| text.replace(long, short))
+        });
         if embedded != real {
             different
-                .push(format!("{}\n  embedded {embedded:?}\n  server   {real:?}", words.join(" ")));
+                .push(format!("{}\n  embedded {embedded}\n  server   {real}", words.join(" ")));
         }
     }
     assert!(different.is_empty(), "{}", different.join("\n"));

@@ -242,13 +242,38 @@ impl<'a> Pair<'a> {
         for connection in order {
             send(&mut self.connections[connection], &MARK).await;
             let (real, embedded) = &mut self.connections[connection];
-            let real = read_through(real, MARKED).await;
-            let embedded = read_through(embedded, MARKED).await;
+            let mut real = read_through(real, MARKED).await;
+            let mut embedded = read_through(embedded, MARKED).await;
+            if self.server.is_newer {
+                [real, embedded] = [real, embedded].map(|bytes| normalized(&bytes));
+            }
             let story = self.story.join("\n");
             assert_eq!(embedded, real, "connection {connection} of the embedded node:\n{story}");
             self.pushes += real.matches("\r\ninvalidate\r\n").count();
         }
     }
+
+    /// Like [`ask`](Self::ask), for a command that may be any script.
+    ///
+    /// Redis 7.0 tracks the keys that a script declares, and newer servers those that it reads. So
+    /// with a newer server, a script is only tracked if the two are the same.
+    async fn ask_random(&mut self, asking: usize, words: &[&str]) {
+        if self.server.is_newer && words[0] == "EVAL" && !words.starts_with(&READS_ITS_KEY) {
+            // This uses up a preceding `CLIENT CACHING YES`.
+            self.ask(asking, &["PING"]).await;
+        }
+        self.ask(asking, words).await;
+    }
+}
+
+const READS_ITS_KEY: [&str; 3] = ["EVAL", "return redis.call('GET', KEYS[1])", "1"];
+
+/// Hides two differences between Redis 7.0 and newer servers. Those word the error for an unknown
+/// command differently, and notify a client of its own flush before the reply instead of after it.
+/// The library never flushes.
+fn normalized(bytes: &str) -> String {
+    let rest = bytes.replace(OF_ALL, "").replace(", with args beginning with: \r\n", "\r\n");
+    OF_ALL.repeat(bytes.matches(OF_ALL).count()) + &rest
 }
 
 async fn send(connection: &mut (Raw<UnixStream>, Raw<TcpStream>), words: &[&str]) {
@@ -321,11 +346,12 @@ fn random_read(rng: &mut StdRng) -> Vec<&'static str> {
         "return redis.call('DBSIZE') and 1",
         "return redis.pcall('GET').err",
     ];
-    match rng.random_range(0..9) {
+    match rng.random_range(0..10) {
         0..3 => vec!["GET", key],
         3 => vec!["EXISTS", key, other],
         4 => vec![pick(rng, &["PTTL", "TTL", "TYPE"]), key],
         8 => vec!["GETRANGE", key, "0", "35"],
+        9 => [&READS_ITS_KEY[..], &[key]].concat(),
         5 => vec!["SET", key, "v", "GET"],
         6 => random_script(rng, key, other, "t1", "1000"),
         _ => vec!["EVAL", pick(rng, &scripts), "2", key, other],
@@ -352,11 +378,11 @@ async fn random_changes_are_told_to_the_same_connections_in_the_same_order() {
             if rng.random_ratio(1, 2) {
                 pair.ask(asking, &["CLIENT", "CACHING", "YES"]).await;
                 if rng.random_ratio(1, 4) {
-                    pair.ask(asking, &random_command(&mut rng)).await;
+                    pair.ask_random(asking, &random_command(&mut rng)).await;
                 }
-                pair.ask(asking, &random_read(&mut rng)).await;
+                pair.ask_random(asking, &random_read(&mut rng)).await;
             } else {
-                pair.ask(asking, &random_command(&mut rng)).await;
+                pair.ask_random(asking, &random_command(&mut rng)).await;
             }
         }
         pushes += pair.pushes;
