@@ -2,7 +2,7 @@
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt};
-use quorlock_testkit::Backend;
+use quorlock_testkit::{Backend, Cluster};
 
 use crate::Result;
 use crate::hazard::{HAZARDS, Hazard};
@@ -65,8 +65,9 @@ pub async fn play_all() -> Result<Vec<Cell>> {
     let scenes = all
         .enumerate()
         .map(|(place, (about, hazard))| async move { (place, play(about, hazard).await) });
+    let at_a_time = AT_A_TIME.min(Cluster::concurrency_limit());
     // Each begins when any is over, not when the first is.
-    let mut played: Vec<_> = stream::iter(scenes).buffer_unordered(AT_A_TIME).collect().await;
+    let mut played: Vec<_> = stream::iter(scenes).buffer_unordered(at_a_time).collect().await;
     played.sort_by_key(|(place, _)| *place);
     played.into_iter().map(|(_, cell)| cell).collect()
 }

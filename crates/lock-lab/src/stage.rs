@@ -91,8 +91,8 @@ impl Stage {
         if self.backend() == Backend::Embedded {
             return Ok(());
         }
-        let port = self.node(0).addr().port().to_string();
-        let host = self.node(0).addr().ip().to_string();
+        let primary = self.node(0).peer_addr();
+        let (host, port) = (primary.ip().to_string(), primary.port().to_string());
         self.node(1).command(&["REPLICAOF", &host, &port]).await?;
         self.until("the replica has the primary's data", async || {
             let info: String = self.ask(1, &["INFO", "replication"]).await?;

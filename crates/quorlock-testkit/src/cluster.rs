@@ -1,15 +1,18 @@
 //! A cluster for one test: some nodes, and if the test wants it a proxy in front of each.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use tokio::sync::SemaphorePermit;
 
 use crate::backend::Backend;
 use crate::bootstrap;
 use crate::entrance::{Entrance, Tls};
 use crate::error::Error;
 use crate::node::Node;
+use crate::open_files;
 use crate::pool::Lease;
 use crate::proxy::Proxy;
 
@@ -27,6 +30,7 @@ pub struct Cluster {
     backend: Backend,
     proxies: Vec<Proxy>,
     lease: Lease,
+    _open_files: Option<Arc<SemaphorePermit<'static>>>,
 }
 
 impl Cluster {
@@ -62,6 +66,14 @@ impl Cluster {
             pooled: true,
             clients: Clients::AllRights,
         }
+    }
+
+    /// Returns how many clusters fit within this process's limit on open files.
+    ///
+    /// [`start`](Self::start) makes tests on different threads wait for each other. A single test
+    /// that runs many clusters concurrently has to observe this limit itself.
+    pub fn concurrency_limit() -> usize {
+        open_files::concurrent_tests()
     }
 
     /// The kind of its nodes.
@@ -244,6 +256,7 @@ impl ClusterBuilder {
             return Err(Error::ClusterSize(self.size));
         }
         let backend = self.chosen().await?;
+        let _open_files = open_files::reserve().await;
         let entrance = self.entrance(backend);
         let lease = if self.pooled {
             Lease::pooled(backend, entrance, self.size).await?
@@ -254,7 +267,7 @@ impl ClusterBuilder {
         for node in lease.nodes().iter().filter(|_| self.proxied) {
             proxies.push(Proxy::start(node.addr()).await.map_err(Error::io("a loopback port"))?);
         }
-        Ok(Cluster { backend, proxies, lease })
+        Ok(Cluster { backend, proxies, lease, _open_files })
     }
 
     fn entrance(&self, backend: Backend) -> Entrance {
@@ -273,7 +286,7 @@ impl ClusterBuilder {
 
     async fn chosen(&self) -> Result<Backend, Error> {
         match self.backend {
-            Some(backend) => backend.check().await.map(|()| backend),
+            Some(backend) => backend.check_installed().await.map(|()| backend),
             None => Backend::from_env().await,
         }
     }

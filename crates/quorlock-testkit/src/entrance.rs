@@ -5,6 +5,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use redis::{AsyncConnectionConfig, Client, RedisResult, Value};
@@ -16,7 +17,8 @@ use crate::error::Error;
 /// while its node is down, even by a client that tries to reach the node: it may get the very port
 /// that it connects to, and so reach itself.
 const CANDIDATES: std::ops::Range<u16> = 15_000..30_000;
-const TRIES: usize = 1_000;
+/// How many ports a new server tries, since another program may take a port before it is bound.
+pub(crate) const PORT_TRIES: usize = 10;
 
 /// How long a node may take to start, to go on after a pause, or to answer the test kit.
 pub(crate) const READY_WITHIN: Duration = Duration::from_secs(10);
@@ -172,11 +174,17 @@ pub(crate) fn socket(folder: &Path) -> PathBuf {
     folder.join("socket")
 }
 
-/// A loopback address on which no program listens now. Another program may take it first: then try
-/// the next.
+/// Returns a loopback address that is free now. Another program may still take it first.
+///
+/// Ports are handed out in sequence from a random start. The port of a crashed node looks free,
+/// and a random choice could give it to another test of this process.
 pub(crate) fn free_loopback() -> Option<SocketAddr> {
-    let draw = |_| SocketAddr::from((Ipv4Addr::LOCALHOST, rand::random_range(CANDIDATES)));
-    (0..TRIES).map(draw).find(|addr| TcpListener::bind(addr).is_ok())
+    static NEXT: LazyLock<AtomicUsize> =
+        LazyLock::new(|| rand::random_range(0..CANDIDATES.len()).into());
+    let next = |_| CANDIDATES.clone().nth(NEXT.fetch_add(1, Ordering::Relaxed) % CANDIDATES.len());
+    let mut addrs =
+        CANDIDATES.filter_map(next).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    addrs.find(|addr| TcpListener::bind(addr).is_ok())
 }
 
 /// Connects, sends one command, and returns the reply.
@@ -222,5 +230,11 @@ mod tests {
     fn a_free_port_can_be_listened_on() {
         let addr = free_loopback().expect("one of many ports is free");
         TcpListener::bind(addr).expect("it was free a moment ago");
+    }
+
+    #[test]
+    fn a_port_that_is_not_bound_yet_is_not_handed_out_again() {
+        let addrs: std::collections::BTreeSet<_> = (0..1000).map(|_| free_loopback()).collect();
+        assert_eq!(addrs.len(), 1000);
     }
 }

@@ -24,7 +24,9 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `QUORLOCK_BACKEND` | `containers`, `processes` or `embedded`; `auto`, the default, takes the first that this machine can run |
+//! | `QUORLOCK_BACKEND` | `containers`, `processes` or `embedded`. The default, `auto`, uses the first of these on which a trial node works. |
+//! | `QUORLOCK_PUBLISH_PORTS` | Set it to `1` to reach containers through published ports, as on Docker Desktop. By default, ports are published only if the container network is not directly reachable. |
+//! | `QUORLOCK_SEED` | The seed for the random choices of handles on a [`PipeNet`](embedded::PipeNet). By default, it is random, and a failed test prints it. |
 //! | `QUORLOCK_REDIS_IMAGE` | the container image. Default: `redis:8`, or `quorlock-node:local` if only that one is present |
 //! | `QUORLOCK_REDIS_SERVER` | the server program. Default: `redis-server` or `valkey-server` from `PATH` |
 //! | `QUORLOCK_TLS` | a folder made by `docs/tls-nodes`: clients with the least rights then use TLS to server processes |
@@ -88,6 +90,7 @@ pub mod fuzz;
 pub mod history;
 mod host_clock;
 mod node;
+mod open_files;
 pub mod picture;
 #[cfg_attr(windows, path = "windows.rs")]
 pub mod platform;
@@ -95,6 +98,8 @@ mod pool;
 mod process;
 pub mod proxy;
 mod reaper;
+mod seed;
+mod selection;
 pub mod simulation;
 
 pub use self::{
@@ -107,3 +112,10 @@ pub use self::{
     node::Node,
     reaper::scratch_folder,
 };
+
+/// Prints a message to standard error. Unlike `eprintln!`, this bypasses the output capture of the
+/// test harness, so the user sees the message even if the test passes.
+fn notice(message: &str) {
+    use std::io::Write;
+    let _ = std::io::stderr().write_all(format!("quorlock-testkit: {message}\n").as_bytes());
+}

@@ -80,6 +80,12 @@ impl Node {
         self.addr
     }
 
+    /// The address at which the other nodes of the cluster reach this one, for example for
+    /// `REPLICAOF`. It differs from [`addr`](Self::addr) for a container with a published port.
+    pub fn peer_addr(&self) -> SocketAddr {
+        if let Kind::Container(node) = &self.kind { node.peer_addr() } else { self.addr }
+    }
+
     /// The URL of the server itself, with all rights: for the test. Clients under test use
     /// [`Cluster::urls`](crate::Cluster::urls).
     pub fn url(&self) -> String {

@@ -81,6 +81,14 @@ pub fn limit_files(most: u64) -> io::Result<()> {
     Ok(setrlimit(Resource::RLIMIT_NOFILE, most.min(hard), hard)?)
 }
 
+/// Raises the soft limit on open files toward `wanted`, as far as the hard limit allows, and
+/// returns the resulting limit.
+pub(crate) fn raise_file_limit(wanted: u64) -> u64 {
+    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return wanted };
+    let raised = wanted.min(hard);
+    if raised > soft && limit_files(raised).is_ok() { raised } else { soft }
+}
+
 /// Hears from the moment it exists that this process is asked to end: by Ctrl-C, or by SIGTERM.
 #[derive(Debug)]
 pub struct Interrupt([unix::Signal; 2]);

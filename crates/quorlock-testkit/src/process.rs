@@ -8,13 +8,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::{Instant, sleep};
 
-use crate::entrance::{self, Entrance, NEWER_RIGHTS, READY_WITHIN, USER, ask, free_loopback};
+use crate::entrance::{
+    self, Entrance, NEWER_RIGHTS, PORT_TRIES, READY_WITHIN, USER, ask, free_loopback,
+};
 use crate::error::Error;
 use crate::platform;
 use crate::reaper::Run;
 
 const SERVERS: [&str; 2] = ["redis-server", "valkey-server"];
-const PORT_TRIES: usize = 10;
 const POLL_EVERY: std::time::Duration = std::time::Duration::from_millis(2);
 
 /// Writes the process id to a file before the process becomes a server: so the reaper finds every

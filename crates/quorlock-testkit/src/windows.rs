@@ -55,6 +55,10 @@ pub fn limit_files(_most: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+pub(crate) fn raise_file_limit(wanted: u64) -> u64 {
+    wanted
+}
+
 #[derive(Debug)]
 pub struct Interrupt(CtrlC);
 

@@ -423,7 +423,7 @@ impl Builder {
         let Self { clock, spawner, connector, seed, own_nodes: nodes, .. } = self;
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
         let connector = connector.unwrap_or_else(|| Arc::new(sockets));
-        let entropy = Arc::new(match seed {
+        let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {
             Some(seed) => Entropy::seeded(seed),
             None => Entropy::system()
                 .map_err(|source| Error::NoRandomness { source: Arc::new(source) })?,

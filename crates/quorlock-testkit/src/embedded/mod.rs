@@ -62,6 +62,8 @@ pub struct EmbeddedNode(Arc<Owner>);
 struct Owner {
     server: Shared,
     runtime: Handle,
+    /// How many handles have been given a seed for this node.
+    seeded_handles: AtomicU64,
 }
 
 impl EmbeddedNode {
@@ -92,7 +94,7 @@ impl EmbeddedNode {
 
     fn start(name: String, clock: NodeClock) -> Self {
         let server = Arc::new(Mutex::new(Server::new(name, clock)));
-        Self(Arc::new(Owner { server, runtime: Handle::current() }))
+        Self(Arc::new(Owner { server, runtime: Handle::current(), seeded_handles: 0.into() }))
     }
 
     /// Opens an in-memory connection to the node.

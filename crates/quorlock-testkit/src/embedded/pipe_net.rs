@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::io;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
@@ -13,6 +14,7 @@ use tokio::io::DuplexStream;
 use super::{EmbeddedNode, PIPE};
 use crate::proxy::wire::{Pipe, lock};
 use crate::proxy::{Admission, Direction, Relay};
+use crate::seed;
 
 /// Maps host names to embedded nodes. Clones are handles to the same network; its connections end
 /// when the last one is dropped.
@@ -131,6 +133,14 @@ impl Connector for PipeNet {
                 other => Err(io::Error::other(format!("a pipe leads to a host, not to {other:?}"))),
             }
         })
+    }
+
+    /// Derives a seed from `QUORLOCK_SEED`, or from a random number that it prints.
+    fn next_seed(&self) -> Option<u64> {
+        let count = |node: &EmbeddedNode| node.0.seeded_handles.fetch_add(1, Ordering::Relaxed);
+        let hosts = lock(&self.0);
+        let earlier = hosts.values().map(|host| (host.node.name(), count(&host.node)));
+        seed::for_handle(&earlier.collect::<Vec<_>>())
     }
 }
 

@@ -116,6 +116,7 @@ pub(crate) struct Port {
 impl Port {
     /// Finds a free port and starts listening on it.
     pub(crate) fn open(on_accept: impl Fn(TcpStream) + Send + 'static) -> io::Result<Self> {
+        crate::open_files::raise_limit();
         let placeholder = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
         let addr = placeholder.local_addr()?;
         let (socket, placeholder) = match bind(addr) {

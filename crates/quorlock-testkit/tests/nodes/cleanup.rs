@@ -13,7 +13,7 @@ use crate::{Checked, backends, serves, until};
 
 const HELPER: &str = "cleanup::helper_with_two_nodes";
 const ROLE: &str = "QUORLOCK_TESTKIT_HELPER";
-const STARTED: &str = "helper has nodes at ";
+pub(crate) const STARTED: &str = "helper has nodes at ";
 
 /// Not a test of its own: what the tests below run as another process. It starts two nodes, says
 /// where they are, and then ends, or does not.
@@ -186,11 +186,13 @@ fn reaper_of(pid: u32) -> u32 {
 }
 
 /// Runs the helper where no program can be found, unless the variables say where one is.
-fn run_helper(variables: &[(&str, &str)]) -> Output {
+pub(crate) fn run_helper(variables: &[(&str, &str)]) -> Output {
     let this = std::env::current_exe().expect("a test has a file");
     Command::new(this)
         .args(["--exact", HELPER, "--nocapture"])
         .env_remove("QUORLOCK_REDIS_SERVER")
+        .env_remove("QUORLOCK_REDIS_IMAGE")
+        .env_remove("QUORLOCK_PUBLISH_PORTS")
         .env("PATH", "")
         .env(ROLE, "ends")
         .envs(variables.iter().copied())
@@ -198,7 +200,7 @@ fn run_helper(variables: &[(&str, &str)]) -> Output {
         .expect("this program runs")
 }
 
-fn text(output: &Output) -> String {
+pub(crate) fn text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr[..]].concat()).into_owned()
 }
 

@@ -3,7 +3,9 @@
 
 mod cleanup;
 mod cluster;
+mod fallback;
 mod fault;
+mod open_files;
 
 use std::time::Duration;
 

@@ -128,7 +128,10 @@ impl Entropy {
     /// parent's tokens. None is drawn in advance: a machine that is resumed twice from one snapshot
     /// would use it twice.
     pub(crate) fn system() -> Result<Self, rand::rngs::SysError> {
-        Ok(Self { from_system: true, seeded: Mutex::new(StdRng::try_from_rng(&mut SysRng)?) })
+        // Unit tests always get the same jitter, so that those in paused time are reproducible.
+        let rng =
+            if cfg!(test) { StdRng::seed_from_u64(1) } else { StdRng::try_from_rng(&mut SysRng)? };
+        Ok(Self { from_system: true, seeded: Mutex::new(rng) })
     }
 
     /// Draws the same values for the same seed.

@@ -66,6 +66,12 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
         server: Server,
         abort: Abort,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
+
+    /// Returns a seed for all random choices of one new handle. A simulated network provides one to
+    /// make tests reproducible. Handles that share a node must get different seeds.
+    fn next_seed(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// Whether a stream has to be closed with linger 0: the commands that are still on their way on an

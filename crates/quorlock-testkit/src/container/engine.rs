@@ -1,0 +1,57 @@
+//! Runs the `docker` command, which may also be Podman under that name.
+
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use crate::error::Error;
+
+const PROGRAM: &str = "docker";
+/// The timeout for every command except an image pull. It is generous even on a slow machine.
+const WITHIN: Duration = Duration::from_secs(60);
+
+/// Runs one command and returns what it printed.
+pub(super) async fn run(args: &[&str]) -> Result<String, Error> {
+    run_within(args, WITHIN).await
+}
+
+/// Runs one command, and kills it after `limit`.
+pub(super) async fn run_within(args: &[&str], limit: Duration) -> Result<String, Error> {
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command.args(args).stdin(Stdio::null()).kill_on_drop(true);
+    match tokio::time::timeout(limit, command.output()).await {
+        Ok(output) => read(args, output),
+        Err(_) => Err(failed(args, format!("nothing within {limit:?}"))),
+    }
+}
+
+/// Runs one command and blocks the thread: for code that cannot await.
+pub(super) fn run_now(args: &[&str]) -> Result<String, Error> {
+    read(args, std::process::Command::new(PROGRAM).args(args).stdin(Stdio::null()).output())
+}
+
+fn read(args: &[&str], output: std::io::Result<Output>) -> Result<String, Error> {
+    let output = output.map_err(Error::io(PROGRAM))?;
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let complaint = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if !output.status.success() {
+        return Err(failed(args, complaint));
+    }
+    // `logs` prints errors of the server to standard error. Of other commands, only warnings go
+    // there.
+    if args.first() == Some(&"logs") {
+        Ok(printed + &complaint)
+    } else {
+        Ok(printed.trim().to_owned())
+    }
+}
+
+fn failed(args: &[&str], output: String) -> Error {
+    Error::Engine { command: args.join(" "), output }
+}
+
+/// Whether the engine's error message contains one of these lowercase phrases.
+pub(super) fn mentions(error: &Error, phrases: &[&str]) -> bool {
+    let Error::Engine { output, .. } = error else { return false };
+    let output = output.to_lowercase();
+    phrases.iter().any(|phrase| output.contains(phrase))
+}

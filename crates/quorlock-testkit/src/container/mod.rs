@@ -1,0 +1,127 @@
+//! Nodes that are containers on a private network.
+
+mod engine;
+mod image;
+mod network;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use self::engine::{mentions, run, run_now};
+pub(crate) use self::image::find_image;
+pub(crate) use self::network::Network;
+use crate::entrance::{PORT_TRIES, READY_WITHIN, free_loopback};
+use crate::error::Error;
+
+const NODE_PORT: u16 = 6379;
+/// How Docker Engine, Docker Desktop and Podman report that a published port is in use.
+const PORT_IS_TAKEN: [&str; 3] =
+    ["address already in use", "port is already allocated", "ports are not available"];
+const RETRY_PORT_EVERY: Duration = Duration::from_millis(100);
+
+/// A container at a fixed address of its network.
+#[derive(Debug)]
+pub(crate) struct ContainerNode {
+    name: String,
+    address: Ipv4Addr,
+    /// The port through which this process reaches the container, if it needs one.
+    published: Option<SocketAddr>,
+    network: Arc<Network>,
+}
+
+impl ContainerNode {
+    /// Starts a container at its address in the network. Its server may not answer yet.
+    pub(crate) async fn start(
+        image: &str,
+        network: Arc<Network>,
+        index: usize,
+    ) -> Result<Self, Error> {
+        let (name, address) = (network.container(index), network.hosts[index]);
+        let mut node = Self { name, address, published: None, network };
+        // Another program can take the port between our check and the engine's bind.
+        for _ in 1..PORT_TRIES {
+            match node.create(image).await {
+                Err(error) if mentions(&error, &PORT_IS_TAKEN) => {
+                    run(&["rm", "--force", "--volumes", &node.name]).await?;
+                }
+                result => return result.map(|()| node),
+            }
+        }
+        node.create(image).await.map(|()| node)
+    }
+
+    /// The address at which this process reaches the server.
+    pub(crate) fn addr(&self) -> SocketAddr {
+        self.published.unwrap_or_else(|| self.peer_addr())
+    }
+
+    /// The address at which other containers of the network reach the server.
+    pub(crate) fn peer_addr(&self) -> SocketAddr {
+        (self.address, NODE_PORT).into()
+    }
+
+    pub(crate) fn place(&self) -> String {
+        format!("{}, container {}", self.addr(), self.name)
+    }
+
+    /// Takes the container out of the network: its packets are lost in both directions.
+    pub(crate) async fn disconnect(&self) -> Result<(), Error> {
+        run(&["network", "disconnect", &self.network.name, &self.name]).await.map(drop)
+    }
+
+    /// Puts the container back into the network, at its previous address.
+    pub(crate) async fn connect(&self) -> Result<(), Error> {
+        let address = self.address.to_string();
+        run_when_port_is_free(&[
+            "network",
+            "connect",
+            "--ip",
+            &address,
+            &self.network.name,
+            &self.name,
+        ])
+        .await
+    }
+
+    pub(crate) fn log(&self) -> String {
+        run_now(&["logs", &self.name]).unwrap_or_else(|error| format!("no log: {error}"))
+    }
+
+    /// Runs a command of the engine on this container: `pause`, `unpause`, `kill` or `start`.
+    pub(crate) async fn order(&self, verb: &str) -> Result<(), Error> {
+        run_when_port_is_free(&[verb, &self.name]).await
+    }
+
+    async fn create(&mut self, image: &str) -> Result<(), Error> {
+        if self.network.publishes_ports {
+            let none = || self.network.failed("no loopback port is free".to_owned());
+            self.published = Some(free_loopback().ok_or_else(none)?);
+        }
+        let (network, address) = (&self.network, self.address.to_string());
+        let mut args = vec!["run", "--detach", "--pull", "never", "--name", &self.name];
+        args.extend(["--label", &network.label, "--network", &network.name, "--ip", &address]);
+        // The test kit chooses the port, since the engine would choose another at every start.
+        let publish = self.published.map(|published| format!("{published}:{NODE_PORT}"));
+        args.extend(publish.iter().flat_map(|publish| ["--publish", publish]));
+        args.extend([image, "redis-server", "--protected-mode", "no"]);
+        args.extend(["--save", "", "--appendonly", "no"]);
+        run(&args).await.map(drop)
+    }
+}
+
+/// Runs a command that may bind a published port again, and retries while the port is in use. A
+/// node keeps its address, so it cannot move to another port.
+async fn run_when_port_is_free(args: &[&str]) -> Result<(), Error> {
+    let deadline = Instant::now() + READY_WITHIN;
+    loop {
+        match run(args).await {
+            Err(error) if mentions(&error, &PORT_IS_TAKEN) && Instant::now() < deadline => {
+                sleep(RETRY_PORT_EVERY).await;
+            }
+            result => return result.map(drop),
+        }
+    }
+}

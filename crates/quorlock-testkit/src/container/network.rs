@@ -1,0 +1,233 @@
+//! The private network of one cluster of containers, and the addresses in it.
+
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, TcpListener};
+
+use serde_json::Value;
+
+use super::engine::{run, run_now};
+use crate::error::Error;
+use crate::reaper::{self, Run};
+
+/// The label of every container and network of the test kit; its value is the id of the run.
+const RUN_LABEL: &str = "quorlock-testkit.run";
+const PUBLISH_PORTS: &str = "QUORLOCK_PUBLISH_PORTS";
+const SUBNET_TRIES: usize = 10;
+const DRAWS: usize = 100;
+
+/// A network of the container engine. Dropping it removes the network and its containers.
+#[derive(Debug)]
+pub(crate) struct Network {
+    pub(super) name: String,
+    pub(super) label: String,
+    size: usize,
+    pub(super) hosts: Vec<Ipv4Addr>,
+    /// Whether this process reaches the containers through ports published on loopback.
+    pub(super) publishes_ports: bool,
+}
+
+impl Network {
+    /// Creates a network for `size` containers.
+    pub(crate) async fn create(size: usize) -> Result<Self, Error> {
+        let publishes_ports = is_publishing_forced()?;
+        sweep().await;
+        let run = Run::current()?;
+        run.uses_containers()?;
+        let name = format!("quorlock-{}-{}", run.id(), run.next_serial());
+        let label = format!("{RUN_LABEL}={}", run.id());
+        let mut network = Self { name, label, size, hosts: Vec::new(), publishes_ports };
+        let subnet = network.create_with_chosen_subnet().await?;
+        // With Docker Engine on Linux, this machine is the gateway and reaches containers directly.
+        // With Docker Desktop and rootless engines, the network is in a VM or another namespace.
+        network.publishes_ports |= TcpListener::bind((subnet.gateway, 0)).is_err();
+        network.hosts = subnet
+            .draw_hosts(size)
+            .ok_or_else(|| network.failed(format!("{subnet} is too small")))?;
+        Ok(network)
+    }
+
+    pub(super) fn container(&self, index: usize) -> String {
+        format!("{}-node-{index}", self.name)
+    }
+
+    /// Containers get fixed addresses only in a network that was created with an explicit subnet.
+    /// So the engine chooses a subnet for a first network, and the second is created with it. If
+    /// another program takes the subnet in between, this tries again, and reports the first error
+    /// if no attempt succeeds.
+    async fn create_with_chosen_subnet(&self) -> Result<Subnet, Error> {
+        let mut errors = Vec::new();
+        while errors.len() < SUBNET_TRIES {
+            match self.try_create().await {
+                Ok(subnet) => return Ok(subnet),
+                Err(error) => errors.push(error),
+            }
+        }
+        Err(errors.swap_remove(0))
+    }
+
+    async fn try_create(&self) -> Result<Subnet, Error> {
+        self.create_network(&[]).await?;
+        let description = run(&["network", "inspect", &self.name]).await;
+        let removed = run(&["network", "rm", &self.name]).await;
+        let description = description?;
+        removed?;
+        let subnet = Subnet::of_network(&description)
+            .ok_or_else(|| self.failed(format!("no IPv4 subnet in {description:?}")))?;
+        let (range, gateway) = (subnet.to_string(), subnet.gateway.to_string());
+        self.create_network(&["--subnet", &range, "--gateway", &gateway]).await?;
+        Ok(subnet)
+    }
+
+    async fn create_network(&self, more: &[&str]) -> Result<(), Error> {
+        let args = [&["network", "create", "--label", &self.label], more, &[&self.name]].concat();
+        run(&args).await.map(drop)
+    }
+
+    pub(super) fn failed(&self, output: String) -> Error {
+        Error::Engine { command: format!("network {}", self.name), output }
+    }
+}
+
+impl Drop for Network {
+    fn drop(&mut self) {
+        let containers: Vec<_> = (0..self.size).map(|index| self.container(index)).collect();
+        let mut args = vec!["rm", "--force", "--volumes"];
+        args.extend(containers.iter().map(String::as_str));
+        // What the engine does not remove now, the reaper removes later.
+        let _ = run_now(&args);
+        let _ = run_now(&["network", "rm", &self.name]);
+    }
+}
+
+/// Reads `QUORLOCK_PUBLISH_PORTS`.
+fn is_publishing_forced() -> Result<bool, Error> {
+    let value = std::env::var_os(PUBLISH_PORTS).unwrap_or_default();
+    match value.to_string_lossy().trim().to_lowercase().as_str() {
+        "1" | "true" | "yes" => Ok(true),
+        "" | "0" | "false" | "no" => Ok(false),
+        _ => Err(Error::BackendUnavailable {
+            backend: crate::Backend::Containers,
+            reason: format!("{PUBLISH_PORTS} must be 1 or 0, not {value:?}"),
+        }),
+    }
+}
+
+/// Removes what is left of runs whose process and reaper were both killed. Does so once per
+/// process.
+async fn sweep() {
+    static SWEPT: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
+    let sweeping = async {
+        let format = format!("{{{{.Label {RUN_LABEL:?}}}}}");
+        let filter = format!("label={RUN_LABEL}");
+        let mut seen = BTreeSet::new();
+        for list in [&["ps", "--all"], &["network", "ls"]] {
+            let list = [&list[..], &["--filter", &filter, "--format", &format]].concat();
+            let lines = run(&list).await.unwrap_or_default();
+            seen.extend(lines.lines().map(str::to_owned));
+        }
+        reaper::sweep_containers(seen.iter().map(String::as_str));
+    };
+    SWEPT.get_or_init(|| sweeping).await;
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Subnet {
+    base: Ipv4Addr,
+    bits: u32,
+    gateway: Ipv4Addr,
+}
+
+impl Subnet {
+    /// Finds the first IPv4 subnet in the JSON output of Docker's or Podman's `network inspect`.
+    fn of_network(description: &str) -> Option<Self> {
+        let description: Value = serde_json::from_str(description).ok()?;
+        let formats =
+            [("/0/IPAM/Config", "Subnet", "Gateway"), ("/0/subnets", "subnet", "gateway")];
+        formats.into_iter().find_map(|(list, range, gateway)| {
+            let mut subnets = description.pointer(list)?.as_array()?.iter();
+            subnets.find_map(|it| Self::parse(it[range].as_str()?, it[gateway].as_str()))
+        })
+    }
+
+    /// Parses a range such as `172.18.0.0/16`. The gateway defaults to its first host.
+    fn parse(range: &str, gateway: Option<&str>) -> Option<Self> {
+        let (base, bits) = range.split_once('/')?;
+        let (base, bits): (Ipv4Addr, u32) = (base.parse().ok()?, bits.parse().ok()?);
+        let gateway = gateway.and_then(|gateway| gateway.parse().ok());
+        let gateway = gateway.unwrap_or_else(|| Ipv4Addr::from_bits(base.to_bits() | 1));
+        (1..=30).contains(&bits).then_some(Self { base, bits, gateway })
+    }
+
+    /// Draws neighbouring addresses at random. The engine soon gives the subnet to another network,
+    /// and a client that still looks for the old nodes should not find the new ones.
+    fn draw_hosts(self, count: usize) -> Option<Vec<Ipv4Addr>> {
+        let count = u32::try_from(count).ok()?;
+        let last_first =
+            (1_u32 << (32 - self.bits)).checked_sub(1 + count).filter(|last| *last > 1)?;
+        let host = |offset| Ipv4Addr::from_bits(self.base.to_bits() + offset);
+        std::iter::repeat_with(|| rand::random_range(1..=last_first))
+            .take(DRAWS)
+            .map(|first| (first..first + count).map(host).collect::<Vec<_>>())
+            .find(|hosts| !hosts.contains(&self.gateway))
+    }
+}
+
+impl std::fmt::Display for Subnet {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.base, self.bits)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_come_from_the_subnet_that_the_engine_chose() {
+        for (range, gateway, bits) in
+            [("172.18.0.0/16", "172.18.0.1", 16), ("10.1.2.16/28", "10.1.2.20", 28)]
+        {
+            let subnet = Subnet::parse(range, Some(gateway)).expect("the subnet is valid");
+            assert_eq!(subnet.to_string(), range);
+            for _ in 0..50 {
+                let hosts = subnet.draw_hosts(5).expect("there is room for five");
+                let network = |host: &Ipv4Addr| host.to_bits() >> (32 - bits);
+                assert!(
+                    hosts.iter().all(|host| network(host) == network(&subnet.base)),
+                    "{hosts:?}"
+                );
+                assert!(
+                    !hosts.contains(&subnet.gateway) && !hosts.contains(&subnet.base),
+                    "{hosts:?}"
+                );
+                assert!(
+                    !hosts.iter().any(|host| host.to_bits().trailing_ones() >= 32 - bits),
+                    "{hosts:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_subnet_without_room_is_noticed() {
+        let subnet = Subnet::parse("10.1.2.16/30", None).expect("the subnet is valid");
+        assert_eq!(subnet.draw_hosts(5), None);
+        assert_eq!(subnet.draw_hosts(2), None);
+    }
+
+    #[test]
+    fn the_ipv4_subnet_is_found_in_the_output_of_docker_and_podman() {
+        let expected = Subnet::parse("10.89.0.0/24", Some("10.89.0.1"));
+        assert!(expected.is_some());
+        for description in [
+            r#"[{"IPAM": {"Config": [{"Subnet": "10.89.0.0/24", "Gateway": "10.89.0.1"}]}}]"#,
+            r#"[{"IPAM": {"Config": [{"Subnet": "fd00::/64"}, {"Subnet": "10.89.0.0/24"}]}}]"#,
+            r#"[{"subnets": [{"subnet": "10.89.0.0/24", "gateway": "10.89.0.1"}]}]"#,
+        ] {
+            assert_eq!(Subnet::of_network(description), expected, "{description}");
+        }
+        for description in ["", "[]", r#"[{"IPAM": {"Config": [{"Subnet": "fd00::/64"}]}}]"#] {
+            assert_eq!(Subnet::of_network(description), None, "{description}");
+        }
+    }
+}
