@@ -1,4 +1,4 @@
-# Five independent nodes to lock on: no replicas, no cluster, nothing shared. They need no file but this folder.
+# Five independent nodes to lock on: no replicas, no cluster, nothing shared. This file is self-contained.
 #
 #   docker compose -f docker/compose.yaml up -d        (docker-compose with a hyphen works as well)
 #   docker compose -f docker/compose.yaml down -v
@@ -10,8 +10,16 @@
 
 x-node: &node
   image: ${QUORLOCK_REDIS_IMAGE:-redis:8}
-  command: ["redis-server", "/etc/quorlock/redis.conf"]
-  volumes: ["./redis.conf:/etc/quorlock/redis.conf:ro"]
+  # The settings are arguments because the server's user may not be allowed to read a mounted file.
+  command: [
+    "redis-server",
+    # Nothing is written to disk, so a restarted container is empty, as a crashed machine may be.
+    "--save", "", "--appendonly", "no",
+    # A full node refuses locks. Any other policy may evict a lock that is held.
+    "--maxmemory", "64mb", "--maxmemory-policy", "noeviction",
+    # There is no password: the network is private, and the ports are published on loopback by default.
+    "--protected-mode", "no",
+  ]
   networks: [nodes]
   # What a node has forgotten that comes back, it does not vote on for a while: start it by hand to see that.
   restart: "no"
