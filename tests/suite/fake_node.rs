@@ -227,7 +227,7 @@ fn verb_of(script: &str) -> Option<Verb> {
         text::EXTEND => Some(Verb::Extend),
         text::REPAIR => Some(Verb::Repair),
         text::RELEASE => Some(Verb::Release),
-        text::JOIN | text::RELEASE_TOGETHER | text::EXPIRE => None,
+        text::JOIN | text::RELEASE_TOGETHER | text::EXPIRE | text::WATCH => None,
         text::READ | text::LEAVE | text::HOLD_BACK | text::ENQUEUE | text::DEQUEUE => None,
         other => panic!("a script that this node does not know: {other}"),
     }

@@ -52,6 +52,7 @@ mod standing;
 mod support;
 mod tidy;
 mod tls;
+mod tracking;
 mod versions;
 mod wait;
 mod waiters;

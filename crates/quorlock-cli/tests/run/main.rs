@@ -14,6 +14,7 @@ mod once;
 mod schedules;
 mod screen;
 mod signals;
+mod soak;
 mod status;
 #[path = "../support/mod.rs"]
 mod support;

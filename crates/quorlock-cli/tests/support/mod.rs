@@ -105,6 +105,17 @@ impl Nodes {
         });
     }
 
+    /// A numeric field of `INFO` on each node.
+    pub(crate) fn info(&self, field: &str) -> Vec<u64> {
+        let read = |node: &quorlock_testkit::Node| {
+            let info = self.runtime.block_on(node.command(&["INFO"])).unwrap();
+            let info: String = redis::from_redis_value(info).unwrap();
+            let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+            value.unwrap().parse().unwrap()
+        };
+        self.cluster.nodes().iter().map(read).collect()
+    }
+
     /// A majority loses the key of this lock.
     pub(crate) fn delete(&self, name: &str) {
         self.type_into(3, &["DEL", name]);

@@ -102,7 +102,8 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 pub(crate) struct Listening {
     /// The keys as they are now, in the order in which they were given.
     pub found: Vec<Found>,
-    /// Resolves when a key has changed since, or may have. The key may have changed back by then.
+    /// Resolves when a key that was held has changed since, or may have. The key may have changed
+    /// back by then. Changes to keys that were missing or had no expiry may go unreported.
     pub changed: BoxFuture<'static, ()>,
 }
 

@@ -17,7 +17,9 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::message::Reply;
 use crate::quorum::node::{CONNECT_LIMIT, ReplyTo};
-use crate::redis_node::eligibility::{Step, keep_checked, report_eligibility, report_eviction};
+use crate::redis_node::eligibility::{
+    Occasion, Step, keep_checked, report_eligibility, report_eviction,
+};
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
 use crate::redis_node::inquiry::NEWCOMER;
 use crate::redis_node::login::{Connection, Greeting, credentials, log_in, read, words};
@@ -358,7 +360,7 @@ async fn connect_and_log_in(
             Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, greeting };
         let check = match &node.checker {
             None => NodeCheck::default(),
-            Some(checker) => checker.check(&connection, node, None).await,
+            Some(checker) => checker.check(&connection, node, Occasion::Connected).await,
         };
         Ok((connection, introduced, check))
     });

@@ -77,6 +77,17 @@ impl Eligibility {
     }
 }
 
+/// The reason for a check.
+pub(crate) enum Occasion<'a> {
+    /// The connection has just been opened.
+    Connected,
+    /// The result of the previous check may be out of date.
+    Recheck,
+    /// This client wrote the given record, and wants the quarantine counted from the start of the
+    /// server process.
+    CountFromStart(&'a str),
+}
+
 /// What a node lets a handle do, each after the one before. What it has accepted once it may accept
 /// again: its refusal is a fault that is waited for, and no wrong setting of this program
 /// ([`Failure::is_final`]).
@@ -155,7 +166,8 @@ async fn check(node: &NodeCore, own_record: Option<&str>) {
         Link::Up(session) => (session.number, session.connection.clone()),
         _ => return,
     };
-    let mut check = checker.check(&connection, node, own_record).await;
+    let occasion = own_record.map_or(Occasion::Recheck, Occasion::CountFromStart);
+    let mut check = checker.check(&connection, node, occasion).await;
     let mut state = lock(&node.state);
     if !matches!(&state.link, Link::Up(session) if session.number == number) {
         return;

@@ -19,8 +19,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use redis::ProtocolVersion;
-
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
@@ -356,7 +354,7 @@ impl Session {
     /// Whether callers can wait here for a lock: the node grants locks, and the server reports
     /// changes of their keys.
     pub(crate) fn reports_changes(&self) -> bool {
-        self.connection.protocol != ProtocolVersion::RESP2
+        self.connection.can_track()
             && !self.check.view.is_untracked()
             && self.check.eligibility.is_eligible()
             && !self.connection.invalidations.refuses_listeners()

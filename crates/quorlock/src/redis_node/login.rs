@@ -34,6 +34,14 @@ pub(crate) struct Connection {
     pub(crate) greeting: Greeting,
 }
 
+impl Connection {
+    /// Whether this connection can receive invalidation messages. With RESP2, a server accepts
+    /// `CLIENT TRACKING` and stores the entries, but never sends anything.
+    pub(crate) fn can_track(&self) -> bool {
+        self.protocol != ProtocolVersion::RESP2
+    }
+}
+
 /// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up
 /// at a command that they do not know. The longest comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

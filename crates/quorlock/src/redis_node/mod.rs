@@ -18,8 +18,8 @@
 //! 4. The pipeline takes whatever is pushed, so the bounds are in front of it. At most
 //!    `MAX_UNANSWERED` requests wait for an answer, not counting releases, of which there are no
 //!    more than locks. As many inquiries may wait (`inquiry.rs`). Where calls wait for a lock, one
-//!    of them at a time adds three commands for each of its keys, to be notified of a change
-//!    (`inquiry.rs`).
+//!    of them at a time adds two commands for each of its keys, and two more to be notified of a
+//!    change (`listen.rs`).
 //! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership
 //!    record did not change between the request and the answer: the server has reported no change,
 //!    or has compared the record itself (G1, exclusion; `quarantine.rs`).
@@ -34,6 +34,7 @@ mod eligibility;
 mod exchange;
 pub(crate) mod fuzz;
 mod inquiry;
+mod listen;
 pub(crate) mod login;
 mod outbox;
 mod pipeline;
@@ -61,7 +62,8 @@ use tokio::sync::{Notify, Semaphore, watch};
 use self::bootstrap::bootstrap;
 use self::eligibility::{Eligibility, Step, count_from_start};
 use self::exchange::{Identity, Session, Submission};
-use self::inquiry::{holders, listen};
+use self::inquiry::holders;
+use self::listen::listen;
 pub(crate) use self::login::AskCredentials;
 use self::outbox::{MAX_UNANSWERED, Outbox};
 pub use self::protocol::address::{Address, Server, connections, parse_addresses};

@@ -17,6 +17,10 @@
 //! and a grant counts only if none was reported before it. Where the server cannot report changes,
 //! each acquire has the node compare the record (`same_process.lua`), or the client does.
 //!
+//! The server keeps a tracking entry until its key is written, even after the connection has
+//! closed. New connections therefore rewrite the record unchanged when stale entries have
+//! accumulated, and a client tracks only a record that will be rewritten or will expire.
+//!
 //! Some changes of the record need what only the client knows. It passes that as a [`Claim`]:
 //!
 //! | the record | claim | effect |
@@ -36,19 +40,19 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures::future::join3;
-use redis::{ProtocolVersion, RedisResult, Value};
+use redis::{RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Assertion, Durability, Eviction};
 use crate::redis_node::NodeCore;
-use crate::redis_node::eligibility::Eligibility;
+use crate::redis_node::eligibility::{Eligibility, Occasion};
 use crate::redis_node::inquiry::{Others, clients_that_agree};
-use crate::redis_node::login::{Connection, Greeting, read, words};
+use crate::redis_node::login::{Connection, read, words};
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, names_process};
+use crate::redis_node::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
@@ -136,16 +140,17 @@ impl Findings {
 impl Checker {
     /// Checks the node on `connection`, and has the server report the next change of its membership
     /// record. The check is repeated if the record may have changed meanwhile.
-    ///
-    /// `own_record` is the record as this client wrote it, to have the quarantine counted from the
-    /// start of the process.
     pub(crate) async fn check(
         &self,
         connection: &Connection,
         node: &NodeCore,
-        own_record: Option<&str>,
+        occasion: Occasion<'_>,
     ) -> NodeCheck {
-        let claim = own_record.map(|record| Claim::Own(record.to_owned()));
+        let claim = match occasion {
+            Occasion::Connected => connection.can_track().then_some(Claim::NewTracker),
+            Occasion::Recheck => None,
+            Occasion::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
+        };
         let mut findings = Findings { claim, ..Findings::default() };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
@@ -169,6 +174,8 @@ impl Checker {
         loop {
             let (asked, changes) = (node.clock.now(), connection.invalidations.changes());
             let answer = self.run_script(connection, findings.claim.as_ref()).await;
+            // Only the first run may sweep, because a sweep makes other clients check again.
+            findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
             let (joined, tracking) = match answer {
                 Ok(answer) => answer,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
@@ -210,8 +217,10 @@ impl Checker {
             })
     }
 
-    /// Runs the script and reads the record behind it with tracking on: one round trip, if the
-    /// server knows the script.
+    /// Runs the script, and then tracks the record if this client can use it.
+    ///
+    /// Tracking waits for the script's answer. On a node that is refused, such as a replica, nothing
+    /// would ever remove the tracking entry. Such a node is checked periodically instead.
     async fn run_script(
         &self,
         connection: &Connection,
@@ -219,36 +228,25 @@ impl Checker {
     ) -> Result<(Joined, Tracking), Failure> {
         let pipeline = &connection.pipeline;
         let join = |form| pipeline.ask(command::join(form, &self.assertion, claim, None));
-        // The record as it was read with tracking on, if the server tracks it.
-        let mut tracked = None;
-        let mut answer = if connection.greeting == Greeting::Minimal {
-            join(Form::SetOrEvalsha).await
-        } else {
-            let enable = pipeline.ask(words(&["CLIENT", "TRACKING", "ON", "OPTIN"]));
-            let record = read_tracked(pipeline, &self.assertion.marker);
-            let (enabled, answer, record) = join3(enable, join(Form::SetOrEvalsha), record).await;
-            // With the older protocol a server accepts the command, and reports nothing.
-            if enabled.is_ok() && connection.protocol != ProtocolVersion::RESP2 {
-                tracked = record.ok();
-            }
-            answer
-        };
-        // Set where the script has to be sent again, after the record was read.
-        let mut tracking = None;
+        let mut answer = join(Form::SetOrEvalsha).await;
         if answer.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
             answer = join(Form::Eval).await;
-            tracking = Some(Tracking::Late);
         }
         if answer.as_ref().is_err_and(is_forbidden_in_scripts) {
-            answer = self.run_script_without_info(pipeline, claim).await;
-            tracking = Some(Tracking::UnsupportedWithoutInfo);
+            let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
+            let answer = self.run_script_without_info(pipeline, claim).await;
+            let joined = Joined::read(&answer.map_err(check_failure)?)?;
+            return Ok((joined, Tracking::UnsupportedWithoutInfo));
         }
         let joined = Joined::read(&answer.map_err(check_failure)?)?;
-        let tracking = tracking.unwrap_or_else(|| match tracked {
-            None => Tracking::Unsupported,
-            Some(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,
-            Some(_) => Tracking::Late,
-        });
+        if !connection.can_track() || !(joined.is_accepted() || joined.replaced_in.is_some()) {
+            return Ok((joined, Tracking::Unsupported));
+        }
+        let tracking = match read_tracked(pipeline, &self.assertion.marker).await {
+            Err(_) => Tracking::Unsupported,
+            Ok(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,
+            Ok(_) => Tracking::Late,
+        };
         Ok((joined, tracking))
     }
 
@@ -327,10 +325,10 @@ impl Checker {
 }
 
 /// Reads the membership record, and has the server report its next change. `CLIENT CACHING` is for
-/// the very next command on the connection, so both are queued together.
+/// the very next command on the connection, so the commands are queued together.
 async fn read_tracked(pipeline: &NodePipeline, record: &str) -> RedisResult<Option<String>> {
-    let both = [words(&["CLIENT", "CACHING", "YES"]), words(&["GET", record])];
-    let answers: RedisResult<Vec<_>> = pipeline.ask_all(&both).await.into_iter().collect();
+    let commands = [enable_tracking(), track_next(), words(&["GET", record])];
+    let answers: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
     Ok(answers?.last().and_then(text))
 }
 

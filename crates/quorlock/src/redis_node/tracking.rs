@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use redis::{PushInfo, PushKind, Value};
+use redis::{Cmd, PushInfo, PushKind, Value};
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
@@ -17,6 +17,16 @@ use crate::runtime::lock;
 /// How many acquires compare the membership record after a grant that did not count. Where another
 /// program flushes its databases all the time, the next grant would not count either.
 const COMPARED: u32 = 64;
+
+/// Turns tracking on. No key is tracked unless [`track_next`] asks for it.
+pub(crate) fn enable_tracking() -> Cmd {
+    redis::cmd("CLIENT").arg(&["TRACKING", "ON", "OPTIN"]).take()
+}
+
+/// Makes the server track the keys that the next command on the connection reads.
+pub(crate) fn track_next() -> Cmd {
+    redis::cmd("CLIENT").arg(&["CACHING", "YES"]).take()
+}
 
 /// The notifications that have arrived on one connection, and who waits for the next.
 ///

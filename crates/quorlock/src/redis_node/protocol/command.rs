@@ -123,6 +123,9 @@ impl ToRedisArgs for Name {
 /// A membership record that a client has read on a node, and what it knows of it. Without effect if
 /// the record has changed since.
 pub(crate) enum Claim {
+    /// Applies to any record: this connection is new and is about to track it, so the script may
+    /// first remove the tracking entries of closed connections.
+    NewTracker,
     /// This client has written it: the quarantine may be counted from the start of the server
     /// process.
     Own(String),
@@ -151,11 +154,20 @@ pub(crate) fn join(
     };
     let (mode, record) = match claim {
         None => (durable, ""),
+        Some(Claim::NewTracker) => (durable, "track"),
         // The script tells these two apart by the `max_ttl` in the record.
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
     with_record(&mut eval, assertion).arg(mode).arg(record).arg(info);
+    eval
+}
+
+/// Calls the script that tracks `keys` and reads each of their values up to the byte `last`.
+pub(crate) fn watch(form: Form, keys: &[Name], last: &str) -> Cmd {
+    let mut eval = Cmd::new();
+    call(&mut eval, &loaded::WATCH, form);
+    eval.arg(keys.len()).arg(keys).arg(last);
     eval
 }
 

@@ -38,6 +38,8 @@ pub const HOLD_BACK: &str = lua!("value_of" "readers" "hold_back");
 pub const ENQUEUE: &str = lua!("enqueue");
 /// Gives that place up.
 pub const DEQUEUE: &str = lua!("dequeue");
+/// Starts tracking the keys that a client waits for.
+pub const WATCH: &str = lua!("watch");
 /// Reports who holds locks. Rare, so it is sent by `EVAL` and never loaded, as the last one.
 pub const HOLDERS: &str = lua!("value_of" "readers" "holders");
 /// Looks at a node before it may grant locks, and writes its membership record.
@@ -64,4 +66,4 @@ macro_rules! loaded {
     };
 }
 
-loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK ENQUEUE DEQUEUE JOIN);
+loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK ENQUEUE DEQUEUE WATCH JOIN);

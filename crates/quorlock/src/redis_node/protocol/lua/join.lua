@@ -11,6 +11,7 @@
 --          nothing, the quarantine is counted from the start of the process
 --          with `outdated`, a record after which another server was this node: the quarantine is counted from now on
 --          a record with another `max_ttl`, if no client is connected that may use it: it is replaced when their locks are over
+--          Alternatively `track`: this is a new connection that is about to track the record. See `should_sweep`.
 -- ARGV[5]  only where the server forbids `INFO` in scripts: what `INFO` has returned to the client
 --
 -- Returns { state, run id, eviction policy, maxmemory, record, span, uptime, from }
@@ -86,6 +87,24 @@ local function start()
   return math.min(now, now - uptime * 1000 + 2000)
 end
 
+-- Whether to rewrite the record unchanged. The server keeps the tracking entry of a closed connection until the tracked key is
+-- written, so every connection would otherwise leak one (redis/redis#13867).
+--
+-- A write makes every connected client check the node again. If there are none, the record is rewritten whenever an entry exists.
+-- Otherwise a few stale entries are tolerated, and then one in about `clients` new connections sweeps, which costs less than one
+-- check per connection on average. That also limits the cost if the entries belong to another application.
+local function should_sweep()
+  local tolerated = 16
+  local clients, entries = tonumber(field('tracking_clients')), tonumber(field('tracking_total_items'))
+  if ARGV[4] ~= 'track' or not clients or not entries then
+    return false
+  elseif clients == 0 then
+    return entries > 0
+  end
+  local shared_entries = entries - (tonumber(field('tracking_total_keys')) or 0)
+  return shared_entries >= clients + tolerated and time[2] % clients == 0
+end
+
 local old = redis.call('GET', KEYS[1])
 -- A replica that takes over its master's data stays the same process, but gets another replication id.
 local process = field('run_id') .. ':' .. field('master_replid')
@@ -132,6 +151,11 @@ since = math.min(tonumber(since), now)
 local record = string.format('1 %s %.0f %s %s', process, math.max(since, 0), ARGV[2], ARGV[1])
 if record ~= old then
   redis.call('SET', KEYS[1], record)
+elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
+  -- The server may be out of memory because of these very entries. It still accepts `DEL`, and then lets the script finish its
+  -- writes. The deleted key never exists, because it would be the queue of a lock with an empty name.
+  redis.pcall('DEL', (string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:queue:')))
+  redis.pcall('SET', KEYS[1], record)
 end
 if string.find(from, '^forgot ') then
   -- The record does not show any more that there was one before. So `bootstrap.lua` looks for this key: beside the records of successes,

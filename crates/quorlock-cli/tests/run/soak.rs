@@ -1,0 +1,80 @@
+//! Repeated runs of the CLI do not grow the memory of the nodes. Set `QUORLOCK_ROUNDS` for a longer
+//! soak.
+
+use std::process::Stdio;
+
+use rustix::process::Signal;
+
+use crate::support::{Nodes, Started, in_time, rounds, text, until};
+
+/// The `INFO` fields that must not grow at all.
+const COUNTS: [&str; 3] =
+    ["tracking_total_items", "tracking_total_keys", "number_of_cached_scripts"];
+/// How many bytes `used_memory` may grow by, however many rounds there are. A round that leaks its
+/// tracking entries costs about 2,000.
+const NOISE: u64 = 8192;
+/// The number of plain runs in a round.
+const PLAIN_RUNS: usize = 30;
+
+#[test]
+fn the_memory_of_the_nodes_returns_to_a_constant() {
+    let nodes = Nodes::start();
+    if nodes.are_embedded() {
+        return eprintln!("skipped: embedded nodes do not report their memory");
+    }
+    // The first rounds load the scripts and create the server's statistics for each command.
+    (0..2).for_each(|number| round(&nodes, number));
+    let counts = COUNTS.map(|field| nodes.info(field));
+    let memory = used_memory(&nodes);
+    (2..2 + rounds(6)).for_each(|number| round(&nodes, number));
+    assert_eq!(COUNTS.map(|field| nodes.info(field)), counts, "{COUNTS:?}");
+    // A server frees closed connections and shrinks its buffers in the background.
+    let is_back = || used_memory(&nodes).iter().zip(&memory).all(|(now, then)| *now < then + NOISE);
+    let settled = in_time(|| is_back().then_some(()));
+    assert!(settled.is_some(), "from {memory:?} to {:?}", used_memory(&nodes));
+}
+
+/// The memory of each node, without the buffers of the test's own connections.
+fn used_memory(nodes: &Nodes) -> Vec<u64> {
+    let all = nodes.info("used_memory").into_iter().zip(nodes.info("mem_clients_normal"));
+    all.map(|(used, clients)| used - clients).collect()
+}
+
+/// Runs the CLI in every mode that reads or watches keys, on a lock name that is never used again.
+fn round(nodes: &Nodes, number: usize) {
+    let name = format!("soak-{number}");
+    let start = |options: &str, script: &str| {
+        let mut command = nodes.script(&format!("{options} {name}"), script);
+        Started::new(
+            command.env("QUORLOCK_TIME_LIMIT", "3s").stdin(Stdio::piped()).stderr(Stdio::null()),
+        )
+    };
+    let holder = start("--wait 20s", "echo held; exec cat");
+    assert_eq!(holder.line(), "held");
+    let waiters = ["--wait 20s", "--wait 20s", "--wait 20s", "--once 1"]
+        .map(|options| start(options, "true"));
+    assert_eq!(start("--wait 300ms", "true").wait().code(), Some(75));
+    assert_eq!(start("--at-most 8", "true").wait().code(), Some(0));
+    for process in waiters.iter().chain([&holder]).map(Started::process) {
+        // Both processes of a run are killed, so that neither can clean up.
+        let children = process.children();
+        process.signal(Signal::STOP);
+        children.into_iter().chain([process]).for_each(|process| process.signal(Signal::KILL));
+    }
+    let succeeds = |args: &[&str]| {
+        let output =
+            nodes.quorlock(args.iter().copied()).env("QUORLOCK_TIME_LIMIT", "3s").output().unwrap();
+        assert!(output.status.success(), "{args:?}: {}", text(&output));
+    };
+    succeeds(&["run", "--once", "1", "soak-once", "--", "true"]);
+    succeeds(&["status", &name]);
+    (0..PLAIN_RUNS).for_each(|_| succeeds(&["run", "soak", "--", "true"]));
+    let is_idle = || nodes.info("tracking_clients").iter().all(|clients| *clients == 0);
+    until("all clients have disconnected", || is_idle().then_some(()));
+    // Deleting the keys of the killed runs has the same effect as waiting a minute for their expiry.
+    let queue = format!("quorlock:queue:{name}:");
+    let entries: Vec<_> = (1..=16).map(|entry| format!("{queue}{entry}")).collect();
+    let keys = ["DEL", &name, &queue].into_iter().chain(entries.iter().map(String::as_str));
+    nodes.type_into(5, &keys.collect::<Vec<_>>());
+    succeeds(&["status"]);
+}

@@ -1,0 +1,142 @@
+//! Watches the keys that a caller waits for, without leaving tracking entries on the server.
+//!
+//! The server removes a tracking entry only when its key changes, even if the client has
+//! disconnected. The keys are therefore read without tracking first, and only those that have an
+//! expiry are then tracked. Their entries disappear when they expire at the latest, however the
+//! client exits.
+//!
+//! A missing key blocks nobody, so it does not need to be watched. A key without an expiry belongs
+//! to another program, and the waiter notices its deletion at its next periodic check.
+
+use std::future::pending;
+use std::time::Duration;
+
+use redis::{Cmd, RedisResult, Value};
+
+use crate::quorum::node::{Found, HolderId, Listening};
+use crate::redis_node::login::{Connection, read, words};
+use crate::redis_node::protocol::command::{self, Form};
+use crate::redis_node::tracking::{enable_tracking, track_next};
+use crate::resources::Name;
+
+/// The index of the last byte of a lock value that identifies its holder. The rest is secret.
+const HOLDER: &str = "35";
+
+/// Reads `keys`, and returns a future that resolves when one that is held may have changed. Returns
+/// `None` if the server cannot report changes.
+///
+/// `is_tracking` says whether the check of the node has already turned tracking on.
+pub(crate) async fn listen(
+    connection: Connection,
+    keys: Vec<Name>,
+    is_tracking: bool,
+) -> Option<Listening> {
+    let mut commands: Vec<Cmd> = (!is_tracking).then(enable_tracking).into_iter().collect();
+    let ahead = commands.len();
+    commands.extend(keys.iter().flat_map(|key| {
+        let (mut value, mut ttl) = (words(&["GETRANGE"]), words(&["PTTL"]));
+        value.arg(key).arg("0").arg(HOLDER);
+        ttl.arg(key);
+        [value, ttl]
+    }));
+    let answers = connection.pipeline.ask_all(&commands).await;
+    if answers.iter().any(is_refused) {
+        connection.invalidations.refuse_listeners();
+        return None;
+    }
+    let found = answers[ahead..].chunks(2).map(found).collect::<Option<Vec<_>>>()?;
+    let expiring = keys.into_iter().zip(&found).filter_map(|(key, found)| match found {
+        Found::Held { by, left: Some(_) } => Some((key, by.clone())),
+        _ => None,
+    });
+    let (keys, holders) = expiring.unzip();
+    Some(Listening { found, changed: Box::pin(changed(connection, keys, holders)) })
+}
+
+/// Tracks `keys`, and resolves when one of them changes or no longer has its holder in `holders`.
+async fn changed(connection: Connection, keys: Vec<Name>, holders: Vec<HolderId>) {
+    if keys.is_empty() {
+        return pending().await;
+    }
+    let track = async |form| {
+        let commands = [track_next(), command::watch(form, &keys, HOLDER)];
+        connection.pipeline.ask_all(&commands).await
+    };
+    let listener = connection.invalidations.listen(keys.clone());
+    let mut answers = track(Form::SetOrEvalsha).await;
+    if answers.iter().any(|answer| has_code(answer, &["NOSCRIPT"])) {
+        answers = track(Form::Eval).await;
+    }
+    if answers.iter().any(is_refused) {
+        return connection.invalidations.refuse_listeners();
+    }
+    match answers.last() {
+        Some(Ok(Value::Array(values))) if !are_held_by(values, &holders) => {}
+        Some(Err(error)) if error.is_io_error() => {}
+        // Also after other errors: resolving now would make the caller retry in a tight loop.
+        _ => listener.changed().await,
+    }
+}
+
+fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {
+    values.iter().zip(holders).all(|(value, holder)| {
+        matches!(value, Value::BulkString(value) if HolderId::of_value(value) == *holder)
+    })
+}
+
+/// Whether the server will reject the command for as long as the connection lasts, because the
+/// command is unknown or the user lacks the permission.
+fn is_refused(answer: &RedisResult<Value>) -> bool {
+    has_code(answer, &["NOPERM", "ERR"])
+}
+
+fn has_code(answer: &RedisResult<Value>, codes: &[&str]) -> bool {
+    answer.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
+}
+
+/// Parses the two answers for one key.
+fn found(answers: &[RedisResult<Value>]) -> Option<Found> {
+    // A key that is not a string is not a lock. The next acquire reports it.
+    let [Ok(Value::BulkString(value)), ttl] = answers else { return None };
+    let left = match read::<i64>(ttl)? {
+        // The key does not exist.
+        -2 => return Some(Found::Free),
+        // A key without an expiry has a negative TTL.
+        millis => u64::try_from(millis).ok().map(|millis| Duration::from_millis(millis + 1)),
+    };
+    Some(Found::Held { by: HolderId::of_value(value), left })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(text: &str) -> Value {
+        Value::BulkString(text.into())
+    }
+
+    #[test]
+    fn a_key_is_free_or_held_for_a_time_or_forever() {
+        let read = |by: &str, left: i64| found(&[Ok(value(by)), Ok(Value::Int(left))]);
+        assert_eq!(read("", -2), Some(Found::Free));
+        let by = HolderId::of_value(b"a");
+        let held = |left| Some(Found::Held { by: by.clone(), left });
+        assert_eq!(read("a", 5), held(Some(Duration::from_millis(6))));
+        assert_eq!(read("a", -1), held(None));
+    }
+
+    #[test]
+    fn nothing_is_found_if_the_server_refuses_a_command() {
+        let refused = || Err(std::io::Error::other("refused").into());
+        assert!(found(&[refused(), Ok(Value::Int(5))]).is_none());
+        assert!(found(&[Ok(value("a")), refused()]).is_none());
+    }
+
+    #[test]
+    fn a_release_or_a_new_holder_before_tracking_starts_counts_as_a_change() {
+        let holders = [HolderId::of_value(b"a"), HolderId::of_value(b"b")];
+        assert!(are_held_by(&[value("a"), value("b")], &holders));
+        assert!(!are_held_by(&[value("a"), value("")], &holders));
+        assert!(!are_held_by(&[value("c"), value("b")], &holders));
+    }
+}
