@@ -23,6 +23,7 @@ mod keeper;
 mod late;
 mod lifetimes;
 mod loss;
+mod max_ttl;
 mod minority_faults;
 mod native;
 mod nodes;

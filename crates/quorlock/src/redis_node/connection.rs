@@ -21,7 +21,6 @@ use crate::redis_node::eligibility::{
     Occasion, Step, keep_checked, report_eligibility, report_eviction,
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
-use crate::redis_node::inquiry::NEWCOMER;
 use crate::redis_node::login::{Connection, Greeting, credentials, log_in, read, words};
 use crate::redis_node::pipeline::{
     ANSWERS_PER_POLL, Driver, InFlight, NodeDriver, NodePipeline, Origin,
@@ -354,7 +353,10 @@ async fn connect_and_log_in(
             Greeting::Minimal => {
                 (Identity { greeting, run_id: None, client_id: None }, previous.is_some(), None)
             }
-            _ => introduce(&pipeline, &name(node), greeting, previous).await?,
+            _ => {
+                let name = node.connection_name(&lock(&node.state));
+                introduce(&pipeline, &name, greeting, previous).await?
+            }
         };
         let connection =
             Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, greeting };
@@ -378,12 +380,6 @@ async fn connect_and_log_in(
     };
     driver.has_joined();
     Ok(Opened { connection, driver, identity, overlaps, native, check })
-}
-
-/// The name of a new connection.
-fn name(node: &NodeCore) -> String {
-    let end = if lock(&node.state).has_sent() { "" } else { NEWCOMER };
-    format!("{}{end}", node.client_name)
 }
 
 /// Names the connection, loads the scripts that the server lacks, and learns who both ends are and

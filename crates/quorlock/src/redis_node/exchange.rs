@@ -23,7 +23,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::eligibility::Step;
-use crate::redis_node::login::{Connection, Greeting, words};
+use crate::redis_node::login::{Connection, Greeting};
 use crate::redis_node::outbox::{MAX_UNANSWERED, ReleaseState, SLACK};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
@@ -113,9 +113,9 @@ impl NodeCore {
     ) -> Option<InFlight> {
         if session.is_idle() {
             self.busy.notify_one();
-            if session.is_newcomer && !session.has_sent() {
-                session.announce(&self.client_name);
-            }
+        }
+        if session.is_newcomer && !matches!(to.request().verb, Verb::Look | Verb::Record) {
+            session.announce(&self.client_name);
         }
         session.push(to, form, release).err()
     }
@@ -296,7 +296,7 @@ pub(crate) struct Session {
     pub(crate) number: u64,
     pub(crate) connection: Connection,
     pub(crate) check: NodeCheck,
-    /// Whether nothing was sent on an earlier connection.
+    /// Whether no request for a lock has been sent, on this connection or an earlier one.
     is_newcomer: bool,
     /// Since when an older connection may still deliver commands, if one may.
     overlap_since: Option<Instant>,
@@ -392,10 +392,10 @@ impl Session {
     }
 
     /// Tells other clients, by the connection's name, that this one may hold locks from now on.
-    fn announce(&self, client_name: &str) {
-        if self.connection.greeting != Greeting::Minimal {
-            self.connection.pipeline.send(&words(&["CLIENT", "SETNAME", client_name]));
-        }
+    #[cold]
+    fn announce(&mut self, client_name: &str) {
+        self.is_newcomer = false;
+        self.connection.rename(client_name);
     }
 
     /// How many answers have arrived, and how long the node may take for the next; `None` if no
@@ -406,7 +406,7 @@ impl Session {
     }
 
     pub(crate) fn has_sent(&self) -> bool {
-        self.sent > 0
+        !self.is_newcomer
     }
 
     pub(crate) fn is_idle(&self) -> bool {

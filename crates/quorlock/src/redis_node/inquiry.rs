@@ -16,7 +16,8 @@ use crate::holders::Holder;
 use crate::quorum::message::Verb;
 use crate::quorum::token::Label;
 use crate::redis_node::eligibility::Eligibility;
-use crate::redis_node::login::{Connection, Greeting, read, words};
+use crate::redis_node::login::{read, words};
+use crate::redis_node::peers::Peer;
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::reply::{failure, unexpected};
 use crate::redis_node::protocol::scripts;
@@ -138,15 +139,6 @@ fn client(holder: &str) -> Option<(String, Option<String>)> {
     Some((id, label.map(|label| label.as_str().to_owned())))
 }
 
-/// The first part of the names of this library's connections, in all versions.
-const CLIENTS: &str = "quorlock:";
-
-/// The end of a connection's name as long as no lock was requested on it: its client holds none.
-pub(crate) const NEWCOMER: &str = ":new";
-
-/// The same for a client with another `max_ttl` than that of the membership record.
-const OUTSIDER: &str = ":other:new";
-
 /// What the names of connections tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Others {
@@ -171,24 +163,15 @@ impl Others {
 
 /// Whether another client is connected that may hold a lock.
 pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) -> Others {
-    others(pipeline, own, NEWCOMER).await
+    others(pipeline, own, |peer| peer.may_hold).await
 }
 
-/// Whether another client is connected that may have the `max_ttl` of the membership record. This
-/// one has another: unless it may hold a lock, its name says so to clients that look at the same
-/// time.
-pub(crate) async fn clients_that_agree(connection: &Connection, node: &NodeCore) -> Others {
-    if connection.greeting == Greeting::Minimal {
-        return Others::Unknown;
-    }
-    let (pipeline, own) = (&connection.pipeline, &node.client_name);
-    if !lock(&node.state).has_sent() {
-        pipeline.send(&words(&["CLIENT", "SETNAME", &format!("{own}{OUTSIDER}")]));
-    }
-    others(pipeline, own, OUTSIDER).await
-}
-
-async fn others(pipeline: &NodePipeline, own: &str, harmless: &str) -> Others {
+/// Whether a client other than `own` is connected for which `counts` returns true.
+pub(crate) async fn others(
+    pipeline: &NodePipeline,
+    own: &str,
+    counts: impl Fn(Peer<'_>) -> bool,
+) -> Others {
     let clients = pipeline.ask(words(&["CLIENT", "LIST"])).await;
     let Some(clients) = read::<String>(&clients) else {
         let info: Option<String> = read(&pipeline.ask(words(&["INFO", "clients"])).await);
@@ -197,15 +180,9 @@ async fn others(pipeline: &NodePipeline, own: &str, harmless: &str) -> Others {
             _ => Others::Unknown,
         };
     };
-    let mut names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
-    let has_others = names.any(|name| is_other_client(name, own, harmless));
-    if has_others { Others::Connected } else { Others::None }
-}
-
-/// Whether a connection with this name belongs to another client, and does not end as those that
-/// are `harmless`.
-fn is_other_client(name: &str, own: &str, harmless: &str) -> bool {
-    name.starts_with(CLIENTS) && !name.starts_with(own) && !name.ends_with(harmless)
+    let names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
+    let mut peers = names.filter(|name| !name.starts_with(own)).filter_map(Peer::parse);
+    if peers.any(counts) { Others::Connected } else { Others::None }
 }
 
 /// A number in an answer to `INFO`.
@@ -261,18 +238,6 @@ mod tests {
         for answer in [Value::Nil, Value::Int(1), Value::Array(vec![Value::Int(1)])] {
             assert_eq!(read_one(answer.clone()), None);
             assert_eq!(holders_in(vec!["a".to_owned().into()], &answer), None);
-        }
-    }
-
-    #[test]
-    fn only_another_client_counts_and_not_one_that_says_that_it_does_no_harm() {
-        let own = "quorlock:11111111";
-        let counted = |name: &str| [NEWCOMER, OUTSIDER].map(|end| is_other_client(name, own, end));
-        assert_eq!(counted("quorlock:22222222"), [true, true]);
-        assert_eq!(counted("quorlock:22222222:new"), [false, true]);
-        assert_eq!(counted("quorlock:22222222:other:new"), [false, false]);
-        for name in [own, "quorlock:11111111:new", "", "web-1"] {
-            assert_eq!(counted(name), [false, false], "{name}");
         }
     }
 }

@@ -40,6 +40,13 @@ impl Connection {
     pub(crate) fn can_track(&self) -> bool {
         self.protocol != ProtocolVersion::RESP2
     }
+
+    /// Sets the name of the connection, unless the server might hang up at that command.
+    pub(crate) fn rename(&self, name: &str) {
+        if self.greeting != Greeting::Minimal {
+            self.pipeline.send(&words(&["CLIENT", "SETNAME", name]));
+        }
+    }
 }
 
 /// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up

@@ -37,6 +37,7 @@ mod inquiry;
 mod listen;
 pub(crate) mod login;
 mod outbox;
+mod peers;
 mod pipeline;
 /// Requests to a server and its answers, as bytes and as types; and the addresses of servers. Pure.
 pub(crate) mod protocol {
@@ -46,6 +47,7 @@ pub(crate) mod protocol {
     pub mod scripts;
 }
 mod quarantine;
+mod takeover;
 mod tracking;
 mod transport;
 
@@ -66,6 +68,7 @@ use self::inquiry::holders;
 use self::listen::listen;
 pub(crate) use self::login::AskCredentials;
 use self::outbox::{MAX_UNANSWERED, Outbox};
+use self::peers::Takeover;
 pub use self::protocol::address::{Address, Server, connections, parse_addresses};
 #[cfg(feature = "redis-1")]
 pub(crate) use self::protocol::address::{RedisClient, take_over};
@@ -112,11 +115,15 @@ pub(crate) struct RedisNode {
 
 impl RedisNode {
     pub(crate) fn new(parts: Parts) -> Self {
+        let client_name = match &parts.checker {
+            Some(checker) => peers::with_max_ttl(&parts.client_name, checker.assertion.max_ttl),
+            None => parts.client_name,
+        };
         let core = NodeCore {
             name: parts.name.into(),
             address: parts.address,
             checker: parts.checker,
-            client_name: parts.client_name,
+            client_name,
             credentials: parts.credentials,
             connector: parts.connector,
             clock: parts.clock,
@@ -270,6 +277,7 @@ pub(crate) struct NodeCore {
     name: Arc<str>,
     address: Address,
     checker: Option<Checker>,
+    /// The name of the connection without its suffix; see `peers.rs`.
     client_name: String,
     credentials: Option<AskCredentials>,
     connector: Arc<dyn Connector>,
@@ -294,6 +302,11 @@ pub(crate) struct NodeCore {
 }
 
 impl NodeCore {
+    /// The name that the connection should have now.
+    fn connection_name(&self, state: &NodeState) -> String {
+        format!("{}{}", self.client_name, state.takeover.suffix(state.has_sent()))
+    }
+
     fn report_dropped(&self, releases: usize) {
         for _ in 0..releases {
             self.events.emit(|| Event::OwedReleaseDropped { node: Arc::clone(&self.name) });
@@ -383,8 +396,9 @@ pub(crate) struct NodeState {
     pub(crate) furthest_step: Step,
     /// How many connections there have been.
     pub(crate) connections: u64,
-    /// Whether a request was sent on an earlier connection.
+    /// Whether a request for a lock was sent on an earlier connection.
     has_sent: bool,
+    takeover: Takeover,
     /// The server that the last check found; also after its connection has ended.
     pub(crate) last_server: Option<Box<LastServer>>,
     /// Whether the node may ever have forgotten locks, as far as this client knows. If so, it is
@@ -413,13 +427,13 @@ pub(crate) enum Link {
 }
 
 impl NodeState {
-    /// Whether a request was ever sent.
+    /// Whether a request for a lock was ever sent. Completion records do not count.
     pub(crate) fn has_sent(&self) -> bool {
         self.has_sent || matches!(&self.link, Link::Up(session) if session.has_sent())
     }
 
     /// Whether this is a release and the node cannot have its keys: only this handle could have set
-    /// them, and it has sent nothing.
+    /// them, and it has requested no lock.
     pub(crate) fn has_no_key_of(&self, request: &NodeRequest) -> bool {
         request.is_release() && !self.has_sent() && !request.token.is_from_elsewhere()
     }

@@ -46,12 +46,14 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Assertion, Durability, Eviction};
 use crate::redis_node::NodeCore;
 use crate::redis_node::eligibility::{Eligibility, Occasion};
-use crate::redis_node::inquiry::{Others, clients_that_agree};
+use crate::redis_node::inquiry::Others;
 use crate::redis_node::login::{Connection, read, words};
+use crate::redis_node::peers::Takeover;
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, names_process};
+use crate::redis_node::takeover::{note_takeover, users_of_record};
 use crate::redis_node::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -180,9 +182,10 @@ impl Checker {
                 Ok(answer) => answer,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
             };
-            if findings.users.is_none() && self.has_other_max_ttl(&joined) {
+            if findings.users.is_none() && self.assertion.other_max_ttl(&joined.record).is_some() {
                 // Such a record may be replaced if none of its clients is left.
-                findings.users = Some(clients_that_agree(connection, node).await);
+                let users = users_of_record(connection, node, &self.assertion, &joined.record);
+                findings.users = Some(users.await);
                 if findings.users == Some(Others::None) {
                     findings.claim = Some(Claim::Unused(joined.record));
                 }
@@ -194,6 +197,11 @@ impl Checker {
                 continue;
             }
             findings.note(&joined);
+            if joined.is_accepted() {
+                note_takeover(connection, node, |_| Takeover::NotNeeded);
+            } else if joined.replaced_in.is_some() {
+                note_takeover(connection, node, |_| Takeover::Started);
+            }
             let is_late = tracking == Tracking::Late && joined.is_accepted();
             let server = || Box::new(LastServer { record: joined.record.clone(), asked });
             let check = NodeCheck {
@@ -269,11 +277,6 @@ impl Checker {
             }
             _ => Ok(answer),
         }
-    }
-
-    /// Whether the membership record differs from this client in nothing but `max_ttl`.
-    fn has_other_max_ttl(&self, joined: &Joined) -> bool {
-        self.assertion.other_max_ttl(&joined.record).is_some()
     }
 
     /// Whether the node is refused, in quarantine, or may grant locks. `users`: the clients that
