@@ -345,7 +345,7 @@ impl NodeCore {
         loop {
             let confirmed = self.confirmed.notified();
             let now = self.clock.now();
-            let Some(expiry) = lock(&self.state).outbox.next_expiry(now) else { return };
+            let Some(expiry) = lock(&self.state).outbox.newest_expiry(now) else { return };
             tokio::select! {
                 biased;
                 () = confirmed => {}

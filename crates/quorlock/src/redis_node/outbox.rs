@@ -18,6 +18,9 @@ pub(crate) const MAX_UNANSWERED: u64 = 8192;
 /// The most pending releases of one node; beyond it the oldest is dropped. Twice what may wait for
 /// an answer when a node freezes, since all of that has to be released.
 const MAX_PENDING: usize = 2 * MAX_UNANSWERED as usize;
+/// A full outbox is searched for expired releases at most once per this many new ones. The search
+/// visits every release, so this limits its cost to about eight steps per release.
+const SEARCH_INTERVAL: u64 = MAX_UNANSWERED / 4;
 /// The room for pending releases that is kept after a burst.
 const KEPT: usize = 256;
 /// Redis keeps a key for up to a millisecond longer than its TTL (H36, rounded expiry), and clocks
@@ -31,6 +34,8 @@ pub(crate) struct Outbox {
     /// instructions, and 4% at eight locks at once.
     pending: VecDeque<PendingRelease>,
     next_number: u64,
+    /// The value of `next_number` from which `trim` may search for expired releases again.
+    next_search: u64,
     /// Releases that are sent again on the connection that is up, by time. One table with one
     /// timer: a task for each would be woken by every confirmation.
     resends: BinaryHeap<Reverse<(Instant, u64)>>,
@@ -49,6 +54,8 @@ struct PendingRelease {
 impl PendingRelease {
     /// When its keys must have expired on a node that runs.
     fn expiry(&self) -> Instant {
+        #[cfg(test)]
+        tests::VISITS.set(tests::VISITS.get() + 1);
         saturating_add(saturating_add(self.since, self.release.request().pending_for()), SLACK)
     }
 }
@@ -162,18 +169,23 @@ impl Outbox {
         all.map(|pending| (pending.number, Arc::clone(&pending.release))).collect()
     }
 
-    /// Drops releases beyond the bound: first those whose keys must have expired, then the oldest.
-    /// Returns how many of the latter.
+    /// Drops releases beyond the bound, in amortized constant time. Returns how many of them may
+    /// still have keys.
     ///
-    /// For a node that cannot be reached. On a connection that is up, the answers are on their way.
+    /// Expired releases are dropped first, unless they were searched for recently. The oldest are
+    /// dropped next.
+    ///
+    /// Only for a node that cannot be reached: on a live connection, the answers are on their way.
     pub(crate) fn trim(&mut self, now: Instant) -> usize {
         if self.pending.len() <= MAX_PENDING {
             return 0;
         }
-        self.pending.retain(|pending| pending.expiry() > now);
+        if self.next_number >= self.next_search {
+            self.next_search = self.next_number + SEARCH_INTERVAL;
+            self.pending.retain(|pending| pending.expiry() > now);
+        }
         let excess = self.pending.len().saturating_sub(MAX_PENDING);
-        self.pending.drain(..excess);
-        excess
+        self.pending.drain(..excess).filter(|dropped| dropped.expiry() > now).count()
     }
 
     /// Gives back the memory of a burst.
@@ -186,23 +198,31 @@ impl Outbox {
         self.expiries(now).count()
     }
 
-    /// When the first key of those must have expired.
-    pub(crate) fn next_expiry(&self, now: Instant) -> Option<Instant> {
-        self.expiries(now).min()
+    /// When the keys of the newest of those releases must have expired. This usually visits one
+    /// release, which matters because a closing handle calls it after every confirmation.
+    pub(crate) fn newest_expiry(&self, now: Instant) -> Option<Instant> {
+        self.expiries(now).next_back()
     }
 
-    fn expiries(&self, now: Instant) -> impl Iterator<Item = Instant> {
+    fn expiries(&self, now: Instant) -> impl DoubleEndedIterator<Item = Instant> {
         self.pending.iter().map(PendingRelease::expiry).filter(move |expiry| *expiry > now)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
     use crate::quorum::message::{NodeRequest, Verb};
     use crate::quorum::node::WakePolicy;
     use crate::runtime::clock::{Clock, SystemClock};
     use crate::scripted::request;
+
+    thread_local! {
+        /// How many times this thread has computed the expiry of a pending release.
+        pub(super) static VISITS: Cell<u64> = const { Cell::new(0) };
+    }
 
     fn release(ttl_millis: u64, asked: Instant) -> Arc<Inbox> {
         let ttl = Duration::from_millis(ttl_millis);
@@ -220,12 +240,32 @@ mod tests {
         let short = outbox.add(release(10, now));
         let long = outbox.add(release(60_000, now));
         let expiry = now + Duration::from_millis(10) + SLACK;
-        assert_eq!((outbox.count(now), outbox.next_expiry(now)), (2, Some(expiry)));
+        let newest = now + Duration::from_secs(60) + SLACK;
+        assert_eq!((outbox.count(now), outbox.newest_expiry(now)), (2, Some(newest)));
         assert_eq!(outbox.count(expiry), 1);
         assert_eq!(numbers(&outbox), [short, long]);
         outbox.confirm(long);
         assert_eq!(numbers(&outbox), [short]);
-        assert_eq!(outbox.next_expiry(expiry), None);
+        assert_eq!(outbox.newest_expiry(now), Some(expiry));
+        assert_eq!(outbox.newest_expiry(expiry), None);
+    }
+
+    #[test]
+    fn the_cost_of_a_release_does_not_grow_when_the_outbox_of_a_dead_node_is_full() {
+        // With one release per millisecond: none expires, one expires at each step, or every other
+        // one expires early.
+        for ttls in [[600_000; 2], [MAX_PENDING as u64 - 100; 2], [600_000, 10]] {
+            let (mut outbox, start) = (Outbox::default(), SystemClock.now());
+            VISITS.set(0);
+            for (step, ttl) in (0..3 * MAX_PENDING as u64).zip(ttls.into_iter().cycle()) {
+                let now = start + Duration::from_millis(step);
+                outbox.add(release(ttl, now));
+                outbox.trim(now);
+                assert!(outbox.newest_expiry(now).is_some());
+                assert!(outbox.pending.len() <= MAX_PENDING);
+                assert!(VISITS.get() <= 12 * (step + 1), "{} visits by {step}", VISITS.get());
+            }
+        }
     }
 
     #[test]
