@@ -48,6 +48,7 @@ mod rights;
 mod run;
 mod secrets;
 mod services;
+mod shutdown;
 mod stale_writes;
 mod standing;
 mod support;

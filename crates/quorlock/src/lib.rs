@@ -111,6 +111,7 @@ mod runtime;
 #[cfg(test)]
 mod scripted;
 mod settings;
+mod shutdown;
 mod standing;
 mod wait;
 mod work;

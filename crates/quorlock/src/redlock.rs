@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
-
 use crate::client::Client;
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::guard::Guard;
@@ -16,7 +14,6 @@ use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
 };
 use crate::resources::Resources;
-use crate::runtime::clock::saturating_add;
 use crate::standing::Standing;
 
 /// A distributed lock client: acquires locks on a majority of independent Redis or Valkey nodes.
@@ -388,41 +385,6 @@ impl Redlock {
             (Ok(()), Some(node)) => node.inquire(command).await,
         };
         reply.map_err(|failure| NodeError::new(&node.into(), failure))
-    }
-
-    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases and
-    /// recorded all successes, for `limit` at most.
-    ///
-    /// Call it before the runtime ends, so that the releases of dropped guards are sent. Calls that
-    /// wait for a lock return [`Error::Closed`]. Guards stay valid and are extended; their releases
-    /// are not waited for.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Undrained`] with the nodes that have not confirmed every release. Log it: the work
-    /// is done, and the keys there expire.
-    ///
-    /// # Cancel safety
-    ///
-    /// The handle is closed at the first poll. Dropping the future only ends the wait.
-    pub async fn close(&self, limit: Duration) -> Result<(), Error> {
-        let nodes = &self.client.nodes;
-        if nodes.coalescer.home().is_forked_child() {
-            // The locks and releases are those of the parent process.
-            return Ok(());
-        }
-        self.client.closing.close();
-        // The calls that wait have not noticed yet.
-        self.client.marks.release_all(nodes);
-        let drained = join_all(nodes.list.iter().map(|node| node.drained()));
-        tokio::select! {
-            biased;
-            _ = drained => return Ok(()),
-            () = nodes.clock.sleep_until(saturating_add(nodes.clock.now(), limit)) => {}
-        }
-        let pending = nodes.list.iter().filter(|node| node.pending_releases() > 0);
-        let nodes: Vec<_> = pending.map(|node| node.name().to_string()).collect();
-        if nodes.is_empty() { Ok(()) } else { Err(Error::Undrained { nodes }) }
     }
 
     /// Acquires one of several locks, and waits while all of them are held: for at most as many

@@ -305,7 +305,8 @@ impl BlockingRedlock {
     /// `limit` at most. See [`Redlock::close`].
     ///
     /// Call it at the end of `main`: the end of the process also ends the thread, and with it the
-    /// releases of guards that were dropped just before.
+    /// releases of guards that were dropped just before. If a guard is still alive, this waits up
+    /// to one second for another thread to drop it.
     ///
     /// # Errors
     ///

@@ -30,6 +30,7 @@ use crate::hold::{HeldLease, Position};
 use crate::quorum::message::Access;
 use crate::quorum::node::OnGap;
 use crate::quorum::token::Token;
+use crate::resources::Resources;
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::{Closing, lock, opaque_debug};
@@ -113,6 +114,16 @@ impl Keeper {
     /// Whether this handle holds any lease.
     pub(crate) fn keeps_any(&self) -> bool {
         lock(&self.schedules).iter().any(|schedule| !schedule.is_empty())
+    }
+
+    /// The resources of each lease that this handle holds.
+    pub(crate) fn resources(&self) -> Vec<Resources> {
+        let mut all = Vec::new();
+        for schedule in lock(&self.schedules).iter() {
+            let leases = lock(&schedule.leases);
+            all.extend(leases.by_position.values().map(|it| it.held.life.resources().clone()));
+        }
+        all
     }
 
     /// The schedule of the current runtime.

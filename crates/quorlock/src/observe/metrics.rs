@@ -177,6 +177,8 @@ impl Observer for MetricsObserver {
                 counter!(TAKEN_UP).increment(1);
                 gauge!(GUARDS).increment(1.0);
             }
+            // The `quorlock_guards` gauge already includes this lock.
+            Event::HeldAfterClose { .. } => {}
             _ => observe_node(event),
         }
     }

@@ -166,6 +166,13 @@ pub enum Event {
         /// How long the lock is valid now.
         valid_for: Duration,
     },
+    /// [`close`](crate::Redlock::close) has finished while a guard of this lock is still alive. If
+    /// the process exits now, other clients have to wait for the lock to expire.
+    #[non_exhaustive]
+    HeldAfterClose {
+        /// The locked resources.
+        resources: Resources,
+    },
     /// A node is connected.
     #[non_exhaustive]
     NodeConnected {

@@ -16,7 +16,7 @@ use crate::runtime::lock;
 ///
 /// | level | events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `SuccessPending`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired` |
 /// | `DEBUG` | all others |
 ///
@@ -62,12 +62,12 @@ impl Observer for TracingObserver {
             Event::SuccessPending { resources, label, failures } => {
                 warn!(target: "quorlock", %resources, label, failures = list(failures), "success pending");
             }
-            Event::HandedOver { resources } => {
-                debug!(target: "quorlock", %resources, "transferred");
-                log_end(resources);
-            }
+            Event::HandedOver { resources } => log_transfer(resources),
             Event::TakenUp { resources, valid_for } => {
                 debug!(target: "quorlock", %resources, ?valid_for, "resumed");
+            }
+            Event::HeldAfterClose { resources } => {
+                warn!(target: "quorlock", %resources, "lock still held after close");
             }
             Event::NodeConnected { node, owed } => {
                 info!(target: "quorlock", %node, owed, "node connected");
@@ -105,6 +105,11 @@ fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Durat
     let failed = Some(end(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
+}
+
+fn log_transfer(resources: &Resources) {
+    debug!(target: "quorlock", %resources, "transferred");
+    log_end(resources);
 }
 
 /// Reports that the extends of a lock no longer fail, if they did.
@@ -181,6 +186,12 @@ mod tests {
         });
         let text = String::from_utf8(lock(&log.0).clone()).unwrap();
         text.lines().map(|line| line.trim().to_owned()).collect()
+    }
+
+    #[test]
+    fn a_lock_that_is_still_held_after_close_is_a_warning() {
+        let warnings = warned_of(&[Event::HeldAfterClose { resources: "a".into() }]);
+        assert_eq!(warnings, ["WARN quorlock: lock still held after close resources=`a`"]);
     }
 
     #[test]

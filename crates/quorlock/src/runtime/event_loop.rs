@@ -266,6 +266,11 @@ impl WriteCoalescer {
         self.0.operations.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Whether any caller is waiting for a verdict.
+    pub(crate) fn has_operations(&self) -> bool {
+        self.0.operations.load(Ordering::Relaxed) > 0
+    }
+
     /// Begins a turn. It has two halves only if several operations wait.
     pub(crate) fn begin_turn(&self) {
         let is_first_half = self.0.operations.load(Ordering::Relaxed) > 1;
