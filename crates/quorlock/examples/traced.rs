@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_max_level(LevelFilter::DEBUG).with_writer(|| Log).init();
     let redlock = Redlock::builder([&nodes])
         .ttl(Duration::from_secs(10))
-        .observer(TracingObserver::default())
+        .observer(TracingObserver::new())
         .build()?;
 
     let guard = redlock.lock("invoice:42").await?;

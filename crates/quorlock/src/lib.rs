@@ -59,7 +59,7 @@
 //! - `blocking`: the module `blocking`, for code that is not async.
 //! - `metrics`: `MetricsObserver`, which counts and times every event.
 //! - `redis-1`: `Redlock::builder_from_clients`, for programs that have clients of redis-rs 1.
-//! - `serde`: a [`Lease`] can be serialized.
+//! - `serde`: [`Lease`] and [`FencingToken`] can be serialized and deserialized.
 //! - `tls`: `rediss://` nodes, verified against the system's certificates or `Builder::tls_roots`.
 //!   Uses the `CryptoProvider` that the program has installed as rustls's default, or else ring's.
 //! - `tracing`: `TracingObserver`, which logs every event.

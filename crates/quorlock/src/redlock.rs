@@ -227,9 +227,12 @@ impl Redlock {
     /// let is_ready = redlock.has_quorum();
     /// # let _ = is_ready; Ok(()) }
     /// ```
-    pub async fn connect(&self) -> Result<Vec<(String, Standing)>, Error> {
-        self.client.connect_all().await?;
-        Ok(self.nodes())
+    pub fn connect(&self) -> impl Future<Output = Result<Vec<(String, Standing)>, Error>> + use<> {
+        let this = self.clone();
+        async move {
+            this.client.connect_all().await?;
+            Ok(this.nodes())
+        }
     }
 
     /// The name and status of each node as this handle knows them, in the order of the URLs. Sends
@@ -287,8 +290,12 @@ impl Redlock {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn holders(&self, resources: impl Into<Resources>) -> Result<Holders, Error> {
-        self.client.holders(resources.into()).await
+    pub fn holders(
+        &self,
+        resources: impl Into<Resources>,
+    ) -> impl Future<Output = Result<Holders, Error>> + 'static {
+        let (client, resources) = (Arc::clone(&self.client), resources.into());
+        async move { client.holders(resources).await }
     }
 
     /// Lets servers that you have just started grant locks at once: in a test, or when new servers
@@ -322,8 +329,9 @@ impl Redlock {
     /// redlock.bootstrap().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn bootstrap(&self) -> Result<(), Error> {
-        self.client.bootstrap().await
+    pub fn bootstrap(&self) -> impl Future<Output = Result<(), Error>> + use<> {
+        let client = Arc::clone(&self.client);
+        async move { client.bootstrap().await }
     }
 
     /// Whether all nodes are new, so that [`bootstrap`](Self::bootstrap) would let them grant
@@ -335,8 +343,9 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// The future can be dropped at any point.
-    pub async fn is_new(&self) -> bool {
-        self.client.is_new().await
+    pub fn is_new(&self) -> impl Future<Output = bool> + use<> {
+        let client = Arc::clone(&self.client);
+        async move { client.is_new().await }
     }
 
     /// How long a request with the TTL of this handle waits for the replies of the nodes:

@@ -166,26 +166,59 @@ impl LockRequest {
     /// # Cancel safety
     ///
     /// That of [`Redlock::lead`].
-    // Not `AsyncFnMut`: the compiler cannot prove that its future may be sent to another thread.
+    // `AsyncFnMut` would reject boxed closures, and closures that borrow inside a spawned task.
     pub async fn lead<F: Future>(
         self,
         mut work: impl FnMut(Term) -> F,
     ) -> Result<F::Output, Error> {
-        let campaign = self.wait_for(Duration::MAX).fenced();
         loop {
-            // Waits out every outage, with the pauses of `Builder::retry`.
-            let guard = campaign.clone().await?;
-            let term = Term { token: guard.fencing_token() };
-            match guard.run(work(term)).await {
-                Ok(output) => {
-                    // The work is done, whether or not the nodes confirm the release.
-                    let _ = guard.release().await;
-                    return Ok(output);
-                }
-                Err(Error::Lost { .. }) => {}
-                Err(error) => return Err(error),
+            let (guard, term) = self.elected().await?;
+            if let Some(output) = serve_term(guard, work(term)).await? {
+                return Ok(output);
             }
         }
+    }
+
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state. See
+    /// [`Redlock::lead_with_state`].
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Redlock::lead`].
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as for [`Redlock::lead`].
+    pub async fn lead_with_state<T>(
+        self,
+        mut work: impl AsyncFnMut(Term) -> T,
+    ) -> Result<T, Error> {
+        loop {
+            let (guard, term) = self.elected().await?;
+            if let Some(output) = serve_term(guard, work(term)).await? {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Waits for the lock through any outage, with the pauses of `Builder::retry`.
+    async fn elected(&self) -> Result<(Fenced<Guard>, Term), Error> {
+        let guard = self.clone().wait_for(Duration::MAX).fenced().await?;
+        let term = Term { token: guard.fencing_token() };
+        Ok((guard, term))
+    }
+}
+
+/// Runs the work of one term and releases the lock. Returns `None` if the lock was lost first.
+async fn serve_term<F: Future>(guard: Fenced<Guard>, work: F) -> Result<Option<F::Output>, Error> {
+    match guard.run(work).await {
+        Ok(output) => {
+            // The work is done, whether or not the nodes confirm the release.
+            let _ = guard.release().await;
+            Ok(Some(output))
+        }
+        Err(Error::Lost { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -259,19 +292,21 @@ impl Redlock {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn successes<L: Into<String>>(
+    pub fn successes<L: Into<String>>(
         &self,
         name: impl Into<Resources>,
         labels: impl IntoIterator<Item = L>,
-    ) -> Result<Vec<Success>, Error> {
-        let terms = self.client.settings.terms(name.into(), None)?;
-        let with_key = |label: L| {
-            let label = label.into();
-            Ok((key_of(&terms.keys, &label)?, label))
-        };
-        let labels = labels.into_iter().map(with_key).collect::<Result<Vec<_>, InvalidInput>>()?;
-        let looks = labels.iter().map(|(key, label)| self.client.success(&terms, key, label));
-        Ok(try_join_all(looks).await?.into_iter().flatten().collect())
+    ) -> impl Future<Output = Result<Vec<Success>, Error>> + 'static {
+        let (client, name) = (Arc::clone(&self.client), name.into());
+        let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
+        async move {
+            let terms = client.settings.terms(name, None)?;
+            let with_key = |label: String| Ok((key_of(&terms.keys, &label)?, label));
+            let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
+            let labels = labels?;
+            let looks = labels.iter().map(|(key, label)| client.success(&terms, key, label));
+            Ok(try_join_all(looks).await?.into_iter().flatten().collect())
+        }
     }
 
     /// Runs `work` on one of all processes that call this: the leader. The others wait, and one of
@@ -304,21 +339,73 @@ impl Redlock {
     ///
     /// # Examples
     ///
+    /// The future does not borrow the handle, so it can be spawned. `work` is called once per term,
+    /// so clone any state that its future needs:
+    ///
     /// ```
-    /// # async fn schedule(token: quorlock::FencingToken) -> &'static str { "no more jobs" }
-    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn schedule(pool: &str, token: quorlock::FencingToken) { std::future::pending().await }
+    /// # #[tokio::main]
     /// # async fn main() -> Result<(), quorlock::Error> {
     /// # let redlock = quorlock::Redlock::in_memory();
-    /// let reason = redlock.lead("scheduler", async |term| schedule(term.fencing_token()).await).await?;
-    /// println!("resigned: {reason}");
+    /// # let pool = std::sync::Arc::<str>::from("database");
+    /// let leader = tokio::spawn(redlock.lead("scheduler", move |term| {
+    ///     let pool = pool.clone();
+    ///     async move { schedule(&pool, term.fencing_token()).await }
+    /// }));
+    ///
+    /// // At shutdown, hand the lock over to another process.
+    /// leader.abort();
+    /// redlock.close(std::time::Duration::from_secs(5)).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn lead<F: Future>(
+    ///
+    /// An `async move |term| ..` closure that owns state does not implement `FnMut`. Pass it to
+    /// [`lead_with_state`](Self::lead_with_state) instead.
+    pub fn lead<'w, F: Future + 'w>(
         &self,
         resources: impl Into<Resources>,
-        work: impl FnMut(Term) -> F,
-    ) -> Result<F::Output, Error> {
-        self.lock(resources).lead(work).await
+        work: impl FnMut(Term) -> F + 'w,
+    ) -> impl Future<Output = Result<F::Output, Error>> + 'w {
+        self.lock(resources).lead(work)
+    }
+
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state. The closure
+    /// can borrow and modify that state, and keeps it from one term to the next.
+    ///
+    /// If the compiler reports that `Send` is "not general enough", add `move` to the closure or use
+    /// `lead`.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`lead`](Self::lead).
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as for [`lead`](Self::lead).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn relay(pool: &str, token: u64) {}
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let redlock = quorlock::Redlock::in_memory();
+    /// # let pool = String::from("database");
+    /// let mut terms = 0;
+    /// let leader = tokio::spawn(redlock.lead_with_state("relay", async move |term| {
+    ///     terms += 1;
+    ///     relay(&pool, term.fencing_token().into()).await;
+    ///     terms
+    /// }));
+    /// assert_eq!(leader.await??, 1);
+    /// # Ok(()) }
+    /// ```
+    pub fn lead_with_state<'w, T: 'w>(
+        &self,
+        resources: impl Into<Resources>,
+        work: impl AsyncFnMut(Term) -> T + 'w,
+    ) -> impl Future<Output = Result<T, Error>> + 'w {
+        self.lock(resources).lead_with_state(work)
     }
 }
 

@@ -136,6 +136,7 @@ fn every_public_type_has_just_these() {
 #[cfg(feature = "tracing")]
 #[test]
 fn the_observer_for_tracing_is_a_plain_value() {
+    let _: quorlock::TracingObserver = quorlock::TracingObserver::new();
     let line = line!(quorlock::TracingObserver);
     assert!(line.ends_with("SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND"), "{line}");
 }
@@ -199,9 +200,23 @@ fn every_future_of_a_public_call_can_be_sent() {
         spawned(guard.lost());
         spawned(redlock.lock("a").run_once("1", async { Ok::<_, Error>(()) }));
         spawned(redlock.lock("a").fenced().run_once("1", async |_| Ok::<_, Error>(())));
-        sent(&redlock.successes("a", ["1"]));
+        let name = String::from("a");
+        spawned(redlock.successes(name.as_str(), [name.as_str()]));
+        spawned(redlock.holders(name.as_str()));
+        spawned(redlock.connect());
+        spawned(redlock.bootstrap());
+        spawned(redlock.is_new());
+        spawned(redlock.lead(name.as_str(), async |term| u64::from(term.fencing_token())));
+        let state = name.clone();
+        spawned(redlock.lead_with_state("a", async move |_| sent(&state)));
+        spawned(redlock.lock("a").run(async {}));
+        spawned(redlock.try_lock("a").run(async {}));
+        spawned(redlock.read("a").run(async {}));
+        spawned(redlock.try_read("a").run(async {}));
+        let state = name.clone();
+        spawned(redlock.lock("a").fenced().run(async move |_| sent(&state)));
         sent(&guard.record_success("1"));
-        sent(&redlock.close(Duration::ZERO));
+        spawned(redlock.close(Duration::ZERO));
         sent(&guard.run(async {}));
         sent(&guard.extend());
         sent(&guard.extend_for(Duration::ZERO));
@@ -214,6 +229,21 @@ fn every_future_of_a_public_call_can_be_sent() {
             held.run(std::future::ready(())).await?;
             held.release().await?;
             redlock.close(Duration::ZERO).await
+        });
+    }
+}
+
+/// The kinds of closures that `lead` has always accepted. This test only has to compile.
+#[test]
+fn lead_accepts_borrowing_boxed_and_generic_closures() {
+    type Boxed = Box<dyn FnMut(Term) -> std::future::Ready<()>>;
+    #[allow(dead_code, reason = "it compiles: that is the test")]
+    async fn calls<F: Future>(redlock: Redlock, generic: impl FnMut(Term) -> F, boxed: Boxed) {
+        drop(redlock.lead::<F>("a", generic).await);
+        drop(redlock.lead("a", boxed).await);
+        tokio::spawn(async move {
+            let state = String::new();
+            redlock.lead(state.as_str(), async |_| state.len()).await
         });
     }
 }

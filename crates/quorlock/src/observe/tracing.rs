@@ -27,6 +27,14 @@ use crate::runtime::lock;
 #[non_exhaustive]
 pub struct TracingObserver;
 
+impl TracingObserver {
+    /// Creates an observer to pass to [`Builder::observer`](crate::Builder::observer).
+    #[must_use = "an observer logs nothing until it is passed to a builder"]
+    pub const fn new() -> Self {
+        Self
+    }
+}
+
 impl Observer for TracingObserver {
     // `AcquireFailed` comes with every attempt of a wait. `NodeDown` is the warning, and comes
     // once.

@@ -87,6 +87,9 @@ impl Counters {
 /// `docs/fencing.md` in the repository has what it needs, and what the store has to do. At most
 /// 2^53, so it fits into every database's integers.
 ///
+/// A token converts into `u64`. With the `serde` feature, it is serialized as a plain number, and
+/// deserializing rejects a number that no node could have issued.
+///
 /// # Examples
 ///
 /// A store in memory:
@@ -128,6 +131,30 @@ impl FencingToken {
     }
 }
 
+impl From<FencingToken> for u64 {
+    fn from(token: FencingToken) -> Self {
+        token.0
+    }
+}
+
+#[cfg(feature = "serde")]
+impl serde::Serialize for FencingToken {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_u64(self.0)
+    }
+}
+
+#[cfg(feature = "serde")]
+impl<'de> serde::Deserialize<'de> for FencingToken {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        use serde::de::{Error, Unexpected};
+        let number = u64::deserialize(deserializer)?;
+        let expected = "a fencing token from 1 to 2^53 - 1";
+        Self::new(number)
+            .ok_or_else(|| D::Error::invalid_value(Unexpected::Unsigned(number), &expected))
+    }
+}
+
 impl fmt::Display for FencingToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
@@ -154,6 +181,18 @@ mod tests {
         let needed = |certify_on| Fencing::Wanted { certify_on }.needed(3);
         assert_eq!([needed(1), needed(3), needed(5)], [3, 3, 5]);
         assert_eq!(Fencing::Off.needed(3), 3);
+    }
+
+    #[cfg(feature = "serde")]
+    #[test]
+    fn a_token_is_serialized_as_its_number_and_only_a_valid_number_is_accepted() {
+        let token = FencingToken((1 << 53) - 1);
+        let json = serde_json::to_string(&token).unwrap();
+        assert_eq!(json, u64::from(token).to_string());
+        assert_eq!(serde_json::from_str::<FencingToken>(&json).unwrap(), token);
+        for invalid in ["0", "-1", "9007199254740992", "1.5", "\"7\""] {
+            assert!(serde_json::from_str::<FencingToken>(invalid).is_err(), "{invalid}");
+        }
     }
 
     #[test]

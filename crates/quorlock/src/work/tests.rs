@@ -293,3 +293,19 @@ async fn what_waiting_cannot_mend_is_returned() {
     let closed = redlock.lead("a", async |_| ()).await;
     assert!(matches!(closed, Err(Error::Closed)), "{closed:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_spawned_leader_keeps_its_state_from_one_term_to_the_next() {
+    let memory = InMemory::new();
+    let (redlock, mut tokens) = (memory.builder().build().unwrap(), Vec::new());
+    let leader = tokio::spawn(redlock.lead_with_state("a", async move |term| {
+        tokens.push(u64::from(term.fencing_token()));
+        if tokens.len() == 1 {
+            assert!(memory.lose("a"));
+            std::future::pending::<()>().await;
+        }
+        tokens.clone()
+    }));
+    let tokens = leader.await.unwrap().unwrap();
+    assert!(matches!(tokens[..], [first, second] if first < second), "{tokens:?}");
+}
