@@ -130,14 +130,14 @@ pub(crate) struct NodeRequest {
 /// An encoded command, and a number that identifies its variant. `Debug` shows neither, since the
 /// lock value is secret.
 #[derive(Clone, Default)]
-pub(crate) struct Packed(OnceLock<(u8, Vec<u8>)>);
+pub(crate) struct Packed(OnceLock<(u8, Box<[u8]>)>);
 
 impl Packed {
     /// Returns the command, which the first caller encodes with `pack`. Returns `None` if the first
     /// caller asked for a different variant.
     #[inline]
     pub(crate) fn get_or_pack(&self, variant: u8, pack: impl FnOnce() -> Vec<u8>) -> Option<&[u8]> {
-        let (cached, bytes) = self.0.get_or_init(|| (variant, pack()));
+        let (cached, bytes) = self.0.get_or_init(|| (variant, pack().into()));
         (*cached == variant).then_some(bytes)
     }
 }
