@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use tokio::sync::SemaphorePermit;
 
 use crate::backend::Backend;
 use crate::bootstrap;
@@ -30,7 +29,7 @@ pub struct Cluster {
     backend: Backend,
     proxies: Vec<Proxy>,
     lease: Lease,
-    _open_files: Option<Arc<SemaphorePermit<'static>>>,
+    _open_files: Option<Arc<open_files::Reservation>>,
 }
 
 impl Cluster {

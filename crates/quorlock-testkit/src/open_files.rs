@@ -4,17 +4,18 @@
 //! tests exceed. The test kit raises it. If the hard limit is low as well, tests take turns.
 
 use std::cell::RefCell;
-use std::sync::{Arc, LazyLock, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::platform;
+use crate::proxy::wire::lock;
 
 /// The highest soft limit that every version of macOS accepts.
 const WANTED: u64 = 10_240;
-/// The files reserved for one test: its runtime, listeners, proxies and connections.
-const PER_TEST: u64 = 128;
+/// The files reserved for one test. Ten clients of five embedded nodes behind proxies need 220.
+const PER_TEST: u64 = 256;
 /// A test that has waited this long starts anyway, since the others may never drop their clusters.
 const WAIT_AT_MOST: Duration = Duration::from_secs(300);
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -25,24 +26,39 @@ pub(crate) fn raise_limit() -> u64 {
     *LIMIT
 }
 
-/// How many tests can use clusters at the same time. At least two can, since one cluster may be
-/// shared by all tests and never dropped.
+/// How many tests can use clusters at the same time.
 pub(crate) fn concurrent_tests() -> usize {
-    usize::try_from(raise_limit() / PER_TEST).unwrap_or(usize::MAX).clamp(2, Semaphore::MAX_PERMITS)
+    usize::try_from(raise_limit() / PER_TEST).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
 }
 
-/// Waits until this test may start a cluster. All clusters of a thread share one permit, so a test
-/// that needs several does not wait for itself.
-pub(crate) async fn reserve() -> Option<Arc<SemaphorePermit<'static>>> {
+/// One test's share of the open files. It is released when the test's last cluster is dropped or
+/// its thread exits, so a cluster in a `static` does not block the other tests.
+#[derive(Debug)]
+pub(crate) struct Reservation(Mutex<Option<SemaphorePermit<'static>>>);
+
+/// Releases the reservation of a thread when the thread exits.
+struct ThreadReservation(RefCell<Weak<Reservation>>);
+
+impl Drop for ThreadReservation {
+    fn drop(&mut self) {
+        if let Some(reservation) = self.0.get_mut().upgrade() {
+            *lock(&reservation.0) = None;
+        }
+    }
+}
+
+/// Waits until this test may start a cluster. All clusters of a thread share one reservation, so a
+/// test that needs several does not wait for itself.
+pub(crate) async fn reserve() -> Option<Arc<Reservation>> {
     static TESTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(concurrent_tests()));
-    thread_local!(static HELD: RefCell<Weak<SemaphorePermit<'static>>> = RefCell::default());
+    thread_local!(static HELD: ThreadReservation = const { ThreadReservation(RefCell::new(Weak::new())) });
+    let new = || Some(Arc::new(Reservation(Mutex::new(Some(TESTS.try_acquire().ok()?)))));
     // This is real time even if the test has paused tokio's clock.
     let deadline = Instant::now() + WAIT_AT_MOST;
     while Instant::now() < deadline {
-        let held = HELD.with_borrow(Weak::upgrade);
-        if let Some(permit) = held.or_else(|| TESTS.try_acquire().ok().map(Arc::new)) {
-            HELD.set(Arc::downgrade(&permit));
-            return Some(permit);
+        if let Some(reservation) = HELD.with(|held| held.0.borrow().upgrade()).or_else(new) {
+            HELD.with(|held| held.0.replace(Arc::downgrade(&reservation)));
+            return Some(reservation);
         }
         tokio::time::sleep(POLL_EVERY).await;
     }

@@ -24,6 +24,11 @@ fn with_limit(name: &str, options: &str, test: fn()) {
     assert!(text(&output).contains("test result: ok. 1 passed"), "{}", text(&output));
 }
 
+#[tokio::main(flavor = "current_thread")]
+async fn start_cluster() -> Cluster {
+    Cluster::builder(1).backend(Backend::Embedded).start().await.expect("a cluster")
+}
+
 /// Starts five embedded nodes and keeps this many connections to each open for a moment.
 #[tokio::main(flavor = "current_thread")]
 async fn use_cluster(connections: usize) {
@@ -47,6 +52,11 @@ fn a_low_soft_limit_is_raised() {
 #[test]
 fn tests_take_turns_under_a_low_hard_limit() {
     with_limit("tests_take_turns_under_a_low_hard_limit", "-n 256", || {
-        std::thread::scope(|scope| (0..12).for_each(|_| drop(scope.spawn(|| use_cluster(4)))));
+        // A cluster that outlives its test, as one in a `static` does, must not block the others.
+        let shared = std::thread::spawn(start_cluster).join().expect("a cluster");
+        let started = std::time::Instant::now();
+        std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(|| use_cluster(15)))));
+        assert!(started.elapsed().as_secs() < 200, "the tests waited for the shared cluster");
+        drop(shared);
     });
 }
