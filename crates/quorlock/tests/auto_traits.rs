@@ -213,8 +213,7 @@ fn every_future_of_a_public_call_can_be_sent() {
         spawned(redlock.try_lock("a").run(async {}));
         spawned(redlock.read("a").run(async {}));
         spawned(redlock.try_read("a").run(async {}));
-        let state = name.clone();
-        spawned(redlock.lock("a").fenced().run(async move |_| sent(&state)));
+        spawned(redlock.lock("a").fenced().run(async move |_| sent(&name)));
         sent(&guard.record_success("1"));
         spawned(redlock.close(Duration::ZERO));
         sent(&guard.run(async {}));
@@ -236,12 +235,13 @@ fn every_future_of_a_public_call_can_be_sent() {
 /// The kinds of closures that `lead` has always accepted. This test only has to compile.
 #[test]
 fn lead_accepts_borrowing_boxed_and_generic_closures() {
+    fn spawned<T: Send + 'static>(_: T) {}
     type Boxed = Box<dyn FnMut(Term) -> std::future::Ready<()>>;
     #[allow(dead_code, reason = "it compiles: that is the test")]
     async fn calls<F: Future>(redlock: Redlock, generic: impl FnMut(Term) -> F, boxed: Boxed) {
         drop(redlock.lead::<F>("a", generic).await);
         drop(redlock.lead("a", boxed).await);
-        tokio::spawn(async move {
+        spawned(async move {
             let state = String::new();
             redlock.lead(state.as_str(), async |_| state.len()).await
         });
