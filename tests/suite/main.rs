@@ -35,6 +35,7 @@ mod passing;
 mod processes;
 mod quarantine;
 mod queues;
+mod reader_scripts;
 mod readers;
 mod readers_together;
 mod real_replies;
