@@ -6,6 +6,7 @@
 //! |---|---|---|---|
 //! | `hold` | takes the lock at once and keeps it | `acquired TOKEN`, `lost REASON`, `write TOKEN` | `extend`, `write`, `release` |
 //! | `acquire` | connects, then asks once for every `try` | `ready`, `acquired`, `denied` | `try`, `release` |
+//! | `read` | connects `--rounds` readers, and each asks once for every `try` | `ready`, `acquired COUNT` | `try`, `extend`, `release` |
 //! | `bootstrap` | makes brand-new nodes vote | `done` | |
 //! | `contend` | takes the lock and gives it back, for `--rounds` | `acquired` each time, `violation`, `done` | |
 //! | `compete` | the same, until `--log` has `--rounds` lines from all programs | `violation: ...`, `done` | |
@@ -21,6 +22,7 @@ mod contend;
 mod forked;
 mod hold;
 mod options;
+mod read;
 
 use std::process::ExitCode;
 
@@ -40,6 +42,7 @@ async fn main() -> ExitCode {
     match options.mode.as_str() {
         "hold" => hold::run(&options, &mut console).await,
         "acquire" => acquire::run(&options, &mut console).await,
+        "read" => read::run(&options, &mut console).await,
         "bootstrap" => bootstrap::run(&options).await,
         "compete" => compete::run(&options, &mut console).await,
         "fork" => forked::run(&options, &mut console).await,

@@ -10,7 +10,8 @@ use quorlock::Redlock;
 pub(crate) struct Options {
     pub(crate) mode: String,
     pub(crate) resource: String,
-    /// How often `contend` takes the lock, or all who `compete` together.
+    /// How often `contend` takes the lock, or all who `compete` together; how many readers `read`
+    /// has.
     pub(crate) rounds: u32,
     /// The file that exists while a contender is inside.
     pub(crate) inside: PathBuf,

@@ -48,11 +48,17 @@ fn lock_value(start: u64, length: usize, dice: &mut Dice) -> String {
 struct Scripts {
     read: String,
     leave: String,
+    /// Whether these are the scripts of 0b9621f.
+    is_released: bool,
 }
 
 impl Scripts {
     async fn load(server: &mut MultiplexedConnection, [read, leave]: [&str; 2]) -> Self {
-        Self { read: load(server, read).await, leave: load(server, leave).await }
+        Self {
+            read: load(server, read).await,
+            leave: load(server, leave).await,
+            is_released: false,
+        }
     }
 }
 
@@ -124,7 +130,7 @@ impl Lock {
         let left = left.unwrap_or_default();
         assert_eq!(outcome.reply, [1, left.cast_signed()], "{}: {verb} {value}", self.case);
         self.leases.insert(value.to_owned(), self.now + left.max(ttl));
-        self.check_write(&outcome);
+        self.check_write(scripts, &outcome);
     }
 
     /// Ends a lease after `within` milliseconds, or at once.
@@ -137,7 +143,7 @@ impl Lock {
         };
         assert_eq!(outcome.reply, [1, 0, 0], "{}: leave {value}", self.case);
         self.leases.extend(within.map(|ms| (value.to_owned(), until.min(self.now + ms))));
-        self.check_write(&outcome);
+        self.check_write(scripts, &outcome);
     }
 
     /// Checks that the value has exactly one unexpired entry for each lease.
@@ -151,11 +157,13 @@ impl Lock {
     }
 
     /// Checks the entries, and that the key keeps writers out until the last lease expires.
-    fn check_write(&self, outcome: &Outcome) {
+    fn check_write(&self, scripts: &Scripts, outcome: &Outcome) {
         self.check_entries(outcome);
         let Outcome { ttl, took, .. } = *outcome;
         let last = self.leases.values().max().map_or(-2, |until| (until - self.now).cast_signed());
         assert!(ttl >= last - took, "{}: the TTL is {ttl}, not {last}", self.case);
+        // The hash table of 0b9621f does not shorten the TTL when the last reader leaves.
+        assert!(ttl <= last || scripts.is_released, "{}: the TTL is {ttl}, not {last}", self.case);
     }
 
     async fn random_operation(&mut self, scripts: &Scripts, value: &str, dice: &mut Dice) {
@@ -209,6 +217,42 @@ async fn compare_with_a_map(node: &Node) {
         let readers: Vec<_> = (0..count).map(|_| (&current, values.draw(&mut dice))).collect();
         let mut lock = Lock::new(&server, format!("seed {seed}, {count} {values:?} readers")).await;
         lock.exercise(&readers, &mut dice).await;
+    }
+    share_with_the_released_version(&mut server, &current).await;
+}
+
+/// Runs the scripts of 0b9621f, which keep more than eight readers in a hash table, on the same key
+/// as the current ones.
+async fn share_with_the_released_version(server: &mut MultiplexedConnection, current: &Scripts) {
+    let shared = concat!(
+        include_str!("../../crates/quorlock/src/redis_node/protocol/lua/value_of.lua"),
+        include_str!("../compat/0b9621f/readers.lua"),
+    );
+    let read = [shared, include_str!("../compat/0b9621f/read.lua")].concat();
+    let leave = [shared, include_str!("../compat/0b9621f/leave.lua")].concat();
+    let released = Scripts { is_released: true, ..Scripts::load(server, [&read, &leave]).await };
+    for (seed, count) in (0..).zip([4, 20, 20, 40, 40]) {
+        let mut dice = Dice::new(seed);
+        let mut reader = |_| {
+            // All lengths are even, because 0b9621f can lose its own entry if that is exactly one
+            // byte longer than the others.
+            let value = lock_value(dice.draw() % 4 * 16, 2 + 2 * dice.up_to(32), &mut dice);
+            (if dice.up_to(3) == 0 { current } else { &released }, value)
+        };
+        let readers: Vec<_> = (0..count).map(&mut reader).collect();
+        let mut lock = Lock::new(server, format!("seed {seed}, {count} mixed readers")).await;
+        lock.exercise(&readers, &mut dice).await;
+    }
+
+    // After 0b9621f has lost an entry, its repair adds a second one. The longer lease counts.
+    for order in [[5_000, 9_000], [9_000, 5_000]] {
+        let mut lock = Lock::new(server, format!("duplicate entries {order:?}")).await;
+        let value = lock_value(0, 6, &mut Dice::new(0));
+        let entries = order.map(|left| format!("\n{} {value}", lock.now + left)).concat();
+        let stored = format!("00000000-0000-0000-0000-000000000000{entries}");
+        redis::cmd("SET").arg("r").arg(stored).exec_async(server).await.expect("the node is up");
+        lock.leases.insert(value.clone(), lock.now + 9_000);
+        lock.read(current, &value, "extend", 1).await;
     }
 }
 

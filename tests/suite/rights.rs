@@ -16,11 +16,10 @@ const SERVERS: &str = include_str!("../../docs/servers.md");
 const LIMIT: Duration = Duration::from_millis(200);
 
 /// What does not work without a right, of what [`lost`] tries.
-const LOST: [(&str, &[&str]); 21] = [
+const LOST: [(&str, &[&str]); 20] = [
     ("+set", &["any lock"]),
     ("+get", &["any lock"]),
     ("+getrange", &[]),
-    ("+setrange", &[]),
     ("+del", &["release", "give back what was denied", "release of several"]),
     ("+exists", &["lock of several"]),
     ("+pexpire", &["extend"]),

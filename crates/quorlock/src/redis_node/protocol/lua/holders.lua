@@ -19,9 +19,9 @@ for i = 1, #KEYS do
   local readers, value = readers_of(KEYS[i])
   if value and readers then
     local left = {}
-    for token, till in pairs(readers) do
-      local holder = holder_of(token)
-      left[holder] = math.max(left[holder] or 0, till - now)
+    for entry = 1, #readers.others, 2 do
+      local holder = holder_of(readers.others[entry + 1])
+      left[holder] = math.max(left[holder] or 0, readers.others[entry] - now)
     end
     found[i] = {}
     for holder, ms in pairs(left) do

@@ -10,15 +10,13 @@
 
 local ended, others, persistent, holder = 0, 0, 0, nil
 for i = 1, #KEYS do
-  -- Also if the lease is over just now: the key may still be there, and a clock that is set back would keep it.
-  local till, set = lease_of(KEYS[i], ARGV[1])
-  if till then
-    local last = ARGV[2] and math.min(till, now + ARGV[2]) or 0
-    set(last > now and last or 0)
+  local readers, value = readers_of(KEYS[i], ARGV[1])
+  -- An expired entry is removed too, because it would count again if the clock were set back.
+  if readers and readers.own then
+    write_readers(KEYS[i], readers, ARGV[1], math.min(readers.own, now + (ARGV[2] or 0)))
     ended = ended + 1
-  elseif till == false then
+  elseif not readers then
     others = others + 1
-    local value = set
     holder = holder or type(value) == 'string' and string.sub(value, 1, 36) or ''
     if redis.call('PTTL', KEYS[i]) == -1 then
       persistent = persistent + 1

@@ -19,19 +19,18 @@ if ARGV[4] and not is_same_process(KEYS[#KEYS], ARGV[4]) then
   return { -2, 0 }
 end
 
-local sets, barred, missing, least = {}, 0, false, math.huge
+local all, barred, missing, least = {}, 0, false, math.huge
 for i = 1, locks do
-  local till, set = lease_of(KEYS[i], ARGV[1], is_new)
-  if till == false then
+  all[i] = readers_of(KEYS[i], ARGV[1], is_new)
+  if not all[i] then
     return { -1, -2 }
   end
-  till = till and till > now and till or nil
-  if is_new and not till then
+  local left = math.max((all[i].own or now) - now, 0)
+  if is_new and left == 0 then
     barred = math.max(barred, string.match(redis.call('GET', KEYS[locks + i]) or '0', '%d+') - now)
   end
-  missing = missing or (not till and ARGV[3] == 'extend')
-  least = math.min(least, (till or now) - now)
-  sets[i] = { set, math.max(till or 0, now + ARGV[2]) }
+  missing = missing or (left == 0 and ARGV[3] == 'extend')
+  least = math.min(least, left)
 end
 if missing then
   return { 0, -2 }
@@ -40,6 +39,6 @@ elseif barred > 0 then
 end
 
 for i = 1, locks do
-  sets[i][1](sets[i][2])
+  write_readers(KEYS[i], all[i], ARGV[1], math.max(all[i].own or 0, now + ARGV[2]), is_new)
 end
 return { 1, least }
