@@ -88,6 +88,8 @@ pub enum At {
     Certify,
     /// The extend is run.
     Extend,
+    /// A renewal is run, but the client sees it fail: the reply is lost or comes too late.
+    ExtendUnheard,
     /// The repair is run.
     Repair,
     /// The release, or the undo, is run.

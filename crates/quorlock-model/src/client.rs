@@ -113,6 +113,13 @@ impl Clients<'_> {
                 is_raised
             }
             At::Extend if asked.extend == Extend::Asked => self.extend_at(state, a, n),
+            // The request stays under way, since this may also be the renewal of an earlier round.
+            At::ExtendUnheard if asked.extend == Extend::Asked && self.world.third() > 0 => {
+                if !self.rules.baselines_survive {
+                    node.asked[a].known = 0;
+                }
+                node.extend(a, attempt.asks, self.lifted_to(attempt.token)).is_some()
+            }
             At::Repair if asked.repair > 0 || may_repair => {
                 let is_done = node.repair(a, asked.repair, self.lifted_to(attempt.token));
                 let is_in_time = is_done && attempt.left > self.world.third();
@@ -147,8 +154,11 @@ impl Clients<'_> {
         let (attempt, node) = (state.attempts[a], &mut state.nodes[n]);
         let token = self.lifted_to(attempt.token);
         let Some(found) = node.extend(a, attempt.asks, token) else { return false };
+        let has_data = self.rules.voting_nodes_count && node.votes(attempt.membership, self.rules);
         let (asked, is_kept) = (&mut node.asked[a], found.is_some());
-        let is_void = found.is_some_and(|found| self.may_be_late(attempt, asked.known, found));
+        let is_void =
+            !has_data && found.is_some_and(|found| self.may_be_late(attempt, asked.known, found));
+        state.is_key_rejected |= is_void && state.faults == 0;
         asked.extend = if !is_kept {
             Extend::Missing
         } else if is_void {

@@ -35,9 +35,19 @@ pub const IN_ORDER: &str =
 pub const EXCLUSIVE: &str = "P4 at most one lease is valid";
 /// A lease whose majority is gone is not brought back.
 pub const NOT_BROUGHT_BACK: &str = "P5 a lease whose majority is gone is not brought back";
+/// Failed requests alone never make a later renewal fail.
+pub const RENEWABLE: &str = "P6 a renewal counts every key as long as no node has lost data";
 
-const AT: [At; 7] =
-    [At::Acquire, At::HearLate, At::Certify, At::Extend, At::Repair, At::Release, At::Lift];
+const AT: [At; 8] = [
+    At::Acquire,
+    At::HearLate,
+    At::Certify,
+    At::Extend,
+    At::ExtendUnheard,
+    At::Repair,
+    At::Release,
+    At::Lift,
+];
 const FAULTS: [Fault; 4] = [Fault::Restart, Fault::RollBack, Fault::Flush, Fault::Replace];
 const CLIENT: [Client; 5] =
     [Client::HandOut, Client::End, Client::Extend, Client::Look, Client::Extended];
@@ -153,6 +163,7 @@ impl Quorlock {
                 state.attempts.iter().filter(|attempt| attempt.is_valid()).count() < 2
             }));
             all.push(Property::<Self>::always(NOT_BROUGHT_BACK, |_, state| !state.is_brought_back));
+            all.push(Property::<Self>::always(RENEWABLE, |_, state| !state.is_key_rejected));
         }
         all
     }

@@ -71,7 +71,7 @@ pub struct Node {
 
 impl Node {
     /// Whether it may give a new lock to a client of this membership.
-    fn votes(&self, membership: u8, rules: &Rules) -> bool {
+    pub fn votes(&self, membership: u8, rules: &Rules) -> bool {
         self.marker.is_some_and(|marker| {
             let is_own = !marker.is_past || rules.quarantine == Quarantine::OfAnyLife;
             let is_served = !rules.fingerprint || marker.serves(membership);

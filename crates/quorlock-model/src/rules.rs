@@ -171,6 +171,10 @@ pub struct Rules {
     /// A node does not count in an extend if its key may have been set in the last third of the
     /// lease.
     pub late_keys_void: bool,
+    /// Such a key still counts if its node is not in quarantine.
+    pub voting_nodes_count: bool,
+    /// What a node has confirmed still holds after a request to it has failed.
+    pub baselines_survive: bool,
     /// A round sets missing keys again even if it keeps them for two thirds of a TTL or less.
     pub brief_repairs: bool,
     /// What keeps a node that forgot its keys from voting.
@@ -193,6 +197,8 @@ impl Rules {
         repair_proven: true,
         repair_in_round: true,
         late_keys_void: true,
+        voting_nodes_count: true,
+        baselines_survive: true,
         brief_repairs: false,
         quarantine: Quarantine::OnNode,
         fingerprint: true,

@@ -25,6 +25,8 @@ pub struct State {
     pub is_out_of_order: bool,
     /// A lease was extended whose majority was gone.
     pub is_brought_back: bool,
+    /// A renewal did not count a key although no node had lost data.
+    pub is_key_rejected: bool,
 }
 
 /// One attempt to take the lock, and the lease that it may lead to.
@@ -94,6 +96,7 @@ impl State {
             last: 0,
             is_out_of_order: false,
             is_brought_back: false,
+            is_key_rejected: false,
         }
     }
 

@@ -3,7 +3,9 @@
 mod nodes;
 
 use crate::action::{Fault, NodeSet};
-use crate::model::{ABOVE_EARLIER, EXCLUSIVE, IN_ORDER, NOT_BROUGHT_BACK, Quorlock, UNIQUE};
+use crate::model::{
+    ABOVE_EARLIER, EXCLUSIVE, IN_ORDER, NOT_BROUGHT_BACK, Quorlock, RENEWABLE, UNIQUE,
+};
 use crate::rules::{Certify, Joined, Quarantine, Rules, World};
 
 /// One thing to check.
@@ -134,7 +136,9 @@ const RIGHT: Rules = Rules::RIGHT;
 
 /// All of them.
 pub fn all() -> Vec<Variant> {
-    let leases = [leases(), rounds(), wrong_leases(), nodes::quarantines(), other_nodes()].concat();
+    let leases =
+        [leases(), rounds(), stalls(), wrong_leases(), nodes::quarantines(), other_nodes()]
+            .concat();
     [tokens(), wrong_tokens(), leases, nodes::changes()].concat()
 }
 
@@ -262,6 +266,29 @@ fn rounds() -> Vec<Variant> {
         )
         .by(Rules { brief_repairs: true, ..RIGHT })
         .sized(Size::Long),
+    ]
+}
+
+/// Renewals that a node runs although the client sees them fail.
+fn stalls() -> Vec<Variant> {
+    let stalled = World { clients: &[&[0]], extends: 2, ..PROMPT };
+    let unchecked = Rules { voting_nodes_count: false, ..RIGHT };
+    vec![
+        Variant::holds("stalled", "1 lease, and nodes run renewals that seem to fail", stalled),
+        Variant::breaks(
+            RENEWABLE,
+            "failure-forgets",
+            "as `stalled`, and a failed request erases what its node has confirmed",
+            stalled,
+        )
+        .by(Rules { baselines_survive: false, ..unchecked }),
+        Variant::breaks(
+            RENEWABLE,
+            "unconfirmed-keys-void",
+            "as `stalled`, and an unconfirmed key is suspect even outside of quarantine",
+            stalled,
+        )
+        .by(unchecked),
     ]
 }
 
