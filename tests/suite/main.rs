@@ -30,6 +30,7 @@ mod nodes;
 mod observers;
 mod once;
 mod other_databases;
+mod outages;
 mod outcomes;
 mod passing;
 mod processes;

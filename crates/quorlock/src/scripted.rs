@@ -35,6 +35,8 @@ pub(crate) struct Scripted {
     pub(crate) plans: Mutex<Vec<(Verb, VecDeque<Plan>)>>,
     pub(crate) requests: Mutex<Vec<Arc<NodeRequest>>>,
     unanswered: Mutex<Vec<ReplyTo>>,
+    /// The result of checking whether the node has kept its data; `None` if it does not reply.
+    pub(crate) has_data: Mutex<Option<bool>>,
 }
 
 impl Scripted {
@@ -104,6 +106,13 @@ impl Node for Handle {
         }
     }
 
+    fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
+        match *lock(&self.0.has_data) {
+            Some(has_data) => Box::pin(std::future::ready(has_data)),
+            None => Box::pin(std::future::pending()),
+        }
+    }
+
     fn is_settled(&self) -> bool {
         true
     }
@@ -127,7 +136,8 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
         .map(|i| {
             let name = format!("node-{i}").into();
             let (plans, requests, unanswered) = Default::default();
-            Arc::new(Scripted { name, plans, requests, unanswered })
+            let has_data = Mutex::new(Some(true));
+            Arc::new(Scripted { name, plans, requests, unanswered, has_data })
         })
         .collect();
     let list = scripted.iter().map(|node| Box::new(Handle(Arc::clone(node))) as Box<dyn Node>);

@@ -8,24 +8,22 @@
 //! token; the keeper extends the lease soon after, and then the node gets the keys again. The task
 //! that reads the replies does it, so no caller waits for it.
 //!
-//! A node whose clock runs ahead deletes keys too early, and another client could get the lock. It
-//! shows when a key has less time left than its node has acknowledged. Such a node does not count
-//! in an extend. Nor does one that has restarted with older data, which looks the same, or one
-//! whose keys may have been set too late.
+//! `audit.rs` decides which replies count as votes.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use smallvec::SmallVec;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 
-use crate::error::invalid_input::USUAL_NODES;
-use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
+use crate::error::{Error, LostReason, NodeError};
+use crate::hold::audit::{Audit, Baselines, Judgement};
 use crate::hold::{HeldLease, no_quorum};
 use crate::observe::Event;
 use crate::quorum::message::{Reply, Verb};
-use crate::quorum::node::WakePolicy;
+use crate::quorum::node::{Urgency, WakePolicy};
 use crate::quorum::terms::{Terms, Validity};
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{NodeSet, Verdict};
@@ -37,9 +35,8 @@ use crate::runtime::lock;
 /// cases another client's release is on its way to the node, and arrives within this time.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 
-/// A node cuts the expiry to whole milliseconds when it sets it, and again when it reports what is
-/// left.
-const ROUNDING: Duration = Duration::from_millis(1);
+/// While renewals fail, nodes are reconnected a hundred times per TTL, within these bounds.
+const RECONNECT_INTERVAL: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 impl HeldLease {
     /// Extends the lease for its guard. Does nothing where the deadline is at the end of the
@@ -126,10 +123,18 @@ impl HeldLease {
             }
             Err(ExtendFailure::NoQuorum(_)) if !life.is_valid() => Err(life.lost_error()),
             Err(ExtendFailure::NoQuorum(failures)) => {
+                self.reconnect_before(old_deadline);
                 self.report_failure(&failures);
                 Err(no_quorum(nodes, &self.terms, failures))
             }
         }
+    }
+
+    /// Asks the nodes to reconnect quickly enough for a renewal before `deadline`.
+    fn reconnect_before(&self, deadline: Instant) {
+        let [shortest, longest] = RECONNECT_INTERVAL;
+        let interval = (self.terms.validity.ttl() / 100).clamp(shortest, longest);
+        self.nodes.list.iter().for_each(|node| node.urge(Urgency { interval, until: deadline }));
     }
 
     fn report_failure(&self, failures: &[NodeError]) {
@@ -172,35 +177,23 @@ pub(crate) async fn extend_round(
     old_deadline: Instant,
     gaps: NodeSet,
 ) -> Result<Extended, ExtendFailure> {
-    let audit = Audit::begin(baselines, start, old_deadline);
+    let audit = Audit::begin(nodes, token, baselines, start, old_deadline);
     let wake = WakePolicy::Decided { needed: nodes.quorum() };
     let mut replies = nodes.ask(nodes.all(), terms.request(Verb::Extend, token, start), wake);
-    let mut ballot = Ballot::new(nodes);
-    let mut missing = NodeSet::EMPTY;
+    let (ballot, missing, unchecked) = (Ballot::new(nodes), NodeSet::EMPTY, NodeSet::EMPTY);
+    let mut votes = Votes { nodes, terms, audit: &audit, ballot, gaps, missing, unchecked };
     let left = old_deadline.saturating_duration_since(start);
     // A round that waits for more than the verdict must leave time for another one.
     let left = if gaps.is_empty() { left } else { left / 2 };
     let end = saturating_add(start, terms.time_limit.min(left));
-    replies
-        .until(end, |index, reply| {
-            match reply {
-                // Repaired as soon as the extend has succeeded.
-                Reply::Missing => missing = missing.with(index),
-                // The other client's key has to go first: a later extend repairs the node.
-                Reply::HeldByAnother => token.note_gap(index),
-                _ => {}
-            }
-            let failure = audit.failure(nodes, terms, index, reply);
-            let decided = ballot.record(index, failure);
-            let is_enough = match decided {
-                ControlFlow::Continue(()) => false,
-                ControlFlow::Break(Verdict::Won) => ballot.awaited.intersection(gaps).is_empty(),
-                // The extend has failed. The next replies may still prove that the lease is lost.
-                ControlFlow::Break(_) => ballot.tally.is_denied_for_good(),
-            };
-            if is_enough { decided } else { ControlFlow::Continue(()) }
-        })
-        .await;
+    loop {
+        replies.until(end, |index, reply| votes.record(token, index, reply)).await;
+        // The check is boxed because it is rare.
+        if !votes.needs_check() || Box::pin(votes.check(end)).await == Verdict::Won {
+            break;
+        }
+    }
+    let Votes { mut ballot, missing, .. } = votes;
     match ballot.close() {
         Verdict::Won => {
             let until = terms.validity.deadline(start);
@@ -210,6 +203,79 @@ pub(crate) async fn extend_round(
             Err(ExtendFailure::MajorityGone(ballot.errors(nodes, end)))
         }
         _ => Err(ExtendFailure::NoQuorum(ballot.errors(nodes, end))),
+    }
+}
+
+/// The votes of one renewal while its replies arrive.
+struct Votes<'a> {
+    nodes: &'a Nodes,
+    terms: &'a Terms,
+    audit: &'a Audit,
+    ballot: Ballot,
+    /// The nodes whose replies are awaited even after the round is won.
+    gaps: NodeSet,
+    /// The nodes that have lost the keys.
+    missing: NodeSet,
+    /// The nodes whose replies count only if they have not lost their data.
+    unchecked: NodeSet,
+}
+
+impl Votes<'_> {
+    /// Counts a reply. Breaks when there is no reason to wait for the next one.
+    fn record(&mut self, token: &Token, index: usize, reply: Reply) -> ControlFlow<Verdict> {
+        match reply {
+            // Repaired as soon as the renewal has succeeded.
+            Reply::Missing => self.missing = self.missing.with(index),
+            // The other client's key has to go first, so a later renewal repairs the node.
+            Reply::HeldByAnother => token.note_gap(index),
+            _ => {}
+        }
+        match self.audit.judge(self.nodes, self.terms, index, reply) {
+            Judgement::Counts => _ = self.ballot.record(index, None),
+            Judgement::Fails(failure) => _ = self.ballot.record(index, Some(failure)),
+            Judgement::NeedsCheck => self.unchecked = self.unchecked.with(index),
+        }
+        let Ballot { tally, awaited, .. } = &self.ballot;
+        match tally.verdict() {
+            Verdict::Won if awaited.intersection(self.gaps).is_empty() => {
+                ControlFlow::Break(Verdict::Won)
+            }
+            // Checking these nodes may win the round without the remaining replies.
+            Verdict::Pending if tally.granted() + self.unchecked.len() >= tally.needed() => {
+                ControlFlow::Break(Verdict::Won)
+            }
+            // After a failed round, the remaining replies may still prove that the lease is lost.
+            verdict if tally.is_denied_for_good() => ControlFlow::Break(verdict),
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    fn needs_check(&self) -> bool {
+        !self.unchecked.is_empty() && self.ballot.tally.verdict() == Verdict::Pending
+    }
+
+    /// Asks the unchecked nodes whether they have kept their data, and counts their votes until the
+    /// round is decided or `end` has passed.
+    async fn check(&mut self, end: Instant) -> Verdict {
+        let (nodes, unchecked) =
+            (self.nodes, std::mem::replace(&mut self.unchecked, NodeSet::EMPTY));
+        let check = async |index: usize| (index, nodes.list[index].has_kept_its_data().await);
+        let checks = (0..nodes.len()).filter(|index| unchecked.contains(*index)).map(check);
+        let mut checks: FuturesUnordered<_> = checks.collect();
+        let mut timer = nodes.clock.sleep_until(end);
+        loop {
+            let checked = tokio::select! {
+                biased;
+                checked = checks.next() => checked,
+                () = &mut timer => None,
+            };
+            let Some((index, has_data)) = checked else { break };
+            let failure = self.audit.checked(self.terms, index, has_data);
+            if self.ballot.record(index, failure).is_break() {
+                break;
+            }
+        }
+        self.ballot.tally.verdict()
     }
 }
 
@@ -264,130 +330,11 @@ pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, exte
         let Some(nodes) = nodes.upgrade() else { return };
         let is_gap = matches!(reply, Reply::Missing | Reply::HeldByAnother);
         // Too late for a vote, but a wrong clock is reported all the same.
-        drop(audit.failure(&nodes, terms, index, reply));
+        drop(audit.judge(&nodes, terms, index, reply));
         if is_gap {
             nodes.report_gap(token, index);
         }
     }));
-}
-
-/// What is known of the keys of a lease.
-#[derive(Debug)]
-pub(crate) struct Baselines {
-    /// Until when each node has acknowledged to keep them, less the clock drift; `None` where that
-    /// is unknown.
-    acknowledged: Mutex<PerNode>,
-    /// A third of the TTL of the lease.
-    third: Duration,
-}
-
-type PerNode = SmallVec<[Option<Instant>; USUAL_NODES]>;
-
-impl Baselines {
-    pub(crate) fn new(
-        acknowledged: impl Iterator<Item = Option<Instant>>,
-        validity: Validity,
-    ) -> Self {
-        Self { acknowledged: Mutex::new(acknowledged.collect()), third: validity.third() }
-    }
-
-    fn set(&self, index: usize, acknowledged: Option<Instant>) {
-        if let Some(baseline) = lock(&self.acknowledged).get_mut(index) {
-            *baseline = acknowledged;
-        }
-    }
-
-    fn copy(&self) -> PerNode {
-        lock(&self.acknowledged).clone()
-    }
-}
-
-/// The audit of one extend, until its last reply.
-#[derive(Debug)]
-pub(crate) struct Audit {
-    sent: Instant,
-    /// When the lease ends that is to be extended.
-    old_deadline: Instant,
-    baselines: Arc<Baselines>,
-    /// The baselines at `sent`. A reply says nothing about what a node has acknowledged later.
-    before: PerNode,
-}
-
-impl Audit {
-    /// Has to be called before the extend is sent. The audit is boxed, since the keeper's task has
-    /// room for many extends.
-    pub(crate) fn begin(
-        baselines: &Arc<Baselines>,
-        sent: Instant,
-        old_deadline: Instant,
-    ) -> Box<Self> {
-        let (baselines, before) = (Arc::clone(baselines), baselines.copy());
-        Box::new(Self { sent, old_deadline, baselines, before })
-    }
-
-    /// Why a reply to the extend does not count; `None` if it does.
-    ///
-    /// A node whose clock ran ahead has extended its keys all the same, so its next reply is
-    /// measured by this extend.
-    pub(crate) fn failure(
-        &self,
-        nodes: &Nodes,
-        terms: &Terms,
-        index: usize,
-        reply: Reply,
-    ) -> Option<Failure> {
-        let Reply::Kept { found } = reply else {
-            self.baselines.set(index, None);
-            return Some(reply.into_failure());
-        };
-        let now = nodes.clock.now();
-        let before = self.before.get(index).copied().flatten().filter(|until| *until > now);
-        if before.is_none() && self.may_be_set_late(found, now) {
-            let why = "the key may have been set too late to count";
-            return Some(Failure::with_source(NodeErrorKind::Unclear, why));
-        }
-        let acknowledged = terms.validity.at_least(found).deadline(self.sent);
-        self.baselines.set(index, Some(acknowledged));
-        let missing = missing(before?, found, now)?;
-        nodes.events.emit(|| Event::ClockAnomaly {
-            node: Arc::clone(nodes.list[index].name()),
-            resources: terms.keys.resources().clone(),
-            missing,
-        });
-        Some(NodeErrorKind::ClockRanAhead.into())
-    }
-
-    /// Whether a key that is not known from before may have been set in the last third of the
-    /// lease, by a request that was under way for long.
-    ///
-    /// Another client may have been granted the lock there just before, and the node may have lost
-    /// its data in between. That attempt takes a third of the TTL at most, so it ends before this
-    /// lease does, unless this node extends it.
-    fn may_be_set_late(&self, found: Duration, now: Instant) -> bool {
-        let third = self.baselines.third;
-        let is_last_third = saturating_add(now, third) > self.old_deadline;
-        is_last_third && saturating_add(now, found) > saturating_add(self.old_deadline, third)
-    }
-
-    /// Notes that a node has acknowledged a repair, of a lease that now lasts until `until`.
-    pub(crate) fn repaired(&self, index: usize, until: Instant, now: Instant) {
-        if saturating_add(now, self.baselines.third) <= until {
-            self.baselines.set(index, Some(until));
-        }
-    }
-}
-
-/// How much time a key lacks, beyond drift and rounding: its node had acknowledged to keep it until
-/// `acknowledged`, and replied that it had `found` left. The reply was read at `read`.
-///
-/// The node may have set the key later than the request was sent, and looked at it earlier than the
-/// reply was read. Both only leave the key more time, so a node whose clock is right is never
-/// accused.
-fn missing(acknowledged: Instant, found: Duration, read: Instant) -> Option<Duration> {
-    // A key that lasts longer than the platform can count lacks nothing.
-    let ends = read.checked_add(found.saturating_add(ROUNDING))?;
-    let missing = acknowledged.saturating_duration_since(ends);
-    (!missing.is_zero()).then_some(missing)
 }
 
 #[cfg(test)]

@@ -78,8 +78,10 @@ impl Keeper {
         Registration::of(held, self.schedule())
     }
 
-    /// The callback for when a node may have lost its keys. Every lease that the keeper extends is
-    /// due at once: that repairs the node, or finds out that too many nodes have lost the lease.
+    /// Returns a callback that makes every automatically renewed lease due at once.
+    ///
+    /// It is called when a node may have lost its keys: the renewal repairs the node, or finds that
+    /// the lease is lost. It is also called when a node reconnects while renewals are failing.
     pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::clone(&self.schedules));
         move || {
@@ -324,11 +326,11 @@ fn after_interval(held: &HeldLease, now: Instant) -> Instant {
     saturating_add(now, jittered(interval - interval / 10, interval, &held.entropy))
 }
 
-/// After a fortieth to a twentieth of the TTL, so that there is time for several tries before the
-/// deadline.
+/// After a fortieth to a thirtieth of the TTL, so that a retry follows an outage before the lease
+/// ends. A shorter delay would hide a node's fast clock within the drift allowance.
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
-    let longest = (held.terms.validity.ttl() / 20).max(Duration::from_millis(1));
-    saturating_add(now, jittered(longest / 2, longest, &held.entropy))
+    let delay = |divisor| (held.terms.validity.ttl() / divisor).max(Duration::from_millis(1));
+    saturating_add(now, jittered(delay(40), delay(30), &held.entropy))
 }
 
 /// The leases that were acquired on one runtime. A task serves them.

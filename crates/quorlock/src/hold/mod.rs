@@ -1,6 +1,7 @@
 //! A held lease, and how it ends: released, turned into that of a reader, or kept for another
 //! process.
 
+mod audit;
 pub(crate) mod extend;
 pub(crate) mod keeper;
 mod lifetime;
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use self::extend::Baselines;
+use self::audit::Baselines;
 use self::lifetime::Lifetime;
 use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
 use crate::lease::Lease;
@@ -121,8 +122,7 @@ impl HeldLease {
     ) -> Self {
         let (clock, events) = (&nodes.clock, &nodes.events);
         let life = Lifetime::begin(won.until, max_hold, &terms, &won.token, clock, events);
-        let acknowledged = |index| won.granted.contains(index).then_some(won.until);
-        let baselines = Baselines::new((0..nodes.len()).map(acknowledged), terms.validity);
+        let baselines = Baselines::new(won.granted, won.until, terms.validity);
         let fencing = won.fencing.map_or(Fencing::Off, Fencing::Has);
         let free_at = (!terms.hold_at_least.is_zero())
             .then(|| saturating_add(clock.monotonic(), terms.hold_at_least));
@@ -302,6 +302,7 @@ impl HeldLease {
         let acquired = Acquired::continued(&self.token, now, until.unwrap_or(now), touched);
         let max_hold = self.life.hold_end().map(|end| end.saturating_duration_since(now));
         let reading = Self::new(&self.nodes, terms, acquired, max_hold, &self.entropy);
+        let reading = Self { baselines: Arc::clone(&self.baselines), ..reading };
         reading.outlast(ttl);
         Ok(reading)
     }

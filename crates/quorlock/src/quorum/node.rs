@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use smallvec::SmallVec;
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::Holder;
-use crate::quorum::message::{NodeRequest, Reply};
+use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::token::Token;
 use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
@@ -26,8 +26,17 @@ pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 /// quarantine.
 pub(crate) const FIRST_CONNECTIONS: Duration = Duration::from_millis(2500);
 
-/// Called when a node may have lost its keys.
+/// Called when held locks should be renewed at once; see [`Node::on_data_loss`].
 pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
+
+/// How quickly a node has to reconnect because a held lock cannot be renewed.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Urgency {
+    /// The time between the starts of two connection attempts.
+    pub(crate) interval: Duration,
+    /// When the usual backoff applies again.
+    pub(crate) until: Instant,
+}
 
 /// One node, as the rounds see it.
 pub(crate) trait Node: fmt::Debug + Send + Sync {
@@ -51,6 +60,15 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     fn standing(&self) -> Standing {
         Standing::Voting
     }
+
+    /// Resolves with whether the node has kept its data for at least `max_ttl`, up to a moment after
+    /// all replies that have been received so far.
+    fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(matches!(self.standing(), Standing::Voting)))
+    }
+
+    /// Makes the node reconnect without the usual backoff if it is, or becomes, disconnected.
+    fn urge(&self, _urgency: Urgency) {}
 
     /// Reads `keys` and has the node notify this client when one of them changes. `None` where the
     /// node does not notify or does not reply.
@@ -87,7 +105,8 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     }
 
     /// Calls `callback` whenever the node is connected again after a restart or without its data:
-    /// held locks can be repaired then.
+    /// held locks can be repaired then. It is also called when the node reconnects after it was
+    /// [urged](Self::urge) to.
     fn on_data_loss(&self, _callback: OnDataLoss) {}
 
     /// How many releases are pending: the node has not confirmed them, so their keys may still
@@ -244,7 +263,8 @@ enum Recipient {
     /// The waiting task.
     Waiter,
     Handler(OnReply),
-    /// Denials only: the lock may have been acquired without the nodes that reply them.
+    /// The token, since the lock may have been acquired without these nodes; see
+    /// [`Inbox::note_late`].
     OnGap(OnGap),
     Nobody,
 }
@@ -319,13 +339,21 @@ impl Inbox {
         let (arrived, waiter) = (std::mem::take(&mut state.arrived), state.waiter.take());
         drop(state);
         for (index, reply) in &arrived {
-            if reply.is_denial() {
-                // `on_gap` need not be called: the keeper looks for gaps when it takes over the new
-                // lease.
-                self.request.token.note_gap(*index);
-            }
+            // `on_gap` need not be called: the keeper looks for gaps when it takes over the new
+            // lease.
+            self.note_late(*index, reply);
         }
         drop(waiter);
+    }
+
+    /// Notes in the token whether a node that replied after the verdict has the keys.
+    fn note_late(&self, index: usize, reply: &Reply) {
+        let NodeRequest { verb, token, .. } = &self.request;
+        if reply.is_denial() {
+            token.note_gap(index);
+        } else if matches!(verb, Verb::Acquire | Verb::Certify) && reply.is_success() {
+            token.note_late_grant(index);
+        }
     }
 
     /// Ends the wait. `handler` receives the replies that have arrived and those that are still to
@@ -358,10 +386,10 @@ impl Inbox {
                 return handler(index, reply);
             }
             Recipient::OnGap(on_gap) => {
+                self.note_late(index, &reply);
                 if reply.is_denial() {
                     let OnGap(notify) = on_gap.clone();
                     drop(state);
-                    self.request.token.note_gap(index);
                     notify(&self.request.token);
                 }
                 return;

@@ -47,12 +47,15 @@ pub(crate) struct Token {
     is_from_elsewhere: bool,
     /// The nodes that do not hold the keys while a quorum does: a [`NodeSet`] as bits.
     gaps: AtomicU64,
+    /// The nodes that granted the lock after the verdict: a [`NodeSet`] as bits.
+    late_grants: AtomicU64,
 }
 
 impl Token {
     pub(crate) fn new(client: Uuid, secret: [u8; 16]) -> Self {
-        let (label, retired, is_from_elsewhere, gaps) = Default::default();
-        Self { client, secret: Uuid::from_bytes(secret), label, retired, is_from_elsewhere, gaps }
+        let (label, retired, is_from_elsewhere, gaps, late_grants) = Default::default();
+        let secret = Uuid::from_bytes(secret);
+        Self { client, secret, label, retired, is_from_elsewhere, gaps, late_grants }
     }
 
     pub(crate) fn labelled(self, label: Option<Label>) -> Self {
@@ -118,6 +121,15 @@ impl Token {
     /// repetition.
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
+    }
+
+    /// Notes that a node granted the lock after the verdict.
+    pub(crate) fn note_late_grant(&self, node: usize) {
+        self.late_grants.fetch_or(1 << node, Ordering::SeqCst);
+    }
+
+    pub(crate) fn late_grants(&self) -> NodeSet {
+        NodeSet::of_bits(self.late_grants.load(Ordering::SeqCst))
     }
 
     /// Notes that a node does not hold the keys.

@@ -53,6 +53,7 @@ pub(crate) fn keep_up(
         let mut unwanted: Unwanted<'_> = Box::pin(unwanted(node, alive));
         let mut delays = RECONNECT.delays(Duration::ZERO, &node.entropy);
         loop {
+            let started = node.clock.now();
             match serve(node, &mut unwanted).await {
                 Ended::Unwanted => return,
                 Ended::Useful => delays = RECONNECT.delays(Duration::ZERO, &node.entropy),
@@ -62,6 +63,7 @@ pub(crate) fn keep_up(
                 biased;
                 () = &mut unwanted => return,
                 () = node.sleep(delays.next().unwrap_or_default()) => {}
+                () = node.urgent_attempt_due(started) => {}
             }
         }
     }
@@ -104,13 +106,12 @@ enum Ended {
 
 /// One connection from its opening to its end.
 async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
-    let abort = Abort::default();
     let opened = tokio::select! {
         biased;
         () = &mut *unwanted => return Ended::Unwanted,
-        opened = open(node, &abort) => opened,
+        opened = node.first_of_attempts(|abort| Box::pin(open(node, abort))) => opened,
     };
-    let opened = match opened {
+    let (opened, abort) = match opened {
         Ok(opened) => opened,
         Err(failure) => {
             down(node, &failure, false);
@@ -166,7 +167,7 @@ async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -
     .await
 }
 
-async fn open(node: &NodeCore, abort: &Abort) -> Result<Opened, Failure> {
+async fn open(node: &NodeCore, abort: Abort) -> Result<Opened, Failure> {
     let previous = lock(&node.state).identity.clone();
     tokio::select! {
         biased;
@@ -245,6 +246,7 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     }
     session.connection.pipeline.close_batch();
     state.link = Link::Up(session);
+    let is_urgent = state.urgent_interval(node.clock.now()).is_some();
     let early_acquires = std::mem::take(&mut state.early_acquires);
     drop(state);
     for acquire in early_acquires {
@@ -252,8 +254,8 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     }
     node.settled.set(true);
     node.settled.changed.notify_waiters();
-    if has_forgotten {
-        node.report_data_loss();
+    if has_forgotten || is_urgent {
+        node.renew_held_locks();
     }
     if before.is_none() || !eligibility.is_replica() {
         node.events.emit(|| Event::NodeConnected { node: Arc::clone(&node.name), owed });

@@ -142,7 +142,7 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
         }
         tokio::select! {
             biased;
-            () = check(node, None) => {}
+            _ = check(node, None) => {}
             () = node.sleep(CONNECT_LIMIT) => return NodeErrorKind::NoAnswer,
         }
         let is_replica = |link: &Link| matches!(link, Link::Up(session) if session.check.eligibility.is_replica());
@@ -159,21 +159,37 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
     }
 }
 
-/// Checks the node on the connection that is up.
-async fn check(node: &NodeCore, own_record: Option<&str>) {
-    let Some(checker) = &node.checker else { return };
+/// Whether the node is connected and has kept its data for at least `max_ttl`, up to a moment after
+/// all replies that have been received so far.
+pub(crate) async fn has_kept_its_data(node: &NodeCore) -> bool {
+    match &lock(&node.state).link {
+        Link::Up(session) if session.check.eligibility.is_eligible() => {
+            // The server reports a change of the record before any later reply.
+            if session.check.view.is_current(&session.connection.invalidations) {
+                return true;
+            }
+        }
+        _ => return false,
+    }
+    check_now(node, None).await
+}
+
+/// Checks the node on the connection that is up, and returns whether it may grant new locks.
+async fn check(node: &NodeCore, own_record: Option<&str>) -> bool {
+    let Some(checker) = &node.checker else { return true };
     let (number, connection) = match &lock(&node.state).link {
         Link::Up(session) => (session.number, session.connection.clone()),
-        _ => return,
+        _ => return false,
     };
     let occasion = own_record.map_or(Occasion::Recheck, Occasion::CountFromStart);
     let mut check = checker.check(&connection, node, occasion).await;
     let mut state = lock(&node.state);
     if !matches!(&state.link, Link::Up(session) if session.number == number) {
-        return;
+        return false;
     }
+    let is_eligible = check.eligibility.is_eligible();
     let has_forgotten = state.note_check(&mut check);
-    let Link::Up(session) = &mut state.link else { return };
+    let Link::Up(session) = &mut state.link else { return false };
     let before = (session.check.eligibility.clone(), session.check.eviction_policy.clone());
     if matches!(check.eligibility, Eligibility::Refused(_)) {
         // A check that has failed does not know the policy.
@@ -183,19 +199,21 @@ async fn check(node: &NodeCore, own_record: Option<&str>) {
     let after = (session.check.eligibility.clone(), session.check.eviction_policy.clone());
     drop(state);
     if has_forgotten {
-        node.report_data_loss();
+        node.renew_held_locks();
     }
     report_eligibility(node, Some(&before.0), &after.0);
     report_eviction(node, before.1.as_deref(), after.1.as_deref());
+    is_eligible
 }
 
 /// Checks the node at once. [`keep_checked`] checks it once more after that: it does not know this
 /// result, nor until when it holds.
-pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) {
-    check(node, own_record).await;
+pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) -> bool {
+    let is_eligible = check(node, own_record).await;
     if let Link::Up(session) = &lock(&node.state).link {
         session.connection.invalidations.request_check();
     }
+    is_eligible
 }
 
 /// Has the quarantine counted from the start of the server process, if this client wrote the
@@ -208,7 +226,7 @@ pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     if let Some(own_record) = own_record {
         tokio::select! {
             biased;
-            () = check_now(node, Some(&own_record)) => {}
+            _ = check_now(node, Some(&own_record)) => {}
             () = node.sleep(CONNECT_LIMIT) => {}
         }
     }

@@ -50,6 +50,7 @@ mod quarantine;
 mod takeover;
 mod tracking;
 mod transport;
+mod urgency;
 
 use std::fmt;
 use std::future::pending;
@@ -62,7 +63,7 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::bootstrap::bootstrap;
-use self::eligibility::{Eligibility, Step, count_from_start};
+use self::eligibility::{Eligibility, Step, count_from_start, has_kept_its_data};
 use self::exchange::{Identity, Session, Submission};
 use self::inquiry::holders;
 use self::listen::listen;
@@ -82,7 +83,7 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
-use crate::quorum::node::{Acted, Listening, Mode, Node, OnDataLoss, ReplyTo};
+use crate::quorum::node::{Acted, Listening, Mode, Node, OnDataLoss, ReplyTo, Urgency};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -134,6 +135,7 @@ impl RedisNode {
             state: Mutex::default(),
             settled: Settled::default(),
             busy: Notify::new(),
+            urged: Notify::new(),
             confirmed: Notify::new(),
             earlier_resend: Notify::new(),
             reports: Arc::new(Semaphore::new(MAX_UNANSWERED as usize)),
@@ -216,6 +218,15 @@ impl Node for RedisNode {
         }
     }
 
+    fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { has_kept_its_data(&core).await })
+    }
+
+    fn urge(&self, urgency: Urgency) {
+        self.core.urge(urgency);
+    }
+
     fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
         let is_tracking = self.core.checker.is_some();
         match &lock(&self.core.state).link {
@@ -290,6 +301,8 @@ pub(crate) struct NodeCore {
     settled: Settled,
     /// Notified when an idle connection gets a request.
     busy: Notify,
+    /// Notified when reconnecting becomes urgent, or more urgent.
+    urged: Notify,
     /// Notified when a pending release is confirmed or dropped.
     confirmed: Notify,
     /// Notified when a release has to be sent again earlier than all others.
@@ -297,7 +310,7 @@ pub(crate) struct NodeCore {
     /// A permit for each command that asks who holds locks: until it is answered, whether or not a
     /// caller still waits.
     reports: Arc<Semaphore>,
-    /// Called when the node may have forgotten locks.
+    /// Renews all held locks at once.
     on_data_loss: OnceLock<OnDataLoss>,
 }
 
@@ -313,7 +326,7 @@ impl NodeCore {
         }
     }
 
-    fn report_data_loss(&self) {
+    fn renew_held_locks(&self) {
         if let Some(on_data_loss) = self.on_data_loss.get() {
             on_data_loss();
         }
@@ -391,6 +404,8 @@ pub(crate) struct NodeState {
     /// The last connection was of use, and the next attempt to connect follows at once: the node
     /// does not count as down yet.
     pub(crate) reconnects: bool,
+    /// Set when a renewal fails; see `urgency.rs`.
+    urgency: Option<Urgency>,
     pub(crate) outbox: Outbox,
     /// How far the node has ever let this handle come: login, check, or a request for a lock.
     pub(crate) furthest_step: Step,

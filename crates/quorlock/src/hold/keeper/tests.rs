@@ -170,9 +170,9 @@ async fn after_a_failed_extend_several_tries_fit_in_before_the_deadline() {
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
     assert_eq!(held.life.ended().await, LostReason::Expired);
-    // From a third of the second to its end, each 25 to 50 ms after the one before.
+    // From a third of the second to its end, each 25 to 33 ms after the one before.
     let count = extends(&scripted[0]);
-    assert!((13..=28).contains(&count), "{count} extends");
+    assert!((19..=28).contains(&count), "{count} extends");
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,7 +242,7 @@ async fn extends_after(granted: NodeSet) -> usize {
     let found = 100 * MS;
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Kept { found })]));
     let won = acquire(&nodes, &terms(), token(), SystemClock.now()).await.unwrap();
-    let won = Acquired { granted, ..won };
+    let won = Acquired { granted, token: token(), ..won };
     let held = HeldLease::new(&nodes, terms(), won, None, &Arc::new(Entropy::seeded(1)));
     tokio::time::sleep(300 * MS).await;
     let until = held.life.held_until();

@@ -402,11 +402,14 @@ impl RecordView {
     /// does not report changes, and after it has reported one: that may have been in another
     /// database, which is unknown until the record is read again.
     pub(crate) fn grant_check(&self, invalidations: &Invalidations) -> GrantCheck {
-        let is_current = self.is_tracked
-            && invalidations.changes() == self.changes
-            && !invalidations.must_compare();
+        let is_current = self.is_current(invalidations) && !invalidations.must_compare();
         let compared = if is_current { None } else { self.record.clone() };
         GrantCheck { changes: self.changes, compared }
+    }
+
+    /// Whether the server reports changes of the record, and has reported none since the check.
+    pub(crate) fn is_current(&self, invalidations: &Invalidations) -> bool {
+        self.is_tracked && invalidations.changes() == self.changes
     }
 }
 
