@@ -13,6 +13,9 @@ use super::plan::{Dice, Plan};
 const DRIFT_FACTOR: f64 = 0.01;
 const DRIFT_FLOOR: Duration = Duration::from_millis(2);
 
+/// The time between the arrivals of two clients in a crowd of readers.
+const WAVE: Duration = Duration::from_millis(50);
+
 /// One lock of a worker, from the pause before it to its release.
 #[derive(Clone, Debug)]
 pub(super) struct Deal {
@@ -125,9 +128,39 @@ impl Deal {
             }
             ending => ending,
         };
-        let all = || (0..plan.resources).map(|number| format!("r{number}")).collect();
+        let all = || (0..plan.resources).map(|number| plan.resource(number)).collect();
         let resources = if matches!(wanted, Wanted::AnyOf(_)) { all() } else { self.resources };
         Self { wanted, resources, ending, ..self }
+    }
+
+    /// In a crowded simulation, turns most locks into long reads.
+    ///
+    /// Tasks of one handle share a lease if their TTLs are equal, so each worker gets a different
+    /// TTL. The clients arrive one after the other, so that the crowd grows gradually.
+    pub(super) fn crowded(
+        self,
+        plan: &Plan,
+        (client, worker): (usize, usize),
+        dice: &mut Dice,
+    ) -> Self {
+        if !plan.is_crowded() {
+            return self;
+        }
+        let think = self.think.min(WAVE) + WAVE * client as u32;
+        if dice.chance(0.02) {
+            return Self { think, ..self };
+        }
+        let is_for_writers = matches!(self.ending, Ending::Transfer(_) | Ending::Downgrade(_));
+        Self {
+            think,
+            wanted: Wanted::Read,
+            ttl: self.ttl.saturating_sub(Duration::from_millis(worker.min(100) as u64)),
+            keeper: true,
+            max_hold: None,
+            acts: [(WAVE * 5, Act::Extend(None, None))].into_iter().chain(self.acts).collect(),
+            ending: if is_for_writers { Ending::Release } else { self.ending },
+            ..self
+        }
     }
 
     pub(super) fn draw(plan: &Plan, ttls: &[Duration], dice: &mut Dice) -> Self {
@@ -178,7 +211,7 @@ impl Deal {
 
 /// Mostly one resource, sometimes several.
 fn resources(plan: &Plan, dice: &mut Dice) -> Vec<String> {
-    let name = |number: usize| format!("r{number}");
+    let name = |number: usize| plan.resource(number);
     if plan.resources > 1 && dice.chance(0.3) {
         let mut set: Vec<_> = (0..plan.resources).filter(|_| dice.chance(0.7)).map(name).collect();
         if set.is_empty() {

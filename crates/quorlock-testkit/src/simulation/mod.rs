@@ -6,20 +6,25 @@
 //!
 //! | question | file |
 //! |---|---|
-//! | What does a seed decide? | `plan`, `deal` |
+//! | What does a seed decide? | `plan`, `names`, `deal` |
 //! | How does one simulation run? | `run` |
 //! | What does a client do? | `worker`, `holding`, `once`; `process` has its tasks and clocks |
 //! | Which faults happen, and when? | `fault`, `nemesis` |
+//! | Does a held lock survive an outage? | `outage` |
+//! | Does a client cope with thousands of locks? | `burst` |
 //! | What are nodes and networks? | `world`, `route` |
 //! | How are broken promises found? | `record`, `ground_truth`, `results`; each is a `Finding` |
 //! | How is a run shown? | `timeline`; `shrink` makes a failing plan smaller |
 
+mod burst;
 mod deal;
 mod fault;
 mod ground_truth;
 mod holding;
+mod names;
 mod nemesis;
 mod once;
+mod outage;
 mod outcome;
 mod plan;
 mod process;

@@ -11,7 +11,10 @@ use super::fault::{Assumptions, Faults, Kind};
 
 /// The locks at the end of a simulation use this TTL: enough for one round over the slowest
 /// connection.
-const SHORTEST_MAX_TTL: Duration = Duration::from_millis(500);
+pub(super) const SHORTEST_MAX_TTL: Duration = Duration::from_millis(500);
+
+/// The largest number of readers that hold one lock at the same time.
+pub(super) const MOST_READERS: usize = 40;
 
 /// Everything that decides a simulation: the same plan always gives the same history, byte for
 /// byte.
@@ -41,15 +44,18 @@ impl Plan {
     pub fn draw(seed: u64, assumptions: Assumptions) -> Self {
         let mut dice = Dice::new(seed, "plan");
         let nodes = dice.pick(&[5, 5, 5, 5, 3, 3, 3, 4, 1, 2, 7]).unwrap_or(5);
-        let clients = dice.pick(&[2, 2, 3, 3, 4]).unwrap_or(2);
+        let mut clients = dice.pick(&[2, 2, 3, 3, 4]).unwrap_or(2);
         let mut workers = dice.pick(&[1, 1, 2]).unwrap_or(1);
         let mut resources = dice.pick(&[1, 1, 1, 2, 3]).unwrap_or(1);
-        let deals = 3 + dice.below(8);
+        let mut deals = 3 + dice.below(8);
         // Not all kinds in every simulation: one fault can hide the effect of another.
         let share = dice.within(0.1, 1.0);
         let faults = Kind::all(assumptions).filter(|_| dice.chance(share)).collect();
         if gathering(seed).is_some() {
             (workers, resources) = (3, 5);
+        }
+        if let Some(readers_per_client) = crowd(seed) {
+            (clients, workers, resources, deals) = (4, readers_per_client, 1, 2);
         }
         Self { seed, assumptions, nodes, clients, workers, resources, deals, faults }
     }
@@ -87,8 +93,10 @@ impl Plan {
     pub(crate) fn ttls(&self) -> Vec<Duration> {
         let mut dice = self.dice("ttls");
         let all = [6, 10, 20, 50, 100, 250, 500, 1_000, 2_000, 10_000, 60_000];
+        // A crowd needs time to gather.
+        let all = if self.is_crowded() { &all[6..] } else { &all[..] };
         let count = 1 + dice.below(2);
-        (0..count).filter_map(|_| dice.pick(&all)).map(Duration::from_millis).collect()
+        (0..count).filter_map(|_| dice.pick(all)).map(Duration::from_millis).collect()
     }
 
     /// How many locks of ten are those of readers. In some simulations most are, so that several
@@ -102,6 +110,11 @@ impl Plan {
     /// made smaller.
     pub(crate) fn gathering(&self) -> Option<Duration> {
         gathering(self.seed)
+    }
+
+    /// Whether a crowd of readers shares one resource. Depends only on the seed.
+    pub(super) fn is_crowded(&self) -> bool {
+        crowd(self.seed).is_some()
     }
 
     /// The setting `max_ttl` of all clients. It often equals the longest TTL, so that a quarantine
@@ -129,8 +142,14 @@ impl Plan {
     /// When a client starts, if not at the beginning. The first client always starts then.
     pub(super) fn starts_after(&self, client: usize) -> Option<Duration> {
         let mut dice = self.dice(&format!("c{client} comes"));
-        (client > 0 && dice.chance(0.25)).then(|| dice.millis(1, 20_000))
+        (client > 0 && !self.is_crowded() && dice.chance(0.25)).then(|| dice.millis(1, 20_000))
     }
+}
+
+/// In some simulations four clients mostly read one resource. Returns how many tasks each has.
+fn crowd(seed: u64) -> Option<usize> {
+    let mut dice = Dice::new(seed, "crowd");
+    dice.chance(0.04).then(|| (3 + dice.below(10)).min(MOST_READERS / 4))
 }
 
 /// The library sends releases of the same moment together.

@@ -171,7 +171,9 @@ impl Record {
 
     /// Notes that a node has these locks again, and that their client knows it.
     fn repaired(&self, node: &str, resources: &Resources) {
-        if let (Some(backing), Some(node)) = (self.backing.get(), number_of(node)) {
+        // This only matters for the locks of workers, and is slow on a node with many keys.
+        let backing = self.backing.get().filter(|_| !self.is_healed());
+        if let (Some(backing), Some(node)) = (backing, number_of(node)) {
             backing.repaired(node, resources.names());
         }
     }
@@ -218,6 +220,13 @@ impl Record {
         lock(&self.inner).held.insert(worker.to_owned(), held);
         self.check_exclusion(worker);
         self.check_backing(worker);
+    }
+
+    /// How many different leases of readers are valid now.
+    pub(crate) fn readers(&self) -> usize {
+        let inner = lock(&self.inner);
+        let readers = inner.held.values().filter(|held| held.is_shared && held.guard.is_valid());
+        readers.map(|held| &held.token).collect::<BTreeSet<_>>().len()
     }
 
     /// The last known deadline of the guard of this worker, also if the lock is lost.
@@ -367,6 +376,7 @@ impl Observer for ClientEvents {
             Event::NodeRefused { error, .. } => {
                 self.record.note(format!("c{client} refuses: {error}"));
             }
+            Event::OwedReleaseDropped { .. } => self.counting.count_outcome("release dropped"),
             Event::NodeDown { error, .. } => self.record.note(format!("c{client} hears: {error}")),
             _ => {}
         }

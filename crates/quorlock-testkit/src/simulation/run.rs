@@ -2,7 +2,9 @@
 //!
 //! 1. Clients take locks, while faults happen.
 //! 2. All faults end. After a while, no key of a living client may be left on any node.
-//! 3. Every living client has to get every lock, and has to close in order.
+//! 3. Every living client has to get every lock.
+//! 4. In some simulations, one client takes a burst of locks, or holds a lock through an outage.
+//! 5. Every living client has to close in order.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -98,6 +100,12 @@ impl Simulation {
         self.nemesis.run_clocks();
         self.lock_everything(&handles).await;
         self.finish_jobs(&handles).await;
+        if let Some(client) = self.living().next() {
+            let worker =
+                self.worker(client, format!("c{client}"), &handles[client], &Arc::default());
+            worker.take_a_burst_of_locks(&self.world).await;
+            worker.hold_through_an_outage(&self.world).await;
+        }
         self.close(handles).await;
     }
 
@@ -108,6 +116,7 @@ impl Simulation {
         let builder = builder
             .ttl(max_ttl)
             .max_ttl(max_ttl)
+            .label(self.plan.label(client))
             .spawner(Arc::new(process.clone()))
             .clock(Arc::new(process.clone()))
             .observer(ClientEvents {
@@ -127,8 +136,9 @@ impl Simulation {
         let process = &self.processes[client];
         let connects_since = Arc::new(OnceLock::new());
         let worker = |name| self.worker(client, name, handle, &connects_since);
-        let workers = self.plan.workers_of(client);
-        let workers = workers.map(|name| tokio::spawn(process.gated(worker(name).run())));
+        let workers = self.plan.workers_of(client).enumerate();
+        let workers =
+            workers.map(|(number, name)| tokio::spawn(process.gated(worker(name).run(number))));
         let jobs = self.record.jobs().map(|_| worker(format!("c{client}.job")).run_jobs());
         let jobs = jobs.map(|jobs| tokio::spawn(process.gated(jobs)));
         let workers = join_all(workers.chain(jobs));
@@ -210,7 +220,7 @@ impl Simulation {
         sleep(longest.max(self.plan.max_ttl() * 2) + JOINED_WITHIN).await;
         for client in self.living() {
             for resource in 0..self.plan.resources {
-                let request = handles[client].lock(format!("r{resource}"));
+                let request = handles[client].lock(self.plan.resource(resource));
                 if let Err(error) = request.wait_for(AT_ONCE).await {
                     self.report_unavailable(client, &error.to_string());
                 }
@@ -271,7 +281,7 @@ impl Simulation {
         }
         let mut census = self.counting.census();
         let resources: Vec<_> =
-            (0..self.plan.resources).map(|number| format!("r{number}")).collect();
+            (0..self.plan.resources).map(|number| self.plan.resource(number)).collect();
         let limit = Limit { most: resources.len(), resources };
         let mut violations = Checker::new().limit(limit).check(&history);
         if self.plan.may_lose_counters() {

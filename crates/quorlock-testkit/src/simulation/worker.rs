@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::deal::{Acquired, Call, Deal, Ending, Wanted, request, validity};
 use super::fault::Kind;
 use super::outcome::{Affected, Counting, Finding};
-use super::plan::Plan;
+use super::plan::{MOST_READERS, Plan};
 use super::process::Process;
 use super::record::Record;
 use crate::history::{Action, Event, Recorder};
@@ -58,7 +58,8 @@ pub(super) struct HeldLock {
 }
 
 impl Worker {
-    pub(super) async fn run(self) {
+    /// Runs the locks of the worker with this number among those of its client.
+    pub(super) async fn run(self, number: usize) {
         let mut recorder = Recorder::new(&self.name);
         let ttls = self.plan.ttls();
         for deal in 0..self.plan.deals {
@@ -67,7 +68,9 @@ impl Worker {
             let mut kind = self.plan.dice(&format!("{} deal {deal} kind", self.name));
             let drawn = Deal::draw(&self.plan, &ttls, &mut dice);
             let mut keeping = self.plan.dice(&format!("{} deal {deal} keeping", self.name));
-            let deal = drawn.of_a_kind(&self.plan, &mut kind).fenced(&mut fencing);
+            let deal = drawn.of_a_kind(&self.plan, &mut kind);
+            let deal =
+                deal.crowded(&self.plan, (self.client, number), &mut kind).fenced(&mut fencing);
             let mut deal = deal.kept(&self.plan, &mut keeping);
             sleep(deal.think).await;
             if deal.wanted == Wanted::Lead {
@@ -172,6 +175,11 @@ impl Worker {
         let holder = (self.client, &self.process);
         let is_shared = deal.wanted == Wanted::Read;
         self.record.hold(holder, &self.name, recorder, &attempts, (&guard, is_shared));
+        match self.record.readers() {
+            9 => self.counting.count_outcome("9 readers at once"),
+            MOST_READERS => self.counting.count_outcome("40 readers at once"),
+            _ => {}
+        }
         if !deal.hold_at_least.is_zero() {
             self.record.keeps(&self.name);
         }

@@ -20,7 +20,8 @@ const ENOUGH_FOR_RARE: u64 = 10_000;
 const MOST_LISTED: usize = 20;
 
 /// The outcomes that happen in most runs.
-const COMMON: [&str; 40] = [
+const COMMON: [&str; 43] = [
+    "9 readers at once",
     "acquire cancelled",
     "acquire denied",
     "acquire granted",
@@ -28,6 +29,7 @@ const COMMON: [&str; 40] = [
     "acquire no quorum",
     "acquire quarantined",
     "back within a TTL",
+    "burst of locks",
     "certified",
     "downgrade lost",
     "downgrade ok",
@@ -50,6 +52,7 @@ const COMMON: [&str; 40] = [
     "lost: maximum hold",
     "never led",
     "one of several granted",
+    "outage survived",
     "read granted",
     "release by drop",
     "release cancelled",
@@ -63,7 +66,8 @@ const COMMON: [&str; 40] = [
     "write accepted",
 ];
 /// The outcomes that take thousands of seeds.
-const RARE: [&str; 11] = [
+const RARE: [&str; 14] = [
+    "40 readers at once",
     "acquire too late",
     "died after a record",
     "died after the grant",
@@ -72,6 +76,8 @@ const RARE: [&str; 11] = [
     "died after the release",
     "died after the work",
     "lead refused",
+    "node overloaded",
+    "release dropped",
     "take up cancelled",
     "void grant",
     "write refused",
