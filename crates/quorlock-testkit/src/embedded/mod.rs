@@ -16,6 +16,7 @@
 
 pub(crate) mod clock;
 mod command;
+mod coverage;
 mod event_loop;
 mod faults;
 mod info;

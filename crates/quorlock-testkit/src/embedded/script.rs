@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use mlua::chunk::ChunkMode;
 use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value};
 
+use super::coverage;
 use super::reply::{Args, Reply, lossy};
 
 /// The name of scripts in the errors of a real server.
@@ -60,6 +61,7 @@ impl Scripts {
     pub(super) fn run(&self, sha: &str, keys: &Args, argv: &Args, call: Call<'_>) -> Reply {
         let text = &self.texts[sha];
         let ended = ENGINE.with_borrow_mut(|engine| engine.run(sha, text, [keys, argv], call));
+        coverage::record(sha, text);
         ended.unwrap_or_else(|error| Reply::Error(format!("ERR {error}")))
     }
 }
@@ -87,6 +89,7 @@ impl Engine {
         let raised = lua.create_function(|_, problem: Value| Ok(raised(&problem)))?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let run = prelude.call((line, sha1, lua.create_function(raising)?, raised))?;
+        coverage::watch(&lua, CHUNK)?;
         Ok(Self { lua, run, compiled: BTreeMap::new() })
     }
 

@@ -1,0 +1,81 @@
+"""Summarizes the line coverage that `tests/coverage/run` has recorded.
+
+    report.py objects BUILD_JSON           prints an llvm-cov option for each executable that was built
+    report.py summary DIRECTORY TITLE      prints the totals and writes DIRECTORY/missed.txt
+"""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+LIBRARY = Path("crates/quorlock/src")
+
+# For each executable line of each file, whether it was executed.
+Coverage = dict[Path, dict[int, bool]]
+
+
+def print_objects(build_json: Path) -> None:
+    for line in build_json.read_text().splitlines():
+        if executable := json.loads(line).get("executable"):
+            print(f"--object={executable}")
+
+
+def first_test_line(path: Path) -> int:
+    """Returns the line at which the unit tests of a source file start."""
+    if path.name in ("tests.rs", "scripted.rs") or "tests" in path.parts:
+        return 0
+    text = path.read_text()
+    tests = re.search(r"^#\[cfg\(test\)\]\nmod \w+ \{", text, re.MULTILINE)
+    return text.count("\n", 0, tests.start() if tests else len(text)) + 1
+
+
+def rust_coverage(lcov: Path) -> Coverage:
+    coverage: Coverage = {}
+    for record in lcov.read_text().split("end_of_record"):
+        source = re.search(rf"^SF:.*({LIBRARY}/.*)$", record, re.MULTILINE)
+        if source:
+            path = Path(source[1])
+            end = first_test_line(path)
+            counts = re.findall(r"^DA:(\d+),(\d+)", record, re.MULTILINE)
+            coverage[path] = {int(line): count != "0" for line, count in counts if int(line) < end}
+    return coverage
+
+
+def is_lua_code(line: str) -> bool:
+    """Whether the interpreter has an instruction for this line."""
+    return not re.fullmatch(r"\s*(--.*|end\)?|else|local function .*|local \w+(, \w+)*)?\s*", line)
+
+
+def lua_coverage(recorded: Path) -> Coverage:
+    """Maps the lines of the recorded scripts, each made of several files, back to those files."""
+    scripts = {path.stem: path.read_text(errors="replace") for path in recorded.glob("*.lua")}
+    coverage: Coverage = {}
+    for path in LIBRARY.rglob("*.lua"):
+        text = path.read_text()
+        offsets = {sha: script.count("\n", 0, script.index(text)) for sha, script in scripts.items() if text in script}
+        coverage[path] = {
+            number: any((recorded / f"{sha}.{offset + number}").exists() for sha, offset in offsets.items())
+            for number, line in enumerate(text.splitlines(), 1)
+            if is_lua_code(line)
+        }
+    return coverage
+
+
+def summary(directory: Path, title: str) -> None:
+    languages = {"Rust": rust_coverage(directory / "lines.lcov"), "Lua": lua_coverage(directory / "lua")}
+    missed: list[str] = []
+    for language, coverage in languages.items():
+        lines = [executed for file in coverage.values() for executed in file.values()]
+        print(f"{title}: {sum(lines)} of {len(lines)} lines of {language} ({sum(lines) / len(lines):.1%})")
+        for path, file in sorted(coverage.items()):
+            text = path.read_text().splitlines()
+            missed += [f"{path}:{number}: {text[number - 1].strip()}\n" for number in file if not file[number]]
+    (directory / "missed.txt").write_text("".join(missed))
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "objects":
+        print_objects(Path(sys.argv[2]))
+    else:
+        summary(Path(sys.argv[2]), sys.argv[3])
