@@ -37,13 +37,13 @@ mod tests {
 
     use crate::embedded::{EmbeddedNode, PipeNet};
 
-    /// The client IDs of two handles from one builder, and of a third on a separate network.
+    /// The client IDs of two handles on one network, and of a third on a separate network.
     fn client_ids() -> [String; 3] {
         let node = EmbeddedNode::pipe("node");
-        let builder =
-            || Redlock::builder([node.url()]).connector(Arc::new(PipeNet::new([node.clone()])));
-        let first = builder();
-        [first.clone(), first, builder()].map(|it| it.build().unwrap().id())
+        let [first, second] = [(); 2].map(|()| PipeNet::new([node.clone()]));
+        [first.clone(), first, second].map(|net| {
+            Redlock::builder([node.url()]).connector(Arc::new(net)).build().unwrap().id()
+        })
     }
 
     #[tokio::test(start_paused = true)]
