@@ -16,7 +16,7 @@ const WAIT: Duration = Duration::from_millis(250);
 /// Returns `cluster` unless its nodes are embedded.
 fn real(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() == Backend::Embedded {
-        eprintln!("skipped: embedded nodes have no tracking table");
+        eprintln!("skipped: embedded nodes do not imitate this part of a real server's tracking");
         return None;
     }
     Some(cluster)
@@ -48,7 +48,7 @@ async fn visit(cluster: &Cluster, builder: Builder, others: u64) {
 
 #[tokio::test]
 async fn only_the_entry_of_the_last_connection_remains() {
-    let Some(cluster) = real(cluster(1).await) else { return };
+    let cluster = cluster(1).await;
     for _ in 0..ROUNDS {
         visit(&cluster, patient(&cluster), 0).await;
         assert_eq!(entries(cluster.node(0)).await, 1);
@@ -57,7 +57,7 @@ async fn only_the_entry_of_the_last_connection_remains() {
 
 #[tokio::test]
 async fn sweeps_are_rare_and_harmless_for_a_client_that_stays_connected() {
-    let Some(cluster) = real(cluster(1).await) else { return };
+    let cluster = cluster(1).await;
     let (service, events) = connected(patient(&cluster), 1).await;
     let guard = service.lock("held").await.unwrap();
     let (mut sweeps, mut before) = (0, 0);

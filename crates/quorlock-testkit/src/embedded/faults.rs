@@ -292,6 +292,11 @@ impl EmbeddedNode {
         self.with(|server| server.refuses_tracking = true);
     }
 
+    /// Adds tracking entries for `key`, as if this many connections had tracked it and closed.
+    pub(crate) fn add_stale_tracking(&self, key: &str, connections: usize) {
+        self.with(|server| *server.stale_tracking.entry(key.into()).or_default() += connections);
+    }
+
     /// Ends [`refuse_tracking`](Self::refuse_tracking).
     pub fn allow_tracking(&self) {
         self.with(|server| server.refuses_tracking = false);

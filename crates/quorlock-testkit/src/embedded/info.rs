@@ -26,6 +26,18 @@ pub(crate) struct ServerInfo {
     pub(crate) mode: Mode,
     pub(crate) max_memory: u64,
     pub(crate) eviction_policy: String,
+    /// The state of client tracking when the current command began.
+    pub(crate) tracking: TrackingStats,
+}
+
+/// The size of a server's tracking table.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TrackingStats {
+    /// The connections that have tracking turned on.
+    pub(crate) clients: usize,
+    pub(crate) keys: usize,
+    /// The pairs of a key and a connection, which may be closed.
+    pub(crate) items: usize,
 }
 
 /// Whether a node accepts writes.
@@ -70,7 +82,7 @@ impl ServerInfo {
         &self,
         keyspace: &Keyspace,
         now_us: i64,
-    ) -> [(&'static str, Vec<String>); 7] {
+    ) -> [(&'static str, Vec<String>); 8] {
         let server = vec![
             format!("redis_version:{}", self.version),
             format!("redis_mode:{}", self.mode.name()),
@@ -85,6 +97,11 @@ impl ServerInfo {
             "lazyfree_pending_objects:0".to_owned(),
             format!("lazyfreed_objects:{}", self.lazily_freed),
         ];
+        let stats = vec![
+            "evicted_keys:0".to_owned(),
+            format!("tracking_total_keys:{}", self.tracking.keys),
+            format!("tracking_total_items:{}", self.tracking.items),
+        ];
         let replication = vec![
             format!("role:{}", if self.role == Role::Master { "master" } else { "slave" }),
             "connected_slaves:0".to_owned(),
@@ -95,8 +112,9 @@ impl ServerInfo {
         let counts = self.called.iter().map(|name| format!("cmdstat_{name}:calls=1")).collect();
         [
             ("Server", server),
+            ("Clients", vec![format!("tracking_clients:{}", self.tracking.clients)]),
             ("Memory", memory),
-            ("Stats", vec!["evicted_keys:0".to_owned()]),
+            ("Stats", stats),
             ("Replication", replication),
             ("Commandstats", counts),
             ("Cluster", cluster),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::clock::NodeClock;
-use super::info::{Role, ServerInfo};
+use super::info::{Role, ServerInfo, TrackingStats};
 use super::keyspace::{Changes, Entry, KeyEvent, Keyspace, Value};
 use super::reply::{Args, WRONG_TYPE, lossy};
 use super::script::Scripts;
@@ -31,6 +31,9 @@ pub(crate) struct Server {
     pub(crate) foreign_changes: Option<Vec<String>>,
     pub(crate) scripts: Scripts,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
+    /// For each key, how many closed connections had tracked it. Like a real server, the node keeps
+    /// these entries until the key changes.
+    pub(crate) stale_tracking: BTreeMap<Vec<u8>, usize>,
     /// What has happened to keys since connections were last notified.
     pub(crate) key_events: Vec<KeyEvent>,
     pub(crate) port: Option<Port>,
@@ -129,6 +132,7 @@ impl Server {
         }
         self.pending.clear();
         self.key_events.clear();
+        self.stale_tracking.clear();
         self.scripts = Scripts::default();
     }
 
@@ -182,12 +186,27 @@ impl Server {
     }
 
     pub(crate) fn forget(&mut self, client: ConnectionId) -> bool {
-        self.clients.remove(&client).is_some()
+        let Some(client) = self.clients.remove(&client) else { return false };
+        for key in &client.session.tracking.keys {
+            *self.stale_tracking.entry(key.clone()).or_default() += 1;
+        }
+        true
+    }
+
+    fn tracking_stats(&self) -> TrackingStats {
+        let live = || self.clients.values().map(|client| &client.session.tracking);
+        let tracked = || live().flat_map(|tracking| &tracking.keys);
+        TrackingStats {
+            clients: live().filter(|tracking| tracking.on).count(),
+            keys: tracked().chain(self.stale_tracking.keys()).collect::<BTreeSet<_>>().len(),
+            items: tracked().count() + self.stale_tracking.values().sum::<usize>(),
+        }
     }
 
     /// The scripts, and what a command of this session sees.
     pub(crate) fn view(&mut self, session: &Session) -> (&mut Scripts, View<'_>) {
         let now_us = self.clock.now_us();
+        self.info.tracking = self.tracking_stats();
         let (keyspace, key_events) = (&mut self.keyspace, &mut self.key_events);
         let is_read_only = self.info.role == Role::Replica && !session.observer;
         let (info, db) = (&mut self.info, session.db);
@@ -207,6 +226,13 @@ impl Server {
             return;
         }
         let key_events = std::mem::take(&mut self.key_events);
+        for event in &key_events {
+            match event {
+                KeyEvent::Changed(key) => _ = self.stale_tracking.remove(key),
+                KeyEvent::Flushed => self.stale_tracking.clear(),
+                KeyEvent::Read => {}
+            }
+        }
         for (_, client) in self.clients.iter_mut().filter(|(key, _)| Some(**key) != except) {
             let pushes = client.session.follow(&key_events, &[]);
             client.answer(pushes, self.delay);

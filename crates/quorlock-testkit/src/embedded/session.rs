@@ -74,7 +74,7 @@ pub(crate) struct Tracking {
     /// Whether to track the keys that the next command reads.
     pub(crate) caching: bool,
     /// The tracked keys. As on a real server, they stay while tracking is off.
-    keys: BTreeSet<Vec<u8>>,
+    pub(super) keys: BTreeSet<Vec<u8>>,
 }
 
 impl Tracking {

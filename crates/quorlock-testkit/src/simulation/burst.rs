@@ -11,6 +11,7 @@ use quorlock::seam::guard_of;
 use quorlock::{Error, Guard, NodeErrorKind};
 use tokio::time::sleep;
 
+use super::fault::Kind;
 use super::names::{LONGEST_NAME, padded};
 use super::plan::Dice;
 use super::worker::Worker;
@@ -30,10 +31,12 @@ impl Worker {
     /// Must be called when all nodes are healthy and grant locks.
     pub(super) async fn take_a_burst_of_locks(&self, world: &World) {
         let mut dice = self.plan.dice("burst");
+        // A node that can be rolled back copies all its keys for each command.
+        let is_slow = self.plan.has(Kind::CrashRolledBack);
         if dice.chance(0.02) {
             self.hold_many(&mut dice).await;
             self.counting.count_outcome("burst of locks");
-        } else if dice.chance(0.001) && self.plan.nodes == 3 {
+        } else if dice.chance(0.003) && self.plan.nodes == 3 && !is_slow {
             self.overload().await;
             self.overflow_pending_releases(world).await;
         } else {

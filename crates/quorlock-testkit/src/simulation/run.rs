@@ -23,7 +23,7 @@ use super::plan::Plan;
 use super::process::{Phase, Process, WallClock};
 use super::record::{ClientEvents, Record};
 use super::worker::Worker;
-use super::world::World;
+use super::world::{World, leak_tracking_entries};
 use crate::checker::{Checker, Limit, Residue, Violation};
 
 /// In virtual time. A simulation that takes longer does not end at all.
@@ -63,6 +63,7 @@ impl Simulation {
     fn start(plan: &Arc<Plan>) -> Self {
         let (counting, record) = (Counting::default(), Record::begin());
         let world = Arc::new(World::start(plan));
+        leak_tracking_entries(&world.nodes, plan);
         if plan.assumptions == Assumptions::Kept {
             record.watch(Backing::new(&world, plan.nodes));
         }

@@ -358,6 +358,16 @@ impl World {
     }
 }
 
+/// Lets closed connections pile up on some nodes, so that the next client that connects rewrites
+/// the membership record while others are using it.
+pub(super) fn leak_tracking_entries(nodes: &[EmbeddedNode], plan: &Plan) {
+    let mut dice = plan.dice("stale tracking");
+    for node in nodes.iter().cloned() {
+        let connections = dice.below(32);
+        later(dice.millis(0, 3_000), move || node.add_stale_tracking(MARKERS, connections));
+    }
+}
+
 /// How long the node still refuses new locks, by its membership record and the rules of the
 /// library's scripts. Until a client has joined it, that is `max_ttl`.
 fn quarantined_for(node: &EmbeddedNode, max_ttl: Duration) -> Duration {
