@@ -26,6 +26,8 @@ const HOUR: Duration = Duration::from_secs(3600);
 const LIMIT: Duration = Duration::from_millis(100);
 /// As many as repetitions are asked for: each has connections of its own, and a different moment.
 const HANDLES: usize = 10;
+/// Ten handles behind proxies do not fit within 256 open files. Six still cover every case of `act`.
+const HANDLES_WITH_FEW_FILES: usize = 6;
 
 /// A handle with all that it does while two of its nodes are cut off.
 struct Client {
@@ -83,7 +85,8 @@ impl Client {
 }
 
 async fn clients(builder: impl Fn() -> quorlock::Builder) -> Vec<Client> {
-    let mut clients = join_all((0..HANDLES).map(|_| Client::new(builder()))).await;
+    let handles = if Cluster::concurrency_limit() > 1 { HANDLES } else { HANDLES_WITH_FEW_FILES };
+    let mut clients = join_all((0..handles).map(|_| Client::new(builder()))).await;
     for (number, client) in clients.iter_mut().enumerate() {
         client.prepare(number).await;
     }

@@ -4,13 +4,12 @@
 //! tests exceed. The test kit raises it. If the hard limit is low as well, tests take turns.
 
 use std::cell::RefCell;
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::platform;
-use crate::proxy::wire::lock;
 
 /// The highest soft limit that every version of macOS accepts.
 const WANTED: u64 = 10_240;
@@ -42,7 +41,7 @@ struct ThreadReservation(RefCell<Weak<Reservation>>);
 impl Drop for ThreadReservation {
     fn drop(&mut self) {
         if let Some(reservation) = self.0.get_mut().upgrade() {
-            *lock(&reservation.0) = None;
+            *reservation.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
     }
 }
