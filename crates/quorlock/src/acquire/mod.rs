@@ -214,7 +214,8 @@ impl Client {
         let clock = &self.nodes.clock;
         let mut found = Vec::new();
         if failure.is_denied() {
-            let foreign = self.non_lock_key(params, &mut failure, end);
+            let foreign =
+                self.non_lock_key(params, &mut failure, self.report_deadline(params, end));
             // At the same time, so that the caller does not wait for two round trips.
             match join(foreign, self.holders_for_error(params, end)).await {
                 (Some(error), _) => return Err(error),
@@ -239,12 +240,18 @@ impl Client {
         Err(error)
     }
 
-    /// Who holds the lock, for [`Error::Held`]. Empty if the nodes do not report it in time.
-    async fn holders_for_error(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
+    /// Returns how long to wait for the nodes to explain a denial. This is later than the caller's
+    /// limit (`end`) if that leaves them no time to reply.
+    fn report_deadline(&self, params: &LockParams, end: Instant) -> Instant {
         let patience = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
         // The average may be that of locks with a far longer TTL, on slower nodes.
         let patience = patience.min(params.terms.time_limit);
-        let end = saturating_add(self.nodes.clock.now(), patience).max(end);
+        saturating_add(self.nodes.clock.now(), patience).max(end)
+    }
+
+    /// Who holds the lock, for [`Error::Held`]. Empty if the nodes do not report it in time.
+    async fn holders_for_error(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
+        let end = self.report_deadline(params, end);
         let holders = self.unless_closed(self.holders_by(&params.terms, end)).await;
         holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
     }
