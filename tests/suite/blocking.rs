@@ -3,11 +3,12 @@
 
 use std::thread;
 
-use quorlock::{Error, LostReason, blocking};
+use quorlock::{Error, InMemory, LostReason, blocking};
 use quorlock_testkit::Cluster;
+use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::runtime::{Builder, Handle};
 
-use crate::support::{BOUND, TTL, assert_no_residue, builder, cluster, delete, patient};
+use crate::support::{BOUND, MINUTE, TTL, assert_no_residue, builder, cluster, delete, patient};
 
 /// Locks, is refused, extends, releases by a drop, and locks again.
 fn use_locks(cluster: &Cluster) {
@@ -96,4 +97,85 @@ async fn fenced_locks_have_growing_tokens_and_move_to_another_handle() {
     assert_eq!(guard.fencing_token(), second);
     assert!(here.try_lock("a").run(|_| ()).unwrap().is_none());
     guard.release().unwrap();
+}
+
+/// Returns an in-memory store and two blocking handles on it.
+fn in_memory() -> (InMemory, [blocking::Redlock; 2]) {
+    let store = InMemory::new();
+    let handles = [(); 2].map(|()| store.builder().ttl(MINUTE / 2).build_blocking().unwrap());
+    (store, handles)
+}
+
+#[test]
+fn a_job_runs_until_its_success_is_recorded() {
+    let (_store, [one, other]) = in_memory();
+    let run = |outcome: Result<u8, u8>| one.lock("a").run_once("monday", |_| outcome).unwrap();
+    assert_eq!([run(Err(1)), run(Ok(2)), run(Ok(3))], [Some(Err(1)), Some(Ok(2)), None]);
+
+    let run = |label| {
+        other.lock("a").fenced().run_once(label, |guard| Ok::<_, ()>(guard.is_valid())).unwrap()
+    };
+    assert_eq!([run("monday"), run("tuesday"), run("tuesday")], [None, Some(Ok(true)), None]);
+
+    one.lock("a").run(|guard| guard.record_success("friday")).unwrap().unwrap();
+    let found = other.successes("a", ["monday", "thursday", "friday"]).unwrap();
+    let mut labels: Vec<_> = found.iter().map(|success| success.label.as_str()).collect();
+    labels.sort_unstable();
+    assert_eq!(labels, ["friday", "monday"]);
+}
+
+#[test]
+fn another_handle_sees_an_extension_and_releases_the_lease() {
+    let (_store, [one, other]) = in_memory();
+    let guard = one.lock("a").ttl(BOUND).acquire().unwrap();
+    guard.extend_for(MINUTE).unwrap();
+    let holders = other.holders("a").unwrap();
+    assert!(holders.by_quorum[0].left.unwrap() > BOUND, "{holders}");
+    assert_eq!(other.give_back(&guard.into_lease().unwrap()).unwrap().deleted(), 1);
+    assert!(one.holders("a").unwrap().by_quorum.is_empty());
+}
+
+#[test]
+fn release_now_ignores_hold_at_least() {
+    let (_store, [one, other]) = in_memory();
+    let request = |name| one.lock(name).hold_at_least(BOUND);
+    request("a").acquire().unwrap().release_now().unwrap();
+    request("b").fenced().acquire().unwrap().release_now().unwrap();
+    request("c").acquire().unwrap().release().unwrap();
+    let is_free = |name| other.try_lock(name).acquire().unwrap().is_some();
+    assert_eq!(["a", "b", "c"].map(is_free), [true, true, false]);
+}
+
+#[test]
+fn try_requests_run_their_work_under_the_lock_and_release_it() {
+    let (_store, [one, other]) = in_memory();
+    let read = || other.try_read("a").run(|guard| guard.is_valid()).unwrap();
+    let while_locked = one.try_lock("a").fenced().ttl(BOUND).run(|guard| {
+        assert!(guard.valid_for() <= BOUND);
+        read()
+    });
+    assert_eq!(while_locked.unwrap(), Some(None));
+    assert_eq!(read(), Some(true));
+    assert!(other.holders("a").unwrap().by_quorum.is_empty());
+}
+
+#[test]
+fn a_reader_learns_of_the_loss_of_its_lock() {
+    let (store, [one, _]) = in_memory();
+    let guard = one.read("a").acquire().unwrap();
+    assert!(store.lose("a"));
+    assert_eq!(guard.lost(), LostReason::MajorityGone);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_ends_the_quarantine_of_a_new_node() {
+    let node = EmbeddedNode::tcp().await.unwrap();
+    node.bounce().unwrap();
+    // The node is too young to leave quarantine, but old enough for bootstrap not to wait.
+    node.has_run_for(BOUND);
+    let redlock = quorlock::Redlock::builder([node.url()]).build_blocking().unwrap();
+    redlock.connect().unwrap();
+    assert!(!redlock.has_quorum());
+    redlock.bootstrap().unwrap();
+    assert!(redlock.has_quorum());
 }

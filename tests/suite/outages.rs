@@ -27,7 +27,7 @@ enum Fault {
 
 /// A clock whose wall time follows paused time too, so that a transferred lease gets older.
 #[derive(Debug)]
-struct PausedClock(tokio::time::Instant, SystemTime);
+pub(crate) struct PausedClock(pub(crate) tokio::time::Instant, pub(crate) SystemTime);
 
 impl Clock for PausedClock {
     fn now(&self) -> Instant {

@@ -11,7 +11,7 @@ use super::clock::ClockJump;
 use super::event_loop::admitter;
 use super::info::{Mode, Role};
 use super::keyspace::{Changes, DATABASES, Entry, Keyspace};
-use super::reply::lossy;
+use super::reply::{Reply, lossy};
 use super::server::{Server, State};
 use super::session::Session;
 
@@ -267,6 +267,17 @@ impl EmbeddedNode {
             server.info.called = BTreeSet::from(["config|resetstat"]);
             server.info.lazily_freed = 0;
         });
+    }
+
+    /// Makes `INFO` report this value for a field, in its first section. `None` omits the field.
+    pub fn override_info(&self, field: &'static str, value: Option<&'static str>) {
+        self.with(|server| server.info.overrides.insert(field, value));
+    }
+
+    /// Answers a command with `reply` instead of running it, even in scripts. `command` is a
+    /// lowercase name. The test's own commands ([`run`](Self::run)) are not affected.
+    pub fn override_reply(&self, command: &'static str, reply: Reply) {
+        self.with(|server| server.canned = Some((command, reply)));
     }
 
     /// Sets whether the node reports cluster mode.

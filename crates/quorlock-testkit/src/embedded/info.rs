@@ -1,7 +1,7 @@
 //! What a node reports about itself in `INFO`: its configuration, and signs that it may have lost
 //! keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::keyspace::{DATABASES, Keyspace};
 
@@ -26,6 +26,8 @@ pub(crate) struct ServerInfo {
     pub(crate) mode: Mode,
     pub(crate) max_memory: u64,
     pub(crate) eviction_policy: String,
+    /// The fields that a test has replaced, added or (with `None`) removed.
+    pub(crate) overrides: BTreeMap<&'static str, Option<&'static str>>,
     /// The state of client tracking when the current command began.
     pub(crate) tracking: TrackingStats,
 }
@@ -110,7 +112,7 @@ impl ServerInfo {
         ];
         let cluster = vec![format!("cluster_enabled:{}", u8::from(self.mode == Mode::Cluster))];
         let counts = self.called.iter().map(|name| format!("cmdstat_{name}:calls=1")).collect();
-        [
+        let mut sections = [
             ("Server", server),
             ("Clients", vec![format!("tracking_clients:{}", self.tracking.clients)]),
             ("Memory", memory),
@@ -119,7 +121,15 @@ impl ServerInfo {
             ("Commandstats", counts),
             ("Cluster", cluster),
             ("Keyspace", databases(keyspace, now_us / 1000)),
-        ]
+        ];
+        for (field, value) in &self.overrides {
+            let prefix = format!("{field}:");
+            for (_, lines) in &mut sections {
+                lines.retain(|line| !line.starts_with(&prefix));
+            }
+            sections[0].1.extend(value.map(|value| prefix + value));
+        }
+        sections
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::clock::NodeClock;
 use super::info::{Role, ServerInfo, TrackingStats};
 use super::keyspace::{Changes, Entry, KeyEvent, Keyspace, Value};
-use super::reply::{Args, WRONG_TYPE, lossy};
+use super::reply::{Args, Reply, WRONG_TYPE, lossy};
 use super::script::Scripts;
 use super::session::{Client, Session};
 use crate::proxy::wire::Port;
@@ -19,6 +19,8 @@ pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) clock: NodeClock,
     pub(crate) info: ServerInfo,
+    /// A command that is not run for clients, and the reply that they get instead.
+    pub(crate) canned: Option<(&'static str, Reply)>,
     pub(crate) keyspace: Keyspace,
     /// The other server that the name of this node has led to, if it has.
     other: Option<(ServerInfo, Keyspace)>,
@@ -210,7 +212,8 @@ impl Server {
         let (keyspace, key_events) = (&mut self.keyspace, &mut self.key_events);
         let is_read_only = self.info.role == Role::Replica && !session.observer;
         let (info, db) = (&mut self.info, session.db);
-        let view = View { keyspace, key_events, info, is_read_only, db, now_us };
+        let canned = self.canned.as_ref().filter(|_| !session.observer);
+        let view = View { keyspace, key_events, info, canned, is_read_only, db, now_us };
         (&mut self.scripts, view)
     }
 
@@ -297,6 +300,7 @@ pub(crate) struct View<'a> {
     /// Commands add here what they do to keys.
     pub(crate) key_events: &'a mut Vec<KeyEvent>,
     pub(crate) info: &'a mut ServerInfo,
+    pub(crate) canned: Option<&'a (&'static str, Reply)>,
     /// Whether commands that change keys are refused.
     pub(crate) is_read_only: bool,
     pub(crate) db: usize,

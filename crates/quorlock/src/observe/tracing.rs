@@ -162,6 +162,7 @@ mod tests {
 
     use tracing_subscriber::filter::LevelFilter;
 
+    use crate::error::NodeErrorKind;
     use crate::runtime::lock;
 
     use super::*;
@@ -181,10 +182,15 @@ mod tests {
 
     /// The warnings in the log after these events.
     fn warned_of(events: &[Event]) -> Vec<String> {
+        logged(LevelFilter::WARN, events)
+    }
+
+    /// The lines that these events add to a log with this level.
+    fn logged(level: LevelFilter, events: &[Event]) -> Vec<String> {
         let log = Log::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt()
-            .with_max_level(LevelFilter::WARN)
+            .with_max_level(level)
             .with_ansi(false)
             .without_time()
             .with_writer(move || writer.clone())
@@ -194,6 +200,68 @@ mod tests {
         });
         let text = String::from_utf8(lock(&log.0).clone()).unwrap();
         text.lines().map(|line| line.trim().to_owned()).collect()
+    }
+
+    #[test]
+    fn lock_events_are_logged_with_their_level_and_fields() {
+        let (resources, span) = (|| Resources::from("c"), Duration::from_secs(1));
+        let failed = |node: &str| NodeError::new(&node.into(), NodeErrorKind::KeyGone.into());
+        let failures = || vec![failed("n"), failed("m")];
+        let events = [
+            Event::Acquired { resources: resources(), took: span, votes: 3, margin: 2, rounds: 1 },
+            Event::Denied { resources: resources() },
+            Event::AcquireFailed { resources: resources(), failures: failures() },
+            Event::Repaired { resources: resources(), node: "n".into() },
+            Event::ClockAnomaly { resources: resources(), node: "n".into(), missing: span },
+            Event::SuccessPending {
+                resources: resources(),
+                label: "x".into(),
+                failures: failures(),
+            },
+            Event::HandedOver { resources: resources() },
+            Event::TakenUp { resources: resources(), valid_for: span },
+        ];
+        let failures = r#"failures="n: the key is gone; m: the key is gone""#;
+        let expected = [
+            "DEBUG quorlock: acquired resources=`c` took=1s votes=3 margin=2 rounds=1",
+            "DEBUG quorlock: denied resources=`c`",
+            &format!("DEBUG quorlock: acquire failed resources=`c` {failures}"),
+            "INFO quorlock: repaired resources=`c` node=n",
+            "WARN quorlock: clock anomaly node=n resources=`c` missing=1s",
+            &format!(r#"WARN quorlock: success pending resources=`c` label="x" {failures}"#),
+            "DEBUG quorlock: transferred resources=`c`",
+            "DEBUG quorlock: resumed resources=`c` valid_for=1s",
+        ];
+        assert_eq!(logged(LevelFilter::DEBUG, &events), expected);
+    }
+
+    #[test]
+    fn node_events_are_logged_with_their_level_and_fields() {
+        let node = || Arc::<str>::from("n");
+        let error = || NodeError::new(&node(), NodeErrorKind::KeyGone.into());
+        let events = [
+            Event::NodeConnected { node: node(), owed: 2 },
+            Event::NodeDown { error: error() },
+            Event::NodeQuarantined { node: node(), ends_in: Duration::from_secs(1) },
+            Event::NodeVotes { node: node() },
+            Event::NodeRefused { error: error() },
+            Event::NodeMayEvict { node: node(), policy: "allkeys-lru".into() },
+            Event::NodeKeepsLocks { node: node() },
+            Event::OldConnectionLeft { node: node() },
+            Event::OwedReleaseDropped { node: node() },
+        ];
+        let expected = [
+            "INFO quorlock: node connected node=n owed=2",
+            "WARN quorlock: node down error=n: the key is gone",
+            "WARN quorlock: node in quarantine node=n ends_in=1s",
+            "INFO quorlock: node grants new locks node=n",
+            "WARN quorlock: node refused error=n: the key is gone",
+            r#"WARN quorlock: node may evict locks node=n policy="allkeys-lru""#,
+            "INFO quorlock: node keeps locks node=n",
+            "WARN quorlock: old connection could not be closed on the node node=n",
+            "WARN quorlock: pending release dropped node=n",
+        ];
+        assert_eq!(logged(LevelFilter::DEBUG, &events), expected);
     }
 
     #[test]

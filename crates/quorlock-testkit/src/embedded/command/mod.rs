@@ -120,8 +120,19 @@ impl Command {
         matches!(self.run, Read(_) | Write(_) | Script(_))
     }
 
+    /// Returns the reply that a test has set for this command, if any.
+    fn canned(&self, canned: Option<&(&str, Reply)>) -> Option<Outcome> {
+        canned.filter(|(name, _)| *name == self.name).map(|(_, reply)| match reply {
+            Reply::Error(line) => Err(line.clone()),
+            reply => Ok(reply.clone()),
+        })
+    }
+
     /// Runs a command that needs only a view. Scripts can run no others.
     pub(crate) fn run_in(&self, view: &mut View<'_>, args: &Args) -> Outcome {
+        if let Some(outcome) = self.canned(view.canned) {
+            return outcome;
+        }
         view.info.called.insert(self.name);
         match self.run {
             Read(run) => {
@@ -171,6 +182,9 @@ impl Server {
             && !session.observer
         {
             return Err(line.clone());
+        }
+        if let Some(outcome) = command.canned(self.canned.as_ref().filter(|_| !session.observer)) {
+            return outcome;
         }
         match command.run {
             Run::Session(run) | Script(run) => run(self, session, args),
