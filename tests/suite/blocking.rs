@@ -102,7 +102,8 @@ async fn fenced_locks_have_growing_tokens_and_move_to_another_handle() {
 /// Returns an in-memory store and two blocking handles on it.
 fn in_memory() -> (InMemory, [blocking::Redlock; 2]) {
     let store = InMemory::new();
-    let handles = [(); 2].map(|()| store.builder().ttl(MINUTE / 2).build_blocking().unwrap());
+    let handles =
+        [(); 2].map(|()| store.builder().ttl(MINUTE / 2).build_blocking().expect("valid settings"));
     (store, handles)
 }
 

@@ -16,7 +16,12 @@ async fn on_both(test: impl AsyncFn(Redlock, Redlock)) {
     let build = |builder: Builder| {
         // Waiters poll so rarely that only a notification wakes them in time.
         let builder = builder.retry(Retry::between(MINUTE, MINUTE));
-        builder.ttl(TTL).max_ttl(MAX_TTL).clock(Arc::<PausedClock>::clone(&clock)).build().unwrap()
+        builder
+            .ttl(TTL)
+            .max_ttl(MAX_TTL)
+            .clock(Arc::<PausedClock>::clone(&clock))
+            .build()
+            .expect("valid settings")
     };
     let (nodes, net, _) = pipes(3);
     let urls = || nodes.iter().map(EmbeddedNode::url);
@@ -29,9 +34,9 @@ async fn on_both(test: impl AsyncFn(Redlock, Redlock)) {
 /// Asserts that `a` stays locked until shortly before `time` has passed, and is free soon after.
 async fn assert_free_in(redlock: &Redlock, time: Duration) {
     sleep(time - 100 * MS).await;
-    assert!(redlock.try_lock("a").await.unwrap().is_none(), "the lock was freed early");
+    assert!(redlock.try_lock("a").await.expect("a quorum").is_none(), "the lock was freed early");
     sleep(200 * MS).await;
-    assert!(redlock.try_lock("a").await.unwrap().is_some(), "the lock was freed late");
+    assert!(redlock.try_lock("a").await.expect("a quorum").is_some(), "the lock was freed late");
 }
 
 #[tokio::test(start_paused = true)]
