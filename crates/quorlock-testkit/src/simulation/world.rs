@@ -362,8 +362,8 @@ impl World {
 /// the membership record while others are using it.
 pub(super) fn leak_tracking_entries(nodes: &[EmbeddedNode], plan: &Plan) {
     let mut dice = plan.dice("stale tracking");
-    for node in nodes.iter().cloned() {
-        let connections = dice.below(32);
+    for node in nodes {
+        let (node, connections) = (node.clone(), dice.below(32));
         later(dice.millis(0, 3_000), move || node.add_stale_tracking(MARKERS, connections));
     }
 }
