@@ -188,7 +188,7 @@ async fn g7_connection_attempts_are_frequent_only_while_a_renewal_fails() {
     scene.begin(0, Fault::Frozen);
     assert_eq!(most_attempts(20).await, 1, "the other nodes are a quorum");
     scene.begin(1, Fault::Frozen);
-    assert_eq!(most_attempts(13).await, 4);
+    assert_eq!(most_attempts(13).await, 8);
     assert!(!guard.is_valid());
     assert_eq!(most_attempts(10).await, 1, "the lock is lost");
     assert_eq!(scene.events.count(|event| matches!(event, Event::NodeDown { .. })), 2);

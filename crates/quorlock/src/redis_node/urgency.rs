@@ -14,8 +14,9 @@ use crate::redis_node::{NodeCore, NodeState};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How many connection attempts to one node may be in progress at a time.
-const MAX_ATTEMPTS: usize = 4;
+/// How many connection attempts to one node may be in progress at a time. With a hundred attempts per
+/// TTL, each then has 7% of the TTL to finish, which is more than a lease has to spare.
+const MAX_ATTEMPTS: usize = 8;
 
 impl NodeState {
     /// The interval between connection attempts, if reconnecting is urgent at `now`.
