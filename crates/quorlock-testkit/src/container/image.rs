@@ -17,8 +17,8 @@ const PULL_WITHIN: Duration = Duration::from_secs(30 * 60);
 const ANNOUNCE_PULL_AFTER: Duration = Duration::from_secs(1);
 const REPORT_PULL_EVERY: Duration = Duration::from_secs(30);
 
-/// The name is fully qualified because Podman has no default registry.
-const PUBLIC: &str = "docker.io/library/redis:8";
+/// The official image, from the engine's default registry.
+const PUBLIC: &str = "redis:8";
 /// The image that `docker/node-image` builds.
 const LOCAL: &str = "quorlock-node:local";
 

@@ -85,7 +85,7 @@ fn auto_falls_back_if_the_installed_server_does_not_start() {
 fn a_slow_pull_is_announced_and_its_image_is_used() {
     let cases = format!("'image inspect'*) exit 1 ;;\npull*) sleep 3 ;;\n{FAIL_RUN}");
     let said = Machine::with("docker", &cases).falls_back(&[]);
-    assert!(said.contains("pulling docker.io/library/redis:8"), "{said}");
+    assert!(said.contains("pulling redis:8"), "{said}");
     assert!(said.contains("cannot start a container"), "{said}");
 }
 
