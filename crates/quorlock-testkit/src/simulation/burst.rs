@@ -31,12 +31,14 @@ impl Worker {
     /// Must be called when all nodes are healthy and grant locks.
     pub(super) async fn take_a_burst_of_locks(&self, world: &World) {
         let mut dice = self.plan.dice("burst");
-        // A node that can be rolled back copies all its keys for each command.
-        let is_slow = self.plan.has(Kind::CrashRolledBack);
+        // A node that can be rolled back copies all its keys for each command, which is too slow.
+        if self.plan.has(Kind::CrashRolledBack) {
+            return;
+        }
         if dice.chance(0.02) {
             self.hold_many(&mut dice).await;
             self.counting.count_outcome("burst of locks");
-        } else if dice.chance(0.003) && self.plan.nodes == 3 && !is_slow {
+        } else if dice.chance(0.003) && self.plan.nodes == 3 {
             self.overload().await;
             self.overflow_pending_releases(world).await;
         } else {

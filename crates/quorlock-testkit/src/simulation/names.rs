@@ -1,6 +1,4 @@
 //! The resource names and client labels of a simulation, which vary in length.
-//!
-//! They depend only on the seed, so they stay the same while a failing plan is made smaller.
 
 use super::plan::Plan;
 
@@ -30,11 +28,11 @@ impl Plan {
     /// The label of a client, which may be empty.
     pub(super) fn label(&self, client: usize) -> String {
         let mut dice = self.dice("labels");
-        let length = match dice.below(4) {
+        let length = match dice.below(if self.is_crowded() { 10 } else { 3 }) {
             0 => 0,
             1 => self.dice(&format!("c{client} label")).below(LONGEST_LABEL + 1),
-            // Like host names: `web-9` is followed by `web-10`.
-            _ => 1 + dice.below(LONGEST_LABEL - 1) + usize::from(client > dice.below(3)),
+            // Like host names, where `web-9` is followed by `web-10`.
+            _ => 1 + dice.below(LONGEST_LABEL - 1) + usize::from(client * self.workers >= 9),
         };
         padded("", length)
     }

@@ -131,6 +131,8 @@ impl Plan {
     pub(super) fn node_starts(&self) -> Vec<NodeStart> {
         let mut dice = self.dice("beginning");
         let (is_unused, is_mixed) = (dice.chance(0.5), dice.chance(0.25));
+        // After a quarantine, a crowd would arrive all together instead of growing.
+        let is_unused = is_unused && !self.is_crowded();
         let mut age = || {
             let ages = self.max_ttl() + Duration::from_secs(3);
             ages.mul_f64(if is_mixed { dice.within(0.0, 2.0) } else { dice.within(1.0, 9.0) })
@@ -149,7 +151,7 @@ impl Plan {
 /// In some simulations four clients mostly read one resource. Returns how many tasks each has.
 fn crowd(seed: u64) -> Option<usize> {
     let mut dice = Dice::new(seed, "crowd");
-    dice.chance(0.04).then(|| (3 + dice.below(10)).min(MOST_READERS / 4))
+    dice.chance(0.025).then(|| (3 + dice.below(16)).min(MOST_READERS / 4))
 }
 
 /// The library sends releases of the same moment together.

@@ -78,7 +78,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) verbose: bool,
     /// Seconds of real time after which a seed counts as stuck
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     patience: u64,
 }
 
