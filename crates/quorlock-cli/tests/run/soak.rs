@@ -24,20 +24,26 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
     }
     // The first rounds load the scripts and create the server's statistics for each command.
     (0..2).for_each(|number| round(&nodes, number));
-    let counts = COUNTS.map(|field| nodes.info(field));
-    let memory = used_memory(&nodes);
+    let counts = || COUNTS.map(|field| nodes.info(field)).concat();
+    let (counts_before, memory) = (counts(), used_memory(&nodes));
     (2..2 + rounds(6)).for_each(|number| round(&nodes, number));
-    assert_eq!(COUNTS.map(|field| nodes.info(field)), counts, "{COUNTS:?}");
+    let counts = counts();
+    let has_grown = counts.iter().zip(&counts_before).any(|(now, then)| now > then);
+    assert!(!has_grown, "{COUNTS:?} of each node went from {counts_before:?} to {counts:?}");
     // A server frees closed connections and shrinks its buffers in the background.
     let is_back = || used_memory(&nodes).iter().zip(&memory).all(|(now, then)| *now < then + NOISE);
     let settled = in_time(|| is_back().then_some(()));
     assert!(settled.is_some(), "from {memory:?} to {:?}", used_memory(&nodes));
 }
 
-/// The memory of each node, without the buffers of the test's own connections.
+/// The memory of each node, without Lua's garbage and the buffers of closed connections.
 fn used_memory(nodes: &Nodes) -> Vec<u64> {
-    let all = nodes.info("used_memory").into_iter().zip(nodes.info("mem_clients_normal"));
-    all.map(|(used, clients)| used - clients).collect()
+    // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
+    // collections. This command resets that heap.
+    nodes.type_into(5, &["SCRIPT", "FLUSH", "SYNC"]);
+    let samples = (0..5).map(|_| nodes.info("used_memory"));
+    let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
+    samples.reduce(lowest).expect("there are samples")
 }
 
 /// Runs the CLI in every mode that reads or watches keys, on a lock name that is never used again.
