@@ -22,7 +22,7 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
     if nodes.are_embedded() {
         return eprintln!("skipped: embedded nodes do not report their memory");
     }
-    // The first rounds load the scripts and create the server's statistics for each command.
+    // The first rounds load the scripts and size the server's tables.
     (0..2).for_each(|number| round(&nodes, number));
     let counts = || COUNTS.map(|field| nodes.info(field)).concat();
     let (counts_before, memory) = (counts(), used_memory(&nodes));
@@ -36,11 +36,13 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
     assert!(settled.is_some(), "from {memory:?} to {:?}", used_memory(&nodes));
 }
 
-/// The memory of each node, without Lua's garbage and the buffers of closed connections.
+/// The memory of each node, without Lua's garbage, statistics and closed connections.
 fn used_memory(nodes: &Nodes) -> Vec<u64> {
     // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
     // collections. This command resets that heap.
     nodes.type_into(5, &["SCRIPT", "FLUSH", "SYNC"]);
+    // This frees the latency histograms, which take 24 kB for each command that was ever used.
+    nodes.type_into(5, &["CONFIG", "RESETSTAT"]);
     let samples = (0..5).map(|_| nodes.info("used_memory"));
     let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
     samples.reduce(lowest).expect("there are samples")
