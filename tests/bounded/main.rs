@@ -77,7 +77,10 @@ fn g7_a_held_lock_costs_no_task_and_at_most_one_kilobyte_and_gives_them_back() {
 #[test]
 fn g7_a_waiter_costs_the_task_that_waits_and_less_than_four_kilobytes() {
     let figures = Figures::measure("waiters", &["--waiters", "1000", "--hold", "0"]);
-    figures.is_at_most("bytes_per_waiter", 4096.0);
+    // The connections keep the buffers of the first burst, whose size depends on timing. They are
+    // bounded separately below.
+    let own = figures.of("bytes_per_waiter") - figures.of("bytes_left") / 1000.0;
+    assert!(own <= 3750.0, "a waiter costs {own} bytes");
     assert_eq!(figures.of("tasks_per_waiter"), 1.0);
     figures.is_at_most("bytes_left", BUFFERS);
     assert_eq!(figures.of("tasks_left"), 0.0);
