@@ -115,8 +115,10 @@ fn hundreds_of_processes_that_ignore_sigterm_have_ended_in_time() {
     // An extend may have been under way.
     std::thread::sleep(Duration::from_millis(500));
     let end = seconds(&valid_until);
-    assert_eq!(run.wait().code(), Some(124));
+    // The output ends when the last process has exited. quorlock then still waits for its release.
+    assert_eq!(run.line(), "");
     assert!(seconds("/proc/uptime") < end);
+    assert_eq!(run.wait().code(), Some(124));
 }
 
 fn seconds(file: &str) -> f64 {
