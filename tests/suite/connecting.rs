@@ -61,6 +61,27 @@ async fn nodes_that_cannot_be_reached_are_named_and_found_when_they_are_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g7_waiting_for_the_first_connections_does_not_include_a_reconnect() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.ttl(Duration::from_secs(1)).build().unwrap();
+    nodes[0].pause();
+    redlock.lock("a").await.unwrap().release().await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    // Node 0 is still on its first connection attempt, and node 1 hangs while reconnecting.
+    nodes[1].bounce().unwrap();
+    nodes[1].pause();
+    sleep(Duration::from_millis(1)).await;
+    let start = tokio::time::Instant::now();
+    let end_first_attempt = async {
+        sleep(Duration::from_millis(100)).await;
+        nodes[0].crash();
+    };
+    let (result, ()) = tokio::join!(biased; redlock.try_lock("a").into_future(), end_first_attempt);
+    assert!(matches!(result, Err(Error::NoQuorum { .. })), "{result:?}");
+    assert!(start.elapsed() < Duration::from_millis(200), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn nodes_that_were_never_reached_get_no_release() {
     let (nodes, net, builder) = pipes(5);
     let (hung, dead) = (nodes[0].name(), &nodes[1]);

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
@@ -115,7 +116,14 @@ impl Nodes {
     pub(crate) async fn connect(&self, needed: usize) {
         if !self.are_settled() {
             let end = saturating_add(self.clock.now(), FIRST_CONNECTIONS);
-            self.connected(self.all(), needed, end).await;
+            let unsettled = self.list.iter().filter(|node| !node.is_settled());
+            let first_attempts = join_all(unsettled.map(|node| node.connected()));
+            tokio::select! {
+                biased;
+                _ = self.connected(self.all(), needed, end) => {}
+                // A node that is reconnecting counts toward `needed`, but is not waited for.
+                _ = first_attempts => {}
+            }
         }
     }
 
