@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorlock::{Error, Guard, LostReason, Redlock, ReleaseReport, Standing};
+use quorlock::{Error, Guard, LostReason, NodeStatus, Redlock, ReleaseReport};
 use quorlock_testkit::{
     HostClock,
     history::{Event, Recorder},
@@ -84,7 +84,7 @@ impl<L: Log> Client<L> {
     }
 
     /// What each node is to this client.
-    pub(crate) fn nodes(&self) -> Vec<(String, Standing)> {
+    pub(crate) fn nodes(&self) -> Vec<(String, NodeStatus)> {
         self.redlock.nodes()
     }
 

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorlock::{Redlock, Standing};
+use quorlock::{NodeStatus, Redlock};
 use quorlock_testkit::{
     HostClock,
     checker::{Hold, Residue, Window, holds, longest_unavailability},
@@ -226,7 +226,8 @@ async fn until_voting(redlock: &Redlock, count: usize) -> Result<()> {
     let until = Instant::now() + VOTE_WITHIN;
     loop {
         let standings = redlock.nodes();
-        let voting = standings.iter().filter(|(_, standing)| matches!(standing, Standing::Voting));
+        let voting =
+            standings.iter().filter(|(_, standing)| matches!(standing, NodeStatus::Voting));
         if voting.count() >= count {
             return Ok(());
         }

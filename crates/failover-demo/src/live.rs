@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use quorlock::{Redlock, Standing};
+use quorlock::{NodeStatus, Redlock};
 use quorlock_testkit::HostClock;
 use ratatui::{
     DefaultTerminal, Terminal,
@@ -194,7 +194,7 @@ impl Shared {
             name,
             condition,
             votes_in: match standing {
-                Standing::Quarantined { ends_in, .. } => Some(ends_in),
+                NodeStatus::Quarantined { ends_in, .. } => Some(ends_in),
                 _ => None,
             },
             key_of: key(index),

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use quorlock::{Redlock, seam::MARKERS};
+use quorlock::{Redlock, seam::MEMBERSHIP_KEY_PREFIX};
 use quorlock_testkit::{Backend, Cluster, HostClock, proxy::Proxy};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -300,7 +300,7 @@ impl Nodes {
     /// A node does not answer.
     pub(crate) async fn forget(&self, prefix: &str) -> Result<()> {
         if let Kind::Attached(_, nodes) = &self.kind {
-            let marker = format!("{MARKERS}{prefix}");
+            let marker = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
             for node in nodes {
                 // A connection that is just being closed would still write it anew.
                 while node.delete(&marker).await? {

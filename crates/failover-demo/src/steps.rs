@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorlock::Standing;
+use quorlock::NodeStatus;
 use quorlock_testkit::proxy::Proxy;
 use tokio::time::{sleep, timeout};
 
@@ -347,7 +347,7 @@ impl Rival {
             let nodes = client.nodes();
             self.abstained.resize(nodes.len(), 0);
             for (times, (_, standing)) in self.abstained.iter_mut().zip(&nodes) {
-                *times += usize::from(matches!(standing, Standing::Quarantined { .. }));
+                *times += usize::from(matches!(standing, NodeStatus::Quarantined { .. }));
             }
             sleep(PAUSE).await;
         }

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use quorlock::{Error, NodeError, Standing};
+use quorlock::{Error, NodeError, NodeStatus};
 
 use crate::print::say;
 
@@ -121,7 +121,7 @@ impl From<io::Error> for Failure {
 
 /// What has gone wrong on a node, without the name of the node.
 pub(crate) fn without_node(error: &NodeError) -> String {
-    Standing::Refused(error.clone()).to_string()
+    NodeStatus::Refused(error.clone()).to_string()
 }
 
 /// The text of an error, with the options of this program in the place of the library's calls.

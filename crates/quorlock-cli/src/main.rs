@@ -2,8 +2,8 @@
 
 #![cfg_attr(not(unix), allow(dead_code, reason = "`run` has its options, and refuses"))]
 
+mod admin;
 mod config;
-mod confirmed;
 mod doctor;
 mod failure;
 mod help;
@@ -48,7 +48,7 @@ enum Command {
     Hold(lease::HoldArgs),
     Extend(lease::ExtendArgs),
     Release(lease::ReleaseArgs),
-    Bootstrap(confirmed::BootstrapArgs),
+    Bootstrap(admin::BootstrapArgs),
     Doctor(doctor::DoctorArgs),
     Completions(help::CompletionsArgs),
     /// Print the manual page: quorlock man | man -l -
@@ -56,7 +56,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    if let Some(code) = run::as_part() {
+    if let Some(code) = run::run_internal_role() {
         return code;
     }
     let Cli { cluster, log_format, command } = match Cli::try_parse() {
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
         Command::Hold(args) => end(lease::hold(&cluster, args)),
         Command::Extend(args) => end(lease::extend(&cluster, args)),
         Command::Release(args) => end(lease::release(&cluster, args)),
-        Command::Bootstrap(args) => end(confirmed::bootstrap(&cluster, &args)),
+        Command::Bootstrap(args) => end(admin::bootstrap(&cluster, &args)),
         Command::Doctor(args) => doctor::doctor(&cluster, &args),
         Command::Completions(args) => end(help::completions(Cli::command(), &args)),
         Command::Man => end(help::man(Cli::command())),

@@ -5,7 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use clap::Args;
-use quorlock::{Redlock, Standing};
+use quorlock::{NodeStatus, Redlock};
 use serde::{Deserialize, Serialize};
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
@@ -117,7 +117,7 @@ pub(crate) async fn told<T>(
 async fn reason(redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
         let mut nodes = redlock.nodes();
-        nodes.retain(|(_, standing)| !matches!(standing, Standing::Voting));
+        nodes.retain(|(_, standing)| !matches!(standing, NodeStatus::Voting));
         let missing: Vec<_> = nodes.iter().map(|(node, why)| format!("{node}: {why}")).collect();
         return Some(format!("too few nodes grant locks. Failures: {}", missing.join("; ")));
     }

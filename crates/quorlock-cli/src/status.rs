@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
-use quorlock::{Error, Holder, Holders, NodeErrorKind, Redlock, Standing, Success};
+use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Success};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
@@ -75,7 +75,7 @@ pub(crate) async fn show_nodes(
     let mut granting = 0;
     for ((node, standing), refusal) in standings.iter().zip(join_all(refusals).await) {
         let why = match standing {
-            Standing::Voting => {
+            NodeStatus::Voting => {
                 refusal.unwrap_or_else(|_| Some(NodeErrorKind::NoAnswer.to_string()))
             }
             other => Some(other.to_string()),
@@ -92,7 +92,7 @@ pub(crate) async fn show_nodes(
         return Ok(());
     }
     let mut why = "too few nodes grant new locks".to_owned();
-    if redlock.is_new().await {
+    if redlock.can_bootstrap().await {
         why +=
             ". Wait, or run `quorlock bootstrap`, but only for nodes that have never held a lock";
     }

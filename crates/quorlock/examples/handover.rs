@@ -51,7 +51,7 @@ async fn finish(lease: &str) -> Result<(), Box<dyn Error>> {
     let another_request = redlock.try_lock("migration").await?;
     assert!(another_request.is_none(), "the lock is held during the transfer");
     // Fails if the TTL has ended: then another client may hold the lock.
-    let guard = redlock.take_up(&lease).await?;
+    let guard = redlock.resume_lease(&lease).await?;
     guard.run(async { println!("process {}: second half", std::process::id()) }).await?;
     guard.release().await?;
     let free = redlock.try_lock("migration").run(async { "released: the lock is free" }).await?;

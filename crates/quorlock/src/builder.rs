@@ -16,9 +16,9 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::observe::{EventSink, Observer};
 use crate::quorum::Nodes;
+use crate::quorum::lock_value::Label;
 use crate::quorum::membership::{Durability, Eviction};
 use crate::quorum::node::Node;
-use crate::quorum::token::Label;
 #[cfg(feature = "tls")]
 use crate::redis_node::Certificates;
 use crate::redis_node::{

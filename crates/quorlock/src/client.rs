@@ -14,22 +14,22 @@ use uuid::Uuid;
 
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::guard::Guard;
-use crate::hold::keeper::{AutoExtend, Keeper};
+use crate::hold::renewer::{AutoExtend, Renewer};
 use crate::hold::{HeldLease, no_quorum};
 use crate::holders::Holders;
+use crate::node_status::NodeStatus;
 use crate::quorum::Nodes;
+use crate::quorum::completion::Success;
+use crate::quorum::lock_value::Label;
 use crate::quorum::node::{Acted, Mode, OnDataLoss};
-use crate::quorum::successes::Success;
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Label;
+use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name, Resources};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
-use crate::standing::Standing;
 use crate::wait::handle_queue::Queues;
-use crate::wait::marks::Marks;
 use crate::wait::timing::AverageRoundTrip;
+use crate::wait::waiter_keys::WaiterKeys;
 
 /// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in
 /// use, and looks again after this.
@@ -47,9 +47,9 @@ pub(crate) struct Client {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) entropy: Arc<Entropy>,
-    pub(crate) keeper: Keeper,
+    pub(crate) renewer: Renewer,
     pub(crate) queues: Queues,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) waiter_keys: Arc<WaiterKeys>,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: Closing,
@@ -63,9 +63,9 @@ impl Client {
         id: Uuid,
         label: Option<Label>,
     ) -> Self {
-        let keeper = Keeper::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
-        nodes.on_gap = Some(keeper.on_gap());
-        let extend_all: OnDataLoss = Arc::new(keeper.on_data_loss());
+        let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
+        nodes.on_gap = Some(renewer.on_gap());
+        let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
         nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
         Self {
             id,
@@ -73,9 +73,9 @@ impl Client {
             nodes: Arc::new(nodes),
             settings: Arc::new(settings),
             entropy,
-            keeper,
+            renewer,
             queues: Queues::default(),
-            marks: Arc::default(),
+            waiter_keys: Arc::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: Closing::default(),
@@ -101,38 +101,38 @@ impl Client {
 
     /// Who holds locks, as the nodes report it within the time limit of a lock.
     pub(crate) async fn holders(&self, resources: Resources) -> Result<Holders, Error> {
-        let terms = self.settings.terms(resources, None)?;
+        let spec = self.settings.spec(resources, None)?;
         self.check_open()?;
         self.nodes.connect(self.nodes.len()).await;
-        self.holders_by(&terms, saturating_add(self.nodes.clock.now(), terms.time_limit)).await
+        self.holders_by(&spec, saturating_add(self.nodes.clock.now(), spec.time_limit)).await
     }
 
     /// Who holds the lock with these terms, as the nodes report it by `end`.
-    pub(crate) async fn holders_by(&self, terms: &Terms, end: Instant) -> Result<Holders, Error> {
+    pub(crate) async fn holders_by(&self, spec: &LockSpec, end: Instant) -> Result<Holders, Error> {
         let nodes = &self.nodes;
-        let reports = nodes.holders(terms.keys.as_slice(), end).await;
-        let mut reports = reports.map_err(|failures| no_quorum(nodes, terms, failures))?;
+        let reports = nodes.holders(spec.keys.as_slice(), end).await;
+        let mut reports = reports.map_err(|failures| no_quorum(nodes, spec, failures))?;
         let id = self.id.to_string();
         for holder in &mut reports.holders {
             // The nodes know the keys, and callers the names.
             holder.resource.drain(..self.settings.prefix.len());
             holder.is_this_handle = holder.client.as_ref() == Some(&id);
         }
-        let resources = terms.keys.resources().clone();
+        let resources = spec.keys.resources().clone();
         Ok(Holders::count(resources, reports, nodes.quorum(), nodes.len()))
     }
 
     /// The success of a job for `label`, whose record has this key.
     pub(crate) async fn success(
         &self,
-        terms: &Terms,
+        spec: &LockSpec,
         key: &Keys,
         label: &str,
     ) -> Result<Option<Success>, Error> {
         self.check_open()?;
         self.nodes.connect(self.nodes.len()).await;
-        let found = self.nodes.success(key, terms.time_limit).await;
-        let found = found.map_err(|failures| no_quorum(&self.nodes, terms, failures))?;
+        let found = self.nodes.success(key, spec.time_limit).await;
+        let found = found.map_err(|failures| no_quorum(&self.nodes, spec, failures))?;
         Ok(found.map(|record| Success::read(label.to_owned(), &record)))
     }
 
@@ -151,10 +151,10 @@ impl Client {
     }
 
     /// Whether all nodes are in quarantine, and can be bootstrapped.
-    pub(crate) async fn is_new(&self) -> bool {
-        let mut standings = self.nodes.list.iter().map(|node| node.standing());
-        let may_be_new = standings.all(|standing| matches!(standing, Standing::Quarantined { .. }));
-        if self.keeper.keeps_any() || !may_be_new {
+    pub(crate) async fn can_bootstrap(&self) -> bool {
+        let mut statuses = self.nodes.list.iter().map(|node| node.status());
+        let may_be_new = statuses.all(|status| matches!(status, NodeStatus::Quarantined { .. }));
+        if self.renewer.keeps_any() || !may_be_new {
             return false;
         }
         let (seen, failures) = self.bootstrap_each(Mode::DryRun).await;
@@ -167,7 +167,7 @@ impl Client {
         if done_before >= self.nodes.quorum() {
             return Ok(());
         }
-        if self.keeper.keeps_any() {
+        if self.renewer.keeps_any() {
             let in_use = || Failure::with_source(NodeErrorKind::InUse, "this handle holds a lock");
             let nodes = self.nodes.list.iter();
             failures = nodes.map(|node| NodeError::new(node.name(), in_use())).collect();
@@ -203,7 +203,7 @@ impl Drop for Client {
             // A thread that only the parent has may have locked any mutex of these, and never
             // unlocks the copy of it.
             std::mem::forget(Arc::clone(&self.nodes));
-            self.keeper.forget();
+            self.renewer.forget();
         }
     }
 }

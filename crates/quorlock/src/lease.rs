@@ -4,14 +4,14 @@ use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use crate::quorum::fencing::FencingToken;
-use crate::quorum::token::Token;
+use crate::quorum::lock_value::LockValue;
 use crate::resources::Resources;
 
 /// A held lock as data, on its way from one process to another.
 ///
 /// Made by [`Guard::into_lease`](crate::Guard::into_lease), resumed by
-/// [`Redlock::take_up`](crate::Redlock::take_up), or released by
-/// [`Redlock::give_back`](crate::Redlock::give_back). With the feature `serde` it can be
+/// [`Redlock::resume_lease`](crate::Redlock::resume_lease), or released by
+/// [`Redlock::release_lease`](crate::Redlock::release_lease). With the feature `serde` it can be
 /// serialized.
 ///
 /// It contains the secret of the lock: who reads it can hold the lock or release it. Resume it
@@ -24,7 +24,7 @@ use crate::resources::Resources;
 #[must_use = "the lock is not extended any more: resume the lease with `take_up`, release it with `give_back`, or let it expire"]
 pub struct Lease {
     pub(crate) resources: Resources,
-    pub(crate) token: Token,
+    pub(crate) lock_value: LockValue,
     pub(crate) ttl: Duration,
     pub(crate) until: SystemTime,
     /// The longest TTL that any of its keys was set to: a release is sent again for as long as a
@@ -86,7 +86,7 @@ mod written {
 
     use super::Lease;
     use crate::quorum::fencing::FencingToken;
-    use crate::quorum::token::Token;
+    use crate::quorum::lock_value::LockValue;
     use crate::resources::Resources;
     use crate::runtime::clock::millis;
 
@@ -114,7 +114,7 @@ mod written {
         free_in_ms: Option<u64>,
         /// A version that does not know it extends the lock.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        without_keeper: bool,
+        without_auto_renew: bool,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         fencing: Option<u64>,
     }
@@ -125,14 +125,14 @@ mod written {
             let written = Written {
                 version,
                 resources,
-                token: self.token.text(),
+                token: self.lock_value.text(),
                 ttl_ms: millis(self.ttl),
                 lasts_ms: millis(self.lasts),
                 until_ms: since_1970(self.until),
                 hold_until_ms: self.hold_until.map(since_1970),
                 free_at_ms: self.free_at.map(since_1970),
                 free_in_ms: self.free_in.map(millis),
-                without_keeper: !self.is_kept,
+                without_auto_renew: !self.is_kept,
                 fencing: self.fencing.map(FencingToken::get),
             };
             written.serialize(serializer)
@@ -143,17 +143,17 @@ mod written {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
             let written = Written::deserialize(deserializer)?;
             let resources = read_names(written.version, written.resources)?;
-            let token = Token::parse(&written.token);
+            let token = LockValue::parse(&written.token);
             Ok(Self {
                 resources,
-                token: token.ok_or_else(|| de::Error::custom("a lease without a token"))?,
+                lock_value: token.ok_or_else(|| de::Error::custom("a lease without a token"))?,
                 ttl: Duration::from_millis(written.ttl_ms),
                 lasts: Duration::from_millis(written.lasts_ms),
                 until: time_of_day(written.until_ms)?,
                 hold_until: written.hold_until_ms.map(time_of_day).transpose()?,
                 free_at: written.free_at_ms.map(time_of_day).transpose()?,
                 free_in: written.free_in_ms.map(Duration::from_millis),
-                is_kept: !written.without_keeper,
+                is_kept: !written.without_auto_renew,
                 fencing: written.fencing.map(fencing).transpose()?,
             })
         }
@@ -204,15 +204,15 @@ mod tests {
         use std::time::{Duration, SystemTime};
 
         use crate::lease::Lease;
-        use crate::quorum::token::Token;
+        use crate::quorum::lock_value::LockValue;
         use crate::resources::Resources;
 
         fn lease() -> Lease {
-            let token = Token::new(Uuid::nil(), [7; 16]);
+            let lock_value = LockValue::new(Uuid::nil(), [7; 16]);
             let until = SystemTime::UNIX_EPOCH + Duration::from_millis(1_234);
             Lease {
                 resources: ["a", "b"].into(),
-                token,
+                lock_value,
                 ttl: Duration::from_secs(5),
                 lasts: Duration::from_secs(9),
                 until,
@@ -230,7 +230,7 @@ mod tests {
             let read: Lease = serde_json::from_str(&json).unwrap();
             assert_eq!(read.resources(), lease.resources());
             assert_eq!((read.ttl(), read.valid_until()), (lease.ttl(), lease.valid_until()));
-            assert_eq!(read.token.text(), lease.token.text());
+            assert_eq!(read.lock_value.text(), lease.lock_value.text());
             assert_eq!((read.hold_until, read.lasts), (lease.hold_until, lease.lasts));
             assert!(!format!("{read:?}").contains("0707"), "{read:?}");
         }

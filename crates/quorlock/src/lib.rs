@@ -31,7 +31,7 @@
 //! | find out who holds a lock | [`Redlock::holders`] |
 //! | log or count what happens | [`Observer`], [`Event`] |
 //! | move a lock to another process | [`Lease`] |
-//! | write a tool that looks after the nodes | [`tools`], [`Redlock::inquire`] |
+//! | write a tool that looks after the nodes | [`tools`], [`Redlock::raw_command`] |
 //! | end a program | [`Redlock::close`] |
 //! | test a program, or run one without servers | [`Redlock::in_memory`], [`InMemory`] |
 //!
@@ -70,7 +70,7 @@
 // 2. `request.rs`: awaiting it calls `RequestOptions::send`, which checks its settings.
 // 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes
 //    the next one.
-// 4. `acquire/attempt.rs`: `Client::attempt_alone` draws a token and starts a round.
+// 4. `acquire/attempt.rs`: `Client::attempt_direct` draws a token and starts a round.
 // 5. `acquire/round.rs`: `acquire` is the published algorithm. It makes one `NodeRequest`.
 // 6. `quorum/mod.rs`: `Nodes::ask` hands that to each node.
 // 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if there is none.
@@ -90,15 +90,17 @@
 
 mod acquire;
 #[cfg(feature = "blocking")]
-mod blocks;
+pub mod blocking;
 mod builder;
 mod client;
+mod deprecated;
 mod error;
 mod guard;
 mod hold;
 mod holders;
 mod in_memory;
 mod lease;
+mod node_status;
 mod observe;
 mod quorum;
 mod redis_node;
@@ -112,7 +114,6 @@ mod runtime;
 mod scripted;
 mod settings;
 mod shutdown;
-mod standing;
 mod wait;
 mod work;
 
@@ -124,45 +125,34 @@ pub use crate::guard::{Guard, Lost};
 pub use crate::holders::{Holder, Holders};
 pub use crate::in_memory::InMemory;
 pub use crate::lease::Lease;
+pub use crate::node_status::NodeStatus;
 #[cfg(feature = "metrics")]
 pub use crate::observe::metrics::MetricsObserver;
 #[cfg(feature = "tracing")]
 pub use crate::observe::tracing::TracingObserver;
 pub use crate::observe::{Event, Observer};
+pub use crate::quorum::completion::Success;
 pub use crate::quorum::fencing::FencingToken;
-pub use crate::quorum::successes::Success;
 pub use crate::redlock::Redlock;
 pub use crate::release_report::{NodeRelease, ReleaseReport};
 pub use crate::request::{LockRequest, ReadRequest, Request, TryLockRequest, TryReadRequest};
 pub use crate::resources::Resources;
 pub use crate::retry::Retry;
-pub use crate::standing::Standing;
+// A re-export, because a type alias would break `use Standing::Voting`.
+#[doc(hidden)]
+pub use crate::node_status::NodeStatus as Standing;
 pub use crate::work::Term;
-
-/// Locks for code that is not async: the same calls, which block the thread.
-///
-/// ```no_run
-/// # fn main() -> Result<(), quorlock::Error> {
-/// let redlock = quorlock::Redlock::builder(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).build_blocking()?;
-/// redlock.lock("invoice:42").run(|_guard| println!("charged"))?;
-/// # Ok(()) }
-/// ```
-#[cfg(feature = "blocking")]
-pub mod blocking {
-    pub use crate::blocks::{
-        Blocking, BlockingGuard as Guard, BlockingLockRequest as LockRequest,
-        BlockingReadGuard as ReadGuard, BlockingReadRequest as ReadRequest,
-        BlockingRedlock as Redlock, BlockingTryLockRequest as TryLockRequest,
-        BlockingTryReadRequest as TryReadRequest,
-    };
-}
 
 /// For operators' tools: what the URLs of the nodes say, and which keys quorlock keeps on them.
 ///
-/// [`Redlock::inquire`] asks a server what the tool wants to know.
+/// [`Redlock::raw_command`] asks a server what the tool wants to know.
 pub mod tools {
     pub use crate::redis_node::{Address, parse_addresses};
-    pub use crate::resources::{MARKERS, key_patterns};
+    pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, key_patterns};
+
+    #[doc(hidden)]
+    #[deprecated(note = "renamed to `MEMBERSHIP_KEY_PREFIX`")]
+    pub const MARKERS: &str = MEMBERSHIP_KEY_PREFIX;
 }
 
 /// The examples of the manual, compiled.
@@ -209,7 +199,7 @@ pub mod seam {
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
     pub use crate::redis_node::protocol::scripts as text;
     pub use crate::redis_node::{Abort, Connector, Server, Wire, connections};
-    pub use crate::resources::{MARKERS, Name};
+    pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
     pub use crate::runtime::clock::{Clock, Spawner};
     pub use crate::settings::DEFAULT_MAX_TTL;
 

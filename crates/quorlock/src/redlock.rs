@@ -9,12 +9,12 @@ use crate::guard::Guard;
 use crate::guard::kinds::{Fenceable, Fenced};
 use crate::holders::Holders;
 use crate::lease::Lease;
+use crate::node_status::NodeStatus;
 use crate::release_report::ReleaseReport;
 use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
 };
 use crate::resources::Resources;
-use crate::standing::Standing;
 
 /// A distributed lock client: acquires locks on a majority of independent Redis or Valkey nodes.
 ///
@@ -149,12 +149,12 @@ impl Redlock {
     /// ```no_run
     /// # async fn example(here: quorlock::Redlock, there: quorlock::Redlock) -> Result<(), quorlock::Error> {
     /// let lease = here.lock("invoice:42").await?.into_lease()?;
-    /// let guard = there.take_up(&lease).await?;
+    /// let guard = there.resume_lease(&lease).await?;
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn take_up(&self, lease: &Lease) -> Result<Guard, Error> {
-        self.client.take_up(lease).await
+    pub async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
+        self.client.resume_lease(lease).await
     }
 
     /// Releases a lock that another process has transferred with
@@ -172,7 +172,7 @@ impl Redlock {
     ///
     /// Once the nodes are connected, the release goes on in the background if the future is
     /// dropped.
-    pub async fn give_back(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
+    pub async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         self.client.release_lease(lease).await
     }
 
@@ -227,7 +227,9 @@ impl Redlock {
     /// let is_ready = redlock.has_quorum();
     /// # let _ = is_ready; Ok(()) }
     /// ```
-    pub fn connect(&self) -> impl Future<Output = Result<Vec<(String, Standing)>, Error>> + use<> {
+    pub fn connect(
+        &self,
+    ) -> impl Future<Output = Result<Vec<(String, NodeStatus)>, Error>> + use<> {
         let this = self.clone();
         async move {
             this.client.connect_all().await?;
@@ -238,10 +240,10 @@ impl Redlock {
     /// The name and status of each node as this handle knows them, in the order of the URLs. Sends
     /// nothing.
     ///
-    /// Before the nodes are [connected](Self::connect) all of them are [`Standing::Connecting`].
-    pub fn nodes(&self) -> Vec<(String, Standing)> {
+    /// Before the nodes are [connected](Self::connect) all of them are [`NodeStatus::Connecting`].
+    pub fn nodes(&self) -> Vec<(String, NodeStatus)> {
         let nodes = self.client.nodes.list.iter();
-        nodes.map(|node| (node.name().to_string(), node.standing())).collect()
+        nodes.map(|node| (node.name().to_string(), node.status())).collect()
     }
 
     /// Whether a quorum of nodes grants new locks, as far as this handle knows. Sends nothing, so a
@@ -254,7 +256,7 @@ impl Redlock {
             return false;
         }
         let nodes = &self.client.nodes;
-        let voting = nodes.list.iter().filter(|node| matches!(node.standing(), Standing::Voting));
+        let voting = nodes.list.iter().filter(|node| matches!(node.status(), NodeStatus::Voting));
         voting.count() >= nodes.quorum()
     }
 
@@ -343,9 +345,9 @@ impl Redlock {
     /// # Cancel safety
     ///
     /// The future can be dropped at any point.
-    pub fn is_new(&self) -> impl Future<Output = bool> + use<> {
+    pub fn can_bootstrap(&self) -> impl Future<Output = bool> + use<> {
         let client = Arc::clone(&self.client);
-        async move { client.is_new().await }
+        async move { client.can_bootstrap().await }
     }
 
     /// How long a request with the TTL of this handle waits for the replies of the nodes:
@@ -381,17 +383,21 @@ impl Redlock {
     /// ```no_run
     /// # async fn example(redlock: quorlock::Redlock) -> Result<(), Box<dyn std::error::Error>> {
     /// for (node, _) in redlock.connect().await? {
-    ///     println!("{node}: {} keys", redlock.inquire(&node, &["DBSIZE"]).await?.concat());
+    ///     println!("{node}: {} keys", redlock.raw_command(&node, &["DBSIZE"]).await?.concat());
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn inquire(&self, node: &str, command: &[&str]) -> Result<Vec<String>, NodeError> {
+    pub async fn raw_command(
+        &self,
+        node: &str,
+        command: &[&str],
+    ) -> Result<Vec<String>, NodeError> {
         let found = self.client.nodes.list.iter().find(|found| **found.name() == *node);
         let down = |why: String| Err(Failure::with_source(NodeErrorKind::Down, why));
         let reply = match (self.client.check_open(), found) {
             (Err(error), _) => down(error.to_string()),
             (Ok(()), None) => down("this handle has no node of that name".to_owned()),
-            (Ok(()), Some(node)) => node.inquire(command).await,
+            (Ok(()), Some(node)) => node.raw_command(command).await,
         };
         reply.map_err(|failure| NodeError::new(&node.into(), failure))
     }
@@ -526,14 +532,14 @@ impl Fenced<Redlock> {
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::take_up`].
+    /// The errors of [`Redlock::resume_lease`].
     ///
     /// # Cancel safety
     ///
     /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for
     /// one TTL longer.
-    pub async fn take_up(&self, lease: &Fenced<Lease>) -> Result<Fenced<Guard>, Error> {
-        let plain = self.plain.take_up(&lease.plain).await?;
+    pub async fn resume_lease(&self, lease: &Fenced<Lease>) -> Result<Fenced<Guard>, Error> {
+        let plain = self.plain.resume_lease(&lease.plain).await?;
         Ok(Fenced { plain, token: lease.token })
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! | macro | methods | for requests that |
 //! |---|---|---|
-//! | `common_setters!` | `ttl`, `max_hold`, `without_keeper` | are of any kind |
+//! | `common_setters!` | `ttl`, `max_hold`, `without_auto_renew` | are of any kind |
 //! | `hold_at_least_setter!` | `hold_at_least` | exclude all other clients |
 //! | `wait_for_setter!` | `wait_for` | wait |
 
@@ -26,7 +26,7 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::{Fenceable, Fenced, ReadGuard};
-use crate::hold::keeper::AutoExtend;
+use crate::hold::renewer::AutoExtend;
 use crate::quorum::fencing::{Fencing, FencingToken};
 use crate::quorum::message::Access;
 use crate::resources::{Keys, Resources};
@@ -108,9 +108,16 @@ macro_rules! common_setters {
         /// Does not extend the lock in the background: it is lost after one TTL unless
         /// [`Guard::extend`](crate::Guard::extend) is called.
         #[must_use = "a request does nothing until it is sent"]
-        pub fn without_keeper(mut self) -> Self {
+        pub fn without_auto_renew(mut self) -> Self {
             self.options().auto_extend = AutoExtend::OneTtl;
             self
+        }
+
+        #[doc(hidden)]
+        #[deprecated(note = "renamed to `without_auto_renew`")]
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn without_keeper(self) -> Self {
+            self.without_auto_renew()
         }
     };
 }
@@ -507,14 +514,14 @@ impl RequestOptions {
 
     pub(crate) fn check(self) -> Result<(Arc<Client>, LockParams), InvalidInput> {
         check_max_hold(self.max_hold)?;
-        let mut terms = self.client.settings.terms(self.resources, self.ttl)?;
-        terms.access = self.access;
-        terms.fencing = self.fencing;
-        terms.hold_at_least = check_hold_at_least(self.hold_at_least, &self.client.settings)?;
+        let mut spec = self.client.settings.spec(self.resources, self.ttl)?;
+        spec.access = self.access;
+        spec.fencing = self.fencing;
+        spec.hold_at_least = check_hold_at_least(self.hold_at_least, &self.client.settings)?;
         let Self { client, choice, wait_for, max_hold, auto_extend, .. } = self;
         let keys = |lock| Keys::parse(lock, &client.settings.prefix);
         let choice = choice.map(|locks| locks.into_iter().map(keys).collect()).transpose()?;
-        Ok((client, LockParams { terms, choice, wait_for, max_hold, auto_extend }))
+        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_extend }))
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) const QUEUES: &str = "quorlock:queue:";
 pub(crate) const RECORDS: &str = "quorlock:done:";
 /// The text with which the key of each membership record begins. The
 /// [prefix](crate::Builder::prefix) of its clients follows. A stored format, so it stays as it is.
-pub const MARKERS: &str = "quorlock:marker:";
+pub const MEMBERSHIP_KEY_PREFIX: &str = "quorlock:marker:";
 
 /// The names that one lock covers: one or several, sorted and unique.
 ///
@@ -136,7 +136,7 @@ impl<T: AsRef<str>> From<&[T]> for Resources {
 pub(crate) struct Keys {
     resources: Resources,
     keys: Arc<[Name]>,
-    marks: u64,
+    waiter_keys: u64,
 }
 
 impl Keys {
@@ -160,13 +160,13 @@ impl Keys {
         for (name, key) in resources.0.iter().zip(keys.iter()) {
             check(name, key)?;
         }
-        let marks = keys.iter().fold(0, |marks, key| marks | mark(key));
-        Ok(Self { resources, keys, marks })
+        let waiter_keys = keys.iter().fold(0, |waiter_keys, key| waiter_keys | mark(key));
+        Ok(Self { resources, keys, waiter_keys })
     }
 
     /// A key that is kept for the same resources.
     pub(crate) fn beside(&self, key: Name) -> Self {
-        Self { resources: self.resources.clone(), marks: mark(&key), keys: Arc::new([key]) }
+        Self { resources: self.resources.clone(), waiter_keys: mark(&key), keys: Arc::new([key]) }
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -195,13 +195,14 @@ impl Keys {
     }
 
     /// A bit for each key: two sets that share no bit share no key.
-    pub(crate) fn marks(&self) -> u64 {
-        self.marks
+    pub(crate) fn waiter_keys(&self) -> u64 {
+        self.waiter_keys
     }
 
     /// Whether they share a key.
     pub(crate) fn meet(&self, others: &Self) -> bool {
-        self.marks & others.marks != 0 && self.keys.iter().any(|key| others.keys.contains(key))
+        self.waiter_keys & others.waiter_keys != 0
+            && self.keys.iter().any(|key| others.keys.contains(key))
     }
 }
 
@@ -361,7 +362,7 @@ pub fn key_patterns(prefix: &str) -> Vec<String> {
     }
     let beside = [COUNTERS, BARS, QUEUES, RECORDS].map(|keys| format!("~{keys}{prefix}*"));
     let all = [format!("~{prefix}*")].into_iter().chain(beside);
-    all.chain([format!("~{MARKERS}{prefix}")]).collect()
+    all.chain([format!("~{MEMBERSHIP_KEY_PREFIX}{prefix}")]).collect()
 }
 
 #[cfg(test)]

@@ -13,10 +13,10 @@ use crate::hold::Acquired;
 use crate::observe::EventSink;
 use crate::quorum::Nodes;
 use crate::quorum::fencing::Fencing;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb};
 use crate::quorum::node::{Node, ReplyTo};
-use crate::quorum::terms::{Terms, Validity};
-use crate::quorum::token::Token;
+use crate::quorum::spec::{LockSpec, Validity};
 use crate::resources::Keys;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
 use crate::runtime::event_loop::WriteCoalescer;
@@ -148,12 +148,12 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
 }
 
 /// A lock on `a` for a second: valid for 988 ms, with a time limit of 50 ms.
-pub(crate) fn terms() -> Terms {
+pub(crate) fn spec() -> LockSpec {
     let validity = Validity::new(Duration::from_secs(1), 0.01).unwrap();
     let keys = Keys::parse("a".into(), "").unwrap();
     let time_limit = validity.default_time_limit();
     let access = Access::Exclusive;
-    Terms {
+    LockSpec {
         keys,
         access,
         validity,
@@ -163,18 +163,18 @@ pub(crate) fn terms() -> Terms {
     }
 }
 
-/// One round to acquire, with the time limit of `terms`.
+/// One round to acquire, with the time limit of `spec`.
 pub(crate) async fn acquire(
     nodes: &Arc<Nodes>,
-    terms: &Terms,
-    token: Arc<Token>,
+    spec: &LockSpec,
+    lock_value: Arc<LockValue>,
     start: Instant,
 ) -> Result<Acquired, AcquireFailure> {
-    round::acquire(nodes, terms, terms.time_limit, token, start).await
+    round::acquire(nodes, spec, spec.time_limit, lock_value, start).await
 }
 
-pub(crate) fn token() -> Arc<Token> {
-    Arc::new(Token::new(uuid::Uuid::nil(), [7; 16]))
+pub(crate) fn lock_value() -> Arc<LockValue> {
+    Arc::new(LockValue::new(uuid::Uuid::nil(), [7; 16]))
 }
 
 /// A request for a lock on `a` for a second.
@@ -183,7 +183,7 @@ pub(crate) fn request(verb: Verb) -> NodeRequest {
         verb,
         access: Access::Exclusive,
         keys: Keys::parse("a".into(), "").unwrap(),
-        token: token(),
+        lock_value: lock_value(),
         ttl: Duration::from_secs(1),
         fence: None,
         time_limit: Duration::from_millis(50),

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::fencing::Fencing;
+use crate::quorum::lock_value::Label;
 use crate::quorum::membership::{Assertion, Durability, Eviction, Membership, marker_of};
 use crate::quorum::message::Access;
-use crate::quorum::terms::{DEFAULT_DRIFT_FACTOR, Terms, Validity, check_drift_factor};
-use crate::quorum::token::Label;
+use crate::quorum::spec::{DEFAULT_DRIFT_FACTOR, LockSpec, Validity, check_drift_factor};
 use crate::quorum::verdict::quorum;
 use crate::resources::{Keys, Resources};
 use crate::retry::Retry;
@@ -172,16 +172,16 @@ impl Settings {
     /// # Errors
     ///
     /// A TTL or a name that cannot be used.
-    pub(crate) fn terms(
+    pub(crate) fn spec(
         &self,
         resources: Resources,
         ttl: Option<Duration>,
-    ) -> Result<Terms, InvalidInput> {
+    ) -> Result<LockSpec, InvalidInput> {
         let validity = self.validity(ttl.unwrap_or(self.ttl))?;
         let keys = Keys::parse(resources, &self.prefix)?;
         let time_limit = self.time_limit_for(validity);
         let (access, hold_at_least, fencing) = (Access::Exclusive, Duration::ZERO, Fencing::Off);
-        Ok(Terms { keys, access, validity, hold_at_least, fencing, time_limit })
+        Ok(LockSpec { keys, access, validity, hold_at_least, fencing, time_limit })
     }
 }
 
@@ -217,15 +217,15 @@ mod tests {
     #[test]
     fn a_lock_has_its_own_ttl_or_that_of_the_handle() {
         let settings = Settings { time_limit: None, ..Settings::default() };
-        let terms = settings.terms("a".into(), None).unwrap();
-        assert_eq!(terms.validity.ttl(), DEFAULT_TTL);
-        assert_eq!(terms.time_limit, Duration::from_millis(500));
-        let terms = settings.terms("a".into(), Some(Duration::from_secs(1))).unwrap();
-        assert_eq!(terms.validity.ttl(), Duration::from_secs(1));
-        assert_eq!(terms.time_limit, Duration::from_millis(50));
+        let spec = settings.spec("a".into(), None).unwrap();
+        assert_eq!(spec.validity.ttl(), DEFAULT_TTL);
+        assert_eq!(spec.time_limit, Duration::from_millis(500));
+        let spec = settings.spec("a".into(), Some(Duration::from_secs(1))).unwrap();
+        assert_eq!(spec.validity.ttl(), Duration::from_secs(1));
+        assert_eq!(spec.time_limit, Duration::from_millis(50));
         let patient = Settings { time_limit: Some(DEFAULT_TTL), ..settings };
-        let terms = patient.terms("a".into(), Some(Duration::from_secs(3))).unwrap();
-        assert_eq!(terms.time_limit, Duration::from_secs(1), "a third of the TTL at most");
+        let spec = patient.spec("a".into(), Some(Duration::from_secs(3))).unwrap();
+        assert_eq!(spec.time_limit, Duration::from_secs(1), "a third of the TTL at most");
     }
 
     #[test]

@@ -69,7 +69,7 @@ impl Redlock {
         if self.client.nodes.coalescer.home().is_forked_child() {
             return Vec::new();
         }
-        self.client.keeper.resources()
+        self.client.renewer.resources()
     }
 }
 
@@ -82,7 +82,7 @@ impl Client {
         }
         self.closing.close();
         // The calls that are waiting have not noticed yet.
-        self.marks.release_all(nodes);
+        self.waiter_keys.release_all(nodes);
         let start = nodes.clock.now();
         let drained = || join_all(nodes.list.iter().map(|node| node.drained()));
         let finished = async {
@@ -95,7 +95,7 @@ impl Client {
             () = finished => {}
             () = nodes.clock.sleep_until(saturating_add(start, limit)) => {}
         }
-        for resources in self.keeper.resources() {
+        for resources in self.renewer.resources() {
             nodes.events.emit(|| Event::HeldAfterClose { resources });
         }
         let pending = nodes.list.iter().filter(|node| node.pending_releases() > 0);
@@ -106,7 +106,7 @@ impl Client {
     /// Waits until no lock is held and no attempt is waiting for replies, or until `end`.
     async fn until_unused(&self, end: Instant) {
         let (clock, coalescer) = (&self.nodes.clock, &self.nodes.coalescer);
-        let is_in_use = || coalescer.has_operations() || self.keeper.keeps_any();
+        let is_in_use = || coalescer.has_operations() || self.renewer.keeps_any();
         let mut was_in_use = is_in_use();
         let mut keeps_waiting = was_in_use;
         while keeps_waiting && clock.now() < end {

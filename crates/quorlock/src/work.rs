@@ -14,9 +14,9 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
+use crate::quorum::completion::{Success, key_of};
 use crate::quorum::fencing::FencingToken;
-use crate::quorum::successes::{Success, key_of};
-use crate::quorum::terms::Terms;
+use crate::quorum::spec::LockSpec;
 use crate::redlock::Redlock;
 use crate::request::{LockRequest, RequestOptions};
 use crate::resources::{Keys, Resources};
@@ -24,7 +24,7 @@ use crate::resources::{Keys, Resources};
 /// One run of a job.
 pub(crate) struct Once {
     client: Arc<Client>,
-    terms: Terms,
+    spec: LockSpec,
     label: String,
     key: Keys,
 }
@@ -35,8 +35,8 @@ impl Once {
     /// `InvalidInput` for whatever could not work: nothing was sent.
     pub(crate) fn new(request: &RequestOptions, label: String) -> Result<Self, Error> {
         let (client, params) = request.clone().check()?;
-        let key = key_of(&params.terms.keys, &label)?;
-        Ok(Self { client, terms: params.terms, label, key })
+        let key = key_of(&params.spec.keys, &label)?;
+        Ok(Self { client, spec: params.spec, label, key })
     }
 
     /// Takes the lock. `None` if the job has succeeded before.
@@ -57,11 +57,11 @@ impl Once {
     }
 
     async fn has_succeeded(&self) -> Result<bool, Error> {
-        let found = self.client.success(&self.terms, &self.key, &self.label).await?;
+        let found = self.client.success(&self.spec, &self.key, &self.label).await?;
         let own = &self.client.settings.program;
         match found.as_ref().and_then(|success| success.program.as_ref()) {
             Some(program) if !own.is_empty() && program != own => Err(Error::OtherProgram {
-                resources: self.terms.keys.resources().clone(),
+                resources: self.spec.keys.resources().clone(),
                 label: self.label.clone(),
                 program: program.clone(),
             }),
@@ -300,11 +300,11 @@ impl Redlock {
         let (client, name) = (Arc::clone(&self.client), name.into());
         let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
         async move {
-            let terms = client.settings.terms(name, None)?;
-            let with_key = |label: String| Ok((key_of(&terms.keys, &label)?, label));
+            let spec = client.settings.spec(name, None)?;
+            let with_key = |label: String| Ok((key_of(&spec.keys, &label)?, label));
             let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
             let labels = labels?;
-            let looks = labels.iter().map(|(key, label)| client.success(&terms, key, label));
+            let looks = labels.iter().map(|(key, label)| client.success(&spec, key, label));
             Ok(try_join_all(looks).await?.into_iter().flatten().collect())
         }
     }
@@ -391,11 +391,11 @@ impl Redlock {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = quorlock::Redlock::in_memory();
     /// # let pool = String::from("database");
-    /// let mut terms = 0;
+    /// let mut spec = 0;
     /// let leader = tokio::spawn(redlock.lead_with_state("relay", async move |term| {
-    ///     terms += 1;
+    ///     spec += 1;
     ///     relay(&pool, term.fencing_token().into()).await;
-    ///     terms
+    ///     spec
     /// }));
     /// assert_eq!(leader.await??, 1);
     /// # Ok(()) }

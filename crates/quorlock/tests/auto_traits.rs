@@ -8,8 +8,8 @@ use std::time::Duration;
 use quorlock::tools::Address;
 use quorlock::{
     Builder, Error, Event, Fenced, FencingToken, Guard, Holder, Holders, InMemory, InvalidInput,
-    Lease, LockRequest, Lost, LostReason, NodeError, NodeErrorKind, NodeRelease, Observer,
-    ReadGuard, ReadRequest, Redlock, ReleaseReport, Request, Resources, Retry, Standing, Success,
+    Lease, LockRequest, Lost, LostReason, NodeError, NodeErrorKind, NodeRelease, NodeStatus,
+    Observer, ReadGuard, ReadRequest, Redlock, ReleaseReport, Request, Resources, Retry, Success,
     Term, TryLockRequest, TryReadRequest,
 };
 
@@ -75,7 +75,7 @@ fn lines() -> Vec<String> {
         line!(NodeRelease),
         line!(Holder),
         line!(Holders),
-        line!(Standing),
+        line!(NodeStatus),
         line!(Success),
         line!(Resources),
         line!(Retry),
@@ -205,7 +205,7 @@ fn every_future_of_a_public_call_can_be_sent() {
         spawned(redlock.holders(name.as_str()));
         spawned(redlock.connect());
         spawned(redlock.bootstrap());
-        spawned(redlock.is_new());
+        spawned(redlock.can_bootstrap());
         spawned(redlock.lead(name.as_str(), async |term| u64::from(term.fencing_token())));
         let state = name.clone();
         spawned(redlock.lead_with_state("a", async move |_| sent(&state)));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distributed_lock_core::traits::{DistributedLock, LockHandle, LockProvider};
 use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
-use quorlock::{Guard, Redlock, Retry, Standing};
+use quorlock::{Guard, Redlock, Retry, NodeStatus};
 use rslock::{Lock, LockManager};
 
 use super::{Client, Contender, LONGEST_PAUSE, SHORTEST_PAUSE, Terms, only, pause};
@@ -42,7 +42,7 @@ impl<const FENCED: bool> Contender for Quorlock<FENCED> {
 
     fn voting(&self) -> Option<usize> {
         let nodes = self.0.nodes();
-        Some(nodes.iter().filter(|(_, standing)| matches!(standing, Standing::Voting)).count())
+        Some(nodes.iter().filter(|(_, standing)| matches!(standing, NodeStatus::Voting)).count())
     }
 }
 

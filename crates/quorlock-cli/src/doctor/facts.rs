@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
-use quorlock::tools::{MARKERS, key_patterns};
-use quorlock::{NodeError, NodeErrorKind, Redlock, Standing};
+use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
+use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
@@ -92,13 +92,13 @@ impl Status {
     }
 }
 
-impl From<&Standing> for Status {
-    fn from(standing: &Standing) -> Self {
+impl From<&NodeStatus> for Status {
+    fn from(standing: &NodeStatus) -> Self {
         let refused = |kind| Self::Refused { kind, said: in_own_words(&standing.to_string()) };
         match standing {
-            Standing::Voting => Self::Grants,
-            Standing::Quarantined { ends_in, .. } => Self::Quarantined { ends_in: *ends_in },
-            Standing::Down(error) | Standing::Refused(error) => refused(error.kind()),
+            NodeStatus::Voting => Self::Grants,
+            NodeStatus::Quarantined { ends_in, .. } => Self::Quarantined { ends_in: *ends_in },
+            NodeStatus::Down(error) | NodeStatus::Refused(error) => refused(error.kind()),
             _ => refused(NodeErrorKind::NoAnswer),
         }
     }
@@ -193,7 +193,7 @@ const SETTINGS: [&str; 5] =
 pub(crate) async fn examine(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
     let prefix = cluster.key("");
     let standings = redlock.connect().await?;
-    let record = format!("{MARKERS}{prefix}");
+    let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let probe = |node| Probe { redlock, node, record: &record };
     let asked = standings.iter().map(|(node, _)| timeout(PATIENCE, ask(probe(node), &prefix)));
     let servers = join_all(asked).await;
@@ -210,7 +210,7 @@ pub(crate) async fn examine(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         Node { name: name.clone(), access, status, server }
     });
     let mut nodes: Vec<_> = nodes.collect();
-    let are_new = redlock.is_new().await;
+    let are_new = redlock.can_bootstrap().await;
     // These questions come last, because a proxy may close the connection in response.
     let servers = standings
         .iter()
@@ -243,7 +243,7 @@ impl Probe<'_> {
     /// Runs a script with a key. Proxies route commands by key, and some, such as twemproxy, close
     /// the connection on a command that has none.
     async fn script(self, script: &str) -> Result<Vec<String>, NodeError> {
-        self.redlock.inquire(self.node, &["EVAL", script, "1", self.record]).await
+        self.redlock.raw_command(self.node, &["EVAL", script, "1", self.record]).await
     }
 
     /// Sends a command that has no key. Returns `None` if it fails, and adds it to `hidden` unless
@@ -253,7 +253,7 @@ impl Probe<'_> {
         command: &[&'static str],
         hidden: &mut Vec<&'static str>,
     ) -> Option<Vec<String>> {
-        match timeout(PATIENCE, self.redlock.inquire(self.node, command)).await {
+        match timeout(PATIENCE, self.redlock.raw_command(self.node, command)).await {
             Ok(Ok(reply)) => return Some(reply),
             Ok(Err(error)) if error.to_string().contains("NOPERM") => {}
             _ => hidden.extend(command.first()),
@@ -289,7 +289,7 @@ async fn ask(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeError> {
     if server.refusal.is_none() {
         let look = async |pattern: String| {
             let key = pattern.trim_matches(['~', '*']);
-            let answer = redlock.inquire(node, &["EXISTS", key]).await;
+            let answer = redlock.raw_command(node, &["EXISTS", key]).await;
             answer.is_err_and(|error| is_for_keys(&error.to_string())).then_some(pattern)
         };
         // The first pattern is that of the locks themselves.
@@ -345,7 +345,8 @@ pub(crate) async fn refusals(
         ("+exists", &["EXISTS", key]),
         ("+eval", &["EVAL", "return 1", "1", key]),
     ];
-    let answers = join_all(tries.iter().map(|(_, command)| redlock.inquire(node, command))).await;
+    let answers =
+        join_all(tries.iter().map(|(_, command)| redlock.raw_command(node, command))).await;
     let answers = tries.iter().zip(answers);
     answers.filter_map(|((right, _), answer)| Some((*right, answer.err()?))).collect()
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use quorlock::NodeErrorKind;
-use quorlock::tools::{Address, MARKERS, key_patterns};
+use quorlock::tools::{Address, MEMBERSHIP_KEY_PREFIX, key_patterns};
 
 use crate::doctor::facts::{Facts, Node, Server, Status, is_for_keys};
 use crate::doctor::findings::{Problem, Weight};
@@ -94,7 +94,7 @@ fn mismatch(said: &str, facts: &Facts) -> Problem {
         "give all clients the same `nodes` and `max_ttl`\n\
          or stop all clients, wait for the longest `max_ttl` that any of them has,\n\
          and run this in the database of every node (redis-cli -n DB):\n\
-         DEL '{MARKERS}{}'",
+         DEL '{MEMBERSHIP_KEY_PREFIX}{}'",
         facts.prefix
     );
     // The part in parentheses says what differs, and then what to do.

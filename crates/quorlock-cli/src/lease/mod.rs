@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use self::file::{Destination, Record, Stored};
 use self::origin::{Match, Origin};
+use crate::admin::{ConfirmArgs, force};
 use crate::config::{Cluster, ClusterArgs, duration, set_some, warn_about_names};
-use crate::confirmed::{ConfirmArgs, force};
 use crate::failure::{Code, Failure};
 use crate::nodes::{WaitArgs, on_nodes, told};
 #[cfg(unix)]
@@ -85,7 +85,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         // others first.
         let begun = Instant::now();
         let _ = timeout(OTHER_NODES, redlock.connect()).await;
-        let request = redlock.lock(names.clone()).without_keeper();
+        let request = redlock.lock(names.clone()).without_auto_renew();
         let request = set_some(request, ttl, LockRequest::ttl);
         let limit = wait.limit().map(|limit| limit.saturating_sub(begun.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
@@ -96,7 +96,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         let record = Record { lease, origin: Some(origin_of(&cluster)) };
         let written = destination.save(&record);
         if written.is_err() {
-            redlock.give_back(&record.lease).await?;
+            redlock.release_lease(&record.lease).await?;
         }
         written
     })
@@ -107,7 +107,7 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
     let mut stored = Stored::read(args.lease)?;
     let settings = check_settings(&stored.record, &cluster)?;
     on_nodes(&cluster, async |redlock| {
-        let guard = match redlock.take_up(&stored.record.lease).await {
+        let guard = match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard,
             Err(error) => {
                 return Err(
@@ -129,7 +129,7 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
     let settings = check_settings(&stored.record, &cluster)?;
     let mut may_be_held = false;
     let released = on_nodes(&cluster, async |redlock| {
-        match redlock.take_up(&stored.record.lease).await {
+        match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard.release().await?,
             Err(error) => {
                 if let Some(failure) = mismatch(&error, &stored.record, &settings) {
@@ -137,7 +137,7 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
                     return Err(failure);
                 }
                 // Where a node can be reached, the key need not last until it expires.
-                redlock.give_back(&stored.record.lease).await?;
+                redlock.release_lease(&stored.record.lease).await?;
                 return Err(error.into());
             }
         };

@@ -207,7 +207,7 @@ async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
     // A lock that was lost in the meantime is released when its guard is dropped.
     if let Ok(lease) = guard.into_lease() {
         let lease = lease.cap_hold_at_least(until.saturating_duration_since(Instant::now()));
-        let _ = redlock.give_back(&lease).await;
+        let _ = redlock.release_lease(&lease).await;
     }
 }
 

@@ -167,7 +167,7 @@ pub(crate) fn run(_: &ClusterArgs, _: &RunArgs) -> ExitCode {
 /// Does the work of the keeper, or becomes the command, if this process was started for that: by
 /// the name in the place of the program's own.
 #[cfg(unix)]
-pub(crate) fn as_part() -> Option<ExitCode> {
+pub(crate) fn run_internal_role() -> Option<ExitCode> {
     let mut args = std::env::args_os();
     match args.next()?.to_str()? {
         keeper::NAME => Some(keeper::run(args.collect()).into()),
@@ -178,6 +178,6 @@ pub(crate) fn as_part() -> Option<ExitCode> {
 
 /// Windows has no such processes.
 #[cfg(not(unix))]
-pub(crate) fn as_part() -> Option<ExitCode> {
+pub(crate) fn run_internal_role() -> Option<ExitCode> {
     None
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use quorlock::seam::MARKERS;
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 
 use super::EmbeddedNode;
 use super::clock::ClockJump;
@@ -158,8 +158,10 @@ impl EmbeddedNode {
             let is_known = server.stats.users().len() == clients;
             server.change_server();
             if is_known {
-                let record =
-                    server.execute(&mut Session::observer(), &[b"GET".to_vec(), MARKERS.into()]);
+                let record = server.execute(
+                    &mut Session::observer(),
+                    &[b"GET".to_vec(), MEMBERSHIP_KEY_PREFIX.into()],
+                );
                 server.outdated = record.text().map(str::to_owned);
             } else {
                 server.keyspace = Keyspace::default();

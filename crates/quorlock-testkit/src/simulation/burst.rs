@@ -102,7 +102,7 @@ impl Worker {
         let mut guards = Vec::new();
         for wave in 0..4 {
             let requests = (0..WAVE).map(|it| self.redlock.lock(format!("wave{wave}.{it}")));
-            let requests = requests.map(|request| request.without_keeper().into_future());
+            let requests = requests.map(|request| request.without_auto_renew().into_future());
             guards.extend(self.all_acquired(join_all(requests).await));
             sleep(Duration::from_millis(10)).await;
         }

@@ -238,7 +238,7 @@ macro_rules! with_settings {
             request = request.max_hold(max_hold);
         }
         if !$deal.keeper {
-            request = request.without_keeper();
+            request = request.without_auto_renew();
         }
         request
     }};

@@ -164,7 +164,8 @@ impl Worker {
         begun.iter().for_each(|event| self.record.push(event.clone()));
         // A second round reaches nodes that were still connecting during the first one.
         let bound = self.connecting() + time_limit(deal.ttl) * 2;
-        let taken = self.call("take up", bound, deal.cancel, self.redlock.take_up(&lease)).await;
+        let taken =
+            self.call("take up", bound, deal.cancel, self.redlock.resume_lease(&lease)).await;
         let ret = self.record.now();
         self.counting.count_outcome(match &taken {
             None => "take up cancelled",
@@ -176,7 +177,7 @@ impl Worker {
         let Some(Ok(guard)) = taken else {
             begun.into_iter().for_each(|event| self.record.push(event.refused(ret)));
             // Otherwise its keys could stay on nodes.
-            drop(self.redlock.give_back(&lease).await);
+            drop(self.redlock.release_lease(&lease).await);
             return;
         };
         let mut hold = self.held(deal, recorder, begun, (guard, None), ret);

@@ -137,7 +137,7 @@ impl Worker {
         let in_time = self.record.now() + limit.saturating_sub(2 * MS);
         let nodes = self.redlock.nodes();
         let looks = nodes.iter().map(|(node, _)| async move {
-            let found = self.redlock.inquire(node, &["GET", key]).await;
+            let found = self.redlock.raw_command(node, &["GET", key]).await;
             let found = found.is_ok_and(|texts| !texts.is_empty());
             if found && self.record.now() <= in_time {
                 is_known.store(true, Ordering::Relaxed);

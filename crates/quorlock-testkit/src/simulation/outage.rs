@@ -86,7 +86,7 @@ impl Worker {
             3 => {
                 let lease = request.await?.into_lease()?;
                 sleep(ttl.mul_f64(dice.within(0.0, 0.9))).await;
-                self.redlock.take_up(&lease).await
+                self.redlock.resume_lease(&lease).await
             }
             _ => request.await,
         }

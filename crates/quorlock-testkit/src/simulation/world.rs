@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorlock::seam::MARKERS;
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Redlock};
 use tokio::time::{Instant, sleep};
 
@@ -364,14 +364,16 @@ pub(super) fn leak_tracking_entries(nodes: &[EmbeddedNode], plan: &Plan) {
     let mut dice = plan.dice("stale tracking");
     for node in nodes {
         let (node, connections) = (node.clone(), dice.below(32));
-        later(dice.millis(0, 3_000), move || node.add_stale_tracking(MARKERS, connections));
+        later(dice.millis(0, 3_000), move || {
+            node.add_stale_tracking(MEMBERSHIP_KEY_PREFIX, connections)
+        });
     }
 }
 
 /// How long the node still refuses new locks, by its membership record and the rules of the
 /// library's scripts. Until a client has joined it, that is `max_ttl`.
 fn quarantined_for(node: &EmbeddedNode, max_ttl: Duration) -> Duration {
-    let record = node.run(&["GET", MARKERS]);
+    let record = node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
     if record.text().is_some_and(|record| node.has_outdated(record)) {
         return max_ttl;
     }
@@ -392,11 +394,11 @@ fn restart_quarantine(node: &EmbeddedNode, max_ttl: Duration) {
     if quarantined_for(node, max_ttl).is_zero() {
         return;
     }
-    let (record, now) = (node.run(&["GET", MARKERS]), node.now_ms().to_string());
+    let (record, now) = (node.run(&["GET", MEMBERSHIP_KEY_PREFIX]), node.now_ms().to_string());
     let mut words: Vec<&str> = record.text().unwrap_or_default().split(' ').collect();
     if let Some(since) = words.get_mut(2) {
         *since = &now;
-        node.run(&["SET", MARKERS, &words.join(" ")]);
+        node.run(&["SET", MEMBERSHIP_KEY_PREFIX, &words.join(" ")]);
     }
 }
 
@@ -452,7 +454,7 @@ mod tests {
         node.restart().unwrap();
         assert_eq!(quarantined_for(&node, max_ttl), max_ttl);
         let since = node.now_ms();
-        node.run(&["SET", MARKERS, &format!("1 {} {since} 1000 n -", node.run_id())]);
+        node.run(&["SET", MEMBERSHIP_KEY_PREFIX, &format!("1 {} {since} 1000 n -", node.run_id())]);
         node.jump_clock(max_ttl / 4, ClockJump::Forward);
         assert_eq!(quarantined_for(&node, max_ttl), max_ttl * 3 / 4);
     }

@@ -12,24 +12,24 @@ use std::time::{Duration, Instant};
 
 use futures::future::{Either, join_all};
 
-use crate::acquire::contest::Survey;
 use crate::acquire::round::AcquireFailure;
+use crate::acquire::split_vote::Survey;
 use crate::acquire::{LockParams, round};
 use crate::client::Client;
 use crate::error::{Error, NodeError, NodeErrorKind, is_for_quarantine};
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
-use crate::hold::keeper::AutoExtend;
+use crate::hold::renewer::AutoExtend;
 use crate::hold::{Acquired, HeldLease, no_quorum};
+use crate::node_status::{NodeStatus, may_vote_sooner, nobody_can_lock, quarantine_left};
 use crate::observe::Event;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::Access;
 use crate::quorum::node::{FIRST_CONNECTIONS, Node};
-use crate::quorum::token::Token;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
-use crate::standing::{Standing, may_vote_sooner, nobody_can_lock, quarantine_left};
 use crate::wait::Waiter;
-use crate::wait::readers::Bar;
+use crate::wait::readers::WriterIntent;
 use crate::wait::timing::WaitLimit;
 
 /// Only the client that wrote a node's membership record can have its quarantine count from the
@@ -49,10 +49,10 @@ impl Client {
         time_limit: Duration,
         start: Instant,
     ) -> impl Future<Output = Result<Guard, AcquireFailure>> + Send + 'a {
-        match params.terms.access {
-            Access::Exclusive => Either::Left(self.attempt_alone(params, time_limit, start)),
+        match params.spec.access {
+            Access::Exclusive => Either::Left(self.attempt_direct(params, time_limit, start)),
             Access::Shared => {
-                Either::Right(Box::pin(self.attempt_together(params, time_limit, start)))
+                Either::Right(Box::pin(self.attempt_shared(params, time_limit, start)))
             }
         }
     }
@@ -61,31 +61,38 @@ impl Client {
     /// new token (H1, late release).
     // Not an `async fn`, whose future would hold its arguments twice. The future of a lock is kept
     // small, and its rare parts are boxed: allocators are fast only up to some size.
-    pub(crate) fn attempt_alone(
+    pub(crate) fn attempt_direct(
         &self,
         params: &LockParams,
         time_limit: Duration,
         start: Instant,
     ) -> impl Future<Output = Result<Guard, AcquireFailure>> + Send {
-        let token = self.new_token();
+        let lock_value = self.new_lock_value();
         async move {
-            let acquired =
-                match round::acquire(&self.nodes, &params.terms, time_limit, token, start).await {
-                    // Boxed, since it is rare.
-                    Err(failure @ AcquireFailure::NoQuorum(_)) => {
-                        let end = saturating_add(start, time_limit);
-                        Box::pin(self.repeat(params, end, failure)).await
-                    }
-                    outcome => outcome,
-                };
+            let acquired = match round::acquire(
+                &self.nodes,
+                &params.spec,
+                time_limit,
+                lock_value,
+                start,
+            )
+            .await
+            {
+                // Boxed, since it is rare.
+                Err(failure @ AcquireFailure::NoQuorum(_)) => {
+                    let end = saturating_add(start, time_limit);
+                    Box::pin(self.repeat(params, end, failure)).await
+                }
+                outcome => outcome,
+            };
             acquired
                 .map(|acquired| self.succeeded(params, time_limit, acquired))
                 .inspect_err(|failure| self.failed(params, time_limit, failure))
         }
     }
 
-    pub(crate) fn new_token(&self) -> Arc<Token> {
-        Arc::new(Token::new(self.id, self.entropy.bytes()).labelled(self.label.clone()))
+    pub(crate) fn new_lock_value(&self) -> Arc<LockValue> {
+        Arc::new(LockValue::new(self.id, self.entropy.bytes()).labelled(self.label.clone()))
     }
 
     /// The first attempt on a handle whose nodes may not be connected yet.
@@ -95,12 +102,12 @@ impl Client {
         started: Instant,
     ) -> Result<Guard, AcquireFailure> {
         // A limit of zero still means one request, also on a new handle.
-        let once = saturating_add(started, params.terms.time_limit);
+        let once = saturating_add(started, params.spec.time_limit);
         let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(once));
         let is_connected = self.connect(self.needed(params), end).await;
         // Without connections there are no replies to wait for, and the attempt only collects the
         // reasons.
-        let time_limit = if is_connected { params.terms.time_limit } else { Duration::ZERO };
+        let time_limit = if is_connected { params.spec.time_limit } else { Duration::ZERO };
         // The validity counts from now, so that connecting does not shorten it.
         let mut attempted = self.attempt(params, time_limit, self.nodes.clock.now()).await;
         if let Err(AcquireFailure::NoQuorum(failures)) = &mut attempted
@@ -136,14 +143,14 @@ impl Client {
         self.round_trip.note(took, time_limit);
         let lease = HeldLease::new(
             &self.nodes,
-            params.terms.clone(),
+            params.spec.clone(),
             acquired,
             params.max_hold,
             &self.entropy,
         );
         let guard = self.guard(Arc::new(lease), params.auto_extend, at);
         self.nodes.events.emit(|| Event::Acquired {
-            resources: params.terms.keys.resources().clone(),
+            resources: params.spec.keys.resources().clone(),
             took,
             votes,
             margin,
@@ -153,7 +160,7 @@ impl Client {
     }
 
     fn failed(&self, params: &LockParams, time_limit: Duration, failure: &AcquireFailure) {
-        let resources = || params.terms.keys.resources().clone();
+        let resources = || params.spec.keys.resources().clone();
         match failure {
             AcquireFailure::Denied { took, .. } => {
                 if let Some(took) = took {
@@ -183,24 +190,24 @@ impl Client {
     ) -> Guard {
         // Only this process owns the lock: a forked one has a copy of the guard.
         let owner = self.nodes.coalescer.home().owner();
-        Guard::new(self.keeper.keep(lease, auto_extend, now), Arc::clone(&self.settings), owner)
+        Guard::new(self.renewer.keep(lease, auto_extend, now), Arc::clone(&self.settings), owner)
     }
 
     /// One more guard of a lease, which counts it already.
     pub(crate) fn share(&self, held: Arc<HeldLease>) -> Guard {
         let owner = self.nodes.coalescer.home().owner();
-        Guard::new(self.keeper.share(held), Arc::clone(&self.settings), owner)
+        Guard::new(self.renewer.share(held), Arc::clone(&self.settings), owner)
     }
 
     /// Adds the fencing token to the guard of a request that has asked for one.
     pub(crate) fn fenced(&self, params: &LockParams, guard: Guard) -> Result<Fenced<Guard>, Error> {
         // An attempt with fencing only succeeds with a token.
-        Fenced::new(guard).ok_or_else(|| no_quorum(&self.nodes, &params.terms, Vec::new()))
+        Fenced::new(guard).ok_or_else(|| no_quorum(&self.nodes, &params.spec, Vec::new()))
     }
 
     /// How many nodes have to grant the lock.
     pub(crate) fn needed(&self, params: &LockParams) -> usize {
-        params.terms.fencing.needed(self.nodes.quorum())
+        params.spec.fencing.needed(self.nodes.quorum())
     }
 
     /// Waits for `work`, unless the handle is closed first.
@@ -210,14 +217,14 @@ impl Client {
 
     /// A place in the queue of the calls on this handle that wait for these keys.
     pub(crate) fn waiter<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
-        let keys = &params.terms.keys;
+        let keys = &params.spec.keys;
         Waiter {
             nodes: &self.nodes,
             entropy: &self.entropy,
             closing: &self.closing,
-            terms: &params.terms,
-            marks: &self.marks,
-            bar: Bar::new(&self.nodes, &self.entropy, &self.marks),
+            spec: &params.spec,
+            waiter_keys: &self.waiter_keys,
+            bar: WriterIntent::new(&self.nodes, &self.entropy, &self.waiter_keys),
             choice: params.choice.as_deref().unwrap_or_default(),
             free: None,
             client: self.id,
@@ -228,7 +235,7 @@ impl Client {
 
     /// Whether another attempt is of no use within the limit of the call: too many nodes are
     /// misconfigured, or their quarantine lasts longer.
-    pub(crate) fn is_hopeless(
+    pub(crate) fn should_stop_retrying(
         &self,
         params: &LockParams,
         failure: &AcquireFailure,
@@ -242,7 +249,7 @@ impl Client {
         }
         // A node that is away may come back and grant the lock before any quarantine ends.
         is_for_quarantine(failures)
-            && !may_vote_sooner(&self.standings(), self.needed(params))
+            && !may_vote_sooner(&self.statuses(), self.needed(params))
             && self
                 .quarantine_left(params)
                 .is_some_and(|left| !limit.outlasts(left, self.nodes.clock.now()))
@@ -250,7 +257,7 @@ impl Client {
 
     /// How long until enough nodes may grant the lock, if only quarantines prevent it.
     fn quarantine_left(&self, params: &LockParams) -> Option<Duration> {
-        quarantine_left(&self.standings(), self.needed(params))
+        quarantine_left(&self.statuses(), self.needed(params))
     }
 
     /// After a denied attempt: the error, if a key without expiry is what denied it, as far as that
@@ -278,7 +285,7 @@ impl Client {
 
     /// The error of a lock that keys without expiry deny.
     pub(crate) fn foreign_key(&self, params: &LockParams, failures: Vec<NodeError>) -> Error {
-        let resources = params.terms.keys.resources();
+        let resources = params.spec.keys.resources();
         self.nodes.events.emit(|| Event::AcquireFailed {
             resources: resources.clone(),
             failures: failures.clone(),
@@ -293,18 +300,18 @@ impl Client {
         failure: AcquireFailure,
         waited: Duration,
     ) -> Error {
-        let resources = params.terms.keys.resources().clone();
+        let resources = params.spec.keys.resources().clone();
         match failure {
             AcquireFailure::Denied { .. } => Error::Held { resources, waited, holders: Vec::new() },
             AcquireFailure::NoQuorum(failures) => match self.quarantine_left(params) {
                 Some(ends_in) if is_for_quarantine(&failures) => {
                     Error::Quarantined { resources, ends_in, failures }
                 }
-                _ => no_quorum(&self.nodes, &params.terms, failures),
+                _ => no_quorum(&self.nodes, &params.spec, failures),
             },
             AcquireFailure::ForeignKey(failures) => Error::ForeignKey { resources, failures },
             AcquireFailure::TooLate { took } => {
-                Error::TooLate { resources, took, validity: params.terms.validity.length() }
+                Error::TooLate { resources, took, validity: params.spec.validity.length() }
             }
         }
     }
@@ -325,7 +332,7 @@ impl Client {
     ///
     /// If it is dropped, some quarantines may have ended and others not.
     pub(crate) async fn count_from_start(&self, needed: usize, end: Instant) -> bool {
-        if !nobody_can_lock(&self.standings(), self.nodes.quorum()) {
+        if !nobody_can_lock(&self.statuses(), self.nodes.quorum()) {
             return false;
         }
         let clock = &self.nodes.clock;
@@ -341,10 +348,9 @@ impl Client {
         };
         let mut pause = Duration::from_millis(1);
         loop {
-            let (standings, now) = (self.standings(), clock.now());
-            let voting = standings.iter().filter(|node| matches!(node, Standing::Voting)).count();
-            let mut open =
-                standings.iter().zip(&is_decided).filter(|(_, is_decided)| !**is_decided);
+            let (statuses, now) = (self.statuses(), clock.now());
+            let voting = statuses.iter().filter(|node| matches!(node, NodeStatus::Voting)).count();
+            let mut open = statuses.iter().zip(&is_decided).filter(|(_, is_decided)| !**is_decided);
             if voting >= needed || now >= end || !open.any(|(node, _)| self.may_end_early(node)) {
                 return voting >= needed;
             }
@@ -355,13 +361,13 @@ impl Client {
 
     /// Whether the client that wrote the membership record may still be about to end this
     /// quarantine.
-    fn may_end_early(&self, node: &Standing) -> bool {
+    fn may_end_early(&self, node: &NodeStatus) -> bool {
         let decided = self.settings.max_ttl.saturating_sub(DECIDED_WITHIN);
-        matches!(node, Standing::Quarantined { ends_in } if *ends_in > decided)
+        matches!(node, NodeStatus::Quarantined { ends_in } if *ends_in > decided)
     }
 
-    pub(crate) fn standings(&self) -> Vec<Standing> {
-        self.nodes.list.iter().map(|node| node.standing()).collect()
+    pub(crate) fn statuses(&self) -> Vec<NodeStatus> {
+        self.nodes.list.iter().map(|node| node.status()).collect()
     }
 
     /// Repeats the round by `end`, if nodes that did not grant the lock may do so now. Else returns
@@ -466,10 +472,10 @@ impl Client {
     ) -> Result<Acquired, AcquireFailure> {
         let now = self.nodes.clock.now();
         let left = end.saturating_duration_since(now);
-        round::acquire(&self.nodes, &params.terms, left, self.new_token(), now).await
+        round::acquire(&self.nodes, &params.spec, left, self.new_lock_value(), now).await
     }
 }
 
 fn is_voting(node: &dyn Node) -> bool {
-    matches!(node.standing(), Standing::Voting)
+    matches!(node.status(), NodeStatus::Voting)
 }

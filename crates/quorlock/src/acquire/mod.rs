@@ -3,15 +3,15 @@
 //! - [`Client::lock`] makes the first attempt, which is all that a free lock needs.
 //!   [`Client::wait_and_retry`] is the loop for all later ones, and
 //!   [`Client::last_try_or_error`] its end.
-//! - [`Client::try_lock`] makes one attempt. After a denial, `contest.rs` finds out whether another
+//! - [`Client::try_lock`] makes one attempt. After a denial, `split_vote.rs` finds out whether another
 //!   client holds the lock or only asked at the same moment.
 //! - For `any_of`, [`Client::choose`] picks the lock that each attempt asks for.
 
 mod attempt;
-mod contest;
+mod resume;
 pub(crate) mod round;
-mod take_up;
-mod together;
+mod shared_read;
+mod split_vote;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,10 +22,10 @@ use self::round::AcquireFailure;
 use crate::client::Client;
 use crate::error::Error;
 use crate::guard::Guard;
-use crate::hold::keeper::AutoExtend;
+use crate::hold::renewer::AutoExtend;
 use crate::holders::Holder;
 use crate::quorum::message::Access;
-use crate::quorum::terms::Terms;
+use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
@@ -37,8 +37,8 @@ const REPORT_ROUND_TRIPS: u32 = 2;
 /// A request for a lock whose input has been checked.
 #[derive(Clone, Debug)]
 pub(crate) struct LockParams {
-    pub(crate) terms: Terms,
-    /// The locks of which one will do, if there is a choice. Then `terms` has the keys of all of
+    pub(crate) spec: LockSpec,
+    /// The locks of which one will do, if there is a choice. Then `spec` has the keys of all of
     /// them.
     pub(crate) choice: Option<Box<[Keys]>>,
     pub(crate) wait_for: Option<Duration>,
@@ -49,7 +49,7 @@ pub(crate) struct LockParams {
 impl LockParams {
     /// The locks of which one will do.
     pub(crate) fn locks(&self) -> &[Keys] {
-        self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.terms.keys))
+        self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.spec.keys))
     }
 }
 
@@ -74,9 +74,9 @@ impl Client {
         // Read before the first attempt: on a new handle, the average would be that one slow
         // attempt.
         let round_trip = self.round_trip.average();
-        let is_reader = params.terms.access == Access::Shared;
+        let is_reader = params.spec.access == Access::Shared;
         let is_contended =
-            !is_reader && self.queues.is_contended(&params.terms.keys, started, slot(round_trip));
+            !is_reader && self.queues.is_contended(&params.spec.keys, started, slot(round_trip));
         if is_contended && self.has_time_to_queue(params, round_trip) {
             // An attempt now would overtake those that wait.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
@@ -84,7 +84,7 @@ impl Client {
         let chosen = self.usual_choice(params).and_then(|usual| self.choose(params, Some(usual)));
         let asked = chosen.as_deref().unwrap_or(params);
         let first = if self.nodes.are_settled() {
-            self.attempt(asked, asked.terms.time_limit, started).await
+            self.attempt(asked, asked.spec.time_limit, started).await
         } else {
             // Boxed: only the first few locks of a handle wait for connections, and the future of
             // all others stays small.
@@ -105,8 +105,8 @@ impl Client {
     /// Notes for the queue of the lock that this handle has had its turn. Readers stand in no
     /// queue.
     fn note_acquired(&self, params: &LockParams) {
-        if params.terms.access == Access::Exclusive {
-            self.queues.acquired(&params.terms.keys, || self.nodes.clock.now());
+        if params.spec.access == Access::Exclusive {
+            self.queues.acquired(&params.spec.keys, || self.nodes.clock.now());
         }
     }
 
@@ -128,7 +128,7 @@ impl Client {
         round_trip: Duration,
         first: Option<AcquireFailure>,
     ) -> Result<Guard, Error> {
-        let (clock, time_limit) = (&self.nodes.clock, params.terms.time_limit);
+        let (clock, time_limit) = (&self.nodes.clock, params.spec.time_limit);
         let mut pacing = Pacing {
             limit,
             delays: self.settings.retry.delays(round_trip, &self.entropy),
@@ -139,7 +139,7 @@ impl Client {
         let mut waiting = Waiting::default();
         let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
         loop {
-            if self.is_hopeless(params, &failure, &mut pacing.limit) {
+            if self.should_stop_retrying(params, &failure, &mut pacing.limit) {
                 return Err(self.error(params, failure, Duration::ZERO));
             }
             let timing = pacing.plan(clock.now(), failure.is_denied());
@@ -191,8 +191,8 @@ impl Client {
             waiting.waiter = None;
             return self.unless_closed(self.nodes.clock.sleep_until(poll_at)).await;
         };
-        if params.terms.access == Access::Shared {
-            self.wait_together(params, timing, by, held_back).await;
+        if params.spec.access == Access::Shared {
+            self.wait_shared(params, timing, by, held_back).await;
         } else {
             let waiter = waiting.waiter.get_or_insert_with(|| self.waiter(params));
             waiter.note_denial(by, waiting.trigger);
@@ -245,14 +245,14 @@ impl Client {
     fn report_deadline(&self, params: &LockParams, end: Instant) -> Instant {
         let patience = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
         // The average may be that of locks with a far longer TTL, on slower nodes.
-        let patience = patience.min(params.terms.time_limit);
+        let patience = patience.min(params.spec.time_limit);
         saturating_add(self.nodes.clock.now(), patience).max(end)
     }
 
     /// Who holds the lock, for [`Error::Held`]. Empty if the nodes do not report it in time.
     async fn holders_for_error(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
         let end = self.report_deadline(params, end);
-        let holders = self.unless_closed(self.holders_by(&params.terms, end)).await;
+        let holders = self.unless_closed(self.holders_by(&params.spec, end)).await;
         holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
     }
 
@@ -272,12 +272,14 @@ impl Client {
             return Box::pin(self.try_any(params)).await;
         }
         let now = self.nodes.clock.now();
-        match self.attempt(params, params.terms.time_limit, now).await {
+        match self.attempt(params, params.spec.time_limit, now).await {
             Ok(guard) => Ok(Some(guard)),
             // The tasks that read have made this attempt together, and its undo is done.
             Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
             // Boxed: most locks are free.
-            Err(failure) => self.unless_closed(Box::pin(self.contest(params, failure))).await?,
+            Err(failure) => {
+                self.unless_closed(Box::pin(self.resolve_split_vote(params, failure))).await?
+            }
         }
     }
 
@@ -291,8 +293,8 @@ impl Client {
         let choice = params.choice.as_deref()?;
         let index = preferred.unwrap_or_else(|| nth(self.entropy.unit(), choice.len()));
         let LockParams { wait_for, max_hold, auto_extend, .. } = *params;
-        let terms = Terms { keys: choice.get(index)?.clone(), ..params.terms.clone() };
-        Some(Box::new(LockParams { terms, choice: None, wait_for, max_hold, auto_extend }))
+        let spec = LockSpec { keys: choice.get(index)?.clone(), ..params.spec.clone() };
+        Some(Box::new(LockParams { spec, choice: None, wait_for, max_hold, auto_extend }))
     }
 
     /// The lock that this handle asks for first: always the same one, and mostly not that of
@@ -309,7 +311,7 @@ impl Client {
         params: &LockParams,
     ) -> Result<Option<Guard>, Error> {
         let (choice, time_limit) =
-            (params.choice.as_deref().unwrap_or_default(), params.terms.time_limit);
+            (params.choice.as_deref().unwrap_or_default(), params.spec.time_limit);
         let first = self.usual_choice(params).unwrap_or_default();
         let Some(usual) = self.choose(params, Some(first)) else { return Ok(None) };
         let took = match self.attempt(&usual, time_limit, self.nodes.clock.now()).await {
@@ -319,12 +321,12 @@ impl Client {
         };
         let end = saturating_add(self.nodes.clock.now(), self.patience(took, time_limit));
         // Without an answer, each is asked for.
-        let held = self.holders_by(&params.terms, end).await;
+        let held = self.holders_by(&params.spec, end).await;
         let held = held.map(|holders| holders.by_quorum).unwrap_or_default();
         // The usual one again at the end: it may only have been contested.
         for index in (1..=choice.len()).map(|offset| (first + offset) % choice.len()) {
             let Some(one) =
-                self.choose(params, Some(index)).filter(|one| !is_held(&one.terms.keys, &held))
+                self.choose(params, Some(index)).filter(|one| !is_held(&one.spec.keys, &held))
             else {
                 continue;
             };

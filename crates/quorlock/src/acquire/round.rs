@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use crate::error::{Failure, NodeError, NodeErrorKind, is_for_quarantine, leave_no_quorum};
 use crate::hold::Acquired;
 use crate::quorum::fencing::{Counters, Fencing, FencingToken};
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Fence, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Token;
+use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes, fencing};
 use crate::runtime::clock::saturating_add;
@@ -59,25 +59,26 @@ pub(crate) enum AcquireFailure {
 // Not an `async fn`, whose future would hold its arguments twice.
 pub(crate) fn acquire(
     nodes: &Arc<Nodes>,
-    terms: &Terms,
+    spec: &LockSpec,
     time_limit: Duration,
-    token: Arc<Token>,
+    lock_value: Arc<LockValue>,
     start: Instant,
 ) -> impl Future<Output = Result<Acquired, AcquireFailure>> + Send {
-    let latest = terms.validity.verdict_by(start);
+    let latest = spec.validity.verdict_by(start);
     async move {
-        let undo = Undo::arm(nodes, terms, &token);
-        let needed = terms.fencing.needed(nodes.quorum());
-        let fence = fence(nodes, terms);
+        let undo = Undo::arm(nodes, spec, &lock_value);
+        let needed = spec.fencing.needed(nodes.quorum());
+        let fence = fence(nodes, spec);
         let request =
-            NodeRequest { fence, time_limit, ..terms.request(Verb::Acquire, &token, start) };
+            NodeRequest { fence, time_limit, ..spec.request(Verb::Acquire, &lock_value, start) };
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let (ballot, counters) = (Ballot::needing(needed, nodes), Counters::default());
         let mut attempt =
             Attempt { undo, ballot, fence, counters, denied_by: None, held_back: None };
         let end = saturating_add(start, time_limit).min(latest);
         broadcast.until(end, |index, reply| attempt.record(index, reply)).await;
-        let raising = Raising { terms, time_limit, token: &token, counters: &attempt.counters };
+        let raising =
+            CounterRaise { spec, time_limit, lock_value: &lock_value, counters: &attempt.counters };
         let mut rounds = 1;
         if let Some(goal) = raising.goal(&attempt.ballot) {
             // Boxed, since it is rare.
@@ -89,8 +90,8 @@ pub(crate) fn acquire(
 }
 
 /// The fence counter that the request asks for, if the lock is to have a fencing token.
-fn fence(nodes: &Nodes, terms: &Terms) -> Option<Fence> {
-    matches!(terms.fencing, Fencing::Wanted { .. })
+fn fence(nodes: &Nodes, spec: &LockSpec) -> Option<Fence> {
+    matches!(spec.fencing, Fencing::Wanted { .. })
         .then(|| Fence::Count(fencing::proposal(nodes.clock.wall())))
 }
 
@@ -118,7 +119,7 @@ impl Attempt<'_> {
                 }
                 self.denied_by.get_or_insert(index);
                 // If the lock is acquired without this node, the keeper sets the key there later.
-                self.undo.token.note_gap(index);
+                self.undo.lock_value.note_gap(index);
                 Some(reply.into_failure())
             }
             other => Some(other.into_failure()),
@@ -139,17 +140,17 @@ impl Attempt<'_> {
     ) -> Result<Acquired, AcquireFailure> {
         let is_decided = self.ballot.tally.verdict() != Verdict::Pending;
         let verdict = self.ballot.close();
-        let (nodes, token) = (self.undo.nodes, self.undo.token);
+        let (nodes, lock_value) = (self.undo.nodes, self.undo.lock_value);
         // Read again after the majority: this process may have stood still since the last reply.
         let at = nodes.clock.now();
         let took = at.saturating_duration_since(start);
-        debug_assert!(!token.is_retired(), "only the undo deletes the keys of an attempt");
+        debug_assert!(!lock_value.is_retired(), "only the undo deletes the keys of an attempt");
         debug_assert!(verdict != Verdict::Won || self.ballot.tally.granted() >= nodes.quorum());
         match verdict {
             Verdict::Won if at < latest => Ok(Acquired {
-                token: Arc::clone(token),
+                lock_value: Arc::clone(lock_value),
                 at,
-                until: self.undo.terms.validity.deadline(start),
+                until: self.undo.spec.validity.deadline(start),
                 touched: self.undo.disarm(),
                 granted: self.ballot.granted,
                 took,
@@ -174,14 +175,14 @@ impl Attempt<'_> {
 /// request is sent, so that an attempt that is dropped at any await leaves nothing behind.
 struct Undo<'a> {
     nodes: &'a Arc<Nodes>,
-    terms: &'a Terms,
-    token: &'a Arc<Token>,
+    spec: &'a LockSpec,
+    lock_value: &'a Arc<LockValue>,
     touched: NodeSet,
 }
 
 impl<'a> Undo<'a> {
-    fn arm(nodes: &'a Arc<Nodes>, terms: &'a Terms, token: &'a Arc<Token>) -> Self {
-        Self { nodes, terms, token, touched: nodes.all() }
+    fn arm(nodes: &'a Arc<Nodes>, spec: &'a LockSpec, lock_value: &'a Arc<LockValue>) -> Self {
+        Self { nodes, spec, lock_value, touched: nodes.all() }
     }
 
     /// This node has certainly set nothing.
@@ -198,8 +199,8 @@ impl<'a> Undo<'a> {
     /// the queue of each node.
     fn send(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
-        self.token.retire();
-        let request = self.terms.request(Verb::Undo, self.token, self.nodes.clock.now());
+        self.lock_value.retire();
+        let request = self.spec.request(Verb::Undo, self.lock_value, self.nodes.clock.now());
         self.nodes.ask(touched, request, WakePolicy::Each)
     }
 }
@@ -266,15 +267,15 @@ fn is_for_connection(failure: &NodeError) -> bool {
 }
 
 /// The counters of one attempt, and what the second request needs.
-pub(crate) struct Raising<'a> {
-    pub(crate) terms: &'a Terms,
+pub(crate) struct CounterRaise<'a> {
+    pub(crate) spec: &'a LockSpec,
     /// Of the second request as well.
     pub(crate) time_limit: Duration,
-    pub(crate) token: &'a Arc<Token>,
+    pub(crate) lock_value: &'a Arc<LockValue>,
     pub(crate) counters: &'a Counters,
 }
 
-impl Raising<'_> {
+impl CounterRaise<'_> {
     /// The fencing token, if a quorum has granted the lock and some of its counters are lower.
     pub(crate) fn goal(&self, ballot: &Ballot) -> Option<FencingToken> {
         let highest = self.counters.highest()?;
@@ -327,7 +328,7 @@ impl Raising<'_> {
 
     fn raise(&self, granted: u64, to: FencingToken, now: Instant) -> NodeRequest {
         let fence = Some(Fence::Raise { granted, to: to.get() });
-        let request = self.terms.request(Verb::Certify, self.token, now);
+        let request = self.spec.request(Verb::Certify, self.lock_value, now);
         NodeRequest { fence, time_limit: self.time_limit, ..request }
     }
 }

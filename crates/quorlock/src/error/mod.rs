@@ -230,7 +230,7 @@ impl fmt::Debug for Error {
 }
 
 impl Error {
-    /// Whether the same `lock`, `try_lock`, `extend` or `take_up` may succeed later without any
+    /// Whether the same `lock`, `try_lock`, `extend` or `resume_lease` may succeed later without any
     /// change to the program.
     ///
     /// This is `true` for [`Held`](Self::Held), [`TooLate`](Self::TooLate),

@@ -12,10 +12,10 @@ use futures::future::BoxFuture;
 
 use crate::error::{Error, LostReason};
 use crate::hold::HeldLease;
-use crate::hold::keeper::Registration;
+use crate::hold::renewer::Registration;
 use crate::lease::Lease;
 use crate::quorum::fencing::FencingToken;
-use crate::quorum::terms::Terms;
+use crate::quorum::spec::LockSpec;
 use crate::release_report::ReleaseReport;
 use crate::resources::Resources;
 use crate::runtime::Owner;
@@ -27,7 +27,7 @@ use crate::settings::Settings;
 /// no guard that could be dropped too early.
 ///
 /// The lock is extended in the background while the guard exists, unless the request was made
-/// [`without_keeper`](crate::LockRequest::without_keeper). It can be lost nevertheless, if too few
+/// [`without_auto_renew`](crate::LockRequest::without_auto_renew). It can be lost nevertheless, if too few
 /// nodes can be reached for too long. [`lost`](Self::lost) resolves before the validity ends, and
 /// [`run`](Self::run) drops its work then. **A process that stands still does not notice that its
 /// lock expires**: what must never happen twice needs a [fencing token](crate::FencingToken) as
@@ -108,7 +108,7 @@ impl Guard {
     }
 
     pub(crate) fn fencing(&self) -> Option<FencingToken> {
-        self.held().terms.fencing.token()
+        self.held().spec.fencing.token()
     }
 
     /// How long the lock is still valid if it is not extended. Zero once it is lost.
@@ -228,7 +228,7 @@ impl Guard {
     /// longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.check_owner()?;
-        self.held().extend(self.held().terms.validity).await
+        self.held().extend(self.held().spec.validity).await
     }
 
     /// Extends the lock by another TTL, counted from now. A shorter one does not shorten the lock.
@@ -244,7 +244,7 @@ impl Guard {
     /// longer.
     pub async fn extend_for(&self, ttl: Duration) -> Result<(), Error> {
         let resources = self.resources().clone();
-        let Terms { validity, .. } = self.settings.terms(resources, Some(ttl))?;
+        let LockSpec { validity, .. } = self.settings.spec(resources, Some(ttl))?;
         self.check_owner()?;
         self.held().extend(validity).await
     }
@@ -262,14 +262,14 @@ impl Guard {
 
     /// Extends the lock on all nodes, and its deadline by nothing.
     pub(crate) async fn confirm(&self) -> Result<(), Error> {
-        self.held().extend_on_quorum(self.held().terms.validity.zero()).await
+        self.held().extend_on_quorum(self.held().spec.validity.zero()).await
     }
 
     /// Turns the lock into data without releasing it, so that another process can resume it with
-    /// [`Redlock::take_up`](crate::Redlock::take_up).
+    /// [`Redlock::resume_lease`](crate::Redlock::resume_lease).
     ///
     /// It is not extended any more: it has to be resumed before its deadline, or released with
-    /// [`Redlock::give_back`](crate::Redlock::give_back).
+    /// [`Redlock::release_lease`](crate::Redlock::release_lease).
     ///
     /// # Errors
     ///
@@ -339,7 +339,7 @@ impl Guard {
 
 /// The value of the lock's keys: for `seam`. It is secret.
 pub fn token_of(guard: &Guard) -> String {
-    guard.held().token_text()
+    guard.held().lock_value_text()
 }
 
 impl Drop for Guard {

@@ -12,7 +12,7 @@ use super::*;
 async fn a_forked_process_drops_its_copies_whatever_another_thread_had_locked() {
     let redlock = Redlock::in_memory();
     let mut guard = redlock.lock("a").await.unwrap();
-    let schedules = Arc::clone(&redlock.client.keeper.schedules);
+    let schedules = Arc::clone(&redlock.client.renewer.schedules);
     let home = redlock.client.nodes.coalescer.home();
     home.fork();
     guard.owner = home.owner();

@@ -21,9 +21,9 @@ use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::Nodes;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::Reply;
-use crate::quorum::terms::{Terms, Validity};
-use crate::quorum::token::Token;
+use crate::quorum::spec::{LockSpec, Validity};
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -102,14 +102,14 @@ impl Audit {
     /// room for many renewals.
     pub(crate) fn begin(
         nodes: &Nodes,
-        token: &Token,
+        lock_value: &LockValue,
         baselines: &Arc<Baselines>,
         sent: Instant,
         old_deadline: Instant,
     ) -> Box<Self> {
         // All that is known about the time of these grants is that they came before `sent`.
         let may_be_late = baselines.is_last_third(sent, old_deadline);
-        let late_grants = if may_be_late { NodeSet::EMPTY } else { token.late_grants() };
+        let late_grants = if may_be_late { NodeSet::EMPTY } else { lock_value.late_grants() };
         let before = baselines.snapshot(nodes.len(), late_grants);
         Box::new(Self { sent, old_deadline, baselines: Arc::clone(baselines), before })
     }
@@ -121,7 +121,7 @@ impl Audit {
     pub(crate) fn judge(
         &self,
         nodes: &Nodes,
-        terms: &Terms,
+        spec: &LockSpec,
         index: usize,
         reply: Reply,
     ) -> Judgement {
@@ -137,14 +137,14 @@ impl Audit {
         if before.is_none() && self.may_be_set_late(found, now) {
             return Judgement::NeedsCheck;
         }
-        let acknowledged = terms.validity.at_least(found).deadline(self.sent);
+        let acknowledged = spec.validity.at_least(found).deadline(self.sent);
         self.baselines.set(index, Some(acknowledged));
         let Some(missing) = before.and_then(|before| missing(before, found, now)) else {
             return Judgement::Counts;
         };
         nodes.events.emit(|| Event::ClockAnomaly {
             node: Arc::clone(nodes.list[index].name()),
-            resources: terms.keys.resources().clone(),
+            resources: spec.keys.resources().clone(),
             missing,
         });
         Judgement::Fails(NodeErrorKind::ClockRanAhead.into())
@@ -152,12 +152,12 @@ impl Audit {
 
     /// Completes the judgement of a reply that [needed a check](Judgement::NeedsCheck). Returns why
     /// it does not count, or `None` if it does.
-    pub(crate) fn checked(&self, terms: &Terms, index: usize, has_data: bool) -> Option<Failure> {
+    pub(crate) fn checked(&self, spec: &LockSpec, index: usize, has_data: bool) -> Option<Failure> {
         if !has_data {
             let why = "the key may have been set too late to count, after the node lost its data";
             return Some(Failure::with_source(NodeErrorKind::Unclear, why));
         }
-        self.baselines.set(index, Some(terms.validity.deadline(self.sent)));
+        self.baselines.set(index, Some(spec.validity.deadline(self.sent)));
         None
     }
 

@@ -22,10 +22,10 @@ use crate::error::{Error, LostReason, NodeError};
 use crate::hold::audit::{Audit, Baselines, Judgement};
 use crate::hold::{HeldLease, no_quorum};
 use crate::observe::Event;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Reply, Verb};
 use crate::quorum::node::{Urgency, WakePolicy};
-use crate::quorum::terms::{Terms, Validity};
-use crate::quorum::token::Token;
+use crate::quorum::spec::{LockSpec, Validity};
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
@@ -61,9 +61,9 @@ impl HeldLease {
 
     /// Extends the lease for its keeper, and repairs it on the nodes that are known not to hold it.
     pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
-        let validity = self.terms.validity;
+        let validity = self.spec.validity;
         let validity = if self.is_only_repaired() { validity.zero() } else { validity };
-        let gaps = self.token.take_gaps();
+        let gaps = self.lock_value.take_gaps();
         if gaps.is_empty() {
             self.failed_repairs.store(0, Ordering::Relaxed);
             return self.extend(validity).await;
@@ -81,21 +81,21 @@ impl HeldLease {
         };
         // A shorter extend still covers the old deadline, also on the nodes that are repaired.
         let validity = validity.covering(old_deadline.saturating_duration_since(now));
-        let terms = Terms { validity, hold_at_least: self.free_in(), ..self.terms.clone() };
-        self.outlast(terms.key_ttl());
-        let Self { nodes, token, baselines, life, .. } = self;
-        let latest = self.terms.validity.verdict_by(now);
-        match extend_round(nodes, &terms, token, baselines, now, old_deadline, gaps).await {
+        let spec = LockSpec { validity, hold_at_least: self.free_in(), ..self.spec.clone() };
+        self.outlast(spec.key_ttl());
+        let Self { nodes, lock_value, baselines, life, .. } = self;
+        let latest = self.spec.validity.verdict_by(now);
+        match extend_round(nodes, &spec, lock_value, baselines, now, old_deadline, gaps).await {
             Ok(_) if life.is_valid() && self.now() >= latest => {
                 self.report_failure(&[]);
                 Err(Error::TooLate {
                     resources: life.resources().clone(),
                     took: self.now().saturating_duration_since(now),
-                    validity: self.terms.validity.length(),
+                    validity: self.spec.validity.length(),
                 })
             }
             Ok(mut extended) if life.move_deadline(extended.until) => {
-                if validity.ttl() <= self.terms.validity.third() * 2 {
+                if validity.ttl() <= self.spec.validity.third() * 2 {
                     // A client that was granted the lock on such a node before may still be waiting
                     // for the keys on the others to end. A later extend must not count a key that
                     // was set again meanwhile.
@@ -105,7 +105,7 @@ impl HeldLease {
                     let mut footprint = lock(&self.footprint);
                     footprint.touched = footprint.touched.union(extended.missing);
                 }
-                repair(nodes, &terms, token, extended);
+                repair(nodes, &spec, lock_value, extended);
                 nodes.events.emit(|| Event::Extended {
                     resources: life.resources().clone(),
                     valid_for: life.valid_for(),
@@ -125,7 +125,7 @@ impl HeldLease {
             Err(ExtendFailure::NoQuorum(failures)) => {
                 self.reconnect_before(old_deadline);
                 self.report_failure(&failures);
-                Err(no_quorum(nodes, &self.terms, failures))
+                Err(no_quorum(nodes, &self.spec, failures))
             }
         }
     }
@@ -133,7 +133,7 @@ impl HeldLease {
     /// Asks the nodes to reconnect quickly enough for a renewal before `deadline`.
     fn reconnect_before(&self, deadline: Instant) {
         let [shortest, longest] = RECONNECT_INTERVAL;
-        let interval = (self.terms.validity.ttl() / 100).clamp(shortest, longest);
+        let interval = (self.spec.validity.ttl() / 100).clamp(shortest, longest);
         self.nodes.list.iter().for_each(|node| node.urge(Urgency { interval, until: deadline }));
     }
 
@@ -147,7 +147,7 @@ impl HeldLease {
 
     /// When the keeper has to extend the lease again because of gaps; `None` where there are none.
     pub(crate) fn repair_at(&self, now: Instant) -> Option<Instant> {
-        self.token.has_gaps().then(|| {
+        self.lock_value.has_gaps().then(|| {
             let failed = self.failed_repairs.load(Ordering::Relaxed);
             saturating_add(now, FIRST_RETRY.saturating_mul(1 << failed.min(20)))
         })
@@ -170,24 +170,24 @@ pub(crate) enum ExtendFailure {
 /// only nodes that reply by then are repaired.
 pub(crate) async fn extend_round(
     nodes: &Arc<Nodes>,
-    terms: &Terms,
-    token: &Arc<Token>,
+    spec: &LockSpec,
+    lock_value: &Arc<LockValue>,
     baselines: &Arc<Baselines>,
     start: Instant,
     old_deadline: Instant,
     gaps: NodeSet,
 ) -> Result<Extended, ExtendFailure> {
-    let audit = Audit::begin(nodes, token, baselines, start, old_deadline);
+    let audit = Audit::begin(nodes, lock_value, baselines, start, old_deadline);
     let wake = WakePolicy::Decided { needed: nodes.quorum() };
-    let mut replies = nodes.ask(nodes.all(), terms.request(Verb::Extend, token, start), wake);
+    let mut replies = nodes.ask(nodes.all(), spec.request(Verb::Extend, lock_value, start), wake);
     let (ballot, missing, unchecked) = (Ballot::new(nodes), NodeSet::EMPTY, NodeSet::EMPTY);
-    let mut votes = Votes { nodes, terms, audit: &audit, ballot, gaps, missing, unchecked };
+    let mut votes = Votes { nodes, spec, audit: &audit, ballot, gaps, missing, unchecked };
     let left = old_deadline.saturating_duration_since(start);
     // A round that waits for more than the verdict must leave time for another one.
     let left = if gaps.is_empty() { left } else { left / 2 };
-    let end = saturating_add(start, terms.time_limit.min(left));
+    let end = saturating_add(start, spec.time_limit.min(left));
     loop {
-        replies.until(end, |index, reply| votes.record(token, index, reply)).await;
+        replies.until(end, |index, reply| votes.record(lock_value, index, reply)).await;
         // The check is boxed because it is rare.
         if !votes.needs_check() || Box::pin(votes.check(end)).await == Verdict::Won {
             break;
@@ -196,7 +196,7 @@ pub(crate) async fn extend_round(
     let Votes { mut ballot, missing, .. } = votes;
     match ballot.close() {
         Verdict::Won => {
-            let until = terms.validity.deadline(start);
+            let until = spec.validity.deadline(start);
             Ok(Extended { until, missing, late: replies, audit })
         }
         _ if ballot.tally.is_denied_for_good() => {
@@ -209,7 +209,7 @@ pub(crate) async fn extend_round(
 /// The votes of one renewal while its replies arrive.
 struct Votes<'a> {
     nodes: &'a Nodes,
-    terms: &'a Terms,
+    spec: &'a LockSpec,
     audit: &'a Audit,
     ballot: Ballot,
     /// The nodes whose replies are awaited even after the round is won.
@@ -222,15 +222,20 @@ struct Votes<'a> {
 
 impl Votes<'_> {
     /// Counts a reply. Breaks when there is no reason to wait for the next one.
-    fn record(&mut self, token: &Token, index: usize, reply: Reply) -> ControlFlow<Verdict> {
+    fn record(
+        &mut self,
+        lock_value: &LockValue,
+        index: usize,
+        reply: Reply,
+    ) -> ControlFlow<Verdict> {
         match reply {
             // Repaired as soon as the renewal has succeeded.
             Reply::Missing => self.missing = self.missing.with(index),
             // The other client's key has to go first, so a later renewal repairs the node.
-            Reply::HeldByAnother => token.note_gap(index),
+            Reply::HeldByAnother => lock_value.note_gap(index),
             _ => {}
         }
-        match self.audit.judge(self.nodes, self.terms, index, reply) {
+        match self.audit.judge(self.nodes, self.spec, index, reply) {
             Judgement::Counts => _ = self.ballot.record(index, None),
             Judgement::Fails(failure) => _ = self.ballot.record(index, Some(failure)),
             Judgement::NeedsCheck => self.unchecked = self.unchecked.with(index),
@@ -270,7 +275,7 @@ impl Votes<'_> {
                 () = &mut timer => None,
             };
             let Some((index, has_data)) = checked else { break };
-            let failure = self.audit.checked(self.terms, index, has_data);
+            let failure = self.audit.checked(self.spec, index, has_data);
             if self.ballot.record(index, failure).is_break() {
                 break;
             }
@@ -297,42 +302,47 @@ pub(crate) struct Extended {
 /// It needs an extend that a quorum has just granted, and it never counts as a vote: a lease whose
 /// majority is gone is not brought back (G6, no revival). For the same reason a node that replies
 /// later is not repaired at once: the majority may be gone by then.
-pub(crate) fn repair(nodes: &Arc<Nodes>, terms: &Terms, token: &Arc<Token>, extended: Extended) {
+pub(crate) fn repair(
+    nodes: &Arc<Nodes>,
+    spec: &LockSpec,
+    lock_value: &Arc<LockValue>,
+    extended: Extended,
+) {
     let Extended { missing, late, audit, until } = extended;
     if missing.is_empty() && late.is_done() {
         return;
     }
     // Weak, since the nodes own the requests that own this. If the nodes are gone, so is the lease.
-    let lease = Arc::new((Arc::downgrade(nodes), terms.clone(), Arc::clone(token), audit));
+    let lease = Arc::new((Arc::downgrade(nodes), spec.clone(), Arc::clone(lock_value), audit));
     if !missing.is_empty() {
-        let request = terms.request(Verb::Repair, token, nodes.clock.now());
+        let request = spec.request(Verb::Repair, lock_value, nodes.clock.now());
         let lease = Arc::clone(&lease);
         let replies = nodes.ask(missing, request, WakePolicy::Each);
         replies.forward_to(Arc::new(move |index, reply| {
-            let (nodes, terms, token, audit) = &*lease;
+            let (nodes, spec, lock_value, audit) = &*lease;
             let Some(nodes) = nodes.upgrade() else { return };
             match reply {
                 Reply::Granted => {
                     audit.repaired(index, until, nodes.clock.now());
                     nodes.events.emit(|| Event::Repaired {
-                        resources: terms.keys.resources().clone(),
+                        resources: spec.keys.resources().clone(),
                         node: Arc::clone(nodes.list[index].name()),
                     });
                 }
                 // Another client has taken the key in the meantime.
-                Reply::Denied => nodes.report_gap(token, index),
+                Reply::Denied => nodes.report_gap(lock_value, index),
                 _ => {}
             }
         }));
     }
     late.forward_to(Arc::new(move |index, reply| {
-        let (nodes, terms, token, audit) = &*lease;
+        let (nodes, spec, lock_value, audit) = &*lease;
         let Some(nodes) = nodes.upgrade() else { return };
         let is_gap = matches!(reply, Reply::Missing | Reply::HeldByAnother);
         // Too late for a vote, but a wrong clock is reported all the same.
-        drop(audit.judge(&nodes, terms, index, reply));
+        drop(audit.judge(&nodes, spec, index, reply));
         if is_gap {
-            nodes.report_gap(token, index);
+            nodes.report_gap(lock_value, index);
         }
     }));
 }

@@ -9,8 +9,8 @@ use tokio::sync::Notify;
 
 use crate::error::{Error, LostReason, pause};
 use crate::observe::{Event, EventSink};
-use crate::quorum::terms::{Terms, Validity};
-use crate::quorum::token::Token;
+use crate::quorum::lock_value::LockValue;
+use crate::quorum::spec::{LockSpec, Validity};
 use crate::resources::Resources;
 use crate::runtime::clock::{Clock, saturating_add};
 use crate::runtime::lock;
@@ -64,7 +64,7 @@ pub(crate) struct Lifetime {
     validity: Validity,
     max_hold: Option<MaxHold>,
     resources: Resources,
-    token: Arc<Token>,
+    lock_value: Arc<LockValue>,
     clock: Arc<dyn Clock>,
     events: EventSink,
     /// How long this process was paused when the lease ran out.
@@ -82,8 +82,8 @@ impl Lifetime {
     pub(crate) fn begin(
         until: Instant,
         max_hold: Option<Duration>,
-        terms: &Terms,
-        token: &Arc<Token>,
+        spec: &LockSpec,
+        lock_value: &Arc<LockValue>,
         clock: &Arc<dyn Clock>,
         events: &EventSink,
     ) -> Self {
@@ -96,10 +96,10 @@ impl Lifetime {
         Self {
             state: Mutex::new(LeaseState::Held { until }),
             changed: Notify::new(),
-            validity: terms.validity,
+            validity: spec.validity,
             max_hold,
-            resources: terms.keys.resources().clone(),
-            token: Arc::clone(token),
+            resources: spec.keys.resources().clone(),
+            lock_value: Arc::clone(lock_value),
             clock: Arc::clone(clock),
             events: events.clone(),
             stood_still: OnceLock::new(),
@@ -163,7 +163,7 @@ impl Lifetime {
     pub(crate) fn end(&self, now: Instant) -> Result<(), LostReason> {
         self.lose_if(|until| (until <= now).then(|| self.reason_to_end_at(until)));
         self.change(|state| state.end(LeaseState::Released));
-        self.token.retire();
+        self.lock_value.retire();
         match self.state() {
             LeaseState::Lost(reason) => Err(reason),
             LeaseState::Held { .. } | LeaseState::Released => Ok(()),
@@ -248,7 +248,7 @@ impl Lifetime {
             state.end(LeaseState::Lost(reason))
         });
         if let Some(reason) = lost {
-            self.token.retire();
+            self.lock_value.retire();
             self.events.emit(|| Event::Lost {
                 resources: self.resources.clone(),
                 reason,

@@ -3,8 +3,8 @@
 
 mod audit;
 pub(crate) mod extend;
-pub(crate) mod keeper;
 mod lifetime;
+pub(crate) mod renewer;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,12 +15,12 @@ use self::lifetime::Lifetime;
 use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
 use crate::lease::Lease;
 use crate::observe::Event;
+use crate::quorum::completion::{key_of, record};
 use crate::quorum::fencing::{Fencing, FencingToken};
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
-use crate::quorum::successes::{key_of, record};
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Token;
+use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::release_report::{NodeRelease, ReleaseReport};
@@ -31,7 +31,7 @@ use crate::runtime::{Entropy, lock};
 /// released.
 #[derive(Debug)]
 pub(crate) struct Acquired {
-    pub(crate) token: Arc<Token>,
+    pub(crate) lock_value: Arc<LockValue>,
     /// When the round was won.
     pub(crate) at: Instant,
     /// The deadline of the lease.
@@ -53,10 +53,15 @@ pub(crate) struct Acquired {
 
 impl Acquired {
     /// A lease that continues another one until `until`, on the nodes that may have its keys.
-    pub(crate) fn continued(token: &Token, at: Instant, until: Instant, touched: NodeSet) -> Self {
-        let (token, granted) = (Arc::new(token.reissue()), NodeSet::EMPTY);
+    pub(crate) fn continued(
+        lock_value: &LockValue,
+        at: Instant,
+        until: Instant,
+        touched: NodeSet,
+    ) -> Self {
+        let (lock_value, granted) = (Arc::new(lock_value.reissue()), NodeSet::EMPTY);
         let (took, votes, margin, fencing, rounds) = Default::default();
-        Self { token, at, until, touched, granted, took, votes, margin, fencing, rounds }
+        Self { lock_value, at, until, touched, granted, took, votes, margin, fencing, rounds }
     }
 }
 
@@ -64,8 +69,8 @@ impl Acquired {
 #[derive(Debug)]
 pub(crate) struct HeldLease {
     nodes: Arc<Nodes>,
-    pub(crate) terms: Terms,
-    token: Arc<Token>,
+    pub(crate) spec: LockSpec,
+    lock_value: Arc<LockValue>,
     pub(crate) life: Arc<Lifetime>,
     entropy: Arc<Entropy>,
     footprint: Mutex<Footprint>,
@@ -75,7 +80,7 @@ pub(crate) struct HeldLease {
     /// How many extends in a row have found nodes that do not hold the lease.
     failed_repairs: AtomicU32,
     /// The keeper sets missing keys again, but does not extend the lease: the lock was requested
-    /// `without_keeper`.
+    /// `without_auto_renew`.
     is_only_repaired: AtomicBool,
     /// Before this moment a release lets the keys expire instead of deleting them: the lock was
     /// requested with `hold_at_least`. By the monotonic clock.
@@ -115,22 +120,22 @@ struct Footprint {
 impl HeldLease {
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
-        terms: Terms,
+        spec: LockSpec,
         won: Acquired,
         max_hold: Option<Duration>,
         entropy: &Arc<Entropy>,
     ) -> Self {
         let (clock, events) = (&nodes.clock, &nodes.events);
-        let life = Lifetime::begin(won.until, max_hold, &terms, &won.token, clock, events);
-        let baselines = Baselines::new(won.granted, won.until, terms.validity);
+        let life = Lifetime::begin(won.until, max_hold, &spec, &won.lock_value, clock, events);
+        let baselines = Baselines::new(won.granted, won.until, spec.validity);
         let fencing = won.fencing.map_or(Fencing::Off, Fencing::Has);
-        let free_at = (!terms.hold_at_least.is_zero())
-            .then(|| saturating_add(clock.monotonic(), terms.hold_at_least));
+        let free_at = (!spec.hold_at_least.is_zero())
+            .then(|| saturating_add(clock.monotonic(), spec.hold_at_least));
         Self {
             nodes: Arc::clone(nodes),
-            footprint: Mutex::new(Footprint { touched: won.touched, ttl: terms.key_ttl() }),
-            terms: Terms { fencing, ..terms },
-            token: won.token,
+            footprint: Mutex::new(Footprint { touched: won.touched, ttl: spec.key_ttl() }),
+            spec: LockSpec { fencing, ..spec },
+            lock_value: won.lock_value,
             life: Arc::new(life),
             entropy: Arc::clone(entropy),
             baselines: Arc::new(baselines),
@@ -165,8 +170,8 @@ impl HeldLease {
     }
 
     /// The value of the keys.
-    pub(crate) fn token_text(&self) -> String {
-        self.token.text()
+    pub(crate) fn lock_value_text(&self) -> String {
+        self.lock_value.text()
     }
 
     pub(crate) fn now(&self) -> Instant {
@@ -224,11 +229,11 @@ impl HeldLease {
         };
         Ok(Lease {
             resources,
-            token: self.token.reissue(),
-            ttl: self.terms.validity.ttl(),
+            lock_value: self.lock_value.reissue(),
+            ttl: self.spec.validity.ttl(),
             lasts: lock(&self.footprint).ttl,
             until: until.map_or(wall, on_the_wall),
-            fencing: self.terms.fencing.token(),
+            fencing: self.spec.fencing.token(),
             hold_until: self.life.hold_end().map(on_the_wall),
             free_in,
             free_at: free_in.and_then(|left| wall.checked_add(left)),
@@ -273,10 +278,10 @@ impl HeldLease {
             Verb::Release
         } else {
             // The drift is added, so that no node lets the keys expire too early.
-            Verb::Expire { within_ms: self.terms.validity.ttl_for(free_in) }
+            Verb::Expire { within_ms: self.spec.validity.ttl_for(free_in) }
         };
         let footprint = *lock(&self.footprint);
-        release(&self.nodes, &self.terms, &self.token, verb, footprint, now)
+        release(&self.nodes, &self.spec, &self.lock_value, verb, footprint, now)
     }
 
     /// Ends the lease, and returns it as that of a reader: with the same token, deadline, maximum
@@ -293,15 +298,15 @@ impl HeldLease {
         let (now, until) = (self.now(), self.life.held_until());
         self.life.end(now)?;
         let Footprint { touched, ttl } = *lock(&self.footprint);
-        let terms = Terms {
+        let spec = LockSpec {
             access: Access::Shared,
             hold_at_least: self.free_in(),
             fencing: Fencing::Off,
-            ..self.terms.clone()
+            ..self.spec.clone()
         };
-        let acquired = Acquired::continued(&self.token, now, until.unwrap_or(now), touched);
+        let acquired = Acquired::continued(&self.lock_value, now, until.unwrap_or(now), touched);
         let max_hold = self.life.hold_end().map(|end| end.saturating_duration_since(now));
-        let reading = Self::new(&self.nodes, terms, acquired, max_hold, &self.entropy);
+        let reading = Self::new(&self.nodes, spec, acquired, max_hold, &self.entropy);
         let reading = Self { baselines: Arc::clone(&self.baselines), ..reading };
         reading.outlast(ttl);
         Ok(reading)
@@ -310,25 +315,25 @@ impl HeldLease {
     /// Queues the record for every node before it waits, and returns when a quorum has it. Also for
     /// a lease that is lost.
     pub(crate) async fn record_success(&self, label: &str, program: &str) -> Result<(), Error> {
-        let (nodes, terms) = (&self.nodes, &self.terms);
-        let key = key_of(&terms.keys, label)?;
-        let record = record(nodes.clock.wall(), &self.token.owner(), program);
-        let recorded = nodes.record(&key, record, terms.time_limit, |failures| {
+        let (nodes, spec) = (&self.nodes, &self.spec);
+        let key = key_of(&spec.keys, label)?;
+        let record = record(nodes.clock.wall(), &self.lock_value.owner(), program);
+        let recorded = nodes.record(&key, record, spec.time_limit, |failures| {
             nodes.events.emit(|| Event::SuccessPending {
-                resources: terms.keys.resources().clone(),
+                resources: spec.keys.resources().clone(),
                 label: label.to_owned(),
                 failures: failures.to_vec(),
             });
         });
-        recorded.await.map_err(|failures| no_quorum(nodes, terms, failures))
+        recorded.await.map_err(|failures| no_quorum(nodes, spec, failures))
     }
 }
 
 /// The error of a round in which too few nodes took part.
-pub(crate) fn no_quorum(nodes: &Nodes, terms: &Terms, failures: Vec<NodeError>) -> Error {
+pub(crate) fn no_quorum(nodes: &Nodes, spec: &LockSpec, failures: Vec<NodeError>) -> Error {
     Error::NoQuorum {
-        resources: terms.keys.resources().clone(),
-        needed: terms.fencing.needed(nodes.quorum()),
+        resources: spec.keys.resources().clone(),
+        needed: spec.fencing.needed(nodes.quorum()),
         total: nodes.len(),
         failures,
     }
@@ -338,26 +343,26 @@ pub(crate) fn no_quorum(nodes: &Nodes, terms: &Terms, failures: Vec<NodeError>) 
 /// 5 of the algorithm).
 fn release<'a>(
     nodes: &'a Arc<Nodes>,
-    terms: &'a Terms,
-    token: &Arc<Token>,
+    spec: &'a LockSpec,
+    lock_value: &Arc<LockValue>,
     verb: Verb,
     Footprint { touched, ttl }: Footprint,
     now: Instant,
 ) -> Releasing<'a> {
-    token.retire();
+    lock_value.retire();
     // The other nodes have no keys to delete, so they count as confirmed.
     let needed = nodes.quorum().saturating_sub(nodes.len() - touched.len());
-    let request = NodeRequest { ttl, ..terms.request(verb, token, now) };
+    let request = NodeRequest { ttl, ..spec.request(verb, lock_value, now) };
     let replies = nodes.ask(touched, request, WakePolicy::Decided { needed });
-    let end = saturating_add(now, terms.time_limit);
-    Releasing { nodes, terms, verb, replies, touched, end }
+    let end = saturating_add(now, spec.time_limit);
+    Releasing { nodes, spec, verb, replies, touched, end }
 }
 
 /// A release that was queued. Dropped, it goes on in the background.
 #[derive(Debug)]
 pub(crate) struct Releasing<'a> {
     nodes: &'a Nodes,
-    terms: &'a Terms,
+    spec: &'a LockSpec,
     verb: Verb,
     replies: Broadcast,
     touched: NodeSet,
@@ -367,7 +372,7 @@ pub(crate) struct Releasing<'a> {
 impl Releasing<'_> {
     /// Waits until a quorum has replied or cannot reply any more, for one time limit at most.
     pub(crate) async fn report(self) -> ReleaseReport {
-        let Self { nodes, terms, verb, mut replies, touched, end } = self;
+        let Self { nodes, spec, verb, mut replies, touched, end } = self;
         let mut ballot = Ballot::new(nodes);
         let release = |index| {
             if touched.contains(index) {
@@ -377,7 +382,7 @@ impl Releasing<'_> {
             NodeRelease::NotHeld
         };
         let mut releases: Vec<_> = (0..nodes.len()).map(release).collect();
-        let keys = terms.keys.as_slice().len();
+        let keys = spec.keys.as_slice().len();
         if ballot.tally.verdict() == Verdict::Pending {
             replies
                 .until(end, |index, reply| {

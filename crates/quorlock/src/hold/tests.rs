@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::scripted::{acquire, after, nodes, terms, token};
+use crate::scripted::{acquire, after, lock_value, nodes, spec};
 
 use super::*;
 
@@ -17,12 +17,12 @@ async fn a_release_returns_when_a_quorum_has_replied_and_reports_each_node() {
     scripted[1].plan(Verb::Release, [after(0, others)]);
     scripted[3].plan(Verb::Release, [None]);
     scripted[4].plan(Verb::Release, [None]);
-    let (terms, token) = (terms(), token());
-    let ttl = terms.validity.ttl();
+    let (spec, lock_value) = (spec(), lock_value());
+    let ttl = spec.validity.ttl();
     let footprint = Footprint { touched: nodes.all(), ttl };
     let now = SystemClock.now();
-    let releasing = release(&nodes, &terms, &token, Verb::Release, footprint, now);
-    assert!(token.is_retired());
+    let releasing = release(&nodes, &spec, &lock_value, Verb::Release, footprint, now);
+    assert!(lock_value.is_retired());
     assert_eq!(scripted[0].last().unwrap().ttl, ttl);
     let begun = SystemClock.now();
     let report = releasing.report().await;
@@ -39,9 +39,9 @@ async fn a_release_returns_when_a_quorum_has_replied_and_reports_each_node() {
 #[tokio::test(start_paused = true)]
 async fn a_release_says_how_long_the_keys_may_still_exist() {
     let (nodes, scripted) = nodes(3);
-    let longest = 3 * terms().validity.ttl();
+    let longest = 3 * spec().validity.ttl();
     let footprint = Footprint { touched: nodes.all(), ttl: longest };
-    drop(release(&nodes, &terms(), &token(), Verb::Release, footprint, SystemClock.now()));
+    drop(release(&nodes, &spec(), &lock_value(), Verb::Release, footprint, SystemClock.now()));
     assert!(scripted.iter().all(|node| node.last().unwrap().ttl == longest));
 }
 
@@ -49,14 +49,14 @@ async fn a_release_says_how_long_the_keys_may_still_exist() {
 async fn a_release_to_which_too_few_nodes_reply_ends_at_its_time_limit() {
     let (nodes, scripted) = nodes(3);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Release, [None]));
-    let (terms, token) = (terms(), token());
-    let ttl = terms.validity.ttl();
+    let (spec, lock_value) = (spec(), lock_value());
+    let ttl = spec.validity.ttl();
     let footprint = Footprint { touched: nodes.all(), ttl };
     let now = SystemClock.now();
-    let releasing = release(&nodes, &terms, &token, Verb::Release, footprint, now);
+    let releasing = release(&nodes, &spec, &lock_value, Verb::Release, footprint, now);
     let begun = SystemClock.now();
     let report = releasing.report().await;
-    assert_eq!(SystemClock.now() - begun, terms.time_limit);
+    assert_eq!(SystemClock.now() - begun, spec.time_limit);
     assert!(!report.is_confirmed(), "{report}");
     assert_eq!(report.deleted(), 1);
 }
@@ -65,11 +65,11 @@ async fn a_release_to_which_too_few_nodes_reply_ends_at_its_time_limit() {
 async fn a_lease_that_is_held_at_least_until_later_expires_then_on_every_node() {
     let (nodes, scripted) = nodes(3);
     let least = Duration::from_secs(8);
-    let terms = Terms { hold_at_least: least, ..terms() };
+    let spec = LockSpec { hold_at_least: least, ..spec() };
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(20, Reply::Granted)]));
     let held = async || {
-        let won = acquire(&nodes, &terms, token(), SystemClock.now()).await.unwrap();
-        HeldLease::new(&nodes, terms.clone(), won, None, &Arc::new(Entropy::seeded(1)))
+        let won = acquire(&nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
+        HeldLease::new(&nodes, spec.clone(), won, None, &Arc::new(Entropy::seeded(1)))
     };
     let early = held().await;
     let lasts = scripted[0].last().unwrap().ttl;
@@ -77,7 +77,7 @@ async fn a_lease_that_is_held_at_least_until_later_expires_then_on_every_node() 
     tokio::time::sleep(Duration::from_millis(480)).await;
     let (was, releasing) = early.release();
     assert_eq!(was, Ok(()));
-    let within_ms = terms.validity.ttl_for(Duration::from_millis(7_520));
+    let within_ms = spec.validity.ttl_for(Duration::from_millis(7_520));
     for node in &scripted {
         let release = node.last().unwrap();
         assert_eq!((release.verb, release.ttl), (Verb::Expire { within_ms }, lasts));

@@ -121,7 +121,7 @@ impl InMemory {
     /// [`prefix`](Builder::prefix), the name is behind it.
     ///
     /// Other clients get the lock once the holder has dropped its guard, or after its TTL. The
-    /// holder of a lock [`without_keeper`](crate::LockRequest::without_keeper) notices the loss
+    /// holder of a lock [`without_auto_renew`](crate::LockRequest::without_auto_renew) notices the loss
     /// when it calls [`extend`](crate::Guard::extend).
     pub fn lose(&self, resources: impl Into<Resources>) -> bool {
         let resources = resources.into();

@@ -14,13 +14,13 @@ use uuid::fmt::Hyphenated;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
+use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, bar_of};
 use crate::quorum::node::{Found, HolderId, Listening, Node, OnDataLoss, ReplyTo};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
-use crate::standing::Standing;
 
 /// From this many requests on, expired keys are removed that no request names.
 const SWEEP_AFTER: usize = 64;
@@ -47,7 +47,7 @@ pub(crate) struct Store {
 struct Keyspace {
     locks: BTreeMap<Name, Held>,
     /// By the name of a bar, as on a server.
-    bars: BTreeMap<Name, StoredBar>,
+    bars: BTreeMap<Name, StoredIntent>,
     /// The records of successes, each with its expiry.
     records: BTreeMap<Name, (Arc<String>, i64)>,
     /// How many requests have come since expired keys were removed.
@@ -80,7 +80,7 @@ struct Grant {
 }
 
 /// Keeps new readers out while writers wait.
-struct StoredBar {
+struct StoredIntent {
     writers: BTreeSet<Arc<str>>,
     let_in_at: i64,
     until: i64,
@@ -90,8 +90,8 @@ impl Held {
     /// The id of the client that has the key. Readers have the nil UUID in common, as on a server.
     fn client(&self) -> String {
         match self.by.keys().next() {
-            Some(token) if self.access == Access::Exclusive => {
-                token.chars().take(Hyphenated::LENGTH).collect()
+            Some(lock_value) if self.access == Access::Exclusive => {
+                lock_value.chars().take(Hyphenated::LENGTH).collect()
             }
             _ => Uuid::nil().to_string(),
         }
@@ -270,7 +270,7 @@ impl Keyspace {
                 Reply::Found(record.map(|(record, _)| Arc::clone(record)))
             }
             Verb::Record => {
-                let record = (Arc::new(request.token()), now + millis(request.ttl));
+                let record = (Arc::new(request.lock_value()), now + millis(request.ttl));
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted
             }
@@ -306,7 +306,7 @@ impl Keyspace {
         for key in keys {
             let held = self.locks.entry(key.clone()).or_default();
             let lease = Grant { until: now + millis(request.ttl), is_lost: false };
-            held.by.insert(request.token().into(), lease);
+            held.by.insert(request.lock_value().into(), lease);
             held.access = access;
             if let Some(number) = number {
                 held.counter = (number, now + millis(retention(request.ttl)));
@@ -318,11 +318,11 @@ impl Keyspace {
     /// Moves the expiry of all keys, or of none. A writer that asks as a reader is one from then
     /// on.
     fn extend(&mut self, request: &NodeRequest, now: i64) -> Reply {
-        let (keys, token) = (request.keys(), &*request.token());
+        let (keys, lock_value) = (request.keys(), &*request.lock_value());
         let mut found = i64::MAX;
         for key in keys {
             let held = self.locks.get(key).filter(|held| !held.by.is_empty());
-            match held.map(|held| held.by.get(token).filter(|lease| !lease.is_lost)) {
+            match held.map(|held| held.by.get(lock_value).filter(|lease| !lease.is_lost)) {
                 Some(Some(lease)) => found = found.min(lease.until - now),
                 Some(None) => return Reply::HeldByAnother,
                 None => return Reply::Missing,
@@ -331,7 +331,7 @@ impl Keyspace {
         for key in keys {
             let Some(held) = self.locks.get_mut(key) else { continue };
             held.access = request.access;
-            if let Some(lease) = held.by.get_mut(token) {
+            if let Some(lease) = held.by.get_mut(lock_value) {
                 lease.until = lease.until.max(now + millis(request.ttl));
             }
             if request.fence.is_some() {
@@ -348,20 +348,20 @@ impl Keyspace {
         by: HandleId,
         now: i64,
     ) -> (Reply, Vec<Arc<Notify>>) {
-        let (keys, token) = (request.keys(), &*request.token());
+        let (keys, lock_value) = (request.keys(), &*request.lock_value());
         let (mut deleted, mut others) = (0, Vec::new());
         for key in keys {
             let Some(held) = self.locks.get_mut(key).filter(|held| !held.by.is_empty()) else {
                 continue;
             };
-            match (held.by.get_mut(token), request.verb) {
+            match (held.by.get_mut(lock_value), request.verb) {
                 (Some(lease), Verb::Expire { within_ms }) => {
                     let within = i64::try_from(within_ms).unwrap_or(i64::MAX);
                     lease.until = lease.until.min(now.saturating_add(within));
                     deleted += 1;
                 }
                 (Some(_), _) => {
-                    held.by.remove(token);
+                    held.by.remove(lock_value);
                     deleted += 1;
                 }
                 // The others that read are in nobody's way.
@@ -389,20 +389,20 @@ impl Keyspace {
 
     /// Sets the bar of a writer that waits for those who read, or lifts it.
     fn hold_back(&mut self, key: &Name, request: &NodeRequest, now: i64) {
-        let (name, token, ttl) = (bar_of(key), request.token(), millis(request.ttl));
+        let (name, lock_value, ttl) = (bar_of(key), request.lock_value(), millis(request.ttl));
         if request.verb == Verb::LetIn {
             if let Some(bar) = self.bars.get_mut(&name) {
-                bar.writers.remove(&*token);
+                bar.writers.remove(&*lock_value);
                 if bar.writers.is_empty() {
                     self.bars.remove(&name);
                 }
             }
         } else if self.locks.get(key).is_some_and(|held| held.access == Access::Shared) {
             let until = now + SPANS_OF_A_BAR * ttl;
-            let new = || StoredBar { writers: BTreeSet::new(), let_in_at: now, until };
+            let new = || StoredIntent { writers: BTreeSet::new(), let_in_at: now, until };
             let bar = self.bars.entry(name).or_insert_with(new);
             bar.let_in_at = bar.let_in_at.max((now + ttl).min(bar.until - ttl));
-            bar.writers.insert(token.into());
+            bar.writers.insert(lock_value.into());
         }
     }
 
@@ -473,8 +473,8 @@ fn left(until: i64, now: i64) -> Duration {
 /// Who holds the lock, by the parts of its tokens that are not secret. A client that reads several
 /// times is one holder.
 fn holders(key: &Name, held: &Held, now: i64) -> Vec<Holder> {
-    let holder = |(token, lease): (&Arc<str>, &Grant)| {
-        let mut parts = token.splitn(3, ':');
+    let holder = |(lock_value, lease): (&Arc<str>, &Grant)| {
+        let mut parts = lock_value.splitn(3, ':');
         Holder {
             resource: key.as_str().to_owned(),
             client: parts.next().map(str::to_owned),
@@ -538,11 +538,11 @@ impl Node for MemoryNode {
         Box::pin(ready(!self.store.is_down()))
     }
 
-    fn standing(&self) -> Standing {
+    fn status(&self) -> NodeStatus {
         if self.store.is_down() {
-            Standing::Down(NodeError::new(&self.name, NodeErrorKind::Down.into()))
+            NodeStatus::Down(NodeError::new(&self.name, NodeErrorKind::Down.into()))
         } else {
-            Standing::Voting
+            NodeStatus::Voting
         }
     }
 

@@ -52,7 +52,7 @@ async fn a_lock_is_kept_for_as_long_as_its_guard_and_waiters_get_it_at_once() ->
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_nobody_releases_expires() -> Result<(), Error> {
     let memory = InMemory::new();
-    let gone = memory.redlock().lock("a").ttl(3 * SECOND).without_keeper().await?;
+    let gone = memory.redlock().lock("a").ttl(3 * SECOND).without_auto_renew().await?;
     std::mem::forget(gone);
     let waited = wait(memory.redlock().lock("a")).await?;
     assert!((3 * SECOND..3 * SECOND + 5 * MS).contains(&waited), "{waited:?}");
@@ -161,7 +161,7 @@ async fn fencing_tokens_grow_and_leases_move_between_handles() -> Result<(), Err
     for _ in 0..5 {
         let (here, there) = (memory.redlock(), memory.redlock());
         let lease = here.lock("a").fenced().await?.into_lease()?;
-        let guard = there.fenced().take_up(&lease).await?;
+        let guard = there.fenced().resume_lease(&lease).await?;
         assert!(Some(guard.fencing_token()) > last);
         last = Some(guard.fencing_token());
         guard.release().await?;
@@ -186,7 +186,7 @@ async fn the_memory_of_many_thousand_names_is_given_back() -> Result<(), Error> 
     let redlock = memory.redlock();
     for name in 0..5_000 {
         let name = format!("invoice:{name}");
-        let guard = redlock.lock(&*name).without_keeper().await?;
+        let guard = redlock.lock(&*name).without_auto_renew().await?;
         // Some are never released, some are waited for without success, and some have a fencing
         // token.
         match name.len() % 3 {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::error::invalid_input::InvalidInput;
-use crate::resources::MARKERS;
+use crate::resources::MEMBERSHIP_KEY_PREFIX;
 
 /// How many characters of an unknown marker an error repeats.
 const MAX_SHOWN: usize = 200;
@@ -155,7 +155,7 @@ pub(crate) enum Eviction {
 /// The key of the marker. Each key prefix has a marker of its own, since its locks are independent
 /// of all others.
 pub(crate) fn marker_of(prefix: &str) -> String {
-    format!("{MARKERS}{prefix}")
+    format!("{MEMBERSHIP_KEY_PREFIX}{prefix}")
 }
 
 #[cfg(test)]

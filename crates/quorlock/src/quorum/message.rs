@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::quorum::token::Token;
+use crate::quorum::lock_value::LockValue;
 use crate::resources::{BARS, Keys, Name};
 use crate::runtime::opaque_debug;
 
@@ -17,7 +17,7 @@ pub(crate) const TRIED_FOR: Duration = Duration::from_secs(10 * 60);
 /// What a node is to do with the keys of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Set every key, or none: `SET key token NX PX ttl`; for several keys, a script.
+    /// Set every key, or none: `SET key lock_value NX PX ttl`; for several keys, a script.
     Acquire,
     /// Raise the fence counters of a granted attempt, unless a later holder has raised them.
     Certify,
@@ -115,7 +115,7 @@ pub(crate) struct NodeRequest {
     pub(crate) verb: Verb,
     pub(crate) access: Access,
     pub(crate) keys: Keys,
-    pub(crate) token: Arc<Token>,
+    pub(crate) lock_value: Arc<LockValue>,
     pub(crate) ttl: Duration,
     pub(crate) fence: Option<Fence>,
     /// The record of a success that is to be written.
@@ -152,8 +152,8 @@ impl NodeRequest {
 
     /// The value that the keys get or have to have. That of a lock key is secret: only the node may
     /// see it.
-    pub(crate) fn token(&self) -> String {
-        self.record.as_ref().map_or_else(|| self.token.text(), |record| record.to_string())
+    pub(crate) fn lock_value(&self) -> String {
+        self.record.as_ref().map_or_else(|| self.lock_value.text(), |record| record.to_string())
     }
 
     pub(crate) fn is_release(&self) -> bool {
@@ -169,7 +169,7 @@ impl NodeRequest {
     /// Whether the request must not be sent any more: it sets keys, and their release is already
     /// queued.
     pub(crate) fn is_revoked(&self) -> bool {
-        !self.is_release() && self.token.is_retired()
+        !self.is_release() && self.lock_value.is_retired()
     }
 }
 

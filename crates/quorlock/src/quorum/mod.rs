@@ -7,13 +7,13 @@
 //!    between, replies wait in an [`Inbox`], which wakes the task only when they may decide.
 //! 3. The closure records the reply in a [`Ballot`], and ends the wait once that has a [`Verdict`].
 
+pub(crate) mod completion;
 pub(crate) mod fencing;
+pub(crate) mod lock_value;
 pub(crate) mod membership;
 pub(crate) mod message;
 pub(crate) mod node;
-pub(crate) mod successes;
-pub(crate) mod terms;
-pub(crate) mod token;
+pub(crate) mod spec;
 pub(crate) mod verdict;
 
 use std::future::poll_fn;
@@ -26,9 +26,9 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
+use self::lock_value::LockValue;
 use self::message::{NodeRequest, Reply};
 use self::node::{FIRST_CONNECTIONS, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
-use self::token::Token;
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
 use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
 use crate::holders::Reports;
@@ -75,11 +75,11 @@ impl Nodes {
         NodeSet::first(self.list.len())
     }
 
-    /// Reports that a node does not hold the lease of `token` while a quorum does.
-    pub(crate) fn report_gap(&self, token: &Token, index: usize) {
-        token.note_gap(index);
+    /// Reports that a node does not hold the lease of `lock_value` while a quorum does.
+    pub(crate) fn report_gap(&self, lock_value: &LockValue, index: usize) {
+        lock_value.note_gap(index);
         if let Some(OnGap(notify)) = &self.on_gap {
-            notify(token);
+            notify(lock_value);
         }
     }
 

@@ -12,12 +12,12 @@ use smallvec::SmallVec;
 use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::Holder;
+use crate::node_status::NodeStatus;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
-use crate::quorum::token::Token;
 use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
 use crate::runtime::{lock, opaque_debug};
-use crate::standing::Standing;
 
 /// How long one attempt to connect may take: the stream, the login and the handshake together.
 pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -57,14 +57,14 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     fn connected(&self) -> BoxFuture<'static, bool>;
 
     /// Whether the node grants new locks.
-    fn standing(&self) -> Standing {
-        Standing::Voting
+    fn status(&self) -> NodeStatus {
+        NodeStatus::Voting
     }
 
     /// Resolves with whether the node has kept its data for at least `max_ttl`, up to a moment after
     /// all replies that have been received so far.
     fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
-        Box::pin(std::future::ready(matches!(self.standing(), Standing::Voting)))
+        Box::pin(std::future::ready(matches!(self.status(), NodeStatus::Voting)))
     }
 
     /// Makes the node reconnect without the usual backoff if it is, or becomes, disconnected.
@@ -100,7 +100,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node
     /// has to be connected, and may be one that is refused.
-    fn inquire(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+    fn raw_command(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
@@ -226,7 +226,7 @@ pub(crate) type OnReply = Arc<dyn Fn(usize, Reply) + Send + Sync>;
 /// Called when a node does not hold a lease that a quorum holds. The task that reads the
 /// connections calls it, so it must not block.
 #[derive(Clone)]
-pub(crate) struct OnGap(pub(crate) Arc<dyn Fn(&Token) + Send + Sync>);
+pub(crate) struct OnGap(pub(crate) Arc<dyn Fn(&LockValue) + Send + Sync>);
 
 opaque_debug!(OnGap Inbox);
 
@@ -348,11 +348,11 @@ impl Inbox {
 
     /// Notes in the token whether a node that replied after the verdict has the keys.
     fn note_late(&self, index: usize, reply: &Reply) {
-        let NodeRequest { verb, token, .. } = &self.request;
+        let NodeRequest { verb, lock_value, .. } = &self.request;
         if reply.is_denial() {
-            token.note_gap(index);
+            lock_value.note_gap(index);
         } else if matches!(verb, Verb::Acquire | Verb::Certify) && reply.is_success() {
-            token.note_late_grant(index);
+            lock_value.note_late_grant(index);
         }
     }
 
@@ -390,7 +390,7 @@ impl Inbox {
                 if reply.is_denial() {
                     let OnGap(notify) = on_gap.clone();
                     drop(state);
-                    notify(&self.request.token);
+                    notify(&self.request.lock_value);
                 }
                 return;
             }

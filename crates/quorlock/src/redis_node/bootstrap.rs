@@ -12,7 +12,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::{Acted, CONNECT_LIMIT, Mode};
 use crate::redis_node::eligibility::check_now;
 use crate::redis_node::inquiry::{Others, clients_that_may_hold, number};
-use crate::redis_node::login::{Connection, Greeting, read, words};
+use crate::redis_node::login::{Connection, Handshake, read, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::reply::{failure, is_forbidden_in_scripts};
@@ -34,7 +34,7 @@ const KEYS_HIDDEN: &str = "possibly: quorlock cannot see through this managed se
 
 /// Makes the node grant locks, if it is brand-new, and checks it after that.
 pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Failure> {
-    let (Connection { pipeline, greeting, .. }, has_forgotten) = {
+    let (Connection { pipeline, handshake, .. }, has_forgotten) = {
         let state = lock(&node.state);
         match &state.link {
             Link::Up(session) => (session.connection.clone(), state.has_ever_forgotten),
@@ -51,7 +51,7 @@ pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Fail
         if has_forgotten {
             return Err(in_use(FORGOT));
         }
-        if greeting == Greeting::Minimal {
+        if handshake == Handshake::Minimal {
             // Connections have no names here, and asking about them would close this one.
             return Err(in_use(CLIENTS_HIDDEN));
         }

@@ -21,7 +21,7 @@ use crate::redis_node::eligibility::{
     Occasion, Step, keep_checked, report_eligibility, report_eviction,
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
-use crate::redis_node::login::{Connection, Greeting, credentials, log_in, read, words};
+use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, words};
 use crate::redis_node::pipeline::{
     ANSWERS_PER_POLL, Driver, InFlight, NodeDriver, NodePipeline, Origin,
 };
@@ -306,11 +306,12 @@ pub(crate) async fn handshake(
     abort: Abort,
 ) -> Result<Opened, Failure> {
     let login = credentials(node).await?;
-    let connect = |greeting| connect_and_log_in(node, previous, abort.clone(), &login, greeting);
+    let connect = |handshake| connect_and_log_in(node, previous, abort.clone(), &login, handshake);
     let mut hung_up = None;
-    for greeting in Greeting::all(&login) {
-        let longer = previous.map(|previous| previous.greeting).filter(|before| before < greeting);
-        match (connect(*greeting).await, longer) {
+    for handshake in Handshake::all(&login) {
+        let longer =
+            previous.map(|previous| previous.handshake).filter(|before| before < handshake);
+        match (connect(*handshake).await, longer) {
             (Err(failure), _) if failure.kind() == NodeErrorKind::Disconnected => {
                 hung_up = hung_up.or(Some(failure));
             }
@@ -329,7 +330,7 @@ async fn connect_and_log_in(
     previous: Option<&Identity>,
     abort: Abort,
     login: &RedisConnectionInfo,
-    greeting: Greeting,
+    handshake: Handshake,
 ) -> Result<Opened, Failure> {
     let server = &node.address.server;
     let wire = node.connector.connect(server.clone(), abort).await;
@@ -342,7 +343,7 @@ async fn connect_and_log_in(
         Driver::new(ReadLimited::new(wire), node.coalescer.clone(), on_push);
     let mut handshake = Box::pin(async {
         let may_need_tls = previous.is_none() && matches!(server, Server::Tcp { .. });
-        let protocol = match log_in(&pipeline, may_need_tls, login, greeting).await {
+        let protocol = match log_in(&pipeline, may_need_tls, login, handshake).await {
             Err(failure) if failure.kind() == NodeErrorKind::Misconfigured => {
                 // A Sentinel refuses `SELECT`, for example.
                 refuse_sentinel(&pipeline.ask(words(&["INFO", "server"])).await)?;
@@ -350,18 +351,18 @@ async fn connect_and_log_in(
             }
             protocol => protocol?,
         };
-        let introduced = match greeting {
+        let introduced = match handshake {
             // Without names and numbers no older connection can be closed.
-            Greeting::Minimal => {
-                (Identity { greeting, run_id: None, client_id: None }, previous.is_some(), None)
+            Handshake::Minimal => {
+                (Identity { handshake, run_id: None, client_id: None }, previous.is_some(), None)
             }
             _ => {
                 let name = node.connection_name(&lock(&node.state));
-                introduce(&pipeline, &name, greeting, previous).await?
+                introduce(&pipeline, &name, handshake, previous).await?
             }
         };
         let connection =
-            Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, greeting };
+            Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, handshake };
         let check = match &node.checker {
             None => NodeCheck::default(),
             Some(checker) => checker.check(&connection, node, Occasion::Connected).await,
@@ -391,7 +392,7 @@ async fn connect_and_log_in(
 async fn introduce(
     pipeline: &NodePipeline,
     client_name: &str,
-    greeting: Greeting,
+    handshake: Handshake,
     previous: Option<&Identity>,
 ) -> Result<(Identity, bool, Option<NativeDelete>), Failure> {
     let hashes: Vec<_> = scripts::LOADED.iter().map(|script| script.1.as_str()).collect();
@@ -406,7 +407,7 @@ async fn introduce(
     refuse_sentinel(&answers[1])?;
     load_missing(pipeline, &answers[4]);
     let run_id = read::<String>(&answers[1]).and_then(|info| run_id(&info));
-    let identity = Identity { greeting, run_id, client_id: read(&answers[2]) };
+    let identity = Identity { handshake, run_id, client_id: read(&answers[2]) };
     let overlaps = match (previous, &identity.run_id) {
         (None, _) => false,
         (Some(Identity { run_id: Some(old), .. }), Some(new)) if old != new => false,

@@ -23,7 +23,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::eligibility::Step;
-use crate::redis_node::login::{Connection, Greeting};
+use crate::redis_node::login::{Connection, Handshake};
 use crate::redis_node::outbox::{MAX_UNANSWERED, ReleaseState, SLACK};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
@@ -283,7 +283,7 @@ pub(crate) struct Opened {
 /// The ends of a connection: enough to close it from a later one, and to greet the node as before.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
-    pub(crate) greeting: Greeting,
+    pub(crate) handshake: Handshake,
     /// The server process.
     pub(crate) run_id: Option<String>,
     /// The client's number there.
@@ -378,7 +378,10 @@ impl Session {
     ) -> Result<(), InFlight> {
         let request = to.request();
         let (verb, is_eligible) = (request.verb, self.check.eligibility.is_eligible());
-        debug_assert!(!verb.is_release() || request.token.is_retired(), "invariant 2: {verb:?}");
+        debug_assert!(
+            !verb.is_release() || request.lock_value.is_retired(),
+            "invariant 2: {verb:?}"
+        );
         debug_assert!(!verb.needs_confirmation() || release.is_some(), "invariant 3: {verb:?}");
         debug_assert!(verb.needs_confirmation() || !self.is_full(), "invariant 4: {verb:?}");
         debug_assert!(verb != Verb::Acquire || is_eligible, "invariant 5");

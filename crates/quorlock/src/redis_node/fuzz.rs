@@ -11,8 +11,8 @@ use tokio::io::{AsyncRead, ReadBuf};
 use uuid::Uuid;
 
 use crate::error::invalid_input::InvalidInput;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
-use crate::quorum::token::Token;
 use crate::redis_node::pipeline::decoder::Decoder;
 use crate::redis_node::protocol::address::parse_addresses;
 use crate::redis_node::protocol::command::{Form, NativeDelete};
@@ -105,9 +105,9 @@ fn read(
     bytes: &[u8],
     requests: impl Iterator<Item = (Request, Form)>,
 ) -> Result<Vec<Read>, InvalidInput> {
-    let terms = Settings::default().terms("a".into(), None)?;
-    let token = Arc::new(Token::new(Uuid::nil(), [0; 16]));
-    let mut request = terms.request(Verb::Acquire, &token, SystemClock.now());
+    let spec = Settings::default().spec("a".into(), None)?;
+    let lock_value = Arc::new(LockValue::new(Uuid::nil(), [0; 16]));
+    let mut request = spec.request(Verb::Acquire, &lock_value, SystemClock.now());
     let answer = redis::parse_redis_value(bytes);
     let read = requests.map(|((verb, fence, access), form)| {
         (request.verb, request.fence, request.access) = (verb, fence, access);

@@ -13,8 +13,8 @@ use uuid::Uuid;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::Holder;
+use crate::quorum::lock_value::Label;
 use crate::quorum::message::Verb;
-use crate::quorum::token::Label;
 use crate::redis_node::eligibility::Eligibility;
 use crate::redis_node::login::{read, words};
 use crate::redis_node::peers::Peer;
@@ -55,7 +55,10 @@ pub(crate) async fn ask(
 
 /// Sends a command to any node that is connected. Returns the texts of the answer in their order:
 /// one for a text, two for each pair of a map, none for "nothing".
-pub(crate) async fn inquire(node: &NodeCore, command: Vec<String>) -> Result<Vec<String>, Failure> {
+pub(crate) async fn raw_command(
+    node: &NodeCore,
+    command: Vec<String>,
+) -> Result<Vec<String>, Failure> {
     let command: Vec<_> = command.iter().map(String::as_str).collect();
     let answer = ask(node, words(&command), |_| None).await?;
     let mut texts = Vec::new();

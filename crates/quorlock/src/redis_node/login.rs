@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     pub(crate) pipeline: Arc<NodePipeline>,
     pub(crate) invalidations: Arc<Invalidations>,
     pub(crate) protocol: ProtocolVersion,
-    pub(crate) greeting: Greeting,
+    pub(crate) handshake: Handshake,
 }
 
 impl Connection {
@@ -43,7 +43,7 @@ impl Connection {
 
     /// Sets the name of the connection, unless the server might hang up at that command.
     pub(crate) fn rename(&self, name: &str) {
-        if self.greeting != Greeting::Minimal {
+        if self.handshake != Handshake::Minimal {
             self.pipeline.send(&words(&["CLIENT", "SETNAME", name]));
         }
     }
@@ -52,7 +52,7 @@ impl Connection {
 /// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up
 /// at a command that they do not know. The longest comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Greeting {
+pub(crate) enum Handshake {
     /// `HELLO 3`, and the name and version of this library.
     Resp3,
     /// The name and version of this library.
@@ -61,7 +61,7 @@ pub(crate) enum Greeting {
     Minimal,
 }
 
-impl Greeting {
+impl Handshake {
     /// The greetings to try one after the other, until the server does not hang up.
     pub(crate) fn all(login: &RedisConnectionInfo) -> &'static [Self] {
         match login.protocol() {
@@ -112,10 +112,10 @@ pub(crate) async fn log_in(
     pipeline: &NodePipeline,
     may_need_tls: bool,
     login: &RedisConnectionInfo,
-    greeting: Greeting,
+    handshake: Handshake,
 ) -> Result<ProtocolVersion, Failure> {
     let (required, password) = (required(login), login.password().unwrap_or_default());
-    let mut commands: Vec<_> = required.iter().cloned().chain(optional(greeting)).collect();
+    let mut commands: Vec<_> = required.iter().cloned().chain(optional(handshake)).collect();
     if commands.is_empty() {
         // A proxy accepts connections even if its server is down, so only a reply proves anything.
         commands.push(words(&["PING"]));
@@ -198,13 +198,13 @@ fn required(login: &RedisConnectionInfo) -> Vec<Cmd> {
 
 /// The commands that the server may refuse: the newer protocol, and what `CLIENT LIST` shows of
 /// this client.
-fn optional(greeting: Greeting) -> Vec<Cmd> {
+fn optional(handshake: Handshake) -> Vec<Cmd> {
     let shown = [("LIB-NAME", env!("CARGO_PKG_NAME")), ("LIB-VER", env!("CARGO_PKG_VERSION"))]
         .map(|(what, value)| words(&["CLIENT", "SETINFO", what, value]));
-    match greeting {
-        Greeting::Resp3 => [words(&["HELLO", "3"])].into_iter().chain(shown).collect(),
-        Greeting::Resp2 => shown.into(),
-        Greeting::Minimal => Vec::new(),
+    match handshake {
+        Handshake::Resp3 => [words(&["HELLO", "3"])].into_iter().chain(shown).collect(),
+        Handshake::Resp2 => shown.into(),
+        Handshake::Minimal => Vec::new(),
     }
 }
 

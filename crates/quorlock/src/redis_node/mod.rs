@@ -81,6 +81,7 @@ pub(crate) use self::transport::tls::Certificates;
 pub use self::transport::{Abort, Connector, Wire};
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
+use crate::node_status::NodeStatus;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{Acted, Listening, Mode, Node, OnDataLoss, ReplyTo, Urgency};
@@ -88,7 +89,6 @@ use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::runtime::{Entropy, lock};
-use crate::standing::Standing;
 
 /// What a node is built from.
 pub(crate) struct Parts {
@@ -198,22 +198,22 @@ impl Node for RedisNode {
         })
     }
 
-    fn standing(&self) -> Standing {
+    fn status(&self) -> NodeStatus {
         let error = |failure: &Failure| NodeError::new(&self.core.name, failure.clone());
         let state = lock(&self.core.state);
         match &state.link {
-            Link::Idle | Link::Connecting => Standing::Connecting,
+            Link::Idle | Link::Connecting => NodeStatus::Connecting,
             Link::Down(failure) if state.replaced_replica().is_some() => {
-                Standing::Refused(error(failure))
+                NodeStatus::Refused(error(failure))
             }
-            Link::Down(failure) => Standing::Down(error(failure)),
+            Link::Down(failure) => NodeStatus::Down(error(failure)),
             Link::Up(session) => match &session.check.eligibility {
-                Eligibility::Eligible => Standing::Voting,
+                Eligibility::Eligible => NodeStatus::Voting,
                 Eligibility::Quarantined { until, .. } => {
                     let ends_in = until.saturating_duration_since(self.core.clock.now());
-                    Standing::Quarantined { ends_in }
+                    NodeStatus::Quarantined { ends_in }
                 }
-                Eligibility::Refused(failure) => Standing::Refused(error(failure)),
+                Eligibility::Refused(failure) => NodeStatus::Refused(error(failure)),
             },
         }
     }
@@ -252,10 +252,10 @@ impl Node for RedisNode {
         Box::pin(async move { bootstrap(&core, mode).await })
     }
 
-    fn inquire(&self, command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+    fn raw_command(&self, command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         let core = Arc::clone(&self.core);
         let command = command.iter().map(|&word| word.to_owned()).collect();
-        Box::pin(async move { inquiry::inquire(&core, command).await })
+        Box::pin(async move { inquiry::raw_command(&core, command).await })
     }
 
     fn on_data_loss(&self, callback: OnDataLoss) {
@@ -450,7 +450,7 @@ impl NodeState {
     /// Whether this is a release and the node cannot have its keys: only this handle could have set
     /// them, and it has requested no lock.
     pub(crate) fn has_no_key_of(&self, request: &NodeRequest) -> bool {
-        request.is_release() && !self.has_sent() && !request.token.is_from_elsewhere()
+        request.is_release() && !self.has_sent() && !request.lock_value.is_from_elsewhere()
     }
 
     /// Returns the old link.

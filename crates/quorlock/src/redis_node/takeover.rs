@@ -4,7 +4,7 @@
 use crate::quorum::membership::Assertion;
 use crate::redis_node::NodeCore;
 use crate::redis_node::inquiry::{Others, others};
-use crate::redis_node::login::{Connection, Greeting};
+use crate::redis_node::login::{Connection, Handshake};
 use crate::redis_node::peers::Takeover;
 use crate::runtime::clock::millis;
 use crate::runtime::lock;
@@ -17,7 +17,7 @@ pub(crate) async fn users_of_record(
     record: &str,
 ) -> Others {
     let from = assertion.other_max_ttl(record);
-    let Some(from) = from.filter(|_| connection.greeting != Greeting::Minimal) else {
+    let Some(from) = from.filter(|_| connection.handshake != Handshake::Minimal) else {
         return Others::Unknown;
     };
     let takeover = note_takeover(connection, node, |before| before.max(Takeover::Waiting));

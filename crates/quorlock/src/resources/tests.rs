@@ -12,7 +12,7 @@ fn two_sets_meet_if_and_only_if_they_share_a_key() {
     for (i, one) in sets.iter().enumerate() {
         for (j, other) in sets.iter().enumerate() {
             assert_eq!(one.meet(other), i.abs_diff(j) <= 1, "{one:?} {other:?}");
-            assert!(!one.meet(other) || one.marks() & other.marks() != 0);
+            assert!(!one.meet(other) || one.waiter_keys() & other.waiter_keys() != 0);
         }
     }
 }
@@ -93,7 +93,7 @@ fn a_name_takes_no_more_room_than_its_text() {
 
 #[test]
 fn no_resource_can_have_such_a_key() {
-    for keys in [COUNTERS, BARS, QUEUES, RECORDS, MARKERS] {
+    for keys in [COUNTERS, BARS, QUEUES, RECORDS, MEMBERSHIP_KEY_PREFIX] {
         assert!(keys.starts_with(RESERVED_PREFIX));
     }
 }

@@ -24,10 +24,10 @@
 //! All of them end at `latest`, which leaves time for one request before the limit of the caller.
 
 pub(crate) mod handle_queue;
-pub(crate) mod marks;
 pub(crate) mod node_queue;
 pub(crate) mod readers;
 pub(crate) mod timing;
+pub(crate) mod waiter_keys;
 
 use std::future::pending;
 use std::sync::Arc;
@@ -37,14 +37,14 @@ use futures::future::BoxFuture;
 use uuid::Uuid;
 
 use self::handle_queue::{LastDeparture, Place, Rank};
-use self::marks::Marks;
 use self::node_queue::Ticket;
-use self::readers::{Bar, listen};
+use self::readers::{WriterIntent, listen};
 use self::timing::{Contention, Notified, Timing};
+use self::waiter_keys::WaiterKeys;
 use crate::quorum::Nodes;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::node::{Found, HolderId, Listening};
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Token;
+use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy};
@@ -105,14 +105,14 @@ pub(crate) struct Waiter<'a> {
     pub(crate) nodes: &'a Arc<Nodes>,
     pub(crate) entropy: &'a Entropy,
     pub(crate) closing: &'a Closing,
-    pub(crate) terms: &'a Terms,
+    pub(crate) spec: &'a LockSpec,
     /// The locks of which one will do, if the call has a choice.
     pub(crate) choice: &'a [Keys],
     /// Which of these was free when a node was last read.
     pub(crate) free: Option<usize>,
-    pub(crate) marks: &'a Arc<Marks>,
+    pub(crate) waiter_keys: &'a Arc<WaiterKeys>,
     /// What keeps new readers out while this call waits.
-    pub(crate) bar: Bar<'a>,
+    pub(crate) bar: WriterIntent<'a>,
     pub(crate) client: Uuid,
     /// The place of this handle among others that wait, once another one is known to hold the lock.
     pub(crate) ticket: Option<Ticket>,
@@ -252,8 +252,8 @@ impl<'a> Waiter<'a> {
             let is_crowded = self.place.contention(|contention| contention.is_crowded());
             let pause = if is_crowded { Duration::ZERO } else { JOIN_QUEUE_AFTER };
             let from = saturating_add(timing.started, pause);
-            let token = || Token::new(self.client, self.entropy.bytes());
-            let new = || Ticket::new(self.nodes, self.marks, self.terms, token(), from);
+            let lock_value = || LockValue::new(self.client, self.entropy.bytes());
+            let new = || Ticket::new(self.nodes, self.waiter_keys, self.spec, lock_value(), from);
             self.ticket = Some(self.place.take_ticket().unwrap_or_else(new));
         }
     }
@@ -305,7 +305,7 @@ impl<'a> Waiter<'a> {
     /// The keys have changed: asks at once, or backs off and reads them again.
     fn after_change(&self, timing: &Timing) -> Phase {
         let mut back_off = self.note_free_and_back_off(timing);
-        if self.choice.is_empty() && self.terms.keys.as_slice().len() > 1 {
+        if self.choice.is_empty() && self.spec.keys.as_slice().len() > 1 {
             // Its keys are deleted one after the other, on each node.
             back_off = back_off.max(timing.slot);
         }
@@ -338,7 +338,7 @@ impl<'a> Waiter<'a> {
             }
         }
         if by.are_readers() {
-            return self.bar.hold_back(self.terms);
+            return self.bar.hold_back(self.spec);
         }
         let notified = if after == After::Change { Notified::Yes } else { Notified::NotYet };
         self.place.contention(|contention| contention.note_held(rival, notified));
@@ -353,13 +353,13 @@ impl<'a> Waiter<'a> {
     ) -> Option<(Found, BoxFuture<'static, ()>)> {
         let mut nearest = self.place.nearest();
         let listening =
-            listen(self.nodes, self.terms.keys.as_slice(), &mut nearest, end, slot).await;
+            listen(self.nodes, self.spec.keys.as_slice(), &mut nearest, end, slot).await;
         self.place.set_nearest(nearest);
         let Listening { found, changed } = listening?;
         if self.choice.is_empty() {
             return Some((Found::longest(found), changed));
         }
-        let choice = Choice::new(self.choice, &self.terms.keys, &found, self.entropy.unit());
+        let choice = Choice::new(self.choice, &self.spec.keys, &found, self.entropy.unit());
         self.free = choice.free;
         Some((choice.found, changed))
     }

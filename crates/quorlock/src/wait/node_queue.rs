@@ -11,14 +11,14 @@ use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, pending};
 
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::{Found, Listening, WakePolicy};
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Token;
+use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::NodeSet;
 use crate::quorum::{Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
-use crate::wait::marks::{Mark, Marks};
+use crate::wait::waiter_keys::{WaiterKey, WaiterKeys};
 
 /// So many handles ask for the lock after a release: the second one in case the first does not, or
 /// is far away.
@@ -33,10 +33,10 @@ const MOST_POLLS: u32 = 8;
 /// A place in the queue. Dropped, it is given up.
 pub(crate) struct Ticket {
     nodes: Arc<Nodes>,
-    marks: Arc<Marks>,
+    waiter_keys: Arc<WaiterKeys>,
     /// Those of the lock, with the key of the queue.
-    terms: Terms,
-    token: Arc<Token>,
+    spec: LockSpec,
+    lock_value: Arc<LockValue>,
     /// The nodes that may keep the queue. The last one does.
     candidates: Vec<usize>,
     /// The number of the place; 0 until the node has replied.
@@ -63,24 +63,24 @@ impl Ticket {
     /// Sends nothing before `from`.
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
-        marks: &Arc<Marks>,
-        terms: &Terms,
-        token: Token,
+        waiter_keys: &Arc<WaiterKeys>,
+        spec: &LockSpec,
+        lock_value: LockValue,
         from: Instant,
     ) -> Self {
-        let terms = Terms { keys: terms.keys.queue(), ..terms.clone() };
+        let spec = LockSpec { keys: spec.keys.queue(), ..spec.clone() };
         let mut candidates: Vec<_> = (0..nodes.len()).collect();
         // The same order for all handles, and another one for other locks.
         candidates.sort_by_cached_key(|index| {
             let mut hasher = DefaultHasher::new();
-            (terms.keys.as_slice(), &nodes.names[*index]).hash(&mut hasher);
+            (spec.keys.as_slice(), &nodes.names[*index]).hash(&mut hasher);
             hasher.finish()
         });
         Self {
             nodes: Arc::clone(nodes),
-            marks: Arc::clone(marks),
-            terms,
-            token: Arc::new(token),
+            waiter_keys: Arc::clone(waiter_keys),
+            spec,
+            lock_value: Arc::new(lock_value),
             candidates,
             place: 0,
             has_won: false,
@@ -143,7 +143,7 @@ impl Ticket {
     /// Asks the node that keeps the queue. If that fails, the next candidate keeps it from now on.
     async fn find_position(&mut self) {
         while let Some(node) = self.candidates.last().copied() {
-            let limit = saturating_add(self.nodes.clock.now(), self.terms.time_limit);
+            let limit = saturating_add(self.nodes.clock.now(), self.spec.time_limit);
             let limit = self.nodes.clock.sleep_until(limit);
             let is_found = tokio::select! {
                 biased;
@@ -184,7 +184,7 @@ impl Ticket {
                 }
                 Some((_, Reply::Failed(why))) if why.is_server_reply() && self.place == 0 => {
                     // The script reads before it writes, so there is nothing to release.
-                    self.marks.take(&self.token);
+                    self.waiter_keys.take(&self.lock_value);
                     return false;
                 }
                 _ => return false,
@@ -197,7 +197,7 @@ impl Ticket {
             // It comes to the front when the second nearest leaves, or either if only two are left.
             let watched = if ahead == AT_THE_FRONT { &nearest } else { &nearest[1..] };
             let watched: Vec<_> =
-                watched.iter().map(|place| self.terms.keys.place(*place)).collect();
+                watched.iter().map(|place| self.spec.keys.place(*place)).collect();
             let Some(Listening { found, changed }) = host.listen(&watched).await else {
                 return false;
             };
@@ -211,21 +211,21 @@ impl Ticket {
 
     /// Asks for the place, or to keep it.
     fn enqueue(&self, on: NodeSet) -> Broadcast {
-        let request = |verb| self.terms.request(verb, &self.token, self.nodes.clock.now());
+        let request = |verb| self.spec.request(verb, &self.lock_value, self.nodes.clock.now());
         // With the TTL of the lock, so that `close` waits no longer for a node that is gone.
         let release = request(Verb::Dequeue { place: self.place, evicts_ahead: false });
-        self.marks.add(Mark { on, release });
+        self.waiter_keys.add(WaiterKey { on, release });
         let enqueue = NodeRequest { ttl: LASTS, ..request(Verb::Enqueue { place: self.place }) };
         self.nodes.ask(on, enqueue, WakePolicy::Each)
     }
 
     /// Gives the place up in the background.
     fn leave(&mut self) {
-        let Some(mut mark) = self.marks.take(&self.token) else { return };
+        let Some(mut mark) = self.waiter_keys.take(&self.lock_value) else { return };
         let evicts_ahead = self.has_won && self.may_overtake;
         mark.release.verb = Verb::Dequeue { place: self.place, evicts_ahead };
         mark.release(&self.nodes);
-        (self.token, self.place) = (Arc::new(self.token.reissue()), 0);
+        (self.lock_value, self.place) = (Arc::new(self.lock_value.reissue()), 0);
         (self.asked, self.watched) = (None, None);
     }
 }

@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use crate::quorum::Nodes;
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Verb, bar_of};
 use crate::quorum::node::{Found, Listening, WakePolicy};
-use crate::quorum::terms::Terms;
-use crate::quorum::token::Token;
+use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Closing, Entropy};
-use crate::wait::marks::{Mark, Marks};
 use crate::wait::timing::Timing;
+use crate::wait::waiter_keys::{WaiterKey, WaiterKeys};
 
 /// A bar is set again after this long, as long as somebody reads.
 const AGAIN: Duration = Duration::from_millis(100);
@@ -126,40 +126,46 @@ fn blocker(mut found: Vec<Found>) -> Blocker {
 }
 
 /// The bar of one call, which is taken back when this is dropped.
-pub(crate) struct Bar<'a> {
+pub(crate) struct WriterIntent<'a> {
     nodes: &'a Arc<Nodes>,
     entropy: &'a Entropy,
-    marks: &'a Marks,
+    waiter_keys: &'a WaiterKeys,
     /// Its token, and when it was set last.
-    set: Option<(Arc<Token>, Instant)>,
+    set: Option<(Arc<LockValue>, Instant)>,
 }
 
-impl<'a> Bar<'a> {
-    pub(crate) fn new(nodes: &'a Arc<Nodes>, entropy: &'a Entropy, marks: &'a Marks) -> Self {
-        Self { nodes, entropy, marks, set: None }
+impl<'a> WriterIntent<'a> {
+    pub(crate) fn new(
+        nodes: &'a Arc<Nodes>,
+        entropy: &'a Entropy,
+        waiter_keys: &'a WaiterKeys,
+    ) -> Self {
+        Self { nodes, entropy, waiter_keys, set: None }
     }
 
     /// Keeps new readers out for a while. It asks for no less where this call ends sooner: of
     /// several writers that wait, the first one decides for how long the bar may stand in all.
-    pub(crate) fn hold_back(&mut self, terms: &Terms) {
+    pub(crate) fn hold_back(&mut self, spec: &LockSpec) {
         let now = self.nodes.clock.now();
         let is_recent = |(_, last): &(_, Instant)| now < saturating_add(*last, AGAIN);
         if self.set.as_ref().is_some_and(is_recent) {
             return;
         }
-        let new = || Arc::new(Token::new(Uuid::nil(), self.entropy.bytes()));
-        let token = self.set.take().map_or_else(new, |(token, _)| token);
-        let ttl = terms.validity.ttl().max(SHORTEST);
-        let request = |verb| NodeRequest { ttl, ..terms.request(verb, &token, now) };
-        self.marks.add(Mark { on: self.nodes.all(), release: request(Verb::LetIn) });
+        let new = || Arc::new(LockValue::new(Uuid::nil(), self.entropy.bytes()));
+        let lock_value = self.set.take().map_or_else(new, |(lock_value, _)| lock_value);
+        let ttl = spec.validity.ttl().max(SHORTEST);
+        let request = |verb| NodeRequest { ttl, ..spec.request(verb, &lock_value, now) };
+        self.waiter_keys.add(WaiterKey { on: self.nodes.all(), release: request(Verb::LetIn) });
         drop(self.nodes.ask(self.nodes.all(), request(Verb::HoldBack), WakePolicy::Each));
-        self.set = Some((token, now));
+        self.set = Some((lock_value, now));
     }
 }
 
-impl Drop for Bar<'_> {
+impl Drop for WriterIntent<'_> {
     fn drop(&mut self) {
-        if let Some(mark) = self.set.as_ref().and_then(|(token, _)| self.marks.take(token)) {
+        if let Some(mark) =
+            self.set.as_ref().and_then(|(lock_value, _)| self.waiter_keys.take(lock_value))
+        {
             mark.release(self.nodes);
         }
     }

@@ -93,7 +93,7 @@ async fn a_run_that_is_dropped_or_loses_its_lock_records_nothing() {
         tokio::time::advance(20 * SECOND).await;
         Done::Ok(7)
     };
-    let late = redlock.lock("a").without_keeper().run_once("3", work).await;
+    let late = redlock.lock("a").without_auto_renew().run_once("3", work).await;
     assert!(matches!(late, Err(Error::Lost { .. })), "{late:?}");
     assert!(labels(&redlock).await.is_empty());
 }

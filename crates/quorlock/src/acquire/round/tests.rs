@@ -5,19 +5,19 @@ use std::time::Duration;
 use futures::FutureExt;
 
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::scripted::{Scripted, acquire, after, nodes, terms, token};
+use crate::scripted::{Scripted, acquire, after, lock_value, nodes, spec};
 
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 
 async fn attempt(nodes: &Arc<Nodes>) -> Result<Acquired, AcquireFailure> {
-    acquire(nodes, &terms(), token(), SystemClock.now()).await
+    acquire(nodes, &spec(), lock_value(), SystemClock.now()).await
 }
 
 /// Waits for answers beyond the validity.
-fn patient() -> Terms {
-    Terms { time_limit: Duration::from_secs(5), ..terms() }
+fn patient() -> LockSpec {
+    LockSpec { time_limit: Duration::from_secs(5), ..spec() }
 }
 
 fn down() -> Reply {
@@ -109,7 +109,7 @@ async fn a_round_without_answers_ends_at_its_time_limit_and_says_who_was_silent(
     let Err(AcquireFailure::NoQuorum(errors)) = attempt(&nodes).await else {
         panic!("no quorum is there")
     };
-    assert_eq!(SystemClock.now() - begun, terms().time_limit);
+    assert_eq!(SystemClock.now() - begun, spec().time_limit);
     let silent: Vec<_> = errors.iter().map(|e| (e.node().to_owned(), e.kind())).collect();
     let expected = ["node-1", "node-2", "node-3"].map(|n| (n.to_owned(), NodeErrorKind::NoAnswer));
     assert_eq!(silent, expected);
@@ -130,7 +130,7 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
     for (ms, is_won) in [(333, true), (334, false), (900, false)] {
         let (nodes, scripted) = nodes(3);
         scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(ms, Reply::Granted)]));
-        let outcome = acquire(&nodes, &patient(), token(), SystemClock.now()).await;
+        let outcome = acquire(&nodes, &patient(), lock_value(), SystemClock.now()).await;
         match outcome {
             Ok(won) => assert!(is_won && won.took == 333 * MS),
             Err(AcquireFailure::TooLate { .. } | AcquireFailure::NoQuorum(_)) => assert!(!is_won),
@@ -146,10 +146,10 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
 async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_wait_for_it() {
     let (nodes, scripted) = nodes(3);
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(1, Reply::Granted)]));
-    let terms = patient();
-    let mut round = Box::pin(acquire(&nodes, &terms, token(), SystemClock.now()));
+    let spec = patient();
+    let mut round = Box::pin(acquire(&nodes, &spec, lock_value(), SystemClock.now()));
     assert!((&mut round).now_or_never().is_none());
-    tokio::time::advance(terms.validity.third()).await;
+    tokio::time::advance(spec.validity.third()).await;
     // The answers are read before the round looks.
     tokio::task::yield_now().await;
     let failure = round.await;
@@ -164,8 +164,8 @@ async fn g4_an_acquire_dropped_at_any_await_is_given_back() {
         for (i, node) in scripted.iter().enumerate() {
             node.plan(Verb::Acquire, [after(i as u64, Reply::Granted)]);
         }
-        let terms = terms();
-        let mut round = Box::pin(acquire(&nodes, &terms, token(), SystemClock.now()));
+        let spec = spec();
+        let mut round = Box::pin(acquire(&nodes, &spec, lock_value(), SystemClock.now()));
         let mut done = false;
         for _ in 0..polls {
             done |= (&mut round).now_or_never().is_some();
@@ -200,9 +200,9 @@ async fn an_attempt_is_hopeless_once_nodes_that_refuse_for_good_leave_too_few() 
 #[tokio::test(start_paused = true)]
 async fn a_node_is_asked_for_a_counter_where_a_token_is_wanted() {
     let (nodes, scripted) = nodes(3);
-    let wanted = Terms { fencing: Fencing::Wanted { certify_on: 2 }, ..terms() };
+    let wanted = LockSpec { fencing: Fencing::Wanted { certify_on: 2 }, ..spec() };
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(0, Reply::Counted(7))]));
-    let won = acquire(&nodes, &wanted, token(), SystemClock.now()).await.unwrap();
+    let won = acquire(&nodes, &wanted, lock_value(), SystemClock.now()).await.unwrap();
     assert_eq!(won.fencing.map(FencingToken::get), Some(7));
     assert!(scripted.iter().all(|node| node.last().is_some_and(|asked| asked.fence.is_some())));
 }
@@ -228,16 +228,16 @@ mod certify {
     use crate::quorum::message::Fence;
     use crate::quorum::message::Reply;
     use crate::quorum::message::Verb;
-    use crate::quorum::terms::Terms;
+    use crate::quorum::spec::LockSpec;
     use crate::runtime::clock::Clock;
     use crate::runtime::clock::SystemClock;
     use crate::scripted::Plan;
     use crate::scripted::Scripted;
     use crate::scripted::acquire;
     use crate::scripted::after;
+    use crate::scripted::lock_value;
     use crate::scripted::nodes;
-    use crate::scripted::terms;
-    use crate::scripted::token;
+    use crate::scripted::spec;
     use std::sync::Arc;
     use std::time::Duration;
 
@@ -245,8 +245,8 @@ mod certify {
         after(0, Reply::Counted(counter))
     }
 
-    fn fenced(certify_on: usize) -> Terms {
-        Terms { fencing: Fencing::Wanted { certify_on }, ..terms() }
+    fn fenced(certify_on: usize) -> LockSpec {
+        LockSpec { fencing: Fencing::Wanted { certify_on }, ..spec() }
     }
 
     /// Nodes that count an attempt so.
@@ -259,7 +259,7 @@ mod certify {
     }
 
     async fn attempt(nodes: &Arc<Nodes>) -> Result<Acquired, AcquireFailure> {
-        acquire(nodes, &fenced(nodes.quorum()), token(), SystemClock.now()).await
+        acquire(nodes, &fenced(nodes.quorum()), lock_value(), SystemClock.now()).await
     }
 
     fn number(won: &Acquired) -> u64 {
@@ -332,7 +332,7 @@ mod certify {
         let Err(AcquireFailure::NoQuorum(failures)) = attempt(&nodes).await else {
             panic!("it was won")
         };
-        assert_eq!(SystemClock.now() - begun, terms().time_limit);
+        assert_eq!(SystemClock.now() - begun, spec().time_limit);
         let kinds: Vec<_> = failures.iter().map(|failure| failure.kind()).collect();
         assert_eq!(kinds, [NodeErrorKind::NoAnswer; 2], "the third has certified it");
     }
@@ -340,9 +340,9 @@ mod certify {
     #[tokio::test(start_paused = true)]
     async fn g1_a_token_that_is_certified_after_the_deadline_is_too_late() {
         let (nodes, scripted) = counting(&[7, 9, 8]);
-        let patient = Terms { time_limit: Duration::from_secs(5), ..fenced(2) };
+        let patient = LockSpec { time_limit: Duration::from_secs(5), ..fenced(2) };
         scripted.iter().for_each(|node| node.plan(Verb::Certify, [after(2_000, Reply::Granted)]));
-        let failure = acquire(&nodes, &patient, token(), SystemClock.now()).await;
+        let failure = acquire(&nodes, &patient, lock_value(), SystemClock.now()).await;
         assert!(failure.is_err(), "{failure:?}");
         assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Undo)));
     }
@@ -352,11 +352,11 @@ mod certify {
         let (nodes, scripted) = counting(&[7, 7, 7, 9, 7]);
         scripted[3].plan(Verb::Acquire, [after(3, Reply::Counted(9))]);
         scripted[4].plan(Verb::Acquire, [after(4, Reply::Counted(7))]);
-        let won = acquire(&nodes, &fenced(4), token(), SystemClock.now()).await.unwrap();
+        let won = acquire(&nodes, &fenced(4), lock_value(), SystemClock.now()).await.unwrap();
         assert_eq!((number(&won), won.rounds, won.votes), (9, 2, 4));
         // Two that are away are two too many.
         scripted[..2].iter().for_each(|node| node.plan(Verb::Acquire, [after(0, down())]));
-        let failure = acquire(&nodes, &fenced(4), token(), SystemClock.now()).await;
+        let failure = acquire(&nodes, &fenced(4), lock_value(), SystemClock.now()).await;
         assert!(matches!(failure, Err(AcquireFailure::NoQuorum(_))), "{failure:?}");
     }
 
@@ -372,7 +372,7 @@ mod certify {
             "granted, not counted"
         );
         let (nodes, _) = counting(&[7, 7, 7]);
-        let failure = acquire(&nodes, &terms(), token(), SystemClock.now()).await;
+        let failure = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await;
         assert!(matches!(failure, Err(AcquireFailure::NoQuorum(_))), "{failure:?}");
     }
 
@@ -385,8 +385,8 @@ mod certify {
             scripted[1].plan(Verb::Acquire, [after(20, Reply::Counted(9))]);
             scripted[2].plan(Verb::Acquire, [None]);
             scripted[0].plan(Verb::Certify, [after(ms, Reply::Granted)]);
-            let terms = Terms { time_limit: Duration::from_secs(5), ..fenced(2) };
-            let outcome = acquire(&nodes, &terms, token(), SystemClock.now()).await;
+            let spec = LockSpec { time_limit: Duration::from_secs(5), ..fenced(2) };
+            let outcome = acquire(&nodes, &spec, lock_value(), SystemClock.now()).await;
             assert_eq!(outcome.is_ok(), is_won, "{ms} ms: {outcome:?}");
         }
     }

@@ -7,7 +7,7 @@ use crate::hold::extend::{ExtendFailure, Extended, extend_round, repair};
 use crate::observe::{EventSink, Observer};
 use crate::quorum::message::Verb;
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::scripted::{KEPT, Scripted, after, nodes, terms, token};
+use crate::scripted::{KEPT, Scripted, after, lock_value, nodes, spec};
 
 use super::*;
 
@@ -40,8 +40,8 @@ impl Scene {
         let anomalies = Arc::<Anomalies>::default();
         let observer: Arc<dyn Observer> = Arc::clone(&anomalies) as _;
         Arc::get_mut(&mut nodes).unwrap().events = EventSink::new(observer);
-        let acknowledged = terms().validity.deadline(SystemClock.now());
-        let baselines = Arc::new(Baselines::new(nodes.all(), acknowledged, terms().validity));
+        let acknowledged = spec().validity.deadline(SystemClock.now());
+        let baselines = Arc::new(Baselines::new(nodes.all(), acknowledged, spec().validity));
         baselines.snapshot(count, NodeSet::EMPTY);
         Self { nodes, scripted, baselines, anomalies }
     }
@@ -54,19 +54,19 @@ impl Scene {
     }
 
     async fn extend(&self) -> Result<Extended, ExtendFailure> {
-        self.extend_before(terms().validity.length()).await
+        self.extend_before(spec().validity.length()).await
     }
 
     /// The lease ends after `left`.
     async fn extend_before(&self, left: Duration) -> Result<Extended, ExtendFailure> {
         let now = SystemClock.now();
         let old = now + left;
-        extend_round(&self.nodes, &terms(), &token(), &self.baselines, now, old, NodeSet::EMPTY)
+        extend_round(&self.nodes, &spec(), &lock_value(), &self.baselines, now, old, NodeSet::EMPTY)
             .await
     }
 
     fn repair(&self, extended: Extended) {
-        repair(&self.nodes, &terms(), &token(), extended);
+        repair(&self.nodes, &spec(), &lock_value(), extended);
     }
 
     fn known(&self) -> Vec<Option<Instant>> {
@@ -261,7 +261,7 @@ async fn a_reply_is_not_measured_by_what_was_acknowledged_after_its_request() {
     pass(300).await;
     scene.scripted[0].plan(Verb::Extend, [after(10, kept(700))]);
     let extend = scene.extend();
-    let backed = terms().validity.deadline(SystemClock.now() + 5 * MS);
+    let backed = spec().validity.deadline(SystemClock.now() + 5 * MS);
     let other = async {
         tokio::time::sleep(5 * MS).await;
         scene.baselines.set(0, Some(backed));
@@ -280,7 +280,7 @@ async fn a_node_that_lost_the_keys_has_no_baseline_until_it_is_repaired() {
     scene.scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
     scene.scripted[0].plan(Verb::Repair, [denied]);
     scene.scripted[1].plan(Verb::Extend, [after(0, Reply::Missing)]);
-    let backed = Some(terms().validity.deadline(SystemClock.now()));
+    let backed = Some(spec().validity.deadline(SystemClock.now()));
     let kept = scene.extend().await.unwrap();
     assert_eq!(scene.known(), [None, None, backed, backed, backed]);
     pass(20).await;
@@ -320,7 +320,7 @@ fn exactly_at_the_edge_nothing_is_missing_and_a_moment_below_it_is() {
 #[test]
 fn only_a_node_that_has_acknowledged_has_a_baseline() {
     let moment = SystemClock.now();
-    let baselines = Baselines::new(NodeSet::EMPTY.with(1), moment, terms().validity);
+    let baselines = Baselines::new(NodeSet::EMPTY.with(1), moment, spec().validity);
     assert_eq!(*baselines.snapshot(3, NodeSet::EMPTY.with(2)), [None, Some(moment), Some(moment)]);
     baselines.set(2, None);
     baselines.set(3, Some(moment));

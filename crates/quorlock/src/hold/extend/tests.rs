@@ -6,7 +6,7 @@ use crate::error::NodeErrorKind;
 use crate::quorum::message::Verb;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::scripted::{KEPT, after, nodes, terms, token};
+use crate::scripted::{KEPT, after, lock_value, nodes, spec};
 
 use super::*;
 
@@ -14,13 +14,13 @@ const MS: Duration = Duration::from_millis(1);
 
 /// The baselines of nodes that have acknowledged nothing.
 fn unknown() -> Arc<Baselines> {
-    Arc::new(Baselines::new(NodeSet::EMPTY, SystemClock.now(), terms().validity))
+    Arc::new(Baselines::new(NodeSet::EMPTY, SystemClock.now(), spec().validity))
 }
 
 async fn extended(nodes: &Arc<Nodes>) -> Result<Extended, ExtendFailure> {
-    let deadline = saturating_add(SystemClock.now(), terms().validity.length());
+    let deadline = saturating_add(SystemClock.now(), spec().validity.length());
     let (now, unknown) = (SystemClock.now(), unknown());
-    extend_round(nodes, &terms(), &token(), &unknown, now, deadline, NodeSet::EMPTY).await
+    extend_round(nodes, &spec(), &lock_value(), &unknown, now, deadline, NodeSet::EMPTY).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -69,10 +69,17 @@ async fn g6_an_extend_ends_at_the_old_deadline() {
     let (nodes, scripted) = nodes(3);
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(20, KEPT)]));
     let begun = SystemClock.now();
-    let (token, unknown) = (token(), unknown());
-    let kept =
-        extend_round(&nodes, &terms(), &token, &unknown, begun, begun + 10 * MS, NodeSet::EMPTY)
-            .await;
+    let (lock_value, unknown) = (lock_value(), unknown());
+    let kept = extend_round(
+        &nodes,
+        &spec(),
+        &lock_value,
+        &unknown,
+        begun,
+        begun + 10 * MS,
+        NodeSet::EMPTY,
+    )
+    .await;
     assert!(matches!(kept, Err(ExtendFailure::NoQuorum(_))));
     assert_eq!(SystemClock.now() - begun, 10 * MS);
 }
@@ -88,9 +95,9 @@ mod repair {
     use crate::runtime::lock;
     use crate::scripted::KEPT;
     use crate::scripted::after;
+    use crate::scripted::lock_value;
     use crate::scripted::nodes;
-    use crate::scripted::terms;
-    use crate::scripted::token;
+    use crate::scripted::spec;
     use futures::future::BoxFuture;
     use std::sync::Mutex;
     use std::time::Duration;
@@ -100,7 +107,7 @@ mod repair {
         let unknown = unknown();
         let now = SystemClock.now();
         let old = saturating_add(now, 900 * MS);
-        extend_round(nodes, &terms(), &token(), &unknown, now, old, NodeSet::EMPTY)
+        extend_round(nodes, &spec(), &lock_value(), &unknown, now, old, NodeSet::EMPTY)
             .await
             .expect("a quorum grants it")
     }
@@ -110,14 +117,14 @@ mod repair {
         let (nodes, scripted) = nodes(5);
         scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
         scripted[4].plan(Verb::Extend, [after(300, Reply::Missing)]);
-        let (kept, token) = (extended(&nodes).await, token());
+        let (kept, lock_value) = (extended(&nodes).await, lock_value());
         assert!(scripted.iter().all(|node| !node.asked().contains(&Verb::Repair)));
-        repair(&nodes, &terms(), &token, kept);
+        repair(&nodes, &spec(), &lock_value, kept);
         assert!(scripted[0].asked().contains(&Verb::Repair));
-        assert!(!token.has_gaps());
+        assert!(!lock_value.has_gaps());
         tokio::time::sleep(301 * MS).await;
         assert!((1..5).all(|i| !scripted[i].asked().contains(&Verb::Repair)));
-        assert_eq!(token.take_gaps(), NodeSet::EMPTY.with(4), "the next extend repairs it");
+        assert_eq!(lock_value.take_gaps(), NodeSet::EMPTY.with(4), "the next extend repairs it");
     }
 
     #[tokio::test(start_paused = true)]
@@ -125,7 +132,7 @@ mod repair {
         let (nodes, scripted) = nodes(5);
         scripted[4].plan(Verb::Extend, [after(300, KEPT)]);
         let kept = extended(&nodes).await;
-        repair(&nodes, &terms(), &token(), kept);
+        repair(&nodes, &spec(), &lock_value(), kept);
         // This is the only one.
         nodes.coalescer.begin_operation();
         nodes.coalescer.begin_turn();
@@ -152,8 +159,8 @@ mod repair {
         let now = SystemClock.now();
         let kept = extend_round(
             &nodes,
-            &terms(),
-            &token(),
+            &spec(),
+            &lock_value(),
             &unknown,
             now,
             saturating_add(now, 900 * MS),
@@ -200,7 +207,7 @@ mod repair {
         let nodes =
             Arc::new(Nodes { spawner: Arc::new(NoTasks), ..Arc::into_inner(nodes).unwrap() });
         let kept = extended(&nodes).await;
-        repair(&nodes, &terms(), &token(), kept);
+        repair(&nodes, &spec(), &lock_value(), kept);
         assert!(Arc::into_inner(nodes).is_some(), "the reply that is still to come needs them");
         tokio::time::sleep(301 * MS).await;
         assert_eq!(scripted[4].asked(), [Verb::Extend]);
@@ -228,7 +235,7 @@ mod repair {
         let nodes = Arc::new(Nodes { events, ..Arc::into_inner(nodes).unwrap() });
         let kept = extended(&nodes).await;
         // The panic must not reach the task that reads the replies.
-        repair(&nodes, &terms(), &token(), kept);
+        repair(&nodes, &spec(), &lock_value(), kept);
         assert_eq!(*lock(&reported.0), ["node-0", "node-1"]);
     }
 }

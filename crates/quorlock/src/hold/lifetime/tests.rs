@@ -10,15 +10,15 @@ use crate::error::LostReason;
 use crate::hold::lifetime::{LeaseState, Lifetime};
 use crate::observe::EventSink;
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::scripted::{terms, token};
+use crate::scripted::{lock_value, spec};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A lease of [`terms`] that begins now. Its loss is reported 10 ms before the deadline.
+/// A lease of [`spec`] that begins now. Its loss is reported 10 ms before the deadline.
 fn lease(valid_for: Duration, max_hold: Option<Duration>) -> Lifetime {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let until = clock.now() + valid_for;
-    Lifetime::begin(until, max_hold, &terms(), &token(), &clock, &EventSink::default())
+    Lifetime::begin(until, max_hold, &spec(), &lock_value(), &clock, &EventSink::default())
 }
 
 fn now() -> Instant {
@@ -85,7 +85,7 @@ async fn a_release_after_the_deadline_says_why_it_was_over() {
 async fn a_lease_that_is_lost_stays_so_and_so_does_its_token() {
     let life = lease(100 * MS, None);
     life.lose(LostReason::MajorityGone);
-    assert!(life.token.is_retired());
+    assert!(life.lock_value.is_retired());
     assert!(!life.move_deadline(now() + 200 * MS));
     assert_eq!(end_of(&life).await, (Duration::ZERO, LostReason::MajorityGone));
     assert_eq!(life.end(SystemClock.now()), Err(LostReason::MajorityGone));

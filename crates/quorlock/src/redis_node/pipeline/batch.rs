@@ -61,7 +61,7 @@ pub(crate) struct SendQueue<R> {
     batch: Vec<R>,
     /// The key marks of the whole batch. Most requests share none of them, and need not be compared
     /// with each release: with 64 tasks that saves a lock a tenth of its instructions.
-    marks: u64,
+    waiter_keys: u64,
     /// A burst has enlarged the buffers.
     is_large: bool,
     /// The driver is to shrink the buffers.
@@ -85,7 +85,7 @@ impl<R: Batchable> SendQueue<R> {
             out: Vec::new(),
             awaited: VecDeque::new(),
             batch: Vec::new(),
-            marks: 0,
+            waiter_keys: 0,
             is_large: false,
             shrinks: false,
             is_closed: false,
@@ -105,14 +105,14 @@ impl<R: Batchable> SendQueue<R> {
     #[inline]
     pub(crate) fn push(&mut self, request: R) {
         if request.is_batchable() {
-            self.marks |= request.key_marks();
+            self.waiter_keys |= request.key_marks();
             self.batch.push(request);
             if self.batch.len() == MAX_BATCH {
                 self.close_batch();
             }
             return;
         }
-        if self.marks & request.key_marks() != 0
+        if self.waiter_keys & request.key_marks() != 0
             && self.batch.iter().any(|earlier| request.shares_key_with(earlier))
         {
             self.close_batch();
@@ -142,7 +142,7 @@ impl<R: Batchable> SendQueue<R> {
 
     /// Queues the open batch as it is. Whatever is pushed from now on leaves behind it.
     pub(crate) fn close_batch(&mut self) {
-        self.marks = 0;
+        self.waiter_keys = 0;
         if self.batch.len() > 1 {
             R::pack_batch(&self.batch, &mut self.out);
             self.awaited.push_back(Awaited::Batch(self.batch.len()));

@@ -369,7 +369,7 @@ impl Batchable for InFlight {
     }
 
     fn key_marks(&self) -> u64 {
-        self.to.request().keys.marks()
+        self.to.request().keys.waiter_keys()
     }
 }
 

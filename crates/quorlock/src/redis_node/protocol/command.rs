@@ -11,10 +11,10 @@ use std::thread::LocalKey;
 use redis::{Cmd, RedisWrite, ToRedisArgs};
 
 use crate::quorum::fencing::{counter_of, retention};
+use crate::quorum::lock_value::LockValue;
 use crate::quorum::membership::{Assertion, Durability};
 use crate::quorum::message::{Access, Fence, NodeRequest, Verb, bar_of};
 use crate::quorum::node::Mode;
-use crate::quorum::token::Token;
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::scripts::{Script, loaded};
 use crate::resources::Name;
@@ -87,9 +87,9 @@ impl Form {
 /// A server's own compare-and-delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NativeDelete {
-    /// `DELEX key IFEQ token`: Redis since 8.4.
+    /// `DELEX key IFEQ lock_value`: Redis since 8.4.
     Delex,
-    /// `DELIFEQ key token`: Valkey since 9.0.
+    /// `DELIFEQ key lock_value`: Valkey since 9.0.
     Delifeq,
 }
 
@@ -269,10 +269,10 @@ pub(crate) fn is_by_script(request: &NodeRequest, expected: Option<&ExpectedReco
 
 /// Writes the command for one request. Only an acquire has an `expected` record.
 fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&ExpectedRecord>) {
-    let (keys, token) = (request.keys(), &request.token.bytes()[..]);
+    let (keys, lock_value) = (request.keys(), &request.lock_value.bytes()[..]);
     if let Form::Native(delete) = form {
         let condition = (delete == NativeDelete::Delex).then_some("IFEQ");
-        cmd.arg(delete.name()).arg(keys).arg(condition).arg(token);
+        cmd.arg(delete.name()).arg(keys).arg(condition).arg(lock_value);
         return;
     }
     let ttl = millis(request.ttl);
@@ -280,12 +280,12 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
         match (request.verb, &request.record) {
             (Verb::Look, _) => cmd.arg("GET").arg(keys),
             (_, Some(record)) => cmd.arg("SET").arg(keys).arg(&**record).arg("PX").arg(ttl),
-            _ => cmd.arg("SET").arg(keys).arg(token).arg("NX").arg("PX").arg(ttl),
+            _ => cmd.arg("SET").arg(keys).arg(lock_value).arg("NX").arg("PX").arg(ttl),
         };
         return;
     };
     call(cmd, script, form);
-    write_arguments(cmd, request, token, ttl, expected);
+    write_arguments(cmd, request, lock_value, ttl, expected);
 }
 
 /// Writes `KEYS` and `ARGV` of a script, as the head of its file describes them.
@@ -309,7 +309,7 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 fn write_arguments(
     cmd: &mut Cmd,
     request: &NodeRequest,
-    token: &[u8],
+    lock_value: &[u8],
     ttl: u64,
     expected: Option<&ExpectedRecord>,
 ) {
@@ -321,7 +321,7 @@ fn write_arguments(
         _ => Vec::new(),
     };
     cmd.arg(keys.len() + more_keys.len() + usize::from(expected.is_some()));
-    cmd.arg(keys).arg(more_keys).arg(expected.map(|record| &record.key)).arg(token);
+    cmd.arg(keys).arg(more_keys).arg(expected.map(|record| &record.key)).arg(lock_value);
     match request.verb {
         Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
@@ -368,7 +368,7 @@ fn with_local<T: Default, R>(
 #[derive(Default)]
 struct PackedReleases {
     /// The tokens of the released locks, in order: no two locks share one.
-    tokens: Vec<Arc<Token>>,
+    lock_values: Vec<Arc<LockValue>>,
     bytes: Vec<u8>,
 }
 
@@ -377,11 +377,15 @@ impl PackedReleases {
         &mut self,
         releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     ) -> &[u8] {
-        let tokens = || releases.clone().map(|release| &release.token);
-        let is_same = releases.len() == self.tokens.len()
-            && self.tokens.iter().zip(tokens()).all(|(one, other)| Arc::ptr_eq(one, other));
+        let lock_values = || releases.clone().map(|release| &release.lock_value);
+        let is_same = releases.len() == self.lock_values.len()
+            && self
+                .lock_values
+                .iter()
+                .zip(lock_values())
+                .all(|(one, other)| Arc::ptr_eq(one, other));
         if !is_same {
-            self.tokens.clear();
+            self.lock_values.clear();
             self.bytes.clear();
             self.bytes.shrink_to(KEPT_BYTES);
             with_local(&BUILDER, |cmd| {
@@ -389,10 +393,10 @@ impl PackedReleases {
                 call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
                 cmd.arg(releases.len());
                 releases.clone().for_each(|release| _ = cmd.arg(release.keys()));
-                tokens().for_each(|token| _ = cmd.arg(&token.bytes()[..]));
+                lock_values().for_each(|lock_value| _ = cmd.arg(&lock_value.bytes()[..]));
                 cmd.write_packed_command(&mut self.bytes);
             });
-            self.tokens.extend(tokens().map(Arc::clone));
+            self.lock_values.extend(lock_values().map(Arc::clone));
         }
         &self.bytes
     }

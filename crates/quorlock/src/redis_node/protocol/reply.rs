@@ -63,7 +63,7 @@ pub(crate) fn read(
             Outcome::Reply(Reply::Released { deleted: 0, others: 0 })
         }
         Err(error) => {
-            Outcome::Reply(Reply::Failed(request_failure(error, &request.token.secret_text())))
+            Outcome::Reply(Reply::Failed(request_failure(error, &request.lock_value.secret_text())))
         }
     }
 }
@@ -205,7 +205,7 @@ fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
     };
     // A missing script is loaded only by the next connection.
     let is_temporary = is_temporary(&error) && error.code() != Some("NOSCRIPT");
-    let failure = request_failure(error, &release.token.secret_text());
+    let failure = request_failure(error, &release.lock_value.secret_text());
     match failure.kind() {
         NodeErrorKind::Disconnected => Outcome::Reply(Reply::Failed(failure)),
         _ if is_temporary => Outcome::TryNextForm,
@@ -363,12 +363,12 @@ pub(crate) fn check_failure(error: RedisError) -> Failure {
 }
 
 /// The failure of a request. Does not contain its token, which the server may have repeated.
-pub(crate) fn request_failure(error: RedisError, token: &str) -> Failure {
+pub(crate) fn request_failure(error: RedisError, lock_value: &str) -> Failure {
     let failure = classified(error);
     let reason = failure.reason();
     // The token is replaced before the text is shortened: half a token would not be found.
-    shortened(if reason.contains(token) {
-        failure.in_words(reason.replace(token, "..."))
+    shortened(if reason.contains(lock_value) {
+        failure.in_words(reason.replace(lock_value, "..."))
     } else {
         failure
     })

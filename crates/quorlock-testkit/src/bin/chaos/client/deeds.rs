@@ -40,7 +40,7 @@ const DEEDS: &[Deed] = &[
     |worker| Box::pin(worker.max_hold()),
     |worker| Box::pin(worker.cancelled()),
     |worker| Box::pin(worker.hand_over()),
-    |worker| Box::pin(worker.take_up()),
+    |worker| Box::pin(worker.resume_lease()),
     |worker| Box::pin(worker.holders()),
 ];
 
@@ -160,7 +160,7 @@ impl Worker {
         let (name, _, wait) = self.draw();
         let asked = self.ask(&[name]);
         let request = self.redlock.lock(name).ttl(EXTENDED_BY_HAND).wait_for(wait);
-        let outcome = request.without_keeper().await;
+        let outcome = request.without_auto_renew().await;
         let Some(mut held) = self.got("without_keeper", asked, outcome.map(Some)) else {
             return Ok(());
         };
@@ -220,14 +220,14 @@ impl Worker {
     }
 
     /// Goes on with a lock that another process has left.
-    async fn take_up(&mut self) -> Result<()> {
+    async fn resume_lease(&mut self) -> Result<()> {
         let Some(lease) = self.store.fetch().await? else { return Ok(()) };
         let lease: Lease = serde_json::from_str(&lease)?;
         let asked = self.ask(&[PASSED]);
-        let outcome = self.redlock.take_up(&lease).await;
+        let outcome = self.redlock.resume_lease(&lease).await;
         let Some(mut held) = self.got("take_up", asked, outcome.map(Some)) else {
             // Without this its keys stay until they expire.
-            drop(self.redlock.give_back(&lease).await);
+            drop(self.redlock.release_lease(&lease).await);
             return Ok(());
         };
         self.work(&mut held).await?;

@@ -25,8 +25,8 @@ fn words(request: &NodeRequest, form: Form) -> Vec<String> {
 #[test]
 fn one_resource_is_taken_by_the_published_command() {
     let request = ask(Verb::Acquire, &["a"]);
-    let token = request.token.text();
-    assert_eq!(words(&request, Form::SetOrEvalsha), ["SET", "a", &token, "NX", "PX", "10000"]);
+    let lock_value = request.lock_value.text();
+    assert_eq!(words(&request, Form::SetOrEvalsha), ["SET", "a", &lock_value, "NX", "PX", "10000"]);
 }
 
 #[test]
@@ -40,7 +40,7 @@ fn several_resources_are_acquired_by_one_script_call() {
 #[test]
 fn a_release_carries_no_ttl() {
     let request = ask(Verb::Release, &["a"]);
-    assert_eq!(words(&request, Form::SetOrEvalsha).last().unwrap(), &request.token.text());
+    assert_eq!(words(&request, Form::SetOrEvalsha).last().unwrap(), &request.lock_value.text());
 }
 
 #[test]
@@ -60,10 +60,10 @@ fn the_fence_counters_stand_behind_the_keys() {
 #[test]
 fn a_held_lock_on_one_resource_is_released_natively_where_the_server_can() {
     let request = ask(Verb::Release, &["a"]);
-    let token = request.token.text();
+    let lock_value = request.lock_value.text();
     let form = |delete| Form::first(&request, Form::plain_release(Some(delete)));
-    assert_eq!(words(&request, form(NativeDelete::Delex)), ["DELEX", "a", "IFEQ", &token]);
-    assert_eq!(words(&request, form(NativeDelete::Delifeq)), ["DELIFEQ", "a", &token]);
+    assert_eq!(words(&request, form(NativeDelete::Delex)), ["DELEX", "a", "IFEQ", &lock_value]);
+    assert_eq!(words(&request, form(NativeDelete::Delifeq)), ["DELIFEQ", "a", &lock_value]);
     assert_eq!(form(NativeDelete::Delex).fallback(), Form::SetOrEvalsha);
     assert_eq!(form(NativeDelete::Delex).after_refusal(), Form::Together);
     assert_eq!(Form::Together.after_refusal(), Form::SetOrEvalsha);
@@ -106,11 +106,11 @@ fn only_plain_releases_are_sent_together_and_one_alone_by_itself() {
 #[test]
 fn releases_together_name_their_keys_and_then_their_tokens() {
     let release = |number: u8| NodeRequest {
-        token: Arc::new(Token::new(uuid::Uuid::nil(), [number; 16])),
+        lock_value: Arc::new(LockValue::new(uuid::Uuid::nil(), [number; 16])),
         ..ask(Verb::Release, &[["a", "b", "c"][usize::from(number)]])
     };
     let [a, b, c] = [0, 1, 2].map(release);
-    let [ta, tb, tc] = [&a, &b, &c].map(|release| release.token.text());
+    let [ta, tb, tc] = [&a, &b, &c].map(|release| release.lock_value.text());
     let packed = |releases: &[&NodeRequest]| {
         let mut packed = b"before".to_vec();
         pack_together(releases.iter().copied(), &mut packed);

@@ -338,14 +338,14 @@ fn a_password_in_the_text_of_an_error_is_not_shown() {
 
 #[test]
 fn a_token_in_the_text_of_an_error_is_not_shown_and_long_texts_are_shortened() {
-    let token = "0123456789abcdef:fedcba9876543210";
-    let failed = |line: &str| request_failure(error(line), token);
-    let failure = failed(&format!("-ERR what is {token} to you"));
-    assert!(!failure.to_string().contains(token), "{failure}");
+    let lock_value = "0123456789abcdef:fedcba9876543210";
+    let failed = |line: &str| request_failure(error(line), lock_value);
+    let failure = failed(&format!("-ERR what is {lock_value} to you"));
+    assert!(!failure.to_string().contains(lock_value), "{failure}");
     let failure = failed(&format!("-ERR {}", "x".repeat(100_000)));
     assert!(failure.to_string().len() < 300);
     for before in 0..MAX_TEXT {
-        let failure = failed(&format!("-ERR {}{token}", "x".repeat(before)));
-        assert!(!failure.to_string().contains(&token[..8]), "{failure}");
+        let failure = failed(&format!("-ERR {}{lock_value}", "x".repeat(before)));
+        assert!(!failure.to_string().contains(&lock_value[..8]), "{failure}");
     }
 }

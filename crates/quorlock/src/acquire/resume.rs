@@ -1,0 +1,85 @@
+//! Resumes or releases a lease that another process has transferred.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use crate::client::Client;
+use crate::error::Error;
+use crate::guard::Guard;
+use crate::hold::renewer::AutoExtend;
+use crate::hold::{Acquired, HeldLease};
+use crate::lease::Lease;
+use crate::observe::Event;
+use crate::quorum::node::FIRST_CONNECTIONS;
+use crate::quorum::spec::Validity;
+use crate::release_report::ReleaseReport;
+use crate::runtime::clock::saturating_add;
+
+impl Client {
+    /// Holds the lease once a quorum has extended it.
+    pub(crate) async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
+        let were_settled = self.nodes.are_settled();
+        let end = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
+        match self.try_take_up(lease).await {
+            // The nodes that hold the lease may be among those that were still connecting.
+            Err(Error::NoQuorum { .. }) if !were_settled => {
+                self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
+                self.try_take_up(lease).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn try_take_up(&self, lease: &Lease) -> Result<Guard, Error> {
+        let (held, validity) = self.adopt(lease).await?;
+        let (validity, auto_extend) = if lease.is_kept {
+            (validity, AutoExtend::Extended)
+        } else {
+            (validity.zero(), AutoExtend::OneTtl)
+        };
+        // Even a lease at the end of its maximum hold time needs a quorum: that another process
+        // held it proves nothing here.
+        if let Err(error) = held.extend_on_quorum(validity).await {
+            if matches!(error, Error::Lost { .. }) {
+                // Some nodes may just have extended it, and no process will resume it any more.
+                drop(held.releasing(self.nodes.clock.now()));
+            }
+            return Err(error);
+        }
+        let (resources, valid_for) = (held.life.resources().clone(), held.life.valid_for());
+        let now = self.nodes.clock.now();
+        let guard = self.guard(Arc::new(held), auto_extend, now);
+        self.nodes.events.emit(|| Event::TakenUp { resources, valid_for });
+        Ok(guard)
+    }
+
+    /// Releases the lease.
+    pub(crate) async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
+        let (held, _) = self.adopt(lease).await?;
+        Ok(held.releasing(self.nodes.clock.now()).report().await)
+    }
+
+    /// The lease as if it had been acquired here and not extended yet.
+    async fn adopt(&self, lease: &Lease) -> Result<(HeldLease, Validity), Error> {
+        self.check_open()?;
+        self.connect(self.nodes.quorum(), None).await;
+        let nodes = &self.nodes;
+        let mut spec = self.settings.spec(lease.resources.clone(), Some(lease.ttl))?;
+        let validity = spec.validity;
+        let (now, wall) = (nodes.clock.now(), nodes.clock.wall());
+        let left = |until: SystemTime| until.duration_since(wall).unwrap_or_default();
+        // As much as was left when it was written: the time of day may have been set since, or
+        // differ between the machines.
+        let free_in = lease.free_in.or_else(|| lease.free_at.map(left));
+        spec.hold_at_least = free_in.unwrap_or_default().min(lease.lasts);
+        // The wall clocks of two machines may differ, but no lease is valid for longer than its TTL
+        // allows.
+        let until = saturating_add(now, left(lease.until).min(validity.length()));
+        let acquired = Acquired::continued(&lease.lock_value, now, until, nodes.all());
+        let acquired = Acquired { fencing: lease.fencing, ..acquired };
+        let max_hold = lease.hold_until.map(left);
+        let held = HeldLease::new(nodes, spec, acquired, max_hold, &self.entropy);
+        held.outlast(lease.lasts);
+        Ok((held, validity))
+    }
+}

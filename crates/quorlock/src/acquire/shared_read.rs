@@ -1,0 +1,205 @@
+//! How tasks of one handle read together: each joins the lease that the handle has, or the attempt
+//! that is under way.
+//!
+//! A lease takes no more tasks once the first of them has left it, and only while it is young. Then
+//! the next task asks the nodes again, which refuse while a writer waits. So a writer waits for two
+//! reads at most: for those that were in, and for those that joined them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+
+use crate::acquire::LockParams;
+use crate::acquire::round::AcquireFailure;
+use crate::client::{Attempt, Client, Common, Failed, Won};
+use crate::error::{Error, NodeError, NodeErrorKind};
+use crate::guard::Guard;
+use crate::hold::{HeldLease, Joining};
+use crate::runtime::clock::saturating_add;
+use crate::wait::readers::Reader;
+use crate::wait::timing::Timing;
+
+/// A task that joins a lease may lose this part of its `max_hold`, which counts from when the lease
+/// was acquired.
+const OF_MAX_HOLD: u32 = 20;
+
+/// What a task finds that wants to read.
+enum Joinable {
+    Lease(Arc<HeldLease>),
+    /// With when it began, and when its time limit is over.
+    Attempt(Attempt, Instant, Instant),
+}
+
+impl Client {
+    /// One attempt to read, together with all tasks that want the same at this time.
+    pub(crate) async fn attempt_shared(
+        self: &Arc<Self>,
+        params: &LockParams,
+        time_limit: Duration,
+        start: Instant,
+    ) -> Result<Guard, AcquireFailure> {
+        let (clock, end) = (&self.nodes.clock, saturating_add(start, time_limit));
+        loop {
+            let now = clock.now();
+            let (attempt, began, ends) = match self.find(params, now, end) {
+                Joinable::Lease(held) => return Ok(self.share(held)),
+                Joinable::Attempt(attempt, began, ends) => (attempt, began, ends),
+            };
+            let outcome = tokio::select! {
+                biased;
+                outcome = attempt => outcome,
+                // Others may wait for longer.
+                () = clock.sleep_until(end), if end < ends => return Err(self.no_answer()),
+            };
+            match outcome {
+                Ok(won) => {
+                    let guard = self.guard_of(won, params.spec.time_limit);
+                    // This process may have stood still since the attempt has ended.
+                    let now = clock.now();
+                    let counts = now < params.spec.validity.verdict_by(began);
+                    match guard.filter(|guard| counts && guard.is_valid()) {
+                        Some(guard) => return Ok(guard),
+                        None if now >= end => {
+                            let took = now.saturating_duration_since(start);
+                            return Err(AcquireFailure::TooLate { took });
+                        }
+                        None => {}
+                    }
+                }
+                // An attempt that began earlier does not say how things were when this task asked.
+                Err(failed) if began >= start && ends >= end => return Err(failed.into()),
+                Err(failed) if clock.now() >= end => return Err(failed.into()),
+                Err(_) => {}
+            }
+        }
+    }
+
+    fn no_answer(&self) -> AcquireFailure {
+        let names = self.nodes.names.iter();
+        let failures = names.map(|name| NodeError::new(name, NodeErrorKind::NoAnswer.into()));
+        AcquireFailure::NoQuorum(failures.collect())
+    }
+
+    fn find(self: &Arc<Self>, params: &LockParams, now: Instant, end: Instant) -> Joinable {
+        self.reads.with(&params.spec.keys, self.common(params), |reading| {
+            if let Some((lease, until)) = &reading.lease
+                && now < *until
+                && let Some(held) = lease.upgrade()
+                && held.life.is_valid()
+                && held.join(Joining::Late)
+            {
+                return Joinable::Lease(held);
+            }
+            if let Some((attempt, began, ends)) = &reading.attempt
+                && let Some(attempt) = attempt.upgrade().filter(|it| it.peek().is_none())
+            {
+                return Joinable::Attempt(attempt, *began, *ends);
+            }
+            let time_limit = end.saturating_duration_since(now);
+            let attempt = Arc::clone(self).attempt_for_all(params.clone(), time_limit, now);
+            let attempt = attempt.boxed().shared();
+            reading.attempt = attempt.downgrade().map(|it| (it, now, end));
+            Joinable::Attempt(attempt, now, end)
+        })
+    }
+
+    /// What has to be the same for tasks that read together.
+    fn common(&self, params: &LockParams) -> Common {
+        let LockParams { max_hold, auto_extend, .. } = *params;
+        let (ttl, runtime) = (params.spec.validity.ttl(), self.nodes.spawner.runtime());
+        Common { ttl, max_hold, auto_extend, runtime }
+    }
+
+    async fn attempt_for_all(
+        self: Arc<Self>,
+        params: LockParams,
+        time_limit: Duration,
+        start: Instant,
+    ) -> Result<Arc<Won>, Failed> {
+        let spec = &params.spec;
+        let mut failure = match self.attempt_direct(&params, time_limit, start).await {
+            Ok(guard) => {
+                let is_young = params.max_hold.map_or(spec.time_limit, |max_hold| {
+                    spec.time_limit.min(max_hold / OF_MAX_HOLD)
+                });
+                let lease = (guard.lease(), saturating_add(start, is_young));
+                self.reads.with(&spec.keys, self.common(&params), |it| it.lease = Some(lease));
+                return Ok(Arc::new(Won::new(guard)));
+            }
+            Err(failure) => failure,
+        };
+        let end = saturating_add(self.nodes.clock.now(), time_limit);
+        if let Some(Error::ForeignKey { failures, .. }) =
+            self.non_lock_key(&params, &mut failure, end).await
+        {
+            return Err(Failed::ForeignKey(failures));
+        }
+        Err(match failure {
+            AcquireFailure::Denied { held_back, by, .. } => Failed::Denied { held_back, by },
+            AcquireFailure::NoQuorum(failures) => Failed::NoQuorum(failures),
+            AcquireFailure::ForeignKey(failures) => Failed::ForeignKey(failures),
+            AcquireFailure::TooLate { took } => Failed::TooLate { took },
+        })
+    }
+
+    /// The guard of a task that has waited for this lease; `None` if it comes too late.
+    fn guard_of(&self, won: Arc<Won>, time_limit: Duration) -> Option<Guard> {
+        let won = match Arc::try_unwrap(won) {
+            Ok(last) => return last.into_guard(),
+            Err(won) => won,
+        };
+        let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
+        // A task that is not polled must not keep the lease forever.
+        let (clock, won) = (Arc::clone(&self.nodes.clock), Arc::downgrade(&won));
+        self.nodes.spawner.spawn(Box::pin(async move {
+            clock.sleep_until(saturating_add(clock.now(), time_limit)).await;
+            if let Some(won) = won.upgrade() {
+                won.release();
+            }
+        }));
+        Some(self.share(held))
+    }
+
+    /// Waits until the next attempt to read makes sense, together with the other tasks that wait
+    /// for that. The arguments are those of [`Reader::wait`].
+    pub(crate) async fn wait_shared(
+        self: &Arc<Self>,
+        params: &LockParams,
+        timing: &Timing,
+        by: Option<usize>,
+        held_back: Option<Duration>,
+    ) {
+        let wait = self.reads.with(&params.spec.keys, self.common(params), |reading| {
+            let wait = reading.wait.as_ref().and_then(|wait| wait.upgrade());
+            wait.filter(|wait| wait.peek().is_none()).unwrap_or_else(|| {
+                let (client, keys, timing) = (Arc::clone(self), params.spec.keys.clone(), *timing);
+                let wait = async move {
+                    let mut reader = Reader::new(&client.nodes, &client.closing, &keys);
+                    reader.wait(&timing, by, held_back).await;
+                };
+                let wait = wait.boxed().shared();
+                reading.wait = wait.downgrade();
+                wait
+            })
+        });
+        tokio::select! {
+            biased;
+            () = wait => {}
+            () = self.nodes.clock.sleep_until(timing.latest) => {}
+        }
+    }
+}
+
+impl From<Failed> for AcquireFailure {
+    fn from(failed: Failed) -> Self {
+        match failed {
+            Failed::Denied { held_back, by } => {
+                Self::Denied { took: None, undo: None, held_back, by }
+            }
+            Failed::NoQuorum(failures) => Self::NoQuorum(failures),
+            Failed::ForeignKey(failures) => Self::ForeignKey(failures),
+            Failed::TooLate { took } => Self::TooLate { took },
+        }
+    }
+}

@@ -1,0 +1,459 @@
+//! Tests of `hold/renewer.rs`.
+
+use std::ops::Deref;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use crate::error::{LostReason, NodeErrorKind};
+use crate::hold::Acquired;
+use crate::observe::{Event, EventSink, Observer};
+use crate::quorum::Nodes;
+use crate::quorum::message::{Reply, Verb};
+use crate::quorum::spec::{LockSpec, Validity};
+use crate::quorum::verdict::NodeSet;
+use crate::runtime::Entropy;
+use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
+use crate::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec};
+
+use super::*;
+
+pub(crate) const MS: Duration = Duration::from_millis(1);
+/// `max(5 ms, ttl / 100)` for the TTL of these tests, written out so that the formula is checked
+/// and not repeated.
+const NOTICE: Duration = Duration::from_millis(10);
+
+/// A lease with its keeper.
+struct Holding {
+    kept: Registration,
+    _keeper: Renewer,
+}
+
+impl Deref for Holding {
+    type Target = HeldLease;
+
+    fn deref(&self) -> &HeldLease {
+        &self.kept.held
+    }
+}
+
+pub(crate) fn renewer(nodes: &Nodes) -> Renewer {
+    Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner))
+}
+
+fn kept(nodes: &Nodes, held: HeldLease, auto_extend: AutoExtend) -> Holding {
+    let renewer = renewer(nodes);
+    Holding { kept: renewer.keep(Arc::new(held), auto_extend, SystemClock.now()), _keeper: renewer }
+}
+
+pub(crate) async fn held(
+    nodes: &Arc<Nodes>,
+    spec: LockSpec,
+    max_hold: Option<Duration>,
+) -> HeldLease {
+    let won = acquire(nodes, &spec, lock_value(), SystemClock.now()).await.unwrap();
+    HeldLease::new(nodes, spec, won, max_hold, &Arc::new(Entropy::seeded(1)))
+}
+
+async fn hold(nodes: &Arc<Nodes>, max_hold: Option<Duration>, auto_extend: AutoExtend) -> Holding {
+    kept(nodes, held(nodes, spec(), max_hold).await, auto_extend)
+}
+
+pub(crate) fn silence(nodes: &[Arc<Scripted>]) {
+    nodes.iter().for_each(|node| node.plan(Verb::Extend, [None]));
+}
+
+pub(crate) fn extends(node: &Scripted) -> usize {
+    node.asked().iter().filter(|verb| **verb == Verb::Extend).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_is_kept_for_many_ttls_at_a_third_of_the_ttl_each() {
+    let (nodes, scripted) = nodes(5);
+    let held = hold(&nodes, None, AutoExtend::Extended).await;
+    tokio::time::sleep(spec().validity.ttl() * 20).await;
+    assert!(held.life.is_valid());
+    let count = extends(&scripted[0]);
+    assert!((60..=67).contains(&count), "{count} extends in 20 TTLs");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_outlives_its_handle_is_extended_when_a_node_has_forgotten() {
+    let (nodes, scripted) = nodes(5);
+    let held = Arc::new(held(&nodes, spec(), None).await);
+    let renewer = renewer(&nodes);
+    let forgot = renewer.on_data_loss();
+    let _kept = renewer.keep(held, AutoExtend::Extended, SystemClock.now());
+    drop(renewer);
+    forgot();
+    tokio::time::sleep(MS).await;
+    assert_eq!(extends(&scripted[0]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() {
+    for moment in 0..100 {
+        let (nodes, scripted) = nodes(5);
+        let held = hold(&nodes, None, AutoExtend::Extended).await;
+        tokio::time::sleep(moment * 23 * MS).await;
+        silence(&scripted[..3]);
+        let lost = held.life.ended();
+        let until = async {
+            loop {
+                let until = held.life.held_until().unwrap();
+                SystemClock.sleep_until(until - NOTICE).await;
+                if held.life.held_until().is_none_or(|now| now == until) {
+                    return until;
+                }
+            }
+        };
+        let (reason, until) = tokio::join!(lost, until);
+        assert_eq!(reason, LostReason::Expired);
+        assert_eq!(SystemClock.now(), until - NOTICE, "moment {moment}");
+        assert!(!held.life.is_valid());
+    }
+}
+
+/// `ended` has a timer of its own. Observers and the token depend on the keeper's.
+#[tokio::test(start_paused = true)]
+async fn g5_a_loss_is_reported_during_an_extend_even_if_no_caller_waits_for_it() {
+    let (nodes, scripted) = nodes(3);
+    let patient = LockSpec { time_limit: spec().validity.ttl(), ..spec() };
+    let held = kept(&nodes, held(&nodes, patient, None).await, AutoExtend::Extended);
+    silence(&scripted);
+    let until = held.life.held_until().unwrap();
+    tokio::time::sleep(until - NOTICE - MS - SystemClock.now()).await;
+    assert_eq!((extends(&scripted[0]), held.life.held_until()), (1, Some(until)));
+    tokio::time::sleep(2 * MS).await;
+    assert_eq!(held.life.held_until(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_without_a_keeper_lasts_one_ttl() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::OneTtl).await;
+    let until = held.life.held_until().unwrap();
+    assert_eq!(held.life.ended().await, LostReason::Expired);
+    assert_eq!(SystemClock.now(), until - NOTICE);
+    assert_eq!(extends(&scripted[0]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_ends_at_its_maximum_hold_time() {
+    let (nodes, _scripted) = nodes(3);
+    let begun = SystemClock.now();
+    let held = hold(&nodes, Some(3_500 * MS), AutoExtend::Extended).await;
+    assert_eq!(held.life.ended().await, LostReason::MaxHold);
+    assert_eq!(SystemClock.now(), begun + 3_495 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_extend_harms_nothing_and_is_tried_again_until_it_works() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Extended).await;
+    let until = held.life.held_until();
+    silence(&scripted[..2]);
+    tokio::time::sleep(600 * MS).await;
+    assert_eq!(held.life.held_until(), until);
+    assert!(held.life.is_valid());
+    assert!(extends(&scripted[0]) >= 2);
+    scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, KEPT)]));
+    tokio::time::sleep(300 * MS).await;
+    assert!(held.life.held_until() > until);
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_failed_extend_several_tries_fit_in_before_the_deadline() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Extended).await;
+    let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
+    assert_eq!(held.life.ended().await, LostReason::Expired);
+    // From a third of the second to its end, each 25 to 33 ms after the one before.
+    let count = extends(&scripted[0]);
+    assert!((19..=28).contains(&count), "{count} extends");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shorter_extend_covers_the_old_deadline_and_a_release_the_longest_ttl() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::OneTtl).await;
+    let until = held.life.held_until().unwrap();
+    let of = |ms| Validity::new(ms * MS, 0.01).unwrap();
+    held.extend(of(100)).await.unwrap();
+    let moved = held.life.held_until().unwrap() - until;
+    assert!(moved < 2 * MS, "{moved:?}");
+    // The time that is left, with its drift: a repaired node holds the keys for as long.
+    let asked = scripted[0].last().unwrap().ttl;
+    assert!(asked >= spec().validity.ttl() && asked < spec().validity.ttl() + 2 * MS, "{asked:?}");
+    held.extend(of(4_000)).await.unwrap();
+    assert_eq!(scripted[0].last().unwrap().ttl, 4_000 * MS);
+    drop(held.release());
+    assert_eq!(scripted[0].last().unwrap().verb, Verb::Release);
+    assert_eq!(scripted[0].last().unwrap().ttl, 4_000 * MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
+    let (nodes, scripted) = nodes(3);
+    let held = held(&nodes, spec(), None).await;
+    // Without a keeper, nothing has ended the lease.
+    SystemClock.sleep_until(held.life.held_until().unwrap()).await;
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::Lost { reason: LostReason::Expired, .. })));
+    assert_eq!(extends(&scripted[0]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_majority_that_is_proven_gone_ends_the_lease_at_once() {
+    let (nodes, scripted) = nodes(5);
+    let held = hold(&nodes, None, AutoExtend::Extended).await;
+    scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
+    let begun = SystemClock.now();
+    assert_eq!(held.life.ended().await, LostReason::MajorityGone);
+    assert!(SystemClock.now() - begun <= spec().validity.third());
+    assert!(scripted.iter().all(|node| !node.asked().contains(&Verb::Repair)));
+    let lost = held.extend(spec().validity).await;
+    assert!(matches!(lost, Err(Error::Lost { reason: LostReason::MajorityGone, .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g6_an_extend_answered_after_the_deadline_revives_nothing() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::OneTtl).await;
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(40, KEPT)]));
+    let until = held.life.held_until().unwrap();
+    SystemClock.sleep_until(until - 20 * MS).await;
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
+    tokio::time::sleep(100 * MS).await;
+    assert!(!held.life.is_valid());
+    assert_eq!(held.life.held_until(), None);
+}
+
+/// How many extends it takes to move the deadline when the keys have too little time left on every
+/// node. `granted` had granted by the verdict of the acquire.
+async fn extends_after(granted: NodeSet) -> usize {
+    let (nodes, scripted) = nodes(3);
+    let found = 100 * MS;
+    scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Kept { found })]));
+    let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
+    let won = Acquired { granted, lock_value: lock_value(), ..won };
+    let held = HeldLease::new(&nodes, spec(), won, None, &Arc::new(Entropy::seeded(1)));
+    tokio::time::sleep(300 * MS).await;
+    let until = held.life.held_until();
+    while held.extend(spec().validity).await.is_err() {
+        assert_eq!(held.life.held_until(), until, "the old deadline is still valid");
+        scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(0, KEPT)]));
+    }
+    assert!(held.life.held_until() > until);
+    extends(&scripted[0])
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_extend_is_measured_by_the_acquire_where_that_was_granted_in_time() {
+    assert_eq!(extends_after(NodeSet::first(3)).await, 2);
+    assert_eq!(extends_after(NodeSet::first(2)).await, 2);
+    assert_eq!(extends_after(NodeSet::first(1)).await, 1);
+    // A resumed lease has no granting nodes.
+    assert_eq!(extends_after(NodeSet::EMPTY).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_acquire_names_the_nodes_that_had_granted_by_its_verdict() {
+    let (nodes, scripted) = nodes(5);
+    scripted[1].plan(Verb::Acquire, [after(0, Reply::Denied)]);
+    scripted[4].plan(Verb::Acquire, [after(30, Reply::Granted)]);
+    let won = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await.unwrap();
+    assert_eq!(won.granted, NodeSet::first(4).without(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_extend_that_a_refusing_majority_answers_keeps_the_old_deadline() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::OneTtl).await;
+    let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
+    scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
+    let until = held.life.held_until();
+    let extended = held.extend(spec().validity).await;
+    assert!(matches!(extended, Err(Error::NoQuorum { .. })));
+    assert_eq!(held.life.held_until(), until);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_keeper_ends_with_the_release_and_sends_nothing_after_it() {
+    let (nodes, scripted) = nodes(3);
+    let held = hold(&nodes, None, AutoExtend::Extended).await;
+    let ended = held.life.ended();
+    let (was, releasing) = held.release();
+    assert!(was.is_ok());
+    assert!(releasing.report().await.is_confirmed());
+    assert_eq!(ended.now_or_never(), Some(LostReason::Released));
+    held.kept.unregister();
+    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the keeper has dropped it");
+    tokio::time::sleep(5_000 * MS).await;
+    assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_leases_are_kept_by_one_task_that_ends_with_the_last_of_them() {
+    let (nodes, scripted) = nodes(3);
+    let spawner = Arc::new(Counting::default());
+    let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
+    let mut all = Vec::new();
+    for _ in 0..200 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        all.push(renewer.keep(held, AutoExtend::Extended, SystemClock.now()));
+    }
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(all.iter().all(|kept| kept.held.life.is_valid()));
+    let each = extends(&scripted[0]) as f64 / 200.0;
+    assert!((9.0..=10.5).contains(&each), "{each} extends each in 3 TTLs");
+    drop(renewer);
+    // The keeper's task, and the empty task of `Spawner::let_run`.
+    assert_eq!(spawner.counts(), [2, 1]);
+    all.drain(1..).for_each(|kept| assert!(kept.leave()));
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(all[0].held.life.is_valid(), "also after the keeper was dropped");
+    all.drain(..).for_each(|kept| assert!(kept.leave()));
+    tokio::time::sleep(MS).await;
+    assert_eq!(spawner.counts(), [2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_that_is_due_sooner_than_those_before_it_is_kept_too() {
+    let (nodes, _scripted) = nodes(3);
+    let renewer = renewer(&nodes);
+    let long = LockSpec { validity: Validity::new(3_600_000 * MS, 0.01).unwrap(), ..spec() };
+    for spec in [long, spec()] {
+        let held = Arc::new(held(&nodes, spec, None).await);
+        let kept = renewer.keep(held, AutoExtend::Extended, SystemClock.now());
+        tokio::time::sleep(2_000 * MS).await;
+        assert!(kept.held.life.is_valid());
+        // It stays in the schedule for as long as it lasts.
+        std::mem::forget(kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_that_are_held_one_after_the_other_do_not_wake_the_keeper_each() {
+    let (nodes, _scripted) = nodes(3);
+    let spawner = Arc::new(Counting::default());
+    let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
+    for _ in 0..100 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        drop(renewer.keep(held, AutoExtend::Extended, SystemClock.now()));
+        tokio::task::yield_now().await;
+    }
+    // Each wake-up of the keeper starts an empty task: for the first lease, and for each that is
+    // due before all earlier ones, which are about five of a hundred.
+    assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
+    let last = Arc::new(held(&nodes, spec(), None).await);
+    let kept = renewer.keep(last, AutoExtend::Extended, SystemClock.now());
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(kept.held.life.is_valid(), "and keeps what comes after them");
+}
+
+#[tokio::test(start_paused = true)]
+async fn leases_that_are_nearly_due_are_extended_with_the_first() {
+    let (nodes, _) = nodes(3);
+    let schedule = Schedule::new(None);
+    let mut all = Vec::new();
+    for _ in 0..200 {
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        // A third of a second, of which a 32nd is ten milliseconds.
+        schedule.add(&held, Some(held.now() + (100 + all.len() as u32) * MS));
+        all.push(held);
+    }
+    let begun = SystemClock.now();
+    assert_eq!(schedule.due(begun + 99 * MS).len(), 0);
+    assert_eq!(schedule.due(begun + 100 * MS).len(), 11);
+    assert_eq!(schedule.due(begun + 100 * MS).len(), 0, "once");
+    assert_eq!(schedule.due(begun + 210 * MS).len(), 110, "and all leases that are due");
+    assert_eq!(schedule.due(begun + 300 * MS).len(), 79);
+}
+
+/// Counts the tasks that begin and the tasks that end.
+#[derive(Debug, Default)]
+struct Counting {
+    spawner: TokioSpawner,
+    begun: AtomicUsize,
+    ended: Arc<AtomicUsize>,
+}
+
+impl Counting {
+    fn counts(&self) -> [usize; 2] {
+        [&self.begun, &*self.ended].map(|count| count.load(Ordering::SeqCst))
+    }
+}
+
+impl Spawner for Counting {
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        self.begun.fetch_add(1, Ordering::SeqCst);
+        let ended = Arc::clone(&self.ended);
+        self.spawner.spawn(Box::pin(task.map(move |()| {
+            ended.fetch_add(1, Ordering::SeqCst);
+        })));
+    }
+}
+
+/// Panics at an extend, a failed extend, and a loss.
+#[derive(Debug)]
+struct Panics;
+
+impl Observer for Panics {
+    fn observe(&self, event: &Event) {
+        use Event::{ExtendFailed, Extended, Lost};
+        let is_of_extends = matches!(event, Extended { .. } | ExtendFailed { .. } | Lost { .. });
+        assert!(!is_of_extends, "on purpose");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_that_panics_over_a_lease_leaves_it_and_the_others_kept() {
+    let (calm, _) = nodes(3);
+    let (nodes, scripted) = nodes(3);
+    let events = EventSink::new(Arc::new(Panics));
+    let nodes = Arc::new(Nodes { events, ..Arc::into_inner(nodes).unwrap() });
+    let renewer = renewer(&nodes);
+    let keep = async |nodes, spec| {
+        let held = Arc::new(held(nodes, spec, None).await);
+        renewer.keep(held, AutoExtend::Extended, SystemClock.now())
+    };
+    let panics = keep(&nodes, spec()).await;
+    let other = keep(&calm, spec()).await;
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(panics.held.life.is_valid(), "although the observer panicked at its extends");
+    silence(&scripted);
+    tokio::time::sleep(spec().validity.ttl() * 3).await;
+    assert!(!panics.held.life.is_valid() && panics.held.life.held_until().is_none());
+    assert!(other.held.life.is_valid());
+}
+
+#[test]
+fn each_runtime_keeps_the_leases_that_were_acquired_on_it() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let spawner = Arc::new(TokioSpawner::default());
+    let renewer = Renewer::new(Arc::new(SystemClock), spawner);
+    let keep = async || {
+        let (nodes, _scripted) = nodes(3);
+        let held = Arc::new(held(&nodes, spec(), None).await);
+        renewer.keep(held, AutoExtend::Extended, SystemClock.now())
+    };
+    let (passing, home) = (runtime(), runtime());
+    let gone = passing.block_on(keep());
+    let stays = home.block_on(keep());
+    assert_eq!(lock(&renewer.schedules).len(), 2);
+    drop(passing);
+    assert_eq!(Arc::strong_count(&gone.held), 1, "no task keeps it");
+    assert_eq!(Arc::strong_count(&stays.held), 2);
+    drop(gone);
+    let last = runtime().block_on(keep());
+    assert_eq!(
+        lock(&renewer.schedules).len(),
+        2,
+        "the schedule of the runtime that has ended is forgotten"
+    );
+    drop((last, stays));
+}

@@ -1,0 +1,264 @@
+//! The token: the value of a lock key, which tells the holder's keys from all others. The nodes
+//! compare it.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use uuid::Uuid;
+use uuid::fmt::{Hyphenated, Simple};
+
+use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
+use crate::quorum::verdict::NodeSet;
+
+/// The length of a token without a label: client, colon, secret.
+const LENGTH: usize = Hyphenated::LENGTH + 1 + Simple::LENGTH;
+
+/// The length with the longest label, and the colon before it.
+const MAX_LENGTH: usize = LENGTH + 1 + MAX_LABEL_BYTES;
+
+/// A token as the nodes store it. In place, since every lock needs it.
+pub(crate) struct LockValueBytes {
+    bytes: [u8; MAX_LENGTH],
+    length: usize,
+}
+
+impl Deref for LockValueBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+}
+
+/// The client's UUID, by which an operator finds the holder, 128 random bits, and the client's
+/// label if it has one: `UUID:secret:label`.
+///
+/// Every attempt has a new token (H1, late release), so that a late release of an earlier attempt
+/// deletes nothing of a later one. Once the token is *retired*, no request that sets a key to it is
+/// sent: such a request must not follow the release.
+pub(crate) struct LockValue {
+    client: Uuid,
+    secret: Uuid,
+    label: Option<Label>,
+    retired: AtomicBool,
+    /// Whether another process or another handle may have set keys to this token.
+    is_from_elsewhere: bool,
+    /// The nodes that do not hold the keys while a quorum does: a [`NodeSet`] as bits.
+    gaps: AtomicU64,
+    /// The nodes that granted the lock after the verdict: a [`NodeSet`] as bits.
+    late_grants: AtomicU64,
+}
+
+impl LockValue {
+    pub(crate) fn new(client: Uuid, secret: [u8; 16]) -> Self {
+        let (label, retired, is_from_elsewhere, gaps, late_grants) = Default::default();
+        let secret = Uuid::from_bytes(secret);
+        Self { client, secret, label, retired, is_from_elsewhere, gaps, late_grants }
+    }
+
+    pub(crate) fn labelled(self, label: Option<Label>) -> Self {
+        Self { label, ..self }
+    }
+
+    /// Reads a token that [`text`](Self::text) has written; `None` for any other string.
+    #[cfg(feature = "serde")]
+    pub(crate) fn parse(value: &str) -> Option<Self> {
+        let (client, rest) = value.split_once(':')?;
+        let (secret, label) = rest.split_once(':').unwrap_or((rest, ""));
+        let [client, secret] = [client, secret].map(Uuid::try_parse);
+        let lock_value =
+            Self::new(client.ok()?, secret.ok()?.into_bytes()).labelled(Label::parse(label).ok()?);
+        // A UUID can be written in several ways, but the nodes compare bytes.
+        (lock_value.text() == value).then_some(Self { is_from_elsewhere: true, ..lock_value })
+    }
+
+    /// A copy for the next holder of the lease. It is not retired when the original is.
+    pub(crate) fn reissue(&self) -> Self {
+        let lock_value =
+            Self::new(self.client, self.secret.into_bytes()).labelled(self.label.clone());
+        Self { is_from_elsewhere: true, ..lock_value }
+    }
+
+    /// The client for people: its label, or its id if it has none.
+    pub(crate) fn owner(&self) -> String {
+        self.label.as_ref().map_or_else(|| self.client.to_string(), |it| it.as_str().to_owned())
+    }
+
+    pub(crate) fn is_from_elsewhere(&self) -> bool {
+        self.is_from_elsewhere
+    }
+
+    /// The token as the nodes store it.
+    pub(crate) fn text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes()).into_owned()
+    }
+
+    /// The part of [`text`](Self::text) that no error may show: all but the label.
+    pub(crate) fn secret_text(&self) -> String {
+        String::from_utf8_lossy(&self.bytes()[..LENGTH]).into_owned()
+    }
+
+    pub(crate) fn bytes(&self) -> LockValueBytes {
+        let (mut bytes, mut length) = ([b':'; MAX_LENGTH], LENGTH);
+        self.client.hyphenated().encode_lower(&mut bytes[..Hyphenated::LENGTH]);
+        self.secret.simple().encode_lower(&mut bytes[Hyphenated::LENGTH + 1..LENGTH]);
+        if let Some(label) = &self.label {
+            let label = label.as_str().as_bytes();
+            length += 1 + label.len();
+            bytes[LENGTH + 1..length].copy_from_slice(label);
+        }
+        LockValueBytes { bytes, length }
+    }
+
+    /// From now on no key is set to this token. This is final.
+    pub(crate) fn retire(&self) {
+        self.retired.store(true, Ordering::SeqCst);
+    }
+
+    /// A node reads this under the mutex under which it queues requests. So no request that sets a
+    /// key is queued behind the release, whether it comes from the keeper, a late repair or a
+    /// repetition.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.retired.load(Ordering::SeqCst)
+    }
+
+    /// Notes that a node granted the lock after the verdict.
+    pub(crate) fn note_late_grant(&self, node: usize) {
+        self.late_grants.fetch_or(1 << node, Ordering::SeqCst);
+    }
+
+    pub(crate) fn late_grants(&self) -> NodeSet {
+        NodeSet::of_bits(self.late_grants.load(Ordering::SeqCst))
+    }
+
+    /// Notes that a node does not hold the keys.
+    pub(crate) fn note_gap(&self, node: usize) {
+        self.gaps.fetch_or(1 << node, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_gaps(&self) -> bool {
+        self.gaps.load(Ordering::SeqCst) != 0
+    }
+
+    /// The nodes that were noted, and forgets them. The next extend notes those that still do not
+    /// hold the keys.
+    pub(crate) fn take_gaps(&self) -> NodeSet {
+        NodeSet::of_bits(self.gaps.swap(0, Ordering::SeqCst))
+    }
+}
+
+impl fmt::Debug for LockValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Token").field("client", &self.client).finish_non_exhaustive()
+    }
+}
+
+/// Never empty: a client without a label has none.
+// A thin pointer, so that a token without a label needs no more memory.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Label(Arc<String>);
+
+impl Label {
+    /// `None` for an empty text.
+    ///
+    /// # Errors
+    ///
+    /// A text that is too long, or has a control character: a line feed could make one holder look
+    /// like two.
+    pub(crate) fn parse(text: &str) -> Result<Option<Self>, InvalidInput> {
+        if text.len() > MAX_LABEL_BYTES || text.contains(char::is_control) {
+            return Err(InvalidInput::Label { label: text.to_owned() });
+        }
+        Ok((!text.is_empty()).then(|| Self(Arc::new(text.to_owned()))))
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Label {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn a_token_is_retired_once_and_for_all() {
+        let lock_value = LockValue::new(Uuid::nil(), [0; 16]);
+        assert!(!lock_value.is_retired());
+        lock_value.retire();
+        lock_value.retire();
+        assert!(lock_value.is_retired());
+    }
+
+    #[test]
+    fn debug_shows_the_client_and_never_the_secret() {
+        let client = Uuid::from_u128(0xc11e47);
+        let lock_value = LockValue::new(client, [0xab; 16]);
+        let shown = format!("{lock_value:?}");
+        assert!(shown.contains(&client.to_string()));
+        assert!(!shown.contains("abab"));
+        assert_eq!(lock_value.text(), format!("{client}:{}", "ab".repeat(16)));
+    }
+
+    #[test]
+    fn a_label_stands_behind_the_secret_and_goes_with_every_copy() {
+        let lock_value = LockValue::new(Uuid::nil(), [0xab; 16]);
+        let plain = lock_value.text();
+        assert_eq!(lock_value.bytes().len(), LENGTH);
+        for label in ["worker-7", &"x".repeat(64)] {
+            let labelled =
+                LockValue::new(Uuid::nil(), [0xab; 16]).labelled(Label::parse(label).unwrap());
+            assert_eq!(labelled.text(), format!("{plain}:{label}"));
+            assert_eq!(labelled.reissue().text(), labelled.text());
+            assert_eq!(labelled.secret_text(), plain);
+        }
+    }
+
+    #[cfg(feature = "serde")]
+    #[test]
+    fn a_token_is_read_only_from_the_text_that_it_was_written_as() {
+        let lock_value = LockValue::new(Uuid::from_u128(0xc11e47), [0xab; 16]);
+        let read = LockValue::parse(&lock_value.text()).unwrap();
+        assert_eq!((read.text(), read.client), (lock_value.text(), lock_value.client));
+        let labelled = format!("{}:a:b", lock_value.text());
+        assert_eq!(LockValue::parse(&labelled).unwrap().text(), labelled);
+        let client = lock_value.client;
+        for text in [
+            String::new(),
+            client.to_string(),
+            format!("{client}:"),
+            format!("{client}:{}", "ab".repeat(15)),
+            format!("{client}:{}", "ab".repeat(17)),
+            format!("{client}:{}", "xy".repeat(16)),
+            format!("nobody:{}", "ab".repeat(16)),
+            format!("{}:", lock_value.text()),
+            format!("{}:a\nb", lock_value.text()),
+            format!("{}:{}", lock_value.text(), "x".repeat(65)),
+        ] {
+            assert!(LockValue::parse(&text).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_label_is_one_short_line_or_none() {
+        assert_eq!(Label::parse(""), Ok(None));
+        for fine in ["worker-7", "a:b c", "Müller", &"x".repeat(MAX_LABEL_BYTES)] {
+            assert_eq!(Label::parse(fine).unwrap().unwrap().as_str(), fine);
+        }
+        let long = "ü".repeat(MAX_LABEL_BYTES / 2 + 1);
+        for bad in ["a\nb", "\0", "\u{7f}", "\u{9b}2J", &long] {
+            let error = Label::parse(bad).unwrap_err();
+            assert_eq!(error, InvalidInput::Label { label: bad.to_owned() });
+            assert!(!error.to_string().contains(char::is_control), "{error}");
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! One of several locks: at most as many clients hold one as there are, and a free one is found
+//! without a request for each.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorlock::{Error, Redlock};
+use quorlock_testkit::embedded::EmbeddedNode;
+use tokio::time::{Instant, sleep};
+
+use crate::support::MS;
+use crate::support::{Dice, assert_no_residue, cluster, pipes, redlock};
+use crate::waiting::notifications::{commands, handle};
+
+fn slots(count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(|number| format!("import#{number}"))
+}
+
+/// Works under one of `locks` a few times, and returns how many others did so at the same moment at
+/// most.
+async fn compete(redlock: Redlock, locks: usize, seed: u64, working: Arc<AtomicUsize>) -> usize {
+    let (mut dice, mut most) = (Dice::new(seed), 0);
+    for _ in 0..5 {
+        sleep(dice.below(30 * MS)).await;
+        let work = async {
+            most = most.max(working.fetch_add(1, Ordering::SeqCst) + 1);
+            sleep(dice.below(40 * MS)).await;
+            working.fetch_sub(1, Ordering::SeqCst);
+        };
+        redlock.any_of(slots(locks)).run(work).await.expect("its turn comes");
+    }
+    most
+}
+
+#[tokio::test(start_paused = true)]
+async fn as_many_clients_work_at_a_time_as_there_are_locks_and_no_more() {
+    for locks in [1, 2, 5] {
+        let (nodes, net, _) = pipes(5);
+        let working = Arc::new(AtomicUsize::new(0));
+        let tasks = (0..12).map(|task| {
+            let redlock = handle(&nodes, &net);
+            tokio::spawn(compete(redlock, locks, task, Arc::clone(&working)))
+        });
+        let most = join_all(tasks).await.into_iter().map(Result::unwrap).max();
+        assert_eq!(most, Some(locks));
+        sleep(MS).await;
+        let left = |node: &EmbeddedNode| node.keys().iter().any(|key| key.contains('#'));
+        assert!(!nodes.iter().any(left));
+    }
+}
+
+#[tokio::test]
+async fn it_is_one_of_the_locks_on_real_nodes_too() {
+    let cluster = cluster(3).await;
+    let redlock = redlock(&cluster);
+    let (one, two) = (redlock.any_of(slots(2)).await.unwrap(), redlock.any_of(slots(2)).await);
+    let two = two.unwrap();
+    let names = [&one, &two].map(|guard| guard.resources().to_string());
+    assert!(names == ["`import#0`", "`import#1`"] || names == ["`import#1`", "`import#0`"]);
+    assert!(redlock.try_any_of(slots(2)).await.unwrap().is_none());
+    let waiting = redlock.any_of(slots(2)).wait_for(Duration::from_secs(9));
+    let (three, _) = tokio::join!(waiting.into_future(), async {
+        sleep(20 * MS).await;
+        drop(one);
+    });
+    assert_eq!(three.unwrap().resources().to_string(), names[0]);
+    drop(two);
+    assert_no_residue(&redlock, &cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_free_one_of_many_is_found_by_one_look() {
+    let (nodes, net, _) = pipes(5);
+    let holder = handle(&nodes, &net);
+    let held = join_all(
+        slots(32).filter(|name| !name.ends_with("17")).map(|it| holder.lock(it).into_future()),
+    );
+    let _held = held.await;
+    for is_fenced in [false, true] {
+        let other = handle(&nodes, &net);
+        drop(other.lock("warm-up").await.unwrap());
+        sleep(MS).await;
+        let (before, begun) = (commands(&nodes), Instant::now());
+        let request = other.any_of(slots(32));
+        let name = if is_fenced {
+            request.fenced().await.unwrap().resources().to_string()
+        } else {
+            request.await.unwrap().resources().to_string()
+        };
+        assert_eq!(name, "`import#17`");
+        // One denied request with its undo, the look at 32 keys with three commands each, one that
+        // is granted.
+        assert!(commands(&nodes) - before <= 10 + 3 * 32 + 10, "{}", commands(&nodes) - before);
+        assert!(begun.elapsed() <= 3 * MS, "{:?}", begun.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_no_node_tells_one_is_found_by_asking() {
+    let (nodes, net, _) = pipes(3);
+    nodes.iter().for_each(EmbeddedNode::refuse_tracking);
+    let redlock = crate::waiting::notifications::waiting_as(
+        quorlock::Retry::between(MS, 9 * MS),
+        &nodes,
+        &net,
+    );
+    let held = join_all(slots(4).map(|name| redlock.lock(name).into_future())).await;
+    assert!(redlock.try_any_of(slots(4)).await.unwrap().is_none());
+    let waiting = tokio::spawn(redlock.any_of(slots(4)).into_future());
+    sleep(50 * MS).await;
+    drop(held.into_iter().nth(2));
+    let begun = Instant::now();
+    drop(waiting.await.unwrap().unwrap());
+    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    assert!(redlock.try_any_of(slots(4)).await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_another_program_has_set_counts_as_held() {
+    let (nodes, net, _) = pipes(3);
+    nodes.iter().for_each(|node| drop(node.run(&["SET", "import#0", "data"])));
+    let redlock = handle(&nodes, &net);
+    let guard = redlock.any_of(slots(2)).await.unwrap();
+    assert_eq!(guard.resources().to_string(), "`import#1`");
+    assert!(redlock.try_any_of(slots(2)).await.unwrap().is_none());
+    let held = redlock.any_of(slots(2)).wait_for(20 * MS).await.unwrap_err();
+    assert!(matches!(held, Error::Held { .. }), "{held}");
+    let text = held.to_string();
+    assert!(text.contains("`import#0`") && text.contains("`import#1`"), "{text}");
+}
+
+/// What a client leaves that dies before its denied request is undone.
+#[tokio::test(start_paused = true)]
+async fn a_free_lock_is_found_whatever_a_single_node_says() {
+    for node in 0..3 {
+        let (nodes, net, _) = pipes(3);
+        let _held = handle(&nodes, &net).lock("import#0").await.unwrap();
+        nodes[node].run(&["SET", "import#1", "a client that is gone", "PX", "60000"]);
+        for _ in 0..10 {
+            let free = handle(&nodes, &net).try_any_of(slots(2)).await.unwrap();
+            assert_eq!(free.unwrap().resources().to_string(), "`import#1`", "node {node}");
+            sleep(5 * MS).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_may_not_wait_finds_the_free_one() {
+    let (nodes, net, _) = pipes(3);
+    let _held = handle(&nodes, &net).lock("import#0").await.unwrap();
+    for _ in 0..10 {
+        let free = handle(&nodes, &net).any_of(slots(2)).wait_for(Duration::ZERO).await;
+        assert_eq!(free.unwrap().resources().to_string(), "`import#1`");
+        sleep(5 * MS).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_choice_has_one_to_64_names() {
+    let (nodes, net, _) = pipes(1);
+    let redlock = handle(&nodes, &net);
+    for locks in [0, 65] {
+        let refused = redlock.any_of(slots(locks)).await.unwrap_err();
+        assert!(matches!(refused, Error::InvalidInput(_)), "{refused}");
+    }
+    drop(redlock.any_of(slots(64)).await.unwrap());
+    // One name twice is one lock.
+    let _guard = redlock.any_of(["a", "a"]).await.unwrap();
+    assert!(redlock.try_any_of(["a", "a"]).await.unwrap().is_none());
+}

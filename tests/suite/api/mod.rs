@@ -1,0 +1,12 @@
+//! The parts of the public API that are built on top of the lock.
+
+mod blocking;
+mod errors;
+mod formatting;
+mod holders;
+mod in_memory;
+mod lease_transfer;
+mod observers;
+mod run;
+mod run_once;
+mod secrets;

@@ -1,0 +1,10 @@
+//! Connecting to servers: addresses, authentication, TLS, permissions and reconnects.
+
+mod addresses;
+mod handshake;
+mod managed_services;
+mod permissions;
+mod reconnects;
+mod tls;
+mod tracking;
+mod transient_errors;

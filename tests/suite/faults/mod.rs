@@ -1,0 +1,4 @@
+//! Failures of nodes and of client processes.
+
+mod nodes;
+pub(crate) mod processes;

@@ -1,0 +1,4 @@
+//! Fencing tokens, and the stores that check them.
+
+mod stale_writes;
+mod tokens;

@@ -1,0 +1,164 @@
+//! Changing `max_ttl` during a rollout: clients tell from each other's connection names who still
+//! uses the old value. `standing.rs` covers the basic procedure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
+use quorlock::{Error, NodeErrorKind, NodeStatus, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::time::sleep;
+
+use crate::support::{MINUTE, MS, TTL, pipes};
+
+const SECOND: Duration = Duration::from_secs(1);
+const OLD: Duration = Duration::from_secs(5);
+const NEW: Duration = Duration::from_secs(6);
+
+/// Three nodes whose membership records have the [`OLD`] value.
+struct Rollout {
+    nodes: Vec<EmbeddedNode>,
+    net: PipeNet,
+}
+
+impl Rollout {
+    fn new() -> Self {
+        let (nodes, net, _) = pipes(3);
+        nodes.iter().for_each(EmbeddedNode::wipe);
+        EmbeddedNode::bootstrap(&nodes, OLD);
+        Self { nodes, net }
+    }
+
+    async fn client(&self, max_ttl: Duration) -> Redlock {
+        let builder = Redlock::builder(self.nodes.iter().map(EmbeddedNode::url));
+        let builder = builder.ttl(TTL).max_ttl(max_ttl).connector(Arc::new(self.net.clone()));
+        let redlock = builder.build().expect("the settings are valid");
+        redlock.connect().await.expect("the handle is open");
+        redlock
+    }
+
+    /// Opens a connection to the first node that only sets its name, to stand in for a client of
+    /// an earlier release.
+    async fn named(&self, name: &str) -> DuplexStream {
+        let mut stream = self.nodes[0].connect().expect("the node is up");
+        let command = redis::cmd("CLIENT").arg("SETNAME").arg(name).get_packed_command();
+        stream.write_all(&command).await.expect("the node is up");
+        sleep(MS).await;
+        stream
+    }
+
+    /// The part of the name of this client's connection that follows its id.
+    fn name_of(&self, redlock: &Redlock) -> String {
+        let list = self.nodes[0].run(&["CLIENT", "LIST"]);
+        let start = format!("name=quorlock:{}", redlock.id());
+        let mut words = list.text().expect("it is a string").split_whitespace();
+        words.find_map(|word| word.strip_prefix(&start)).expect("it is connected").to_owned()
+    }
+
+    fn record(&self) -> String {
+        self.nodes[0]
+            .run(&["GET", MEMBERSHIP_KEY_PREFIX])
+            .text()
+            .expect("there is a record")
+            .to_owned()
+    }
+}
+
+fn is_mismatch(redlock: &Redlock) -> bool {
+    let kind = NodeErrorKind::ConfigMismatch;
+    matches!(&redlock.nodes()[0].1, NodeStatus::Refused(error) if error.kind() == kind)
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_with_the_new_value_do_not_mistake_each_other_for_old_clients() {
+    let rollout = Rollout::new();
+    let host = async |number: u32| {
+        sleep(SECOND * number).await;
+        let job = rollout.client(NEW).await.lock("job").wait_for(MINUTE);
+        job.run_once("v1", async { Ok::<_, Error>(()) }).await.unwrap()
+    };
+    let outcomes = join_all((0..3).map(host)).await;
+    assert_eq!(outcomes.iter().flatten().count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_has_only_looked_up_a_job_does_not_prevent_a_bootstrap() {
+    let rollout = Rollout::new();
+    rollout.nodes.iter().for_each(EmbeddedNode::wipe);
+    let job = rollout.client(NEW).await;
+    assert!(job.successes("job", ["v1"]).await.unwrap().is_empty());
+    rollout.client(NEW).await.bootstrap().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_client_with_the_new_value_keeps_a_late_old_client_out() {
+    let rollout = Rollout::new();
+    let new = rollout.client(NEW).await;
+    sleep(OLD + SECOND).await;
+    assert!(new.has_quorum());
+    let record = rollout.record();
+    // With the bug, the two clients rewrite the record forever and paused time never advances.
+    assert!(!rollout.name_of(&new).ends_with(":other:new"));
+    let old = rollout.client(OLD).await;
+    sleep(MINUTE).await;
+    assert!(is_mismatch(&old) && new.has_quorum(), "{:?}", old.nodes());
+    assert_eq!(rollout.record(), record);
+}
+
+/// Earlier releases look only at the end of a name.
+#[tokio::test(start_paused = true)]
+async fn the_name_of_a_connection_has_its_max_ttl_and_the_suffix_that_earlier_releases_expect() {
+    let rollout = Rollout::new();
+    let new = rollout.client(NEW).await;
+    new.successes("job", ["v1"]).await.unwrap();
+    assert_eq!(rollout.name_of(&new), ":6000ms:other:new");
+    sleep(OLD + SECOND).await;
+    assert_eq!(rollout.name_of(&new), ":6000ms:new");
+    new.lock("a").await.unwrap().release().await.unwrap();
+    assert_eq!(rollout.name_of(&new), ":6000ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_the_record_is_replaced_only_if_no_connected_client_depends_on_it() {
+    for (name, blocks) in [
+        ("", true),
+        (":new", true),
+        (":other:new", false),
+        (":5000ms", true),
+        (":5000ms:new", true),
+        (":5000ms:other:new", true),
+        (":6000ms", false),
+        (":6000ms:new", false),
+        (":7000ms", true),
+        (":7000ms:new", false),
+    ] {
+        let rollout = Rollout::new();
+        let _other = rollout.named(&format!("quorlock:1234{name}")).await;
+        assert_eq!(is_mismatch(&rollout.client(NEW).await), blocks, "{name}");
+    }
+}
+
+/// In earlier releases, a client that had replaced the record kept the name `:other:new` until its
+/// first request, although it now used the record.
+#[tokio::test(start_paused = true)]
+async fn a_client_of_an_earlier_release_that_restores_the_record_is_not_fought() {
+    let rollout = Rollout::new();
+    let record = rollout.record();
+    let earlier = rollout.named("quorlock:1234:other:new").await;
+    let new = rollout.client(NEW).await;
+    let mut restored = 0;
+    for _ in 0..300 {
+        if rollout.record() != record {
+            rollout.nodes[0].run(&["SET", MEMBERSHIP_KEY_PREFIX, &record]);
+            restored += 1;
+        }
+        sleep(100 * MS).await;
+    }
+    assert_eq!(restored, 1);
+    assert!(is_mismatch(&new), "{:?}", new.nodes());
+    drop(earlier);
+    sleep(OLD + 2 * SECOND).await;
+    assert!(matches!(new.nodes()[0].1, NodeStatus::Voting), "{:?}", new.nodes());
+}

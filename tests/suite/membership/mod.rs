@@ -1,0 +1,9 @@
+//! Which nodes may vote: quarantine, membership records and misconfigured servers.
+
+mod bootstrap;
+mod max_ttl;
+mod node_status;
+mod other_databases;
+mod quarantine;
+mod replaced_servers;
+mod unusual_servers;

@@ -1,0 +1,8 @@
+//! Releasing a lock, explicitly or by dropping a guard, future or handle.
+
+mod basics;
+mod cancellation;
+mod hold_at_least;
+mod lifetimes;
+mod replaced_connections;
+mod shutdown;

@@ -1,0 +1,8 @@
+//! Renewing a held lock, and reporting its loss.
+
+mod automatic;
+mod clock_drift;
+mod late_replies;
+mod loss;
+mod manual;
+pub(crate) mod outages;

@@ -1,0 +1,210 @@
+//! A held lock survives the outage that the reference promises: about six seconds with a TTL of ten.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures::future::BoxFuture;
+use quorlock::seam::Clock;
+use quorlock::{Error, Event, Guard, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::proxy::Direction;
+use tokio::time::{sleep, timeout};
+
+use crate::support::{Events, MS, pipes};
+
+const TTL: Duration = Duration::from_secs(10);
+const OUTAGE: Duration = Duration::from_secs(6);
+
+/// A way for a node to be unavailable without losing its keys.
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Frozen,
+    Partitioned,
+    RepliesLost,
+    Restarted,
+    Loading,
+}
+
+/// A clock whose wall time follows paused time too, so that a transferred lease gets older.
+#[derive(Debug)]
+pub(crate) struct PausedClock(pub(crate) tokio::time::Instant, pub(crate) SystemTime);
+
+impl Clock for PausedClock {
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into_std()
+    }
+
+    fn wall(&self) -> SystemTime {
+        self.1 + self.0.elapsed()
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
+        Box::pin(tokio::time::sleep_until(deadline.into()))
+    }
+}
+
+/// Three nodes and a connected handle.
+struct Scene {
+    nodes: Vec<EmbeddedNode>,
+    net: PipeNet,
+    redlock: Redlock,
+    events: Events,
+}
+
+impl Scene {
+    async fn new(can_track: bool) -> Self {
+        let ((nodes, net, builder), events) = (pipes(3), Events::default());
+        if !can_track {
+            nodes.iter().for_each(EmbeddedNode::refuse_tracking);
+        }
+        let clock = Arc::new(PausedClock(tokio::time::Instant::now(), SystemTime::now()));
+        let redlock =
+            builder.clock(clock).ttl(TTL).observer(events.clone()).build().expect("it is valid");
+        redlock.connect().await.expect("all nodes are healthy");
+        Self { nodes, net, redlock, events }
+    }
+
+    fn begin(&self, index: usize, fault: Fault) {
+        let node = &self.nodes[index];
+        match fault {
+            Fault::Frozen => node.pause(),
+            Fault::Partitioned => self.net.partition(&node.name()),
+            Fault::RepliesLost => self.net.partition_oneway(&node.name(), Direction::Replies),
+            Fault::Restarted => node.crash_intact(),
+            Fault::Loading => node.fail_with(Some("LOADING the dataset".to_owned())),
+        }
+    }
+
+    fn end(&self, index: usize) {
+        let node = &self.nodes[index];
+        node.resume();
+        node.restart().expect("it needs no port");
+        node.fail_with(None);
+        self.net.repair(&node.name());
+    }
+
+    /// Makes nodes 0 and 1 unavailable for `length`.
+    async fn outage(&self, fault: Fault, length: Duration) {
+        (0..2).for_each(|index| self.begin(index, fault));
+        sleep(length).await;
+        (0..2).for_each(|index| self.end(index));
+    }
+}
+
+async fn survives(guard: &Guard) -> bool {
+    timeout(TTL, guard.lost()).await.is_err()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_survives_six_seconds_of_every_fault_at_every_phase() {
+    use Fault::{Frozen, Loading, Partitioned, RepliesLost, Restarted};
+    for fault in [Frozen, Partitioned, RepliesLost, Restarted, Loading] {
+        // The first renewal is due between 3,000 and 3,333 ms.
+        for phase in [10, 1_500, 2_900, 3_000, 3_100, 3_200, 3_300, 3_400, 5_000, 6_200] {
+            let scene = Scene::new(true).await;
+            let guard = scene.redlock.lock("a").await.unwrap();
+            sleep(phase * MS).await;
+            scene.outage(fault, OUTAGE).await;
+            assert!(survives(&guard).await, "{fault:?} from {phase} ms on");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_granted_after_the_verdict_keeps_the_lock_alive_after_a_restart() {
+    let scene = Scene::new(true).await;
+    scene.net.relay("node-0").slow(5 * MS);
+    let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+    sleep(2_900 * MS).await;
+    scene.nodes[2].crash();
+    scene.outage(Fault::Restarted, 5_000 * MS).await;
+    assert!(survives(&guard).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_with_hold_at_least_can_be_resumed_in_its_last_third() {
+    for can_track in [true, false] {
+        let scene = Scene::new(can_track).await;
+        let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+        let lease = guard.into_lease().unwrap();
+        sleep(TTL * 9 / 10).await;
+        assert!(survives(&scene.redlock.resume_lease(&lease).await.unwrap()).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_can_be_resumed_after_an_earlier_attempt_ran_late() {
+    for can_track in [true, false] {
+        let scene = Scene::new(can_track).await;
+        let lease = scene.redlock.lock("a").await.unwrap().into_lease().unwrap();
+        sleep(TTL / 2).await;
+        let outage = scene.outage(Fault::RepliesLost, TTL / 3);
+        let ((), failed) = tokio::join!(biased; outage, scene.redlock.resume_lease(&lease));
+        assert!(matches!(failed, Err(Error::NoQuorum { .. })), "{failed:?}");
+        sleep(200 * MS).await;
+        assert!(survives(&scene.redlock.resume_lease(&lease).await.unwrap()).await);
+    }
+}
+
+/// The test plays the delayed request that sets the key again after a flush.
+#[tokio::test(start_paused = true)]
+async fn g1_a_lease_is_not_resumed_by_a_late_key_on_a_node_that_has_lost_its_data() {
+    for can_track in [true, false] {
+        let scene = Scene::new(can_track).await;
+        let lease = scene.redlock.lock("a").await.unwrap().into_lease().unwrap();
+        sleep(TTL * 8 / 10).await;
+        let value = scene.nodes[0].run(&["GET", "a"]).text().unwrap().to_owned();
+        scene.nodes[0].wipe();
+        scene.nodes[0].run(&["SET", "a", &value, "PX", "10000"]);
+        scene.begin(1, Fault::Partitioned);
+        let error = scene.redlock.resume_lease(&lease).await.unwrap_err();
+        assert!(error.to_string().contains("set too late"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_downgraded_lock_survives_a_restart_of_a_majority() {
+    let scene = Scene::new(true).await;
+    let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+    sleep(2_900 * MS).await;
+    let outage = scene.outage(Fault::Restarted, 5_000 * MS);
+    let ((), reading) = tokio::join!(biased; outage, guard.downgrade());
+    assert!(timeout(TTL, reading.unwrap().lost()).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g7_connection_attempts_are_frequent_only_while_a_renewal_fails() {
+    let scene = Scene::new(true).await;
+    let relay = scene.net.relay("node-0");
+    let guard = scene.redlock.lock("a").await.unwrap();
+    let most_attempts = async |seconds: u32| {
+        let mut most = 0;
+        for _ in 0..seconds * 20 {
+            sleep(50 * MS).await;
+            most = most.max(relay.connections());
+        }
+        most
+    };
+    scene.begin(0, Fault::Frozen);
+    assert_eq!(most_attempts(20).await, 1, "the other nodes are a quorum");
+    scene.begin(1, Fault::Frozen);
+    assert_eq!(most_attempts(13).await, 8);
+    assert!(!guard.is_valid());
+    assert_eq!(most_attempts(10).await, 1, "the lock is lost");
+    assert_eq!(scene.events.count(|event| matches!(event, Event::NodeDown { .. })), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frequent_attempts_do_not_starve_a_slow_handshake() {
+    let scene = Scene::new(true).await;
+    let guard = scene.redlock.lock("a").await.unwrap();
+    sleep(2_900 * MS).await;
+    (0..2).for_each(|index| scene.begin(index, Fault::Restarted));
+    sleep(2_000 * MS).await;
+    for node in &scene.nodes[..2] {
+        // A round trip takes 300 ms, and a handshake needs several.
+        scene.net.relay(&node.name()).slow(150 * MS);
+        node.restart().unwrap();
+    }
+    assert!(survives(&guard).await);
+}
