@@ -1,8 +1,9 @@
-//! Packs a request as the command that carries it: `SET`, the server's own compare-and-delete, or a
-//! script of `scripts.rs`.
+//! Encodes requests as Redis commands.
 //!
-//! [`pack`] is the way in. A [`Form`] says which kind of command the server takes, [`script_of`]
-//! picks the script, and [`write_arguments`] has the table of what each script is given.
+//! Most requests become a `SET`, the server's native compare-and-delete command, or a call to a
+//! script from `scripts.rs`. The entry point is [`pack`]. A [`Form`] selects the kind of command,
+//! [`script_for`] selects the script, and [`write_arguments`] documents the arguments of each
+//! script.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -20,48 +21,53 @@ use crate::redis_node::protocol::scripts::{Script, loaded};
 use crate::resources::Name;
 use crate::runtime::clock::millis;
 
-/// Sent right behind an acquire, to learn which server process has run it. Older servers return one
-/// section per `INFO`.
+/// The commands that directly follow an acquire to identify the server process that ran it. There
+/// are two because older servers accept only one section per `INFO`.
 const INFO: &[u8] =
     b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
-/// How many answers an acquire gets with that.
+/// The number of replies to an acquire that is followed by [`INFO`].
 pub(crate) const ANSWERS_WITH_INFO: usize = 3;
 
-/// How many bytes [`PackedReleases`] keeps allocated for the next command.
-const KEPT_BYTES: usize = 16 << 10;
+/// The maximum buffer capacity that [`PackedReleases`] retains for the next command.
+const RETAINED_BYTES: usize = 16 << 10;
 
-/// What is sent for a request.
+/// The kind of command that is used to send a request.
+///
+/// A *plain release* is the release of a held, exclusive lock on a single resource. It is the only
+/// request that can use the first two forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
-    /// The server's own compare-and-delete: for a plain release, which is that of a held lock on
-    /// one resource.
+    /// The server's native compare-and-delete command.
     Native(NativeDelete),
-    /// One `EVALSHA` for all plain releases that are sent at the same moment.
+    /// A single `EVALSHA` for all plain releases that are sent at the same time.
     Together,
-    /// `EVALSHA`, for every kind of request. Only a plain acquire of one resource is `SET NX`,
-    /// unless the node has to compare its membership record.
+    /// The default form. Most requests use `EVALSHA`. An exclusive, unfenced acquire of a single
+    /// resource uses `SET NX` unless the node has to check its membership record, and completion
+    /// records use `GET` and `SET`.
     SetOrEvalsha,
-    /// `EVAL`, which also loads the script: the node has answered `NOSCRIPT`.
+    /// `EVAL`, which also loads the script. This is used after the node has replied `NOSCRIPT`.
     Eval,
 }
 
 impl Form {
-    /// The first form of plain releases on a server with this compare-and-delete.
+    /// Returns the preferred form for plain releases, given the server's native compare-and-delete
+    /// command, if it has one.
     pub(crate) fn plain_release(native: Option<NativeDelete>) -> Self {
         native.map_or(Self::Together, Self::Native)
     }
 
-    /// The first form of a request on a connection where plain releases have the form
-    /// `plain_release`.
+    /// Returns the form to try first for `request`. `plain_release` is the form that the connection
+    /// uses for plain releases.
     pub(crate) fn first(request: &NodeRequest, plain_release: Self) -> Self {
-        // An undo is sent by itself, since its reply has to say whether a key never expires.
+        // A rollback always uses its own script call, because its reply must report keys that have
+        // no expiry.
         let is_plain_release = request.verb == Verb::Release
             && request.access == Access::Exclusive
             && request.keys().len() == 1;
         if is_plain_release { plain_release } else { Self::SetOrEvalsha }
     }
 
-    /// The form in which a request is sent again after the node did nothing for this one.
+    /// Returns the form in which to resend a request after this form had no effect.
     pub(crate) fn fallback(self) -> Self {
         match self {
             Self::Native(_) | Self::Together => Self::SetOrEvalsha,
@@ -69,12 +75,13 @@ impl Form {
         }
     }
 
-    /// The form of later plain releases on a server that refuses this one.
+    /// Returns the form to use for all later plain releases after the server has rejected this one.
     pub(crate) fn after_refusal(self) -> Self {
         if self.is_native() { Self::Together } else { Self::SetOrEvalsha }
     }
 
-    /// The form of a request that is sent by itself.
+    /// Returns the form to use if there is only one request to send, so that there is nothing to
+    /// batch.
     pub(crate) fn for_one(self) -> Self {
         if self == Self::Together { Self::SetOrEvalsha } else { self }
     }
@@ -84,12 +91,12 @@ impl Form {
     }
 }
 
-/// A server's own compare-and-delete.
+/// A compare-and-delete command that is built into the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NativeDelete {
-    /// `DELEX key IFEQ lock_value`: Redis since 8.4.
+    /// `DELEX key IFEQ lock_value`, available since Redis 8.4.
     Delex,
-    /// `DELIFEQ key lock_value`: Valkey since 9.0.
+    /// `DELIFEQ key lock_value`, available since Valkey 9.0.
     Delifeq,
 }
 
@@ -104,13 +111,16 @@ impl NativeDelete {
     }
 }
 
-/// The membership record that a node must still hold when it grants a lock. The node compares it
-/// with each acquire, unless the server notifies this connection of every change of the record.
+/// The membership record that a node must still have when it grants a lock.
+///
+/// The node checks the record on every acquire, unless the server notifies this connection whenever
+/// the record changes.
 #[derive(Clone, Debug)]
 pub(crate) struct ExpectedRecord {
     pub(crate) key: String,
     pub(crate) value: String,
-    /// The server forbids `INFO` in scripts: the client sends it behind each acquire.
+    /// Whether the client sends `INFO` after each acquire because the server forbids `INFO` in
+    /// scripts.
     pub(crate) info_follows: bool,
 }
 
@@ -120,26 +130,29 @@ impl ToRedisArgs for Name {
     }
 }
 
-/// A membership record that a client has read on a node, and what it knows of it. Without effect if
-/// the record has changed since.
+/// Information about a node's membership record that the client passes to `join.lua`.
+///
+/// A claim that contains a record has no effect if the stored record has changed since the client
+/// read it.
 pub(crate) enum Claim {
-    /// Applies to any record: this connection is new and is about to track it, so the script may
-    /// first remove the tracking entries of closed connections.
+    /// This connection is new and is about to track the record, so the script may first remove the
+    /// tracking entries of closed connections. This claim applies to any record.
     NewTracker,
-    /// This client has written it: the quarantine may be counted from the start of the server
+    /// This client wrote the record, so the quarantine may be counted from the start of the server
     /// process.
     Own(String),
-    /// Another server was the node after it was written: the quarantine is counted from now on.
+    /// A different server has acted as this node since the record was written, so the quarantine
+    /// starts again now.
     Outdated(String),
-    /// It has another `max_ttl`, and no client is connected that may use it: it is replaced when
-    /// their locks are over.
+    /// The record has a different `max_ttl`, and no connected client might be using it. It is
+    /// replaced once the locks of its former users have expired.
     Unused(String),
 }
 
-/// `EVALSHA`, or with [`Form::Eval`] `EVAL`, of the script that looks at a node before it may grant
-/// locks.
+/// Builds a call to `join.lua`, which checks a node before it may grant locks.
 ///
-/// `info`: what `INFO` has returned, where the server forbids it in scripts.
+/// If the server forbids `INFO` in scripts, `info` must be the `INFO` output that the client has
+/// read itself.
 pub(crate) fn join(
     form: Form,
     assertion: &Assertion,
@@ -147,7 +160,7 @@ pub(crate) fn join(
     info: Option<&str>,
 ) -> Cmd {
     let mut eval = Cmd::new();
-    call(&mut eval, &loaded::JOIN, form);
+    begin_script_call(&mut eval, &loaded::JOIN, form);
     let durable = match assertion.durability {
         Durability::MayForget => "",
         Durability::AllOrNothing => "durable",
@@ -155,7 +168,7 @@ pub(crate) fn join(
     let (mode, record) = match claim {
         None => (durable, ""),
         Some(Claim::NewTracker) => (durable, "track"),
-        // The script tells these two apart by the `max_ttl` in the record.
+        // The script distinguishes these two claims by the `max_ttl` in the record.
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
@@ -163,16 +176,17 @@ pub(crate) fn join(
     eval
 }
 
-/// Calls the script that tracks `keys` and reads each of their values up to the byte `last`.
+/// Builds a call to `watch.lua`, which tracks `keys` and reads each value up to the byte index
+/// `last`.
 pub(crate) fn watch(form: Form, keys: &[Name], last: &str) -> Cmd {
     let mut eval = Cmd::new();
-    call(&mut eval, &loaded::WATCH, form);
+    begin_script_call(&mut eval, &loaded::WATCH, form);
     eval.arg(keys.len()).arg(keys).arg(last);
     eval
 }
 
-/// `EVAL` of the script that lets a new node grant locks at once; `db` is the number of its
-/// database.
+/// Builds a call to `bootstrap.lua`, which lets a new node grant locks immediately. `db` is the
+/// node's database number.
 pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::BOOTSTRAP);
@@ -180,15 +194,16 @@ pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
     eval
 }
 
-/// Writes what `join.lua` and `bootstrap.lua` begin with: the key of the membership record, the
-/// names of the nodes, and `max_ttl`.
+/// Writes the leading arguments that `join.lua` and `bootstrap.lua` share: the key of the
+/// membership record, the node names and `max_ttl`.
 fn with_record<'a>(eval: &'a mut Cmd, assertion: &Assertion) -> &'a mut Cmd {
     let max_ttl = millis(assertion.max_ttl);
     eval.arg(1).arg(&assertion.marker).arg(assertion.nodes.to_string()).arg(max_ttl)
 }
 
-/// Begins the call of a script: by its hash, or with [`Form::Eval`] by its text.
-fn call(cmd: &mut Cmd, script: &Script, form: Form) {
+/// Writes the start of a script call: `EVAL` and the source for [`Form::Eval`], otherwise `EVALSHA`
+/// and the hash.
+fn begin_script_call(cmd: &mut Cmd, script: &Script, form: Form) {
     let (text, hash) = &**script;
     if form == Form::Eval {
         cmd.arg("EVAL").arg(text);
@@ -197,8 +212,10 @@ fn call(cmd: &mut Cmd, script: &Script, form: Form) {
     }
 }
 
-/// Appends the command for a request to `out`. The nodes usually all get the same form, so the
-/// first node's command is cached in the request.
+/// Appends the encoded command for `request` to `out`.
+///
+/// All nodes usually use the same form, so the command that is encoded for the first node is cached
+/// in the request.
 pub(crate) fn pack(
     request: &NodeRequest,
     form: Form,
@@ -233,16 +250,16 @@ pub(crate) fn pack(
     }
 }
 
-/// Appends the one command for several plain releases to `out`.
+/// Appends a single command that performs a batch of plain releases to `out`.
 pub(crate) fn pack_together<'a>(
     releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     out: &mut Vec<u8>,
 ) {
-    with_local(&LAST_TOGETHER, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
+    with_local(&LAST_BATCH, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
 }
 
-/// The script that carries a request, if it is not a plain `SET`.
-fn script_of(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Option<&'static Script> {
+/// Returns the script for `request`, or `None` if it is sent as a plain `SET` or `GET`.
+fn script_for(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Option<&'static Script> {
     if request.access == Access::Shared {
         return Some(if request.is_release() { &loaded::LEAVE } else { &loaded::READ });
     }
@@ -262,9 +279,9 @@ fn script_of(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Option
     }
 }
 
-/// Whether a script carries the request, unless its form is native.
-pub(crate) fn is_by_script(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> bool {
-    script_of(request, expected).is_some()
+/// Returns whether `request` is sent as a script call, assuming that its form is not native.
+pub(crate) fn uses_script(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> bool {
+    script_for(request, expected).is_some()
 }
 
 /// Writes the command for one request. Only an acquire has an `expected` record.
@@ -276,7 +293,7 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
         return;
     }
     let ttl = millis(request.ttl);
-    let Some(script) = script_of(request, expected) else {
+    let Some(script) = script_for(request, expected) else {
         match (request.verb, &request.record) {
             (Verb::Look, _) => cmd.arg("GET").arg(keys),
             (_, Some(record)) => cmd.arg("SET").arg(keys).arg(&**record).arg("PX").arg(ttl),
@@ -284,28 +301,29 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
         };
         return;
     };
-    call(cmd, script, form);
+    begin_script_call(cmd, script, form);
     write_arguments(cmd, request, lock_value, ttl, expected);
 }
 
-/// Writes `KEYS` and `ARGV` of a script, as the head of its file describes them.
+/// Writes the `KEYS` and `ARGV` of a script, as described in the header of its file.
 ///
-/// | script | keys after those of the request | arguments after the token |
+/// | Script | Keys after the request's keys | Arguments after the lock value |
 /// |---|---|---|
 /// | `acquire` | | TTL |
-/// | `acquire_fenced` | counters | TTL, proposal, retention |
-/// | `certify` | counters | granted counter, fencing token, retention |
-/// | `extend`, `repair` | if fenced: counters | TTL; if fenced: fencing token, retention |
+/// | `acquire_fenced` | fence counters | TTL, proposed counter, retention |
+/// | `certify` | fence counters | granted counter, fencing token, retention |
+/// | `extend`, `repair` | fence counters, if fenced | TTL, then fencing token and retention if fenced |
 /// | `release` | | |
-/// | `expire` | | time left |
-/// | `read` | to acquire: bars | TTL, verb |
-/// | `leave` | | to expire: time left |
-/// | `hold_back` | bars | TTL, or 0 to let readers in |
-/// | `enqueue` | | TTL, place |
-/// | `dequeue` | | place, whether those ahead lose theirs |
+/// | `expire` | | remaining time |
+/// | `read` | writer-intent keys, when acquiring | TTL, operation |
+/// | `leave` | | remaining time, if the release is delayed |
+/// | `hold_back` | writer-intent keys | TTL, or 0 to admit readers again |
+/// | `enqueue` | | TTL, entry number |
+/// | `dequeue` | | entry number, whether to evict earlier entries |
 ///
-/// An `expected` record adds its key to the keys, and its value to the arguments; then `behind`, if
-/// the client reads `INFO` behind the script because scripts may not.
+/// An `expected` record appends its key to `KEYS` and its value to `ARGV`. If the server forbids
+/// `INFO` in scripts, a final argument `behind` indicates that the client sends `INFO` after the
+/// script.
 fn write_arguments(
     cmd: &mut Cmd,
     request: &NodeRequest,
@@ -349,13 +367,15 @@ fn write_arguments(
 }
 
 thread_local! {
-    /// Each thread builds its commands in the same place, which saves two allocations for each.
+    /// Each thread reuses one `Cmd`, which saves two allocations per command.
     static BUILDER: RefCell<Cmd> = RefCell::new(Cmd::new());
-    static LAST_TOGETHER: RefCell<PackedReleases> = RefCell::default();
+    static LAST_BATCH: RefCell<PackedReleases> = RefCell::default();
 }
 
-/// Runs `work` with a value of this thread; with a new one where the thread is ending, since a
-/// guard may be dropped then.
+/// Runs `work` with the value of a thread-local variable.
+///
+/// A guard can be dropped while its thread is exiting. If the variable has already been destroyed
+/// by then, `work` gets a temporary value instead.
 fn with_local<T: Default, R>(
     local: &'static LocalKey<RefCell<T>>,
     mut work: impl FnMut(&mut T) -> R,
@@ -363,11 +383,14 @@ fn with_local<T: Default, R>(
     local.try_with(|it| work(&mut it.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
 }
 
-/// The last command for several releases. The nodes of a lock are mostly sent the same releases one
-/// after the other: packing them once saves 8 % of a client's instructions at eight locks at once.
+/// A cache of the most recently encoded batch of releases.
+///
+/// The same batch is usually sent to each node in turn. Encoding it only once saves 8% of the
+/// client's instructions with eight concurrent locks.
 #[derive(Default)]
 struct PackedReleases {
-    /// The tokens of the released locks, in order: no two locks share one.
+    /// The lock values of the batch, in order. They identify the batch because each lock has a
+    /// unique value.
     lock_values: Vec<Arc<LockValue>>,
     bytes: Vec<u8>,
 }
@@ -387,10 +410,10 @@ impl PackedReleases {
         if !is_same {
             self.lock_values.clear();
             self.bytes.clear();
-            self.bytes.shrink_to(KEPT_BYTES);
+            self.bytes.shrink_to(RETAINED_BYTES);
             with_local(&BUILDER, |cmd| {
                 cmd.clear();
-                call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
+                begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
                 cmd.arg(releases.len());
                 releases.clone().for_each(|release| _ = cmd.arg(release.keys()));
                 lock_values().for_each(|lock_value| _ = cmd.arg(&lock_value.bytes()[..]));

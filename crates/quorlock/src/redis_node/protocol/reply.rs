@@ -1,4 +1,4 @@
-//! Reads what a server has answered to a request, as a [`Reply`], and what its errors mean.
+//! Converts a server's raw responses into [`Reply`] values and classifies its errors.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,56 +7,57 @@ use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
-use crate::redis_node::protocol::command::{ANSWERS_WITH_INFO, ExpectedRecord, Form, is_by_script};
+use crate::redis_node::protocol::command::{ANSWERS_WITH_INFO, ExpectedRecord, Form, uses_script};
 
-/// What follows from a server's answer.
+/// The result of interpreting a server's response.
 pub(crate) enum Outcome {
     Reply(Reply),
-    /// The node did nothing, or did not report what it did: the request has to be sent in the next
-    /// form.
+    /// The node did nothing, or did not report enough about what it did. The request must be resent
+    /// in the fallback form.
     TryNextForm,
-    /// The same, and all later requests on this connection do without this form: the server lacks
-    /// the command or the script, or forbids it, or cannot run these releases together.
+    /// Like `TryNextForm`, but later requests on this connection must also avoid this form. The
+    /// server lacks or forbids the command or script, or cannot run these releases as a batch.
     FormRefused,
 }
 
-/// Reads the answer to a request; only an acquire has an `expected` record. Anything unexpected is
-/// a failure, never a grant.
+/// Interprets the response to `request`. Only an acquire has an `expected` record.
+///
+/// An unexpected response is always a failure, never a grant.
 pub(crate) fn read(
     request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
-    answer: RedisResult<Value>,
+    response: RedisResult<Value>,
 ) -> Outcome {
     if form == Form::Together {
-        return read_together(answer, request);
+        return read_batched(response, request);
     }
-    let answer = match (answer, expected) {
-        (answer, Some(record)) if record.info_follows => checked_by_info(record, answer),
-        (answer, _) => answer,
+    let response = match (response, expected) {
+        (response, Some(record)) if record.info_follows => verify_with_info(record, response),
+        (response, _) => response,
     };
-    let answer = match answer {
-        // The usual answers need no search for an error inside.
-        Ok(Value::Okay | Value::Int(_) | Value::Nil) => answer,
-        answer => answer.and_then(Value::extract_error),
+    let response = match response {
+        // The common responses cannot contain a nested error, so skip the search for one.
+        Ok(Value::Okay | Value::Int(_) | Value::Nil) => response,
+        response => response.and_then(Value::extract_error),
     };
-    match answer {
-        // The native command does not say what the key holds instead; the script does.
+    match response {
+        // The native command does not report why it deleted nothing, but the script does.
         Ok(Value::Int(0)) if form.is_native() => Outcome::TryNextForm,
         Ok(value) => {
-            let reply = meaning(request, form, expected, &value);
+            let reply = interpret(request, form, expected, &value);
             Outcome::Reply(reply.unwrap_or_else(|| Reply::Failed(unexpected(&value))))
         }
-        Err(error) if form.is_native() && is_without_native(&error) => Outcome::FormRefused,
-        Err(error) if form.is_native() && is_about_the_value(&error) => Outcome::TryNextForm,
+        Err(error) if form.is_native() && is_native_unavailable(&error) => Outcome::FormRefused,
+        Err(error) if form.is_native() && may_be_wrong_type(&error) => Outcome::TryNextForm,
         Err(error)
             if error.code() == Some("NOSCRIPT")
                 && form == Form::SetOrEvalsha
-                && is_by_script(request, expected) =>
+                && uses_script(request, expected) =>
         {
             Outcome::TryNextForm
         }
-        // Who may not use the queue has no place there.
+        // A user without permission for the queue's keys cannot have an entry to remove.
         Err(error)
             if matches!(request.verb, Verb::Dequeue { .. }) && error.code() == Some("NOPERM") =>
         {
@@ -68,24 +69,26 @@ pub(crate) fn read(
     }
 }
 
-/// What a value means as the answer to a request; `None` if it is no answer to it.
-fn meaning(
+/// Converts `value` into the reply to `request`, or returns `None` if it is not a valid reply.
+fn interpret(
     request: &NodeRequest,
     form: Form,
     expected: Option<&ExpectedRecord>,
     value: &Value,
 ) -> Option<Reply> {
     if request.access == Access::Shared && !request.is_release() {
-        return shared(request.verb, value);
+        return interpret_read_lock(request.verb, value);
     }
-    let by_script = is_by_script(request, expected);
+    let by_script = uses_script(request, expected);
     let reply = match (request.verb, value) {
         (Verb::Acquire | Verb::Record, Value::Okay) if !by_script => Reply::Granted,
         (Verb::Acquire, Value::Nil) if !by_script => Reply::Denied,
         (Verb::Acquire, Value::Int(-2)) if expected.is_some() => {
             Reply::Failed(NodeErrorKind::Forgot.into())
         }
-        (Verb::Acquire, _) if request.fence.is_some() => return fenced(request.fence?, value),
+        (Verb::Acquire, _) if request.fence.is_some() => {
+            return interpret_fenced(request.fence?, value);
+        }
         (Verb::Acquire | Verb::Certify | Verb::Repair | Verb::HoldBack, Value::Int(1))
             if by_script =>
         {
@@ -93,8 +96,8 @@ fn meaning(
         }
         (Verb::Acquire | Verb::Certify | Verb::Repair, Value::Int(0)) if by_script => Reply::Denied,
         (Verb::Extend, Value::Array(parts)) => match parts.as_slice() {
-            // The TTL found is negative if another program has removed the expiry: that is no
-            // answer to rely on.
+            // The remaining TTL is negative if another program has removed the expiry. Such a reply
+            // cannot be trusted.
             [Value::Int(1), Value::Int(found @ 0..)] => {
                 Reply::Kept { found: Duration::from_millis(found.unsigned_abs()) }
             }
@@ -102,7 +105,7 @@ fn meaning(
             [Value::Int(-1), Value::Int(_)] => Reply::HeldByAnother,
             _ => return None,
         },
-        (Verb::Enqueue { .. }, Value::Array(parts)) => return queued(parts),
+        (Verb::Enqueue { .. }, Value::Array(parts)) => return interpret_enqueue(parts),
         (verb, Value::Array(parts)) if verb.is_release() && !form.is_native() => {
             let [numbers @ .., Value::BulkString(holder)] = parts.as_slice() else {
                 let [deleted, others, _] = counts(parts)?;
@@ -128,8 +131,8 @@ fn meaning(
     Some(reply)
 }
 
-/// What the answer of `enqueue.lua` means.
-fn queued(parts: &[Value]) -> Option<Reply> {
+/// Interprets the reply of `enqueue.lua`.
+fn interpret_enqueue(parts: &[Value]) -> Option<Reply> {
     let [
         Value::Int(place @ 1..),
         Value::Int(ahead @ 0..),
@@ -149,10 +152,10 @@ fn counts(parts: &[Value]) -> Option<[usize; 3]> {
     Some([count(one)?, count(two)?, count(three)?])
 }
 
-/// What a value means as the answer of `read.lua`.
-fn shared(verb: Verb, value: &Value) -> Option<Reply> {
+/// Interprets the reply of `read.lua`.
+fn interpret_read_lock(verb: Verb, value: &Value) -> Option<Reply> {
     let parts = match value {
-        // Said by the fallback of that check, below.
+        // This value comes from `verify_with_info`. The script itself returns `{ -2, 0 }`.
         Value::Int(-2) if verb == Verb::Acquire => {
             return Some(Reply::Failed(NodeErrorKind::Forgot.into()));
         }
@@ -173,9 +176,9 @@ fn shared(verb: Verb, value: &Value) -> Option<Reply> {
     })
 }
 
-/// What a value means as the answer to an acquire with a fencing token. A single 1 says that the
-/// counter is what the client has proposed.
-fn fenced(fence: Fence, value: &Value) -> Option<Reply> {
+/// Interprets the reply to a fenced acquire. A bare 1 means that the counter equals the client's
+/// proposal.
+fn interpret_fenced(fence: Fence, value: &Value) -> Option<Reply> {
     match (fence, value) {
         (Fence::Count(proposal @ 1..), Value::Int(1)) => Some(Reply::Counted(proposal)),
         (_, Value::Int(0)) => Some(Reply::Denied),
@@ -191,11 +194,11 @@ fn fenced(fence: Fence, value: &Value) -> Option<Reply> {
     }
 }
 
-/// Reads the answer to one of the releases that were sent together: its own number, or an error
-/// that all of them share.
-fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
+/// Interprets the response for one release in a batch. This is either the code for that release or
+/// an error that applies to the whole batch.
+fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome {
     let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
-    let error = match answer.and_then(Value::extract_error) {
+    let error = match response.and_then(Value::extract_error) {
         Ok(Value::Int(1)) => return released(1, 0),
         Ok(Value::Int(0)) => return released(0, 0),
         Ok(Value::Int(2)) => return released(0, 1),
@@ -203,7 +206,8 @@ fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
         Ok(_) => return Outcome::FormRefused,
         Err(error) => error,
     };
-    // A missing script is loaded only by the next connection.
+    // `NOSCRIPT` does not count as temporary, because only a new connection loads this script
+    // again.
     let is_temporary = is_temporary(&error) && error.code() != Some("NOSCRIPT");
     let failure = request_failure(error, &release.lock_value.secret_text());
     match failure.kind() {
@@ -213,51 +217,57 @@ fn read_together(answer: RedisResult<Value>, release: &NodeRequest) -> Outcome {
     }
 }
 
-/// Whether the server does not know its native command after all, or forbids it.
-fn is_without_native(error: &RedisError) -> bool {
-    let is_unknown = error.detail().is_some_and(|said| said.starts_with("unknown command"));
+/// Returns whether the server turned out to lack or forbid its native compare-and-delete command.
+fn is_native_unavailable(error: &RedisError) -> bool {
+    let is_unknown = error.detail().is_some_and(|message| message.starts_with("unknown command"));
     is_unknown || error.code() == Some("NOPERM")
 }
 
-/// Whether a native command may have failed since the key holds a value of another type. Valkey has
-/// a code for that, Redis none.
-fn is_about_the_value(error: &RedisError) -> bool {
+/// Returns whether a native compare-and-delete may have failed because the key is not a string.
+/// Valkey reports this as `WRONGTYPE`, but Redis uses the generic `ERR`.
+fn may_be_wrong_type(error: &RedisError) -> bool {
     matches!(error.code(), Some("ERR" | "WRONGTYPE"))
 }
 
-/// The failure for a value that is no answer to the request. Names only the kind of the value,
-/// which could contain a token.
+/// Returns the failure for a value that is not a valid reply to its request.
+///
+/// The message includes only the value's type, because its contents could include a lock value.
 pub(crate) fn unexpected(value: &Value) -> Failure {
     let kind = match value {
         Value::Nil => "nil",
         Value::Int(_) => "a number",
-        Value::Array(_) => "a list of another shape",
+        Value::Array(_) => "a list with the wrong contents",
         Value::Okay | Value::SimpleString(_) => "a status",
         Value::BulkString(_) => "a string",
-        _ => "a value of another type",
+        _ => "a value of the wrong type",
     };
-    let reason = format!("it answered {kind}, which is no answer to this question");
+    let reason = format!("unexpected reply: received {kind}");
     Failure::with_source(NodeErrorKind::Unclear, reason)
 }
 
-/// The answer to an acquire out of `answers`, which also has those to the `INFO` commands behind
-/// it. If these do not name the process of the record, it is -2, as where the script finds that
-/// out.
-pub(crate) fn checked_by_info(
+/// Extracts the response to an acquire from `responses`, which also contains the responses to the
+/// `INFO` commands that followed it.
+///
+/// Returns -2 if `INFO` reports a different server process than the record does. The scripts use
+/// the same code when they detect this themselves.
+pub(crate) fn verify_with_info(
     expected: &ExpectedRecord,
-    answers: RedisResult<Value>,
+    responses: RedisResult<Value>,
 ) -> RedisResult<Value> {
-    let mut answers = match answers {
-        Ok(Value::Array(answers)) if answers.len() == ANSWERS_WITH_INFO => answers.into_iter(),
+    let mut responses = match responses {
+        Ok(Value::Array(responses)) if responses.len() == ANSWERS_WITH_INFO => {
+            responses.into_iter()
+        }
         other => return other,
     };
-    let answer = answers.next().unwrap_or(Value::Nil);
-    let is_error = matches!(answer, Value::ServerError(_));
-    let is_valid = is_error || names_process(&expected.value, answers.as_slice());
-    Ok(if is_valid { answer } else { Value::Int(-2) })
+    let response = responses.next().unwrap_or(Value::Nil);
+    let is_error = matches!(response, Value::ServerError(_));
+    let is_valid = is_error || names_process(&expected.value, responses.as_slice());
+    Ok(if is_valid { response } else { Value::Int(-2) })
 }
 
-/// Whether these sections of `INFO` name the process and the data that a membership record names.
+/// Returns whether the `run_id` and `master_replid` in these `INFO` sections match the membership
+/// record.
 pub(crate) fn names_process(record: &str, infos: &[Value]) -> bool {
     let texts = infos.iter().map(|info| String::from_redis_value_ref(info).unwrap_or_default());
     let info = texts.collect::<Vec<_>>().join("\n");
@@ -267,7 +277,7 @@ pub(crate) fn names_process(record: &str, infos: &[Value]) -> bool {
         .is_some_and(|run| !run.is_empty() && record.contains(&format!(" {run}:{data} ")))
 }
 
-/// Codes that say: nothing was done, and the same command may succeed later.
+/// Error codes that mean that the command had no effect and may succeed if it is retried.
 const TEMPORARY: [&str; 10] = [
     "OOM",
     "READONLY",
@@ -280,8 +290,8 @@ const TEMPORARY: [&str; 10] = [
     "NOSCRIPT",
     "WRONGTYPE",
 ];
-/// Codes that say: nothing was done, and nothing will be until a configuration changes. The last
-/// two are those of this library's scripts.
+/// Error codes that mean that the command had no effect and will keep failing until the
+/// configuration changes. The last two come from quorlock's own scripts.
 const PERMANENT: [&str; 10] = [
     "NOAUTH",
     "NOPERM",
@@ -294,8 +304,9 @@ const PERMANENT: [&str; 10] = [
     "FENCE",
     "UNFIT",
 ];
-/// The same two for errors with the general code `ERR`, by how their text begins.
+/// Message prefixes of temporary errors that have the generic code `ERR`.
 const TEMPORARY_ERR: [&str; 1] = ["max number of clients"];
+/// Message prefixes of permanent errors that have the generic code `ERR`.
 const PERMANENT_ERR: [&str; 6] = [
     UNKNOWN_COMMAND,
     "DB index",
@@ -305,53 +316,58 @@ const PERMANENT_ERR: [&str; 6] = [
     "This instance has Lua scripting support disabled",
 ];
 const UNKNOWN_COMMAND: &str = "unknown command";
-/// What servers say when a script calls a command that this user may not run, before and since
-/// Redis 7.0.
+/// Parts of the error for a script that calls a command without the ACL permission for it. The
+/// wording changed with Redis 7.0.
 const FORBIDDEN_TO_USER: [&str; 2] =
     ["can't run this command or subcommand", "ACL failure in script"];
-/// What servers say when a script calls a command that no script may run, or that does not exist.
+/// Parts of the errors for a script that calls a command that does not exist or is not allowed in
+/// scripts.
 const FORBIDDEN_IN_SCRIPTS: [&str; 2] =
     ["command called from", "command is not allowed from script"];
-/// How many characters of an error are kept.
-const MAX_TEXT: usize = 200;
+/// The number of characters to which error messages are truncated.
+const MAX_ERROR_CHARS: usize = 200;
 
 fn contains_any(text: &str, parts: &[&str]) -> bool {
     parts.iter().any(|part| text.contains(part))
 }
 
-/// Whether the same command may succeed later. Does not say whether a script was stopped half way.
+/// Returns whether the command may succeed if it is retried. A script may still have run partially.
 pub(crate) fn is_temporary(error: &RedisError) -> bool {
     error.code().is_some_and(|code| TEMPORARY.contains(&code))
 }
 
-/// Whether a script has called a command that no script may run. The client may run it outside of
-/// scripts.
+/// Returns whether a script called a command that is not available in scripts. The client may still
+/// be able to send that command directly.
 pub(crate) fn is_forbidden_in_scripts(error: &RedisError) -> bool {
     contains_any(error.detail().unwrap_or_default(), &FORBIDDEN_IN_SCRIPTS)
 }
 
-/// Whether the server does not know the command.
+/// Returns whether the server does not recognize the command.
 pub(crate) fn is_unknown_command(failure: &Failure) -> bool {
     failure.reason().strip_prefix("ERR ").is_some_and(|text| text.starts_with(UNKNOWN_COMMAND))
 }
 
-/// Whether another program has written the fence counter of the lock.
+/// Returns whether the lock's fence counter is unusable because another program has written to it.
 pub(crate) fn is_for_counter(failure: &Failure) -> bool {
     failure.kind() == NodeErrorKind::Misconfigured && failure.reason().starts_with("FENCE ")
 }
 
-/// Whether the server takes no writes, not even from a script: it is a replica, or has become one.
+/// Returns whether the server rejected a write, sent directly or from a script, because it is a
+/// replica.
 pub(crate) fn is_read_only(failure: &Failure) -> bool {
     failure.is_server_reply() && failure.reason().contains("READONLY ")
 }
 
-/// The failure of a command without secrets.
+/// Converts the error of a command that contains no secrets into a failure.
 pub(crate) fn failure(error: RedisError) -> Failure {
-    shortened(classified(error))
+    truncated(classify(error))
 }
 
-/// The failure of the script that looks at a node before it may grant locks; no lock was requested.
-/// A replica that has lost its master answers `MASTERDOWN` to everything.
+/// Converts an error from `join.lua` into a failure. The failure is marked as not sent because no
+/// lock was requested.
+///
+/// `MASTERDOWN` identifies a replica, because a replica that has lost its master returns it for
+/// every command.
 pub(crate) fn check_failure(error: RedisError) -> Failure {
     let failure = failure(error).not_sent();
     match failure.reason() {
@@ -362,41 +378,43 @@ pub(crate) fn check_failure(error: RedisError) -> Failure {
     }
 }
 
-/// The failure of a request. Does not contain its token, which the server may have repeated.
+/// Converts the error of a lock request into a failure, redacting the lock value if the server
+/// echoed it.
 pub(crate) fn request_failure(error: RedisError, lock_value: &str) -> Failure {
-    let failure = classified(error);
+    let failure = classify(error);
     let reason = failure.reason();
-    // The token is replaced before the text is shortened: half a token would not be found.
-    shortened(if reason.contains(lock_value) {
+    // Redact before truncating, because a lock value that was cut in half would not be found.
+    truncated(if reason.contains(lock_value) {
         failure.in_words(reason.replace(lock_value, "..."))
     } else {
         failure
     })
 }
 
-/// The failure of a login. Does not contain the password, which the server may have repeated.
+/// Converts an authentication error into a failure, hiding the message if the server echoed the
+/// password.
 pub(crate) fn login_failure(error: RedisError, password: &str) -> Failure {
-    let failure = classified(error);
+    let failure = classify(error);
     if !password.is_empty() && failure.reason().contains(password) {
-        return failure.in_words("it repeated the password in an error");
+        return failure.in_words("the error message is hidden because it contains the password");
     }
-    shortened(failure)
+    truncated(failure)
 }
 
-fn shortened(failure: Failure) -> Failure {
+fn truncated(failure: Failure) -> Failure {
     let reason = failure.reason();
-    match reason.char_indices().nth(MAX_TEXT) {
+    match reason.char_indices().nth(MAX_ERROR_CHARS) {
         Some((end, _)) => failure.in_words(&reason[..end]),
         None => failure,
     }
 }
 
-/// The kind of an error, and whether the node may have done something before it (H26, partly run
-/// script).
-fn classified(error: RedisError) -> Failure {
+/// Classifies an error, and records whether the node may have applied part of the command before it
+/// failed (H26, partially executed script).
+fn classify(error: RedisError) -> Failure {
     if error.kind() == ErrorKind::Parse {
-        // The parser explains itself in several lines, to authors of parsers.
-        let reason = "what it sent is no reply of a Redis server";
+        // The parser's own message spans several lines and is of no use to an operator.
+        let reason = "the server sent data that is not a valid Redis reply";
         return Failure::with_source(NodeErrorKind::Disconnected, reason);
     }
     let broken = error.is_io_error() || error.is_connection_dropped();
@@ -406,16 +424,16 @@ fn classified(error: RedisError) -> Failure {
     let Some(code) = error.code() else {
         return Failure::with_source(NodeErrorKind::Unclear, error);
     };
-    // A server repeats the arguments of a command that it does not know, and a token among them.
+    // For an unknown command, the server echoes the arguments, which can include a lock value.
     let detail = error.detail().unwrap_or_default().split(", with args").next().unwrap_or_default();
-    // All errors of scripts contain the word, and few others do. `FENCE` names a key, which may be
-    // called anything.
+    // Every error raised in a script contains the word "script", and few other errors do. `FENCE`
+    // is excluded because it includes a key name, which could contain anything.
     let is_about_script = code != "FENCE" && detail.contains("script");
     let is_forbidden = is_about_script
         && (contains_any(detail, &FORBIDDEN_TO_USER)
             || contains_any(detail, &FORBIDDEN_IN_SCRIPTS));
-    // The server names the place in a script where an error arose: the script may have written
-    // before.
+    // If the error includes a position in a script, the script had started and may already have
+    // written something.
     let is_in_script =
         is_forbidden || is_about_script && contains_any(detail, &["script:", "@user_script"]);
     let begins =

@@ -1,8 +1,14 @@
-//! The Lua scripts that the nodes run, as they are sent.
+//! Assembles the Lua scripts that run on the nodes.
 //!
-//! A new script takes three steps: write `lua/NAME.lua`, whose head says what it does and returns;
-//! add its text here, and to `loaded!` if it runs often; call it in `command.rs`. A new kind of
-//! request also needs a `Verb` (`quorum/message.rs`), and what its answers mean (`reply.rs`).
+//! Each script is a concatenation of files from `lua/` and is sent as is, including its comments.
+//! To add a script:
+//!
+//! 1. Write `lua/NAME.lua`, with a header that describes its purpose, `KEYS`, `ARGV` and reply.
+//! 2. Add a constant here, and list it in `loaded!` if the script runs often.
+//! 3. Call it from `command.rs`.
+//!
+//! A new kind of request also needs a `Verb` in `quorum/message.rs`, and code in `reply.rs` that
+//! interprets its replies.
 
 use std::sync::LazyLock;
 
@@ -10,49 +16,53 @@ macro_rules! lua {
     ($($file:literal)+) => { concat!($(include_str!(concat!("lua/", $file, ".lua"))),+) };
 }
 
-/// Sets all keys of a lock, or none.
+/// Acquires a lock by setting either all of its keys or none of them.
 pub const ACQUIRE: &str = lua!("same_process" "acquire");
-/// Sets all keys of a lock, or none, and raises their fence counters. The fast path stands in front
-/// of the functions that it does not need: that saves the server 5 % of its time.
+/// Acquires a lock like `ACQUIRE`, and also raises the fence counters of its keys.
+///
+/// The fast path comes before the helper functions, which it does not need. Not having to define
+/// them saves the server 5% of the script's run time.
 pub const ACQUIRE_FENCED: &str =
     lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "acquire_fenced");
 /// Confirms a fencing token.
 pub const CERTIFY: &str = lua!("value_of" "fence_counters" "certify");
-/// Extends a held lock.
+/// Renews a held lock.
 pub const EXTEND: &str = lua!("value_of" "fence_counters" "extend");
-/// Sets the missing keys of a held lock again.
+/// Restores the missing keys of a held lock.
 pub const REPAIR: &str = lua!("value_of" "fence_counters" "repair");
 /// Deletes the keys of one lock.
 pub const RELEASE: &str = lua!("value_of" "release");
-/// Lets the keys of one lock expire after a while.
+/// Releases a lock after a delay, by shortening the TTL of its keys.
 pub const EXPIRE: &str = lua!("value_of" "expire");
-/// Deletes the keys of several locks.
+/// Deletes the keys of a batch of single-resource locks.
 pub const RELEASE_TOGETHER: &str = lua!("release_together");
-/// Acquires, extends or repairs a lock for reading.
+/// Acquires, renews or repairs a read lock.
 pub const READ: &str = lua!("same_process" "value_of" "readers" "read");
-/// Releases a lock for reading.
+/// Releases a read lock.
 pub const LEAVE: &str = lua!("value_of" "readers" "leave");
-/// Lets no new reader in for a while.
+/// Temporarily blocks new readers on behalf of a waiting writer, or lifts that block.
 pub const HOLD_BACK: &str = lua!("value_of" "readers" "hold_back");
-/// Gives a client a place in the queue of those that wait for a lock.
+/// Adds a client to the wait queue of a lock, or refreshes its entry.
 pub const ENQUEUE: &str = lua!("enqueue");
-/// Gives that place up.
+/// Removes a client from the wait queue of a lock.
 pub const DEQUEUE: &str = lua!("dequeue");
-/// Starts tracking the keys that a client waits for.
+/// Starts tracking the keys that a client is waiting for.
 pub const WATCH: &str = lua!("watch");
-/// Reports who holds locks. Rare, so it is sent by `EVAL` and never loaded, as the last one.
+/// Reports the holders of locks. This script is rarely used, so it is sent with `EVAL` instead of
+/// being preloaded.
 pub const HOLDERS: &str = lua!("value_of" "readers" "holders");
-/// Looks at a node before it may grant locks, and writes its membership record.
+/// Checks a node before it may grant locks, and writes its membership record.
 pub const JOIN: &str = lua!("join");
-/// Lets a new node grant locks without quarantine. Rare, so it is sent by `EVAL` and never loaded.
+/// Lets a new node grant locks without a quarantine. This script is rarely used, so it is sent with
+/// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");
 
-/// A script with the hash by which `EVALSHA` calls it, computed once.
+/// The source of a script and its SHA-1 hash for `EVALSHA`, which is computed on first use.
 pub(crate) type Script = LazyLock<(&'static str, String)>;
 
 macro_rules! loaded {
     ($($text:ident)+) => {
-        /// The scripts above that `EVALSHA` calls.
+        /// The scripts that are called with `EVALSHA`.
         pub(crate) mod loaded {
             use super::{LazyLock, Script};
 
@@ -61,7 +71,7 @@ macro_rules! loaded {
             });)+
         }
 
-        /// The scripts that every connection needs: it loads those that the server does not have.
+        /// The scripts that a new connection loads if the server does not have them yet.
         pub(crate) static LOADED: &[&Script] = &[$(&loaded::$text),+];
     };
 }

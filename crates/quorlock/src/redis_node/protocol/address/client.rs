@@ -1,4 +1,4 @@
-//! Takes address and login of a node from a client of redis-rs.
+//! Extracts a node's address and credentials from a redis-rs client.
 
 use std::borrow::Borrow;
 
@@ -9,15 +9,16 @@ use crate::error::invalid_input::InvalidInput;
 use crate::redis_node::protocol::address::url::Parameters;
 use crate::redis_node::protocol::address::{Address, Reason, Server, host_and_port, read_each};
 
-const TLS: &str = "its TLS settings cannot be taken over: quorlock verifies every certificate (no `insecure`), \
-    and certificates of your own are given to `tls_roots` and `tls_identity`, not to the client";
+const TLS: &str = "its TLS settings are not supported; quorlock always verifies certificates, so \
+    do not set `insecure`, and pass custom certificates to `tls_roots` and `tls_identity` instead \
+    of to the client";
 
-/// The nodes of these clients.
+/// Returns the node addresses that these clients are configured with.
 ///
 /// # Errors
 ///
-/// There is no node, or there are too many; a client has settings that cannot be taken over; two
-/// nodes are on one server.
+/// Returns an error if there are no clients or too many, if a client has unsupported settings, or
+/// if two nodes are on the same server.
 pub(crate) fn take_over<C: Borrow<Client>>(
     clients: impl IntoIterator<Item = C>,
 ) -> Result<Vec<Address>, InvalidInput> {
@@ -31,19 +32,19 @@ fn read(client: &Client) -> Result<Address, Reason> {
     let info = client.get_connection_info();
     let server = match info.addr() {
         ConnectionAddr::Tcp(host, port) => {
-            let (host, port) = host_and_port(&in_url(host, *port))?;
+            let (host, port) = host_and_port(&format_host_and_port(host, *port))?;
             Server::Tcp { host, port }
         }
         ConnectionAddr::TcpTls { .. } if !cfg!(feature = "tls") => {
-            return Err("TLS needs quorlock's feature `tls`".into());
+            return Err("TLS requires quorlock's `tls` feature".into());
         }
         ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None } => {
-            let (host, port) = host_and_port(&in_url(host, *port))?;
+            let (host, port) = host_and_port(&format_host_and_port(host, *port))?;
             Server::Tls { name: host.clone(), host, port }
         }
         ConnectionAddr::TcpTls { .. } => return Err(TLS.into()),
         ConnectionAddr::Unix(path) if cfg!(unix) => Server::Unix { path: path.clone() },
-        _ => return Err("quorlock does not know this kind of address".into()),
+        _ => return Err("this type of address is not supported".into()),
     };
     let login = info.redis_settings();
     let mut parameters = Parameters::default();
@@ -51,8 +52,8 @@ fn read(client: &Client) -> Result<Address, Reason> {
     Ok(Address { server, login: parameters.into_login(login)? })
 }
 
-/// A host and a port as a URL has them.
-fn in_url(host: &str, port: u16) -> String {
+/// Formats a host and port as they appear in a URL.
+fn format_host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_the_node_that_its_url_names() {
+    fn a_client_yields_the_same_address_as_its_url() {
         for url in [
             "redis://LocalHost",
             "redis://[::1]:7001/2",
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     #[cfg(feature = "tls")]
-    fn a_client_with_tls_is_a_node_with_tls() {
+    fn a_tls_client_yields_a_tls_address() {
         let addr = ConnectionAddr::TcpTls {
             host: "A".to_owned(),
             port: 7001,
@@ -101,16 +102,16 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_over_is_refused_by_its_name() {
+    fn an_unsupported_client_is_rejected_with_the_reason() {
         let (host, port) = ("b".to_owned(), 6379);
         let insecure = ConnectionAddr::TcpTls { host, port, insecure: true, tls_params: None };
-        let said = refused(insecure.into_connection_info().unwrap());
-        assert!(said.starts_with("the client of node 1 cannot be used: "), "{said}");
+        let message = refused(insecure.into_connection_info().unwrap());
+        assert!(message.starts_with("unsupported redis-rs client for node 1: "), "{message}");
         assert!(
-            said.contains(if cfg!(feature = "tls") { "`insecure`" } else { "`tls`" }),
-            "{said}"
+            message.contains(if cfg!(feature = "tls") { "`insecure`" } else { "`tls`" }),
+            "{message}"
         );
-        assert!(refused(("0.0.0.0", 1).into_connection_info().unwrap()).contains("listen on"));
+        assert!(refused(("0.0.0.0", 1).into_connection_info().unwrap()).contains("for listening"));
         let twice = refused("redis://:S3cret@A".into_connection_info().unwrap());
         assert!(twice.contains("given twice") && !twice.contains("S3c"), "{twice}");
         assert_eq!(take_over(Vec::<Client>::new()).unwrap_err(), InvalidInput::NoNodes);

@@ -1,4 +1,4 @@
-//! A node's address: its server, its database, and the credentials for it.
+//! Parses and compares node addresses, which consist of a server, a database and credentials.
 
 #[cfg(feature = "redis-1")]
 mod client;
@@ -17,62 +17,65 @@ use crate::error::invalid_input::{InvalidInput, MAX_NODES};
 
 const DEFAULT_PORT: u16 = 6379;
 
-pub(crate) const SEVERAL: &str = "a comma, semicolon, `|`, blank or line break stands in the host, port \
-    or database: each of several nodes has its own `redis://`; of one, leave it out";
-const PLACEHOLDER: &str = "the host or port has a placeholder in it that was not filled in, or is \
-    percent-encoded: write the name itself";
+pub(crate) const MULTIPLE_NODES: &str = "the host, port or database contains a comma, semicolon, `|`, \
+    space or line break; remove it, or start each node's URL with `redis://` if you meant several \
+    nodes";
+const PLACEHOLDER: &str = "the host or port contains an unexpanded placeholder or is \
+    percent-encoded; use the literal value";
 
-/// Reads `host[:port]`. The host that is returned is in lower case, without brackets and without a
-/// dot at its end.
+/// Parses `host[:port]`. The returned host is lowercase and has no brackets or trailing dot.
 pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
     if text.contains(['$', '{', '<']) {
         return Err(PLACEHOLDER);
     }
     if has_separator(text) {
-        return Err(SEVERAL);
+        return Err(MULTIPLE_NODES);
     }
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
             let (address, port) = rest.split_once(']').ok_or("the host has a `[` without a `]`")?;
-            (in_brackets(address)?, port)
+            (read_ipv6(address)?, port)
         }
         None => {
             let (host, port) = text.split_at(text.find(':').unwrap_or(text.len()));
             if port.matches(':').count() > 1 {
-                return Err("there are too many `:` behind the host: an IPv6 address stands in \
-                    brackets, as in `redis://[::1]:6379`, and a password ends in `@`");
+                return Err("too many `:` after the host; put an IPv6 address in brackets, as in \
+                    `redis://[::1]:6379`, and follow a password with `@`");
             }
-            (named(host)?, port)
+            (read_host_name(host)?, port)
         }
     };
     if host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified()) {
-        return Err("0.0.0.0 and [::] are addresses to listen on: write the host by which \
-            clients reach the server");
+        return Err("0.0.0.0 and [::] are wildcard addresses for listening; use an address that \
+            clients can connect to");
     }
     Ok((host, read_port(port)?))
 }
 
-/// Which part of a URL is wrong, and what would be right. Repeats nothing of the URL but the name
-/// of a parameter: anything else can be a part of a password.
+/// A message that explains what is wrong with a URL and how to fix it.
+///
+/// It never quotes the URL, except for a parameter name, because any other part could belong to a
+/// password.
 type Reason = Cow<'static, str>;
 
-/// Where a server listens.
+/// The endpoint that a server listens on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Server {
-    /// A host name or address, and a port.
+    /// An unencrypted TCP endpoint.
     Tcp {
-        /// Lower case, without brackets.
+        /// The host name or IP address, in lowercase and without brackets.
         host: String,
-        /// The port.
+        /// The TCP port.
         port: u16,
     },
-    /// A host name or address, and a port, behind TLS.
+    /// A TCP endpoint that uses TLS.
     Tls {
-        /// Lower case, without brackets.
+        /// The host name or IP address, in lowercase and without brackets.
         host: String,
-        /// The port.
+        /// The TCP port.
         port: u16,
-        /// The name that the certificate must show: the host, unless the URL says otherwise.
+        /// The name that the server's certificate must match. This is the host, unless the URL sets
+        /// `tls_server_name`.
         name: String,
     },
     /// A Unix socket.
@@ -83,8 +86,8 @@ pub enum Server {
 }
 
 impl Server {
-    /// Whether both are one server, with or without TLS and whichever way each is written. Two
-    /// names or paths of one server are found only when the nodes are connected.
+    /// Returns whether both endpoints refer to the same server, ignoring TLS and differences in
+    /// notation. Aliases, such as two DNS names for one server, are detected only after connecting.
     fn is_same(&self, other: &Self) -> bool {
         use Server::{Tcp, Tls, Unix};
         match (self, other) {
@@ -98,9 +101,9 @@ impl Server {
     }
 }
 
-/// The address of a node, as its URL names it: a server, a database on it, and the login.
+/// The address of a node, which consists of a server, a database number and credentials.
 ///
-/// Its text is `host:port/db`. Nothing shows the password.
+/// It is displayed as `host:port/db`. Neither `Display` nor `Debug` reveals the password.
 #[derive(Clone)]
 pub struct Address {
     pub(crate) server: Server,
@@ -112,7 +115,8 @@ impl Address {
         self.login.db()
     }
 
-    /// The host name or IP address, in lower case and without brackets; `None` for a Unix socket.
+    /// Returns the host name or IP address in lowercase and without brackets, or `None` for a Unix
+    /// socket.
     pub fn host(&self) -> Option<&str> {
         match &self.server {
             Server::Tcp { host, .. } | Server::Tls { host, .. } => Some(host),
@@ -120,27 +124,28 @@ impl Address {
         }
     }
 
-    /// Whether the connection is encrypted with TLS.
+    /// Returns whether connections to this node use TLS.
     pub fn has_tls(&self) -> bool {
         matches!(self.server, Server::Tls { .. })
     }
 
-    /// The user to log in as; `None` for the default user.
+    /// Returns the user name to authenticate with, or `None` for the default user.
     pub fn user(&self) -> Option<&str> {
         self.login.username()
     }
 
-    /// Whether the URL has a password.
+    /// Returns whether the URL contains a non-empty password.
     pub fn has_password(&self) -> bool {
         self.login.password().is_some_and(|password| !password.is_empty())
     }
 
-    /// `host:port/db`.
+    /// Returns the node's name in the form `host:port/db`.
     pub(crate) fn name(&self) -> String {
         format!("{}/{}", self.server_name(), self.login.db())
     }
 
-    /// `host:port`, the same for every database and with or without TLS.
+    /// Returns `host:port`, or the path of a Unix socket. The result does not depend on the
+    /// database or on TLS.
     fn server_name(&self) -> String {
         match &self.server {
             Server::Tcp { host, port } | Server::Tls { host, port, .. } if host.contains(':') => {
@@ -164,15 +169,14 @@ impl fmt::Debug for Address {
     }
 }
 
-/// Reads the addresses of the nodes in a list of URLs, as
-/// [`Redlock::builder`](crate::Redlock::builder) does.
+/// Parses node URLs in the same way as [`Redlock::builder`](crate::Redlock::builder).
 ///
-/// A text may name several nodes, separated by commas, blanks or line ends.
+/// Each string can contain several URLs, separated by commas, spaces or newlines.
 ///
 /// # Errors
 ///
-/// There is no node, or there are too many; a URL is wrong; two nodes are on one server. The error
-/// repeats no password.
+/// Returns an error if there are no nodes or too many, if a URL is invalid, or if two nodes are on
+/// the same server. The error never contains a password.
 pub fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, InvalidInput> {
     let urls: Vec<_> = texts.iter().flat_map(|text| split(text)).collect();
     read_each(urls, |index, text| {
@@ -181,7 +185,8 @@ pub fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, InvalidInput> {
     })
 }
 
-/// Reads each of `nodes`, and checks that they can be the nodes of one handle.
+/// Converts each of `nodes` to an address, and checks that the number of nodes is supported and
+/// that no two share a server.
 fn read_each<T>(
     nodes: Vec<T>,
     read: impl Fn(usize, T) -> Result<Address, InvalidInput>,
@@ -196,10 +201,10 @@ fn read_each<T>(
         let address = read(index, node)?;
         if let Some(other) = addresses.iter().find(|other| other.server.is_same(&address.server)) {
             return Err(if other.db() == address.db() {
-                InvalidInput::DuplicateNode { node: both(other.name(), address.name()) }
+                InvalidInput::DuplicateNode { node: both_spellings(other.name(), address.name()) }
             } else {
                 InvalidInput::MixedDatabases {
-                    server: both(other.server_name(), address.server_name()),
+                    server: both_spellings(other.server_name(), address.server_name()),
                 }
             });
         }
@@ -208,12 +213,14 @@ fn read_each<T>(
     Ok(addresses)
 }
 
-/// The nodes of all texts in the types of redis-rs, for programs that connect to them with it.
-/// These have no place for `tls_server_name`.
+/// Parses node URLs into redis-rs types, for programs that connect to the nodes with redis-rs.
+///
+/// These types cannot represent `tls_server_name`, so that parameter is dropped.
 ///
 /// # Errors
 ///
-/// There is no node, or there are too many; a URL is wrong; two nodes are on one server.
+/// Returns an error if there are no nodes or too many, if a URL is invalid, or if two nodes are on
+/// the same server.
 pub fn connections(
     texts: &[String],
 ) -> Result<Vec<(ConnectionAddr, RedisConnectionInfo)>, InvalidInput> {
@@ -230,35 +237,37 @@ pub fn connections(
     Ok(parse_addresses(texts)?.into_iter().map(connection).collect())
 }
 
-/// The name of a node that is given twice, in both spellings if there are two.
-fn both(first: String, second: String) -> String {
+/// Formats the name of a duplicate node, including both spellings if they differ.
+fn both_spellings(first: String, second: String) -> String {
     if first == second { first } else { format!("{first} (also written {second})") }
 }
 
-/// Whether a character is invisible, such as a byte-order mark.
-fn has_no_width(char: char) -> bool {
+/// Returns whether a character is invisible, such as a byte order mark.
+fn is_zero_width(char: char) -> bool {
     matches!(char, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
 }
 
-/// Splits a text into the URLs of its nodes. Commas, blanks and line ends separate nodes, and a
-/// node begins only where a scheme does (`redis://`): any other comma or blank belongs to the node
-/// before it, since a password may contain them.
+/// Splits a string into node URLs.
 ///
-/// Two commas in a row, or one at an end, make an empty URL, which is refused later: a variable
-/// that is not set must not make the list shorter.
+/// URLs are separated by commas or whitespace, but a new URL starts only at a scheme such as
+/// `redis://`. Any other comma or whitespace is part of the current URL, because a password can
+/// contain these characters.
+///
+/// A leading, trailing or doubled comma produces an empty URL, which is rejected later. This
+/// prevents an unset variable from silently shortening the node list.
 pub(crate) fn split(text: &str) -> Vec<&str> {
-    let text = text.trim_matches(is_blank);
-    let mut starts = starts(text);
-    if starts.first() != Some(&0) {
-        starts.insert(0, 0);
+    let text = text.trim_matches(is_padding);
+    let mut url_starts = url_starts(text);
+    if url_starts.first() != Some(&0) {
+        url_starts.insert(0, 0);
     }
-    let ends = starts.iter().skip(1).copied().chain([text.len()]);
-    let mut nodes = Vec::with_capacity(starts.len());
-    for (start, end) in starts.iter().copied().zip(ends) {
+    let ends = url_starts.iter().skip(1).copied().chain([text.len()]);
+    let mut nodes = Vec::with_capacity(url_starts.len());
+    for (start, end) in url_starts.iter().copied().zip(ends) {
         let piece = &text[start..end];
-        let node = piece.trim_end_matches(|char| char == ',' || is_blank(char));
+        let node = piece.trim_end_matches(|char| char == ',' || is_padding(char));
         let commas = piece[node.len()..].matches(',').count();
-        // Between two nodes one comma is usual, behind the last node none.
+        // One comma is allowed between two URLs, and none after the last URL.
         let needed = usize::from(end < text.len());
         nodes.push(node);
         nodes.extend((needed..commas).map(|_| ""));
@@ -266,125 +275,138 @@ pub(crate) fn split(text: &str) -> Vec<&str> {
     nodes
 }
 
-/// Where the schemes begin that stand at the start, or behind a comma or blank.
-fn starts(text: &str) -> Vec<usize> {
-    let starts = text.match_indices(":/").filter_map(|(colon, _)| {
-        let before = text[..colon].trim_end_matches(is_of_scheme);
+/// Returns the offset of every scheme that is at the start of `text` or follows a comma or
+/// whitespace.
+fn url_starts(text: &str) -> Vec<usize> {
+    let url_starts = text.match_indices(":/").filter_map(|(colon, _)| {
+        let before = text[..colon].trim_end_matches(is_scheme_char);
         let scheme = &text[before.len()..colon];
         let is_scheme = text[colon..].starts_with("://") || scheme.eq_ignore_ascii_case("unix");
-        let is_apart = before.chars().next_back().is_none_or(|char| char == ',' || is_blank(char));
+        let is_apart =
+            before.chars().next_back().is_none_or(|char| char == ',' || is_padding(char));
         (is_scheme && is_apart && scheme.starts_with(|char: char| char.is_ascii_alphabetic()))
             .then_some(before.len())
     });
-    starts.collect()
+    url_starts.collect()
 }
 
-fn is_of_scheme(char: char) -> bool {
+fn is_scheme_char(char: char) -> bool {
     char.is_ascii_alphanumeric() || "+-.".contains(char)
 }
 
-/// Whether a character around a node has no meaning.
-fn is_blank(char: char) -> bool {
-    char.is_whitespace() || char.is_control() || has_no_width(char)
+/// Returns whether a character is ignored before and after a URL.
+fn is_padding(char: char) -> bool {
+    char.is_whitespace() || char.is_control() || is_zero_width(char)
 }
 
-/// Whether a text contains what people write between nodes.
+/// Returns whether `text` contains a character that is commonly used to separate list items.
 pub(crate) fn has_separator(text: &str) -> bool {
     text.contains(|char: char| ",;|".contains(char) || char.is_whitespace())
 }
 
-fn in_brackets(address: &str) -> Result<String, &'static str> {
+fn read_ipv6(address: &str) -> Result<String, &'static str> {
     if address.contains('%') {
-        return Err("an IPv6 zone (`%eth0`) is not supported: write a host name, or an address \
-            that needs none");
+        return Err("IPv6 zones such as `%eth0` are not supported; use a host name or an address \
+            without a zone");
     }
     let address = address.parse::<Ipv6Addr>();
-    let address = address.map_err(|_| "only an IPv6 address stands in brackets")?;
+    let address = address.map_err(|_| "expected an IPv6 address inside the brackets")?;
     Ok(address.to_canonical().to_string())
 }
 
-/// Reads the name in a certificate: that of a host, or an address, which may stand in brackets.
-pub(crate) fn in_certificate(text: &str) -> Result<String, &'static str> {
+/// Parses the name that a certificate must match. This is a host name, or an IP address with
+/// optional brackets.
+pub(crate) fn read_certificate_name(text: &str) -> Result<String, &'static str> {
     let address = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
-    address.parse::<IpAddr>().map_or_else(|_| named(text), |address| Ok(address.to_string()))
+    address
+        .parse::<IpAddr>()
+        .map_or_else(|_| read_host_name(text), |address| Ok(address.to_string()))
 }
 
-fn named(host: &str) -> Result<String, &'static str> {
-    if let Some(reason) = host.chars().find_map(objection) {
+fn read_host_name(host: &str) -> Result<String, &'static str> {
+    if let Some(reason) = host.chars().find_map(host_char_error) {
         return Err(reason);
     }
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     if host.is_empty() {
-        return Err("it names no host");
+        return Err("the host is missing");
     }
-    // The limit of DNS.
+    // This is the maximum length of a DNS name.
     if host.len() > 253 {
         return Err("the host is longer than 253 characters");
     }
-    // A single number that is too large for an address can be the name of a container.
-    if host.contains('.') && is_in_numbers(&host) && ipv4(&host).is_none() {
-        return Err("the host is written in numbers, and is no IPv4 address");
+    // A number without dots is allowed even if it is too large for an address, because it could be
+    // a container name.
+    if host.contains('.') && is_numeric_host(&host) && ipv4(&host).is_none() {
+        return Err("the host is numeric but is not a valid IPv4 address");
     }
     Ok(host)
 }
 
-/// Why no host name has this character, if none has.
-fn objection(char: char) -> Option<&'static str> {
+/// Returns an error message if the character is not allowed in a host name.
+fn host_char_error(char: char) -> Option<&'static str> {
     let reason = match char {
         '-' | '_' | '.' => return None,
         char if char.is_ascii_alphanumeric() => return None,
         '"' | '\'' | '`' | '“' | '”' | '„' | '‘' | '’' | '[' | ']' | '(' | ')' => {
-            "the host has a quotation mark or bracket in it: leave it out"
+            "the host contains a quotation mark or bracket; remove it"
         }
         '%' | '}' | '>' => PLACEHOLDER,
-        char if char == '\u{ad}' || char.is_control() || has_no_width(char) => {
-            "the host has an invisible character in it: type the name anew"
+        char if char == '\u{ad}' || char.is_control() || is_zero_width(char) => {
+            "the host contains an invisible character; retype the name"
         }
         char if char.is_ascii() => {
-            "the host has a character that no host name has: it consists of letters, digits, `-`, `_`, `.`"
+            "the host contains an invalid character; only letters, digits, `-`, `_` and `.` are \
+             allowed"
         }
         _ => {
-            "the host has a character beyond ASCII: write the name in its form `xn--...`, and addresses in plain digits"
+            "the host contains a non-ASCII character; use Punycode (`xn--...`) for a name, or \
+             ASCII digits for an address"
         }
     };
     Some(reason)
 }
 
-/// Reads what stands behind the host: nothing, or a colon and perhaps a number.
+/// Parses the text after the host, which is either empty or a colon followed by an optional port
+/// number.
 fn read_port(text: &str) -> Result<u16, &'static str> {
     let digits = match text.strip_prefix(':') {
         None if !text.is_empty() => {
-            return Err("behind the `]` of the host comes only a port, as in `:6379`");
+            return Err("expected a port, such as `:6379`, after the closing `]`");
         }
         None | Some("") => return Ok(DEFAULT_PORT),
         Some(digits) => digits,
     };
-    // `parse` alone would accept a plus.
+    // `parse` alone would accept a leading `+`.
     let port = digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()));
     let port = port.filter(|port| *port != 0);
-    port.ok_or("the port is no number from 1 to 65535 (a user and password end in `@`)")
+    port.ok_or(
+        "the port must be a number from 1 to 65535 (if this is a password, follow it with \
+        `@` and the host)",
+    )
 }
 
-/// Whether every part between dots is a number, decimal, octal or hexadecimal.
-fn is_in_numbers(host: &str) -> bool {
+/// Returns whether every dot-separated part is a decimal, octal or hexadecimal number.
+fn is_numeric_host(host: &str) -> bool {
     host.split('.').all(|part| match part.strip_prefix("0x") {
         Some(digits) => digits.bytes().all(|byte| byte.is_ascii_hexdigit()),
         None => !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit()),
     })
 }
 
-/// The IPv4 address that a host in numbers stands for. Operating systems also connect to `127.1`
-/// and `0x7f000001`.
+/// Parses a numeric host as an IPv4 address, including forms such as `127.1` and `0x7f000001` that
+/// operating systems also accept.
 fn ipv4(host: &str) -> Option<Ipv4Addr> {
-    if !is_in_numbers(host) {
+    if !is_numeric_host(host) {
         return None;
     }
-    // The driver's URL parser reads such an address only in an `http` URL.
+    // The URL parser that redis-rs uses normalizes these forms in an `http` URL, but not in a
+    // `redis` URL.
     let url = redis::parse_redis_url("redis://host")?.join(&format!("http://{host}")).ok()?;
     url.host_str()?.parse().ok()
 }
 
-/// Whether both are one host, whichever way each is written.
+/// Returns whether `a` and `b` are the same host, ignoring differences in notation.
 pub(crate) fn is_same_host(a: &str, b: &str) -> bool {
     let is_localhost = |name: &str, address: Option<IpAddr>| {
         name == "localhost"
@@ -398,8 +420,8 @@ pub(crate) fn is_same_host(a: &str, b: &str) -> bool {
     }
 }
 
-/// The address that a host is written as, if it is. Connecting to address 0 reaches the own
-/// machine.
+/// Returns the IP address if `host` is an address literal. The IPv4 address 0 is treated as the
+/// loopback address, because connecting to it reaches the local host.
 fn address(host: &str) -> Option<IpAddr> {
     let address = host.parse().ok().or_else(|| ipv4(host).map(IpAddr::V4))?;
     Some(if address == Ipv4Addr::UNSPECIFIED { Ipv4Addr::LOCALHOST.into() } else { address })

@@ -1,4 +1,4 @@
-//! Tests of `redis_node/protocol/address/mod.rs`.
+//! Tests the parsing of node URLs and node lists.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn names(texts: &[&str]) -> Result<Vec<String>, InvalidInput> {
     parse_addresses(&texts).map(|all| all.iter().map(Address::name).collect())
 }
 
-/// The message for a text that has to be refused.
+/// Asserts that `text` is rejected as an invalid URL, and returns the error message.
 #[track_caller]
 fn refused(text: &str) -> String {
     let error = match names(&[text]) {
@@ -26,10 +26,10 @@ fn login(text: &str) -> RedisConnectionInfo {
     }
 }
 
-/// Membership records on servers in use contain these names, so they stay as version 0.1.0 (commit
-/// d34096c) has written them.
+/// Deployed servers store these names in their membership records, so the names must stay exactly
+/// as version 0.1.0 (commit d34096c) wrote them.
 #[test]
-fn a_node_keeps_its_name() {
+fn node_names_are_stable_across_versions() {
     for (url, name) in [
         ("redis://10.0.0.1", "10.0.0.1:6379/0"),
         ("redis://10.0.0.1:7001", "10.0.0.1:7001/0"),
@@ -76,7 +76,7 @@ fn a_node_keeps_its_name() {
 }
 
 #[test]
-fn the_database_is_the_one_that_every_other_client_takes() {
+fn the_database_comes_from_the_path_or_a_parameter() {
     for (url, db) in [
         ("redis://a?db=2", 2),
         ("redis://a/?db=2", 2),
@@ -113,7 +113,7 @@ fn the_user_and_password_of_the_url_are_used() {
 }
 
 #[test]
-fn a_password_that_ends_the_host_is_refused_with_the_remedy() {
+fn a_password_with_an_unescaped_delimiter_is_rejected_with_a_hint() {
     for url in [
         "redis://default:57#S3cret@a",
         "redis://:57/3?S3cret@a",
@@ -123,23 +123,23 @@ fn a_password_that_ends_the_host_is_refused_with_the_remedy() {
         "redis://u:S3cr/et@a",
         "redis://u:S3cr@e#t@a:7001/3",
     ] {
-        let said = refused(url);
+        let message = refused(url);
         assert!(
-            said.contains("percent-encode the password") && said.contains("`credentials`"),
-            "{said}"
+            message.contains("percent-encode the password") && message.contains("`credentials`"),
+            "{message}"
         );
-        assert!(!said.contains("S3cr") && !said.contains("57"), "{said}");
+        assert!(!message.contains("S3cr") && !message.contains("57"), "{message}");
     }
 }
 
-/// What is wrong, and a part of the message for it.
+/// Invalid URLs, each with a substring of the expected error message.
 const REFUSED: &[(&str, &str)] = &[
     ("", "it is empty"),
-    ("a", "`redis://` in front"),
-    ("a:6379", "`redis://` in front"),
-    ("[::1]:6379", "`redis://` in front"),
-    ("http://a", "its scheme"),
-    ("jdbc:redis://a", "its scheme"),
+    ("a", "start the URL with `redis://`"),
+    ("a:6379", "start the URL with `redis://`"),
+    ("[::1]:6379", "start the URL with `redis://`"),
+    ("http://a", "unsupported scheme; expected"),
+    ("jdbc:redis://a", "unsupported scheme; expected"),
     ("https://a", "`rediss://`"),
     ("redis+tls://a", "`rediss://`"),
     ("redis-sentinel://a:26379/main", "Sentinel"),
@@ -148,14 +148,14 @@ const REFUSED: &[(&str, &str)] = &[
     ("redis-socket:///run/redis.sock", "`unix:///path`"),
     ("\"redis://a\"", "quotation mark"),
     ("[\"redis://a\"]", "quotation mark"),
-    ("- redis://a", "another sign"),
+    ("- redis://a", "other symbol"),
     ("NODES=redis://a", "variable"),
     ("${NODES}", "placeholder"),
     ("<url>", "placeholder"),
-    ("redis:a", "two slashes"),
-    ("redis://", "no host"),
-    ("redis://:6379", "no host"),
-    ("redis://u:S3cret@", "no host"),
+    ("redis:a", "expected `//`"),
+    ("redis://", "the host is missing"),
+    ("redis://:6379", "the host is missing"),
+    ("redis://u:S3cret@", "the host is missing"),
     ("redis://a\"", "quotation mark"),
     ("redis://a'", "quotation mark"),
     ("redis://${HOST}:6379", "placeholder"),
@@ -164,19 +164,19 @@ const REFUSED: &[(&str, &str)] = &[
     ("redis://$HOST", "placeholder"),
     ("redis://a:${PORT}", "placeholder"),
     ("redis://a,${B}", "placeholder"),
-    ("redis://:${REDIS_PASSWORD}@a", "the user or password is a placeholder"),
-    ("redis://u:<password>@a", "the user or password is a placeholder"),
+    ("redis://:${REDIS_PASSWORD}@a", "the user name or password is an unexpanded placeholder"),
+    ("redis://u:<password>@a", "the user name or password is an unexpanded placeholder"),
     ("redis://b%C3%BCcher.example", "percent-encoded"),
     ("redis://b\u{fc}cher.example", "`xn--...`"),
     ("redis://a\u{200b}b", "invisible"),
-    ("redis://a*b", "no host name has"),
-    ("redis://a\\b", "no host name has"),
-    ("redis://10.0.0.256", "no IPv4 address"),
-    ("redis://1.2.3.4.5", "no IPv4 address"),
-    ("redis://0.0.0.0:6379", "to listen on"),
-    ("redis://[::]", "to listen on"),
+    ("redis://a*b", "an invalid character"),
+    ("redis://a\\b", "an invalid character"),
+    ("redis://10.0.0.256", "not a valid IPv4 address"),
+    ("redis://1.2.3.4.5", "not a valid IPv4 address"),
+    ("redis://0.0.0.0:6379", "for listening"),
+    ("redis://[::]", "for listening"),
     ("redis://[fe80::1%25eth0]", "zone"),
-    ("redis://[a]", "IPv6 address stands in brackets"),
+    ("redis://[a]", "IPv6 address inside the brackets"),
     ("redis://[::1", "`[` without a `]`"),
     ("redis://::1", "in brackets"),
     ("redis://a:0", "1 to 65535"),
@@ -184,33 +184,33 @@ const REFUSED: &[(&str, &str)] = &[
     ("redis://a:+6379", "1 to 65535"),
     ("redis://a:6379;", "semicolon"),
     ("redis://u:S3cret", "1 to 65535"),
-    ("redis://a,b,c", "each of several nodes has its own `redis://`"),
-    ("redis://a:7001,b:7001", "each of several nodes has its own `redis://`"),
-    ("redis://a/0,b/0", "each of several nodes has its own `redis://`"),
+    ("redis://a,b,c", "start each node's URL with `redis://`"),
+    ("redis://a:7001,b:7001", "start each node's URL with `redis://`"),
+    ("redis://a/0,b/0", "start each node's URL with `redis://`"),
     ("redis://a\nb", "line break"),
     ("redis://a\tb", "line break"),
-    ("redis://u:S3cret@a,b", "each of several nodes has its own `redis://`"),
-    ("redis://u:S3cret@a,u:S3cret@b", "each node has its own `redis://`"),
-    ("redis://u:S3cret@a:7001,v:S3cret@b:7001", "each node has its own `redis://`"),
-    ("redis://S3cret@a,S3cret@b", "each node has its own `redis://`"),
+    ("redis://u:S3cret@a,b", "start each node's URL with `redis://`"),
+    ("redis://u:S3cret@a,u:S3cret@b", "give each node its own `redis://`"),
+    ("redis://u:S3cret@a:7001,v:S3cret@b:7001", "give each node its own `redis://`"),
+    ("redis://S3cret@a,S3cret@b", "give each node its own `redis://`"),
     ("redis://a;redis://:S3cret@b", "a second URL"),
     ("redis://a/redis://:S3cret@b", "a second URL"),
-    // A comma is missing between two of them.
+    // The comma between two URLs is missing.
     ("redis://a/?protocol=resp3redis://:S3cret@b", "a second URL"),
-    ("redis://a # the first", "a comment"),
-    ("redis://a/0 # the first", "a comment"),
+    ("redis://a # the first", "a `#` comment"),
+    ("redis://a/0 # the first", "a `#` comment"),
     ("redis://u:S3\ncret@a", "line break"),
     ("redis://u:S3cret%ff@a", "UTF-8"),
-    ("redis://a/x", "the database is no number"),
+    ("redis://a/x", "the database is not a number"),
     ("redis://a/99999999999999999999", "too large"),
-    ("redis://a/-1", "below zero"),
+    ("redis://a/-1", "must not be negative"),
     ("redis://a/1?db=2", "the database is given twice"),
-    ("redis://a?db=x", "the database is no number"),
+    ("redis://a?db=x", "the database is not a number"),
     ("redis://a#2", "a fragment"),
     ("redis://a?ssl=true", "`rediss://`"),
-    ("redis://a?tls_server_name=b", "`tls_server_name` needs TLS"),
+    ("redis://a?tls_server_name=b", "`tls_server_name` requires TLS"),
     #[cfg(feature = "tls")]
-    ("rediss://a?tls_server_name=b/c", "in `tls_server_name`, the host has a character"),
+    ("rediss://a?tls_server_name=b/c", "`tls_server_name`: the host contains an invalid character"),
     #[cfg(feature = "tls")]
     ("rediss://a?tls_server_name=b&tls-server-name=c", "is given twice"),
     #[cfg(feature = "tls")]
@@ -223,45 +223,45 @@ const REFUSED: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn a_bad_url_is_refused_and_its_password_not_repeated() {
-    for (text, says) in REFUSED {
-        let said = refused(text);
-        assert!(said.starts_with("node 0 has a bad URL: "), "{text:?}: {said}");
-        assert!(said.contains(says), "{text:?}: {said}");
-        assert!(!said.contains("S3c"), "{text:?}: {said}");
+fn an_invalid_url_is_rejected_without_revealing_its_password() {
+    for (text, expected_part) in REFUSED {
+        let message = refused(text);
+        assert!(message.starts_with("invalid URL for node 0: "), "{text:?}: {message}");
+        assert!(message.contains(expected_part), "{text:?}: {message}");
+        assert!(!message.contains("S3c"), "{text:?}: {message}");
     }
 }
 
 #[test]
 #[cfg(unix)]
-fn a_socket_is_refused_as_a_server_is() {
-    for (text, says) in [
+fn an_invalid_socket_url_is_rejected_without_revealing_its_password() {
+    for (text, expected_part) in [
         ("unix://", "three slashes"),
         ("unix://run/redis.sock", "three slashes"),
-        ("unix:///", "a folder"),
+        ("unix:///", "a directory"),
         ("unix:///run/redis.sock/2", "`?db=2`"),
         ("unix:///run/redis.sock#2", "a fragment"),
         ("unix://u:S3cret@/run/redis.sock", "`unix:///path?user=...&pass=...`"),
         ("unix:///u:S3cret@/run/redis.sock", "`unix:///path?user=...&pass=...`"),
         ("unix:///run/a.sock;rdis://:S3cret@b", "`unix:///path?user=...&pass=...`"),
         ("unix:///run/a.sock;rdis://:S3cret?pass=x@b", "`unix:///path?user=...&pass=...`"),
-        ("unix:///run/redis.sock&pass=S3cret", "behind a `?`"),
+        ("unix:///run/redis.sock&pass=S3cret", "must follow a `?`"),
         ("unix:///run/a.sock;redis://:S3cret@b", "a second URL"),
-        ("unix:///run/a.sock,/run/b.sock", "each have their own `unix://`"),
+        ("unix:///run/a.sock,/run/b.sock", "give each node its own `unix://`"),
         ("unix:///run/redis.sock\"", "quotation mark"),
         ("unix:///run/${NAME}.sock", "placeholder"),
         ("unix:///run/re\ndis.sock", "line break"),
     ] {
-        let said = refused(text);
-        assert!(said.contains(says), "{text:?}: {said}");
-        assert!(!said.contains("S3c"), "{text:?}: {said}");
+        let message = refused(text);
+        assert!(message.contains(expected_part), "{text:?}: {message}");
+        assert!(!message.contains("S3c"), "{text:?}: {message}");
     }
     let long = format!("unix:///{}", "a".repeat(200));
     assert!(refused(&long).contains("too long"));
 }
 
 #[test]
-fn one_text_gives_the_same_nodes_as_a_list() {
+fn a_single_string_yields_the_same_nodes_as_a_list() {
     let list = names(&["redis://a", "redis://:p,q@b/", "redis://c:7001"]);
     assert_eq!(list.as_ref().unwrap(), &["a:6379/0", "b:6379/0", "c:7001/0"]);
     for text in [
@@ -275,7 +275,7 @@ fn one_text_gives_the_same_nodes_as_a_list() {
     assert_eq!(names(&["redis://a", " redis://:p,q@b/,redis://c:7001\n"]), list);
     let third = names(&["redis://a,redis://b", "redis://c:x"]);
     assert!(matches!(third, Err(InvalidInput::BadUrl { index: 2, .. })), "{third:?}");
-    for (texts, place) in [
+    for (texts, position) in [
         (&["redis://a,,redis://b"][..], 1),
         (&["redis://a", ""], 1),
         (&[",redis://a"], 0),
@@ -283,15 +283,15 @@ fn one_text_gives_the_same_nodes_as_a_list() {
     ] {
         let empty = names(texts);
         assert!(
-            matches!(empty, Err(InvalidInput::BadUrl { index, .. }) if index == place),
+            matches!(empty, Err(InvalidInput::BadUrl { index, .. }) if index == position),
             "{empty:?}"
         );
     }
 }
 
 #[test]
-fn one_server_is_one_node_however_it_is_written() {
-    for (a, b, said) in [
+fn a_duplicate_server_is_detected_in_any_notation() {
+    for (a, b, message) in [
         ("redis://a", "redis://A:6379/0", "a:6379/0"),
         ("redis://a.", "redis://user:pw@a", "a:6379/0"),
         ("redis://[::1]", "redis://[0:0:0:0:0:0:0:1]", "[::1]:6379/0"),
@@ -307,15 +307,15 @@ fn one_server_is_one_node_however_it_is_written() {
         #[cfg(feature = "tls")]
         ("rediss://a", "redis://a", "a:6379/0"),
     ] {
-        let node = said.to_owned();
+        let node = message.to_owned();
         assert_eq!(names(&[a, b]), Err(InvalidInput::DuplicateNode { node }), "{a} {b}");
     }
-    for (a, b, said) in [
+    for (a, b, message) in [
         ("redis://a/1", "redis://a/2", "a:6379"),
         ("redis://a", "redis://a?db=2", "a:6379"),
         ("redis://localhost/1", "redis://127.1/2", "localhost:6379 (also written 127.1:6379)"),
     ] {
-        let server = said.to_owned();
+        let server = message.to_owned();
         assert_eq!(names(&[a, b]), Err(InvalidInput::MixedDatabases { server }), "{a} {b}");
     }
     assert!(names(&["redis://127.0.0.1", "redis://127.0.0.2", "redis://localhost:7001"]).is_ok());
@@ -332,7 +332,7 @@ fn there_are_1_to_64_nodes() {
 
 #[test]
 #[cfg(feature = "tls")]
-fn a_certificate_shows_the_host_or_the_name_that_the_url_gives() {
+fn the_certificate_name_is_the_host_unless_tls_server_name_is_set() {
     for (url, expected) in [
         ("rediss://10.0.0.1", "10.0.0.1"),
         ("rediss://Redis-1.internal:7001/2", "redis-1.internal"),
@@ -343,7 +343,7 @@ fn a_certificate_shows_the_host_or_the_name_that_the_url_gives() {
         let Server::Tls { name, .. } = url::read(url).unwrap().server else { panic!("{url}") };
         assert_eq!(name, expected, "{url}");
     }
-    // The node is called by the address at which clients reach it.
+    // The node is named after the address that clients connect to, not after its certificate.
     assert_eq!(names(&["rediss://a?tls_server_name=b"]), Ok(vec!["a:6379/0".to_owned()]));
 }
 
@@ -355,12 +355,12 @@ fn debug_output_has_no_password() {
 
 #[test]
 #[cfg(not(feature = "tls"))]
-fn tls_without_the_feature_says_which_feature() {
+fn a_tls_url_without_the_tls_feature_reports_the_missing_feature() {
     assert!(refused("REDISS://a").contains("`tls`"));
 }
 
 #[test]
-fn nodes_are_separated_by_commas_blanks_or_line_ends() {
+fn nodes_are_separated_by_commas_or_whitespace() {
     for text in [
         "redis://a,redis://b",
         "redis://a, redis://b",
@@ -379,7 +379,7 @@ fn nodes_are_separated_by_commas_blanks_or_line_ends() {
 }
 
 #[test]
-fn a_comma_or_blank_inside_of_a_node_stays() {
+fn a_comma_or_space_inside_a_url_does_not_split_it() {
     for node in [
         "redis://u:a,b c;d@host",
         "redis://u:a,b:c@host",
@@ -395,7 +395,7 @@ fn a_comma_or_blank_inside_of_a_node_stays() {
 }
 
 #[test]
-fn a_comma_too_many_is_an_empty_url() {
+fn an_extra_comma_produces_an_empty_url() {
     for (text, nodes) in [
         ("", &[""][..]),
         (" \n", &[""]),

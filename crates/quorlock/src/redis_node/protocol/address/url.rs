@@ -1,5 +1,6 @@
-//! Reads the URL of one node, for TCP, TLS or a Unix socket. An error names the part that is wrong
-//! and what would be right.
+//! Parses the URL of a single node, for TCP, TLS or a Unix socket.
+//!
+//! Each error identifies the invalid part of the URL and explains how to fix it.
 
 use std::borrow::Cow;
 use std::path::Path;
@@ -7,12 +8,13 @@ use std::path::Path;
 use redis::{ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo};
 
 use crate::redis_node::protocol::address::{
-    Address, Reason, SEVERAL, Server, has_separator, host_and_port, in_certificate,
+    Address, MULTIPLE_NODES, Reason, Server, has_separator, host_and_port, read_certificate_name,
 };
 
-const NO_TEXT: &str = "the user or password is no UTF-8 text when its percent-encoding is undone: write \
-    a `%` in it as `%25`, or use `credentials`";
-/// What a URL's scheme says.
+const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after percent-decoding; \
+    encode a literal `%` as `%25`, or use `credentials`";
+
+/// The transport that a URL's scheme selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scheme {
     Tcp,
@@ -20,14 +22,14 @@ enum Scheme {
     Unix,
 }
 
-pub(crate) const SOCKET: &str = "a socket is written `unix:///path`, with three slashes";
-const LOGIN: &str = "the user and password of a socket are written `unix:///path?user=...&pass=...`; \
-    or use `credentials`";
+pub(crate) const SOCKET: &str = "expected `unix:///path` (with three slashes) for a Unix socket";
+const LOGIN: &str = "a socket path cannot contain a user name or password; use \
+    `unix:///path?user=...&pass=...` or `credentials`";
 
-/// Reads `//path[?parameters]`, or the same without the two slashes.
+/// Parses `//path[?parameters]`. The two leading slashes are optional.
 pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
     if !cfg!(unix) {
-        return Err("there are `unix://` nodes on Unix only".into());
+        return Err("`unix://` URLs are supported only on Unix".into());
     }
     let path = text.strip_prefix("//").unwrap_or(text);
     let host = &path[..path.find(['/', '?', '#']).unwrap_or(path.len())];
@@ -40,7 +42,7 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
         return Err(SOCKET.into());
     }
     let path = &path[..path.find(['?', '#']).unwrap_or(path.len())];
-    check(path)?;
+    check_socket_path(path)?;
     let mut url = redis::parse_redis_url(&format!("unix:{text}")).ok_or(SOCKET)?;
     if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
         return Err(FRAGMENT.into());
@@ -54,10 +56,11 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
     Ok(Address { server: Server::Unix { path }, login })
 }
 
-pub(crate) const FRAGMENT: &str = "a fragment (behind `#`) is not supported: a database is written `/2`, \
-    a `#` in a password or path is `%23`, and certificates are always verified";
+pub(crate) const FRAGMENT: &str = "a fragment (after `#`) is not supported; select a database \
+    with `/2`, and encode `#` in a password or path as `%23` (certificate verification cannot be \
+    disabled)";
 
-/// What the parameters of a URL say.
+/// The query parameters of a URL.
 #[derive(Default)]
 pub(crate) struct Parameters {
     pub(crate) db: Option<i64>,
@@ -67,17 +70,18 @@ pub(crate) struct Parameters {
     pub(crate) tls_server_name: Option<String>,
 }
 
-/// Parts of the names of ignored parameters, in lower case and without `_` and `-`: with these,
-/// other clients say how to connect, and nothing about which lock is meant.
+/// Parameters are ignored if their name, in lowercase and without `_` and `-`, contains one of
+/// these words. Other Redis clients use such parameters to tune their connections, and they have no
+/// effect on which lock is meant.
 const IGNORED: &str = "abortconnect backoff clientname connectionname connmax decoderesponses encoding family \
     healthcheck idle identity keepalive lazy libname library libver maxactive maxconn nodelay offlinequeue \
     persistent pool readsize readycheck retries retry singleconnection timeout";
 
-/// The longest name of a parameter that is repeated in a message.
-const MAX_REPEATED_BYTES: usize = 32;
+/// The maximum length of a parameter name that is quoted in an error message.
+const MAX_QUOTED_BYTES: usize = 32;
 
 impl Scheme {
-    /// Reads a scheme in lower case.
+    /// Parses a lowercase scheme.
     fn parse(word: &str) -> Option<Self> {
         match word {
             "redis" | "valkey" => Some(Self::Tcp),
@@ -88,7 +92,7 @@ impl Scheme {
     }
 }
 
-/// Reads the URL of one node, without blanks around it.
+/// Parses the URL of a single node. The caller must have trimmed the surrounding whitespace.
 pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     let (word, rest) = text.split_once(':').unwrap_or((text, ""));
     let word = word.to_ascii_lowercase();
@@ -96,66 +100,65 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     check_single(&rest.to_ascii_lowercase())?;
     match scheme {
         Scheme::Unix => read_socket(rest),
-        Scheme::Tls if !cfg!(feature = "tls") => Err("TLS needs quorlock's feature `tls`".into()),
+        Scheme::Tls if !cfg!(feature = "tls") => {
+            Err("TLS requires quorlock's `tls` feature".into())
+        }
         scheme => {
             let rest = rest.strip_prefix("//");
-            let rest = rest.ok_or("two slashes and the host come behind `redis:`")?;
+            let rest = rest.ok_or("expected `//` after the scheme, as in `redis://HOST[:PORT]`")?;
             server(rest, scheme == Scheme::Tls)
         }
     }
 }
 
-/// Refuses a second URL behind the first, whose password would otherwise be shown as a part of a
-/// path or parameter.
+/// Rejects a URL that contains a second URL. The password of the second URL could otherwise be
+/// displayed as part of a path or parameter.
 fn check_single(rest: &str) -> Result<(), &'static str> {
     let urls = ["redis:/", "rediss:/", "valkey:/", "valkeys:/", "unix:/"];
     if urls.iter().any(|url| rest.contains(url)) {
-        return Err("a second URL begins in the middle of it: a comma, a blank or a line end, \
-            and nothing else, separates nodes");
+        return Err(
+            "it contains a second URL; separate nodes with commas, spaces or newlines only",
+        );
     }
     Ok(())
 }
 
-/// Why this word, up to the first colon of a URL, is not the scheme of a node.
+/// Explains why `word`, the text before the URL's first colon, is not a supported scheme.
 fn bad_scheme(word: &str, text: &str) -> Reason {
-    const IN_FRONT: &str =
-        "a quotation mark, bracket or another sign stands in front of it: leave it out";
+    const LEADING_SYMBOL: &str =
+        "a quotation mark, bracket or other symbol precedes the scheme; remove it";
     let has_scheme = text.contains("://");
     let bare = word.trim_start_matches(|char: char| !char.is_ascii_alphanumeric());
     let reason = match word {
         _ if text.is_empty() => {
-            "it is empty: leave out the comma, or set the variable that stands there (a comma \
-             that ends a password is `%2C`)"
+            "it is empty; remove the extra comma, or check for an unset variable (encode a comma \
+             at the end of a password as `%2C`)"
         }
         "tls" | "ssl" | "https" | "redis+tls" | "redis+ssl" | "valkey+tls" | "valkey+ssl" => {
-            "TLS is asked for with `rediss://`"
+            "unsupported scheme; use `rediss://` for TLS"
         }
         "file" | "redis-socket" | "redis+socket" | "valkey-socket" => SOCKET,
         _ if word.contains("sentinel") || word.contains("cluster") => {
-            "Sentinel and Cluster are not supported: every node is a server of its own, with \
-             its own `redis://`"
+            "Sentinel and Cluster are not supported; each node must be an independent server with \
+             its own `redis://` URL"
         }
-        _ if has_scheme && Scheme::parse(bare).is_some() => IN_FRONT,
-        _ if word.starts_with(['$', '{', '<', '%']) => "it is a placeholder that was not filled in",
-        _ if word.contains('=') => "the name of a variable stands in front of it: leave it out",
+        _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
+        _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
+        _ if word.contains('=') => "a variable name precedes the scheme; remove it",
         _ if word.starts_with('/') && !word.starts_with("//") => SOCKET,
-        _ if word.starts_with(['"', '\'', '`', '“', '‘', '(', '-', '#']) => IN_FRONT,
+        _ if word.starts_with(['"', '\'', '`', '“', '‘', '(', '-', '#']) => LEADING_SYMBOL,
         _ if has_scheme => {
-            "its scheme is not that of a Redis server: write `redis://`, `rediss://` (TLS) or \
-             `unix://`"
+            "unsupported scheme; expected `redis://`, `rediss://` (TLS) or `unix://`"
         }
-        _ => {
-            "the scheme is missing: write `redis://` in front, `rediss://` for TLS, \
-             `unix://` for a socket"
-        }
+        _ => "the scheme is missing; start the URL with `redis://`, `rediss://` (TLS) or `unix://`",
     };
     reason.into()
 }
 
-/// Reads `[user:password@]host[:port][/db][?parameters]`.
+/// Parses `[user:password@]host[:port][/db][?parameters]`.
 fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
-    let (front, tail) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
-    let (login, host) = front.rsplit_once('@').unwrap_or(("", front));
+    let (authority, tail) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
+    let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     check_parts(text, login, tail)?;
     let (host, port) = host_and_port(host)?;
     let (login, name) = read_login(login, tail, is_tls)?;
@@ -167,28 +170,29 @@ fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
     Ok(Address { server, login })
 }
 
-/// Refuses a text that is not divided as it was meant.
+/// Rejects a URL that would be split into parts differently than its author intended.
 fn check_parts(text: &str, login: &str, tail: &str) -> Result<(), &'static str> {
-    // A URL parser ends the host at the first `/`, `?` or `#`, and would take the password in front
-    // of it for the host.
+    // A URL parser ends the host at the first `/`, `?` or `#`. If a password contains one of these,
+    // the text before it would be mistaken for the host.
     Err(if tail.contains('@') {
-        "an `@` stands behind a `/`, `?` or `#`: percent-encode the password (`/` is `%2F`, `?` is \
-         `%3F`, `#` is `%23`, `@` is `%40`), or use `credentials`"
+        "found `@` after a `/`, `?` or `#`; percent-encode the password (`/` as `%2F`, `?` as \
+         `%3F`, `#` as `%23`, `@` as `%40`), or use `credentials`"
     } else if text.split_once('#').is_some_and(|(url, _)| url.ends_with(char::is_whitespace)) {
-        "a comment stands behind it (`#`): leave it out"
+        "it is followed by a `#` comment; remove the comment"
     } else if tail.split(['?', '#']).next().is_some_and(has_separator) {
-        // As in `redis://a/0,b/0`.
-        SEVERAL
+        // For example, `redis://a/0,b/0`.
+        MULTIPLE_NODES
     } else if has_host(login) {
-        "it names several nodes, or a password with `@` and `,`: each node has its own `redis://`; \
-         percent-encode the password (`@` is `%40`, `,` is `%2C`), or use `credentials`"
+        "it contains either several nodes or a password with `@` and `,`; give each node its own \
+         `redis://` URL, percent-encode the password (`@` as `%40`, `,` as `%2C`), or use \
+         `credentials`"
     } else {
         return Ok(());
     })
 }
 
-/// Whether the text before the last `@` contains the host of a first node and the login of a second
-/// one: `u:p@a,u:p` of `u:p@a,u:p@b`, or `u@a,u` of `u@a,u@b`.
+/// Returns whether the text before the last `@` contains one node's host followed by another node's
+/// credentials. Examples are `u:p@a,u:p` in `u:p@a,u:p@b`, and `u@a,u` in `u@a,u@b`.
 fn has_host(login: &str) -> bool {
     login.split('@').skip(1).any(|part| {
         let Some((host, second)) = part.split_once([',', ';', '|', ' ']) else { return false };
@@ -196,33 +200,35 @@ fn has_host(login: &str) -> bool {
     })
 }
 
-/// Refuses what the driver's parser would drop or misunderstand.
+/// Rejects input that the redis-rs parser would silently drop or misinterpret.
 fn check_login(login: &str, tail: &str) -> Result<(), &'static str> {
     Err(if login.contains(['\t', '\n', '\r']) {
-        "a line break or tab stands in the user or password: percent-encode it (a line break is \
-         `%0A`), or use `credentials`"
+        "the user name or password contains a line break or tab; percent-encode it (a line break \
+         as `%0A`), or use `credentials`"
     } else if login.split(':').any(is_placeholder) {
-        "the user or password is a placeholder that was not filled in (`{` in a password is `%7B`, \
-         `<` is `%3C`)"
+        "the user name or password is an unexpanded placeholder (in a real password, encode `{` \
+         as `%7B` and `<` as `%3C`)"
     } else if tail.contains(char::is_control) {
-        "there is a line break or tab behind the host"
+        "found a line break or tab after the host"
     } else {
         return Ok(());
     })
 }
 
-/// Reads what stands before the host and behind it: the login, and the name in the certificate if
-/// it is not the host. The driver's parser undoes the percent-encoding.
+/// Parses the credentials before the host, and the database and parameters after it. Returns the
+/// connection settings and the `tls_server_name` parameter, if present.
+///
+/// Percent-decoding is left to the redis-rs parser.
 fn read_login(
     login: &str,
     tail: &str,
     is_tls: bool,
 ) -> Result<(RedisConnectionInfo, Option<String>), Reason> {
-    // A line end behind a password comes from the file that has the password.
+    // A password that was read from a file often ends with a newline.
     let login = login.trim_end_matches(['\t', '\n', '\r']);
     check_login(login, tail)?;
     let url = redis::parse_redis_url(&format!("redis://{login}@host{tail}"));
-    let mut url = url.ok_or(NO_TEXT)?;
+    let mut url = url.ok_or(INVALID_UTF8)?;
     if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
         return Err(FRAGMENT.into());
     }
@@ -233,12 +239,13 @@ fn read_login(
     }
     url.set_path("");
     url.set_query(None);
-    let info = url.into_connection_info().map_err(|_| NO_TEXT)?;
+    let info = url.into_connection_info().map_err(|_| INVALID_UTF8)?;
     let name = parameters.tls_server_name.take();
     Ok((parameters.into_login(info.redis_settings())?, name))
 }
 
-/// Whether a user or password is `${NAME}`, `{{ name }}` or `<name>` as a whole.
+/// Returns whether the entire user name or password has the form `${NAME}`, `{{ name }}` or
+/// `<name>`.
 fn is_placeholder(text: &str) -> bool {
     let inner = [("${", "}"), ("{{", "}}"), ("<", ">")]
         .iter()
@@ -249,90 +256,93 @@ fn is_placeholder(text: &str) -> bool {
     })
 }
 
-/// Refuses a path that is not what was meant, as far as its spelling shows. The path becomes the
-/// node's name, so it must not contain a password.
-fn check(path: &str) -> Result<(), &'static str> {
+/// Rejects a socket path that looks like a mistake. The path becomes the node's name, so it must
+/// not contain a password.
+fn check_socket_path(path: &str) -> Result<(), &'static str> {
     let separates = |char: char| ",;|".contains(char) || char.is_whitespace();
     let lower_case = path.to_ascii_lowercase();
     Err(if path.contains(char::is_control) {
-        "a line break or tab stands in the path"
+        "the path contains a line break or tab"
     } else if path.split('/').any(|part| part.ends_with(separates)) {
-        "a comma, semicolon, `|` or blank stands at the end of a socket's path, or before \
-         a `/`: several nodes each have their own `unix://`; in a path, percent-encode it"
+        "found a comma, semicolon, `|` or space before a `/` or at the end of the socket path; \
+         give each node its own `unix://` URL, or percent-encode the character if it is part of \
+         the path"
     } else if path.contains("@/") || is_login(path) {
         LOGIN
     } else if path.ends_with(['"', '\'', '`', '”']) {
-        "a quotation mark stands behind the path: leave it out, or percent-encode it (`%22`, `%27`)"
+        "the path ends with a quotation mark; remove it, or percent-encode it (`%22`, `%27`)"
     } else if ["${", "{{"].iter().any(|begin| path.contains(begin)) {
-        "the path has a placeholder in it that was not filled in"
+        "the path contains an unexpanded placeholder"
     } else if ["pass=", "password=", "user=", "db="].iter().any(|name| lower_case.contains(name)) {
-        "parameters of a socket stand behind a `?`, as in `unix:///path?db=2&pass=...` (a `=` in \
-         a path is `%3D`)"
+        "socket parameters must follow a `?`, as in `unix:///path?db=2&pass=...` (encode `=` in a \
+         path as `%3D`)"
     } else {
         return Ok(());
     })
 }
 
-/// Whether a path contains `user:secret@`, or a URL whose `@` may be behind a `?` in its password.
-/// An `@` alone is usual: `/run/redis@6379.sock`.
+/// Returns whether a path contains `user:secret@` or a URL. A URL counts even without an `@`,
+/// because a `?` in its password would have cut off the rest. An `@` on its own is common, as in
+/// `/run/redis@6379.sock`.
 fn is_login(path: &str) -> bool {
     path.contains("://") || path.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'))
 }
 
-/// Refuses a path at which no socket can be.
+/// Rejects a percent-decoded path that cannot refer to a socket.
 fn check_decoded(path: &Path) -> Result<(), &'static str> {
     let is_in_socket = path.parent().and_then(Path::extension).is_some_and(|end| end == "sock");
     let name = path.file_name().unwrap_or_default().as_encoded_bytes();
     if is_in_socket && name.iter().all(u8::is_ascii_digit) {
-        return Err("the database of a socket is written `?db=2`");
+        return Err("the socket path ends with a database number; use `?db=2` instead");
     }
     if path.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        return Err("the path names a folder, not a socket");
+        return Err("the path refers to a directory, not a socket");
     }
     #[cfg(unix)]
     std::os::unix::net::SocketAddr::from_pathname(path)
-        .map_err(|_| "the path is too long for a socket, or has a NUL in it")?;
+        .map_err(|_| "the path is too long for a socket or contains a NUL byte")?;
     Ok(())
 }
 
 impl Parameters {
-    /// Adds the user and password that stand before the host.
+    /// Combines these parameters with the user name and password that precede the host, and returns
+    /// the connection settings.
     pub(crate) fn into_login(
         mut self,
         before_host: &RedisConnectionInfo,
     ) -> Result<RedisConnectionInfo, Reason> {
-        for (place, value, what) in [
+        for (slot, value, what) in [
             (&mut self.user, before_host.username(), "user"),
             (&mut self.password, before_host.password(), "password"),
         ] {
-            place.take_if(|given| given.is_empty());
+            slot.take_if(|given| given.is_empty());
             if let Some(value) = value.filter(|value| !value.is_empty()) {
-                set(place, value.to_owned(), what)?;
+                set(slot, value.to_owned(), what)?;
             }
         }
         let login = match (self.user, self.password) {
             (None, None) => RedisConnectionInfo::default(),
             (None, Some(password)) => RedisConnectionInfo::default().set_password(password),
-            // The driver sends no user without a password.
+            // redis-rs sends a user name only if there is also a password.
             (Some(user), password) => RedisConnectionInfo::default()
                 .set_username(user)
                 .set_password(password.unwrap_or_default()),
         };
-        // A server reports changes of keys only in RESP3.
+        // Default to RESP3, which is required for key change notifications.
         let protocol = self.protocol.unwrap_or(ProtocolVersion::RESP3);
         Ok(login.set_db(self.db.unwrap_or(0)).set_protocol(protocol))
     }
 }
 
-/// Reads the parameters of a node; `is_tls` says whether its scheme asks for TLS.
+/// Parses the query parameters of a URL. `is_tls` is whether the URL's scheme selects TLS.
 pub(crate) fn read_parameters<'a>(
     pairs: impl Iterator<Item = (Cow<'a, str>, Cow<'a, str>)>,
     is_tls: bool,
 ) -> Result<Parameters, Reason> {
     let mut all = Parameters::default();
     for (name, value) in pairs {
-        let known = name.to_ascii_lowercase().replace(['_', '-'], "");
-        match &*known {
+        let normalized = name.to_ascii_lowercase().replace(['_', '-'], "");
+        match &*normalized {
             "db" | "database" | "dbindex" => set(&mut all.db, database(&value)?, "database")?,
             "protocol" => set(&mut all.protocol, protocol(&value)?, "protocol")?,
             "user" | "username" => set(&mut all.user, value.into_owned(), "user")?,
@@ -340,34 +350,37 @@ pub(crate) fn read_parameters<'a>(
             "tlsservername" => {
                 set(&mut all.tls_server_name, server_name(&value, is_tls)?, "tls_server_name")?;
             }
-            _ if IGNORED.split(' ').any(|part| known.contains(part)) => {}
-            _ if agrees_with_scheme(&known, &value, is_tls) => {}
-            // This may be the rest of a password that has an `&`.
-            _ if all.password.is_some() || value.is_empty() => return Err(refusal(&known, "")),
-            _ => return Err(refusal(&known, &name)),
+            _ if IGNORED.split(' ').any(|part| normalized.contains(part)) => {}
+            _ if agrees_with_scheme(&normalized, &value, is_tls) => {}
+            // Do not quote the name, because it may be the remainder of a password that contains
+            // `&`.
+            _ if all.password.is_some() || value.is_empty() => {
+                return Err(unsupported_parameter(&normalized, ""));
+            }
+            _ => return Err(unsupported_parameter(&normalized, &name)),
         }
     }
     Ok(all)
 }
 
-/// Sets a value, unless another one was given before.
-pub(crate) fn set<T: PartialEq>(place: &mut Option<T>, value: T, what: &str) -> Result<(), Reason> {
-    if place.as_ref().is_some_and(|before| *before != value) {
-        return Err(format!("the {what} is given twice, and differently: give it once").into());
+/// Stores `value`, or returns an error if a different value has already been given.
+pub(crate) fn set<T: PartialEq>(slot: &mut Option<T>, value: T, what: &str) -> Result<(), Reason> {
+    if slot.as_ref().is_some_and(|before| *before != value) {
+        return Err(format!("the {what} is given twice with different values; remove one").into());
     }
-    *place = Some(value);
+    *slot = Some(value);
     Ok(())
 }
 
-/// Reads the number of a database.
+/// Parses a database number.
 pub(crate) fn database(text: &str) -> Result<i64, Reason> {
     match text.parse() {
-        Ok(number) if number < 0 => Err("a database number is not below zero".into()),
+        Ok(number) if number < 0 => Err("the database number must not be negative".into()),
         Ok(number) => Ok(number),
-        Err(_) => Err(
-            "the database is no number, or too large: write it as in `redis://host/2`, or `?db=2`"
-                .into(),
-        ),
+        Err(_) => {
+            Err("the database is not a number or is too large; use `redis://host/2` or `?db=2`"
+                .into())
+        }
     }
 }
 
@@ -375,21 +388,21 @@ fn protocol(text: &str) -> Result<ProtocolVersion, Reason> {
     match &*text.to_ascii_lowercase() {
         "2" | "resp2" => Ok(ProtocolVersion::RESP2),
         "3" | "resp3" => Ok(ProtocolVersion::RESP3),
-        _ => Err("the parameter `protocol` is `resp2` or `resp3`".into()),
+        _ => Err("the parameter `protocol` must be `resp2` or `resp3`".into()),
     }
 }
 
 fn server_name(text: &str, is_tls: bool) -> Result<String, Reason> {
     if !is_tls {
-        return Err("the parameter `tls_server_name` needs TLS: write `rediss://`".into());
+        return Err("the parameter `tls_server_name` requires TLS; use `rediss://`".into());
     }
-    in_certificate(text).map_err(|why| format!("in `tls_server_name`, {why}").into())
+    read_certificate_name(text).map_err(|why| format!("invalid `tls_server_name`: {why}").into())
 }
 
-/// Whether a parameter about TLS asks for what the scheme asks for anyway.
-fn agrees_with_scheme(known: &str, value: &str, is_tls: bool) -> bool {
+/// Returns whether a TLS parameter only restates what the scheme already implies.
+fn agrees_with_scheme(normalized: &str, value: &str, is_tls: bool) -> bool {
     let value = value.to_ascii_lowercase();
-    match known {
+    match normalized {
         "ssl" | "tls" if !is_tls => matches!(&*value, "false" | "0" | "no"),
         "ssl" | "tls" | "sslcheckhostname" => is_tls && matches!(&*value, "true" | "1" | "yes"),
         "sslcertreqs" => is_tls && matches!(&*value, "required" | "cert_required"),
@@ -397,31 +410,35 @@ fn agrees_with_scheme(known: &str, value: &str, is_tls: bool) -> bool {
     }
 }
 
-/// Why a parameter is refused. Repeats its name only if it looks like one: else it could be a part
-/// of a password.
-fn refusal(known: &str, name: &str) -> Reason {
-    let is_plain = (1..=MAX_REPEATED_BYTES).contains(&name.len())
+/// Explains why a parameter is not supported. The name is quoted only if it looks like a parameter
+/// name, because it could otherwise be part of a password.
+fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
+    let is_plain = (1..=MAX_QUOTED_BYTES).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"_-".contains(&byte));
     let what = if is_plain {
         format!("the parameter `{name}`")
     } else {
-        "a parameter behind `?`".to_owned()
+        "one of the query parameters".to_owned()
     };
-    let instead = if ["ssl", "tls", "sni", "verify", "insecure"]
+    let hint = if ["ssl", "tls", "sni", "verify", "insecure"]
         .iter()
-        .any(|word| known.contains(word))
+        .any(|word| normalized.contains(word))
     {
-        "`rediss://` asks for TLS, which always verifies certificates; `tls_roots` and \
-         `tls_identity` name them, and the parameter `tls_server_name` the host in a node's"
-    } else if known.contains("sentinel") || known.contains("master") || known.contains("cluster") {
-        "every node is a server of its own, without Sentinel or Cluster"
-    } else if known.contains("prefix") {
-        "use `prefix` of the builder"
+        "use `rediss://` for TLS, which always verifies certificates; set the certificates with \
+         `tls_roots` and `tls_identity`, and the expected host name with the parameter \
+         `tls_server_name`"
+    } else if normalized.contains("sentinel")
+        || normalized.contains("master")
+        || normalized.contains("cluster")
+    {
+        "each node must be an independent server, without Sentinel or Cluster"
+    } else if normalized.contains("prefix") {
+        "use the builder's `prefix` setting"
     } else {
-        "leave it out; `db`, `protocol`, `user`, `password` and timeouts are known (an `&` in a \
-         password is `%26`)"
+        "remove it (the accepted parameters include `db`, `protocol`, `user`, `password` and \
+         timeouts), or encode `&` as `%26` if it is part of a password"
     };
-    format!("{what} is not supported: {instead}").into()
+    format!("{what} is not supported; {hint}").into()
 }
 
 #[cfg(test)]

@@ -1,14 +1,18 @@
--- Acquires a lock on several resources: sets all of its keys, or none. Also acquires a lock on one resource where the
--- membership record has to be compared; otherwise `SET key token NX PX ttl` is sent for one resource.
+-- Acquires an exclusive lock by setting either all of its keys or none of them.
 --
--- KEYS     the lock keys; with ARGV[3], then the key of the membership record
--- ARGV[1]  token
--- ARGV[2]  TTL in milliseconds
--- ARGV[3]  only where the record has to be compared: its value as the client knows it
+-- A lock on a single resource normally uses `SET key value NX PX ttl` instead. It needs this script
+-- only if the membership record must be checked along with the acquire.
 --
--- Returns   1  granted: every key holds the token
---           0  denied: at least one key exists; nothing was changed
---          -2  the membership record or the server process has changed; nothing else was done
+-- KEYS     the lock keys, followed by the key of the membership record if ARGV[3] is present
+-- ARGV[1]  the lock value
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  optional: the membership record that the client expects
+-- ARGV[4]  optional: `behind` (see `same_process.lua`)
+--
+-- Reply:
+--    1  Granted. Every key holds the lock value.
+--    0  Denied, because at least one key exists. Nothing was changed.
+--   -2  The membership record or the server process has changed. Nothing was written.
 
 local locks = ARGV[3] and #KEYS - 1 or #KEYS
 if ARGV[3] and not is_same_process(KEYS[#KEYS], ARGV[3]) then

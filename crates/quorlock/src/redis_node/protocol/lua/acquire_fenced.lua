@@ -1,19 +1,26 @@
--- Acquires a fenced lock: sets all of its keys, or none, and raises the fence counter beside each key to a number above all
--- that these counters have had. `SET NX` with `ZADD GT` would cost a server less, but the second command would also run after a
--- denial: each denied client would raise the counter, and cost the next holder a second round trip.
+-- Acquires a fenced lock by setting either all of its keys or none of them. Each key has a fence
+-- counter, and all of these counters are raised to the same number, which is higher than any of
+-- them was before.
 --
--- KEYS     the lock keys, then their fence counters; with ARGV[5], then the key of the membership record
--- ARGV[1]  token
--- ARGV[2]  TTL in milliseconds
--- ARGV[3]  the proposal: the client's time of day in microseconds since 1970. The counters become at least this.
--- ARGV[4]  how many milliseconds the counters are kept
--- ARGV[5]  only where the membership record has to be compared: its value as the client knows it
+-- `SET NX` followed by `ZADD GT` would be cheaper for the server, but `ZADD` would also run after a
+-- denial. Every denied client would then raise the counter, which would cost the next holder a
+-- second round trip.
 --
--- Returns  { 1, counter }  granted: every key holds the token, every counter has this number
---          { 0, 0 }        denied: at least one key exists; nothing was changed
---          { -2, 0 }       the membership record or the server process has changed; nothing else was done
---          an error        a counter cannot be raised; nothing was changed
--- or what `acquire_fenced_fast_path.lua` returns.
+-- KEYS     the lock keys, then their fence counters, then the key of the membership record if
+--          ARGV[5] is present
+-- ARGV[1]  the lock value
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  the proposed counter value, which is the client's Unix time in microseconds. The
+--          counters are raised to at least this value, unless it is implausibly high.
+-- ARGV[4]  how long to keep the counters, in milliseconds
+-- ARGV[5]  optional: the membership record that the client expects
+-- ARGV[6]  optional: `behind` (see `same_process.lua`)
+--
+-- Reply, unless `acquire_fenced_fast_path.lua` has already returned:
+--   { 1, counter }  Granted. Every key holds the lock value, and every counter is `counter`.
+--   { 0, 0 }        Denied, because at least one key exists. Nothing was changed.
+--   { -2, 0 }       The membership record or the server process has changed. Nothing was written.
+--   an error        A counter cannot be raised. No lock key was set.
 
 local locks = math.floor(#KEYS / 2)
 if ARGV[5] and not is_same_process(KEYS[#KEYS], ARGV[5]) then
@@ -28,27 +35,28 @@ for i = locks + 1, 2 * locks do
   local before = value_of(KEYS[i])
   if before then
     local number = type(before) == 'string' and string.match(before, '^%d+$') and tonumber(before)
-    -- Lua's numbers are exact up to 2^53 only.
+    -- Lua represents integers exactly only up to 2^53.
     if not number or number >= 9007199254740991 then
-      return redis.error_reply('FENCE no counter that could count on: ' .. KEYS[i])
+      return redis.error_reply('FENCE invalid or exhausted fence counter: ' .. KEYS[i])
     end
     counter = math.max(counter, number)
   end
 end
--- A client whose clock is far ahead must not use up the numbers of all later holders: a proposal counts only up to a minute
--- beyond the previous holder, or up to a day beyond this node's clock. `TIME` costs as much as a `SET`, so it is called only
--- where the former does not hold.
-local proposal, is_sane = tonumber(ARGV[3]), true
+-- A client whose clock is far ahead must not use up the numbers that later holders need. The
+-- proposal is therefore accepted only if it is at most a minute ahead of the highest counter, or at
+-- most a day ahead of this node's clock. `TIME` costs as much as a `SET`, so it is called only if
+-- the first check fails.
+local proposal, is_plausible = tonumber(ARGV[3]), true
 if proposal > counter + 60000000 then
   local time = redis.pcall('TIME')
   if time.err then
-    return redis.error_reply('NOPERM fencing tokens need the right to TIME')
+    return redis.error_reply('NOPERM fencing tokens require permission to run TIME')
   end
-  is_sane = proposal <= (time[1] + 86400) * 1000000
+  is_plausible = proposal <= (time[1] + 86400) * 1000000
 end
-counter = math.max(counter + 1, is_sane and proposal or 0)
+counter = math.max(counter + 1, is_plausible and proposal or 0)
 
--- The counters first, since writing them may fail: an error must leave no lock behind.
+-- Write the counters first. That can fail, and an error must not leave a lock behind.
 for i = locks + 1, 2 * locks do
   set_counter(KEYS[i], string.format('%.0f', counter), ARGV[4])
 end

@@ -1,36 +1,40 @@
--- Lets a new node grant locks at once, without quarantine: writes a membership record that says so. Does so only if no key of
--- this database has an expiry: any such key could be a lock or a fence counter.
+-- Lets a new node grant locks immediately by writing a membership record whose quarantine is
+-- already over. The script refuses if any key in the database has an expiry, because such a key
+-- could be a lock or a fence counter.
 --
--- KEYS     the key of the membership record
--- ARGV[1]  the names of all nodes, as the client has them
--- ARGV[2]  the client's `max_ttl` in milliseconds: the longest TTL of any lock
--- ARGV[3]  the number of the database
--- ARGV[4]  `look` to change nothing; else empty
+-- KEYS[1]  the key of the membership record
+-- ARGV[1]  the names of all nodes in the client's configuration
+-- ARGV[2]  the client's `max_ttl` (the longest TTL of any lock) in milliseconds
+-- ARGV[3]  the database number
+-- ARGV[4]  `look` for a dry run, otherwise empty
 --
--- Returns  { 'new', 0 }            the record is written, unless ARGV[4] is `look`
---          { 'forgot', 0 }         the node was one before it restarted or lost its data; nothing was changed
---          { 'known', 0 }          the node grants locks already; nothing was changed
---          { 'used', keys }        so many keys have an expiry; nothing was changed
---          { 'mismatch', record }  the record has other nodes or another `max_ttl`; nothing was changed
+-- Reply (only `new` changes anything):
+--   { 'new', 0 }            The record was written, or would have been if this is a dry run.
+--   { 'forgot', 0 }         The server is not new. It was a node before it restarted or lost its
+--                           data.
+--   { 'known', 0 }          The node already grants locks.
+--   { 'used', keys }        The database has `keys` keys with an expiry.
+--   { 'mismatch', record }  The existing record has different nodes or a different `max_ttl`.
+--   an `UNFIT` error        `INFO` does not report a `run_id`.
 
 local info = redis.call('INFO')
-local run = string.match(info, '\nrun_id:([^\r\n]*)')
-if not run then
-  return redis.error_reply('UNFIT INFO names no run_id: nobody could notice that it has restarted')
+local run_id = string.match(info, '\nrun_id:([^\r\n]*)')
+if not run_id then
+  return redis.error_reply('UNFIT INFO reports no run_id, so restarts cannot be detected')
 end
--- The same form as in `join.lua`.
-local process = run .. ':' .. (string.match(info, '\nmaster_replid:([^\r\n]*)') or '')
+-- This format must match the one in `join.lua`.
+local process = run_id .. ':' .. (string.match(info, '\nmaster_replid:([^\r\n]*)') or '')
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local old = redis.call('GET', KEYS[1])
-local known, since, longest, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
-if old and (longest ~= ARGV[2] or nodes ~= ARGV[1]) then
+local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
+if old and (old_max_ttl ~= ARGV[2] or nodes ~= ARGV[1]) then
   return { 'mismatch', old }
-elseif old and known == process and since + ARGV[2] <= now then
+elseif old and old_process == process and since + ARGV[2] <= now then
   return { 'known', 0 }
 end
--- See `join.lua`.
+-- `join.lua` sets this key when it finds that a node may have lost its locks.
 if redis.pcall('EXISTS', string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' ') == 1 then
   return { 'forgot', 0 }
 end

@@ -1,15 +1,18 @@
--- Confirms a fencing token on a node that has granted the lock with a lower fence counter: raises the counters to the token.
--- Does so only if every key still holds the lock's token and every counter is as it was granted: then no other client has
--- acquired the lock on this node in between.
+-- Confirms a fencing token on a node that granted the lock with a lower fence counter, by raising
+-- the counters to the token.
+--
+-- Every key must still hold the lock value, and every counter must be unchanged since the grant.
+-- This proves that no other client has acquired the lock on this node in the meantime.
 --
 -- KEYS     the lock keys, then their fence counters
--- ARGV[1]  token
--- ARGV[2]  the number of the counters when this node granted the lock
+-- ARGV[1]  the lock value
+-- ARGV[2]  the counter value that this node reported when it granted the lock
 -- ARGV[3]  the fencing token
--- ARGV[4]  how many milliseconds the counters are kept
+-- ARGV[4]  how long to keep the counters, in milliseconds
 --
--- Returns  1  granted: every counter is the fencing token
---          0  denied: nothing was changed
+-- Reply:
+--   1  Confirmed. Every counter equals the fencing token.
+--   0  Denied. Nothing was changed.
 
 local locks = #KEYS / 2
 for i = 1, locks do

@@ -1,13 +1,15 @@
--- Gives up a client's place in the queue of those that wait for a lock. See `enqueue.lua`.
+-- Removes a client's entry from the wait queue of a lock. `enqueue.lua` describes the queue.
 --
--- KEYS[1]  the queue
--- ARGV[1]  token
--- ARGV[2]  the number of the place as the client last heard it, or 0
--- ARGV[3]  1 if those ahead do not count any more: the client has had the lock although they did not leave; else 0
+-- KEYS[1]  the key of the queue
+-- ARGV[1]  the lock value that identifies the client's entry
+-- ARGV[2]  the entry number that the client last received, or 0
+-- ARGV[3]  1 to also evict all earlier entries, otherwise 0. The client passes 1 if it got the lock
+--          although the clients ahead of it had not left the queue.
 --
--- Returns { deleted, 0, 0 }, as `release.lua`
+-- Reply: { deleted, 0, 0 }, where `deleted` is 1 if the client had an entry and 0 otherwise. This
+-- is the same shape as the reply of `release.lua`.
 
-local queue, place = KEYS[1], tonumber(ARGV[2])
+local queue, entry = KEYS[1], tonumber(ARGV[2])
 local first, last = string.match(redis.call('GET', queue) or '1 0', '^(%d+) (%d+)$')
 first, last = tonumber(first), tonumber(last)
 
@@ -16,16 +18,17 @@ local function delete_if_own(number)
 end
 
 local deleted = 0
-if delete_if_own(place) then
+if delete_if_own(entry) then
   deleted = 1
   if ARGV[3] == '1' then
-    -- Those ahead lose their places. Whoever of them is alive is notified, and takes a new one.
-    for other = first, place - 1 do
+    -- Evicted clients that are still alive receive a notification and join the queue again.
+    for other = first, entry - 1 do
       redis.call('DEL', queue .. other)
     end
   end
 else
-  -- A client that had lost its place gets a new one at the end, and may leave before it has read that number.
+  -- A client whose entry was lost gets a new one at the end of the queue, and may leave before it
+  -- has received the new number. Search for its entry from the end.
   for other = last, first, -1 do
     if delete_if_own(other) then
       deleted = 1

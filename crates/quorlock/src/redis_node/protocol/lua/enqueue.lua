@@ -1,27 +1,31 @@
--- Gives a client a place in the queue of those that wait for a lock, or keeps the one that it has. The queue only says who asks
--- for the lock next, never who holds it.
+-- Adds a client to the wait queue of a lock, or refreshes its existing entry. The queue only
+-- decides which client tries next. It never decides which client holds the lock.
 --
--- The key of the queue holds the numbers of its first and its last place. Each place is a key of its own, whose name is that of the
--- queue with the number behind it, and whose value is the client's token. So no request reads or writes more than a few of them.
--- A place ends when its client gives it up, or does not keep it in time.
+-- The queue's key stores the numbers of the first and last entries. Each entry is a separate key,
+-- named by appending its number to the queue's key, and stores the client's lock value. A request
+-- therefore normally touches only a few entries. An entry disappears when its client removes it or
+-- fails to refresh it in time.
 --
--- KEYS[1]  the queue
--- ARGV[1]  token
--- ARGV[2]  for how many milliseconds the place lasts
--- ARGV[3]  the number of the place, or 0 for a new one at the end
+-- KEYS[1]  the key of the queue
+-- ARGV[1]  the lock value that identifies the client's entry
+-- ARGV[2]  the TTL of the entry in milliseconds
+-- ARGV[3]  the client's entry number, or 0 to add an entry at the end
 --
--- Returns { place, ahead, nearest, second }: the number of the place, how many are ahead of it (at most, if they are more than two),
--- and the numbers of the two that are nearest ahead, or 0
+-- Reply: { entry, ahead, nearest, second }
+--   entry    the client's entry number, which is new if its old entry was lost
+--   ahead    the number of entries ahead of it. Values above two are an upper bound.
+--   nearest  the number of the closest entry ahead of it, or 0
+--   second   the number of the second closest entry ahead of it, or 0
 
-local queue, place, ttl = KEYS[1], tonumber(ARGV[3]), tonumber(ARGV[2])
+local queue, entry, ttl = KEYS[1], tonumber(ARGV[3]), tonumber(ARGV[2])
 local first, last = string.match(redis.call('GET', queue) or '1 0', '^(%d+) (%d+)$')
 first, last = tonumber(first), tonumber(last)
 
-if redis.call('GET', queue .. place) ~= ARGV[1] then
-  place = last + 1
+if redis.call('GET', queue .. entry) ~= ARGV[1] then
+  entry = last + 1
 end
-local left, ahead = redis.call('PTTL', queue .. place), {}
-for other = place - 1, first, -1 do
+local left, ahead = redis.call('PTTL', queue .. entry), {}
+for other = entry - 1, first, -1 do
   if redis.call('EXISTS', queue .. other) == 1 then
     ahead[#ahead + 1] = other
     if #ahead == 2 then
@@ -31,14 +35,15 @@ for other = place - 1, first, -1 do
 end
 local count = #ahead
 if count < 2 then
-  first = math.max(first, ahead[1] or place)
+  first = math.max(first, ahead[1] or entry)
 elseif first < ahead[2] then
-  count = place - first
+  count = entry - first
 end
 
--- Whoever watches the place is notified whenever it is set, so that is not done each time.
+-- Every write notifies the clients that watch this entry, so refresh it only once a third of its
+-- TTL has passed.
 if left < ttl * 2 / 3 then
-  redis.call('SET', queue .. place, ARGV[1], 'PX', ttl)
+  redis.call('SET', queue .. entry, ARGV[1], 'PX', ttl)
 end
-redis.call('SET', queue, first .. ' ' .. math.max(last, place), 'PX', ttl)
-return { place, count, ahead[1] or 0, ahead[2] or 0 }
+redis.call('SET', queue, first .. ' ' .. math.max(last, entry), 'PX', ttl)
+return { entry, count, ahead[1] or 0, ahead[2] or 0 }

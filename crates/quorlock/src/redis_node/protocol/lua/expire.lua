@@ -1,12 +1,14 @@
--- Releases a lock that other clients may not get yet, since it was requested with `hold_at_least`: every key that holds the token
--- expires after the rest of that time, or sooner. Never makes a TTL longer, so it can be repeated.
+-- Releases a lock whose `hold_at_least` time has not passed yet. Instead of being deleted, every
+-- key that holds the lock value is set to expire when that time is up. The script never increases a
+-- TTL, so it is safe to repeat.
 --
 -- KEYS     the lock keys
--- ARGV[1]  token
--- ARGV[2]  how many milliseconds the keys may still last
+-- ARGV[1]  the lock value
+-- ARGV[2]  the maximum remaining TTL in milliseconds
 --
--- Returns  { kept, others, 0 }: the numbers of keys that hold the token, and of keys that hold another value. All other keys were
---    missing.
+-- Reply: { kept, others, 0 }. Missing keys are not counted.
+--   kept    the number of keys that hold the lock value
+--   others  the number of keys that hold a different value
 
 local kept, others = 0, 0
 for i = 1, #KEYS do
@@ -14,7 +16,7 @@ for i = 1, #KEYS do
   if value == ARGV[1] then
     kept = kept + 1
     local left = redis.call('PTTL', KEYS[i])
-    -- It is negative if another program has removed the expiry.
+    -- The TTL is negative if another program has removed the expiry.
     if left < 0 or left > tonumber(ARGV[2]) then
       redis.call('PEXPIRE', KEYS[i], ARGV[2])
     end

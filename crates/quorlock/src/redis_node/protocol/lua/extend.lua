@@ -1,14 +1,18 @@
--- Extends a held lock: sets the TTL of all its keys anew, or of none. Never shortens a TTL.
+-- Renews a held lock by resetting the TTL of either all of its keys or none of them. The script
+-- never shortens a TTL.
 --
--- KEYS     the lock keys; for a fenced lock, then their fence counters
--- ARGV[1]  token
--- ARGV[2]  TTL in milliseconds
--- ARGV[3]  only for a fenced lock: its fencing token
--- ARGV[4]  only for a fenced lock: how many milliseconds its counters are kept
+-- KEYS     the lock keys, followed by their fence counters if the lock is fenced
+-- ARGV[1]  the lock value
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  fenced locks only: the fencing token
+-- ARGV[4]  fenced locks only: how long to keep the counters, in milliseconds
 --
--- Returns  { 1, left }  extended: every key holds the token; `left` is the smallest TTL found before, in milliseconds
---          { 0, -2 }    at least one key is missing, and none holds another value; nothing was changed
---          { -1, -2 }   at least one key holds another value; nothing was changed
+-- Reply:
+--   { 1, left }  Renewed. Every key holds the lock value. `left` is the smallest remaining TTL
+--                before the renewal, in milliseconds.
+--   { 0, -2 }    At least one key is missing, and none holds a different value. Nothing was
+--                changed.
+--   { -1, -2 }   At least one key holds a different value. Nothing was changed.
 
 local locks = ARGV[3] and #KEYS / 2 or #KEYS
 local missing = false
@@ -31,7 +35,8 @@ for i = 1, locks do
   if not least or left < least then
     least = left
   end
-  -- An extend that arrives late, or asks for less, must not take back what another extend has promised.
+  -- A renewal that arrives late or has a shorter TTL must not reduce the time that another renewal
+  -- has guaranteed.
   if left < ttl then
     redis.call('PEXPIRE', KEYS[i], ARGV[2])
   end

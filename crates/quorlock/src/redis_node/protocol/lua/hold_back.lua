@@ -1,44 +1,47 @@
--- Lets no new reader in for a while, since a writer waits; or takes that back, since it does not wait any more. Those that read
--- already go on, and may extend their leases.
+-- Blocks new readers while a writer waits for a lock, or lifts the block when the writer stops
+-- waiting. Existing readers are not affected and can still renew their leases.
 --
--- The bar of a lock key is a key beside it: `until.writers`, the moment until which it holds, and as its fraction some digits for each
--- writer that waits. So older versions can read it as a number; they write a whole one. It is a key of its own, so that it also holds
--- between the last reader, which deletes the lock key, and the writer.
+-- The block is stored in a writer-intent key (`quorlock:bar:NAME`). It is separate from the lock
+-- key so that it still applies after the last reader has deleted the lock key and before the writer
+-- has acquired it. Its value has the form `UNTIL.WRITERS`: the Unix time in milliseconds at which
+-- the block ends, then a group of digits for each waiting writer. Older versions write only
+-- `UNTIL`, and can still parse the longer form as a decimal number.
 --
--- A writer that goes on waiting sets it again and again, in all for ten times as long as it asks for at a time. Then readers are let
--- in for a while.
+-- A waiting writer calls this script repeatedly. It can block readers for at most ten times ARGV[2]
+-- in total. After that, new readers are admitted until the writer-intent key expires.
 --
--- KEYS     the lock keys, then their bars
--- ARGV[1]  a token by which this writer is told from others
--- ARGV[2]  for how many milliseconds, or 0 to take it back
+-- KEYS     the lock keys, then their writer-intent keys
+-- ARGV[1]  a lock value that identifies this writer
+-- ARGV[2]  how long to block new readers, in milliseconds, or 0 to lift this writer's block
 --
--- Returns 1. Sets no bar for a key that nobody reads.
+-- Reply: always 1. No block is set for a lock key that has no readers.
 
 local locks, span = #KEYS / 2, tonumber(ARGV[2])
 local writer = string.gsub(string.sub(ARGV[1], -16), '.', function(char)
   return string.byte(char) % 10
 end)
 for i = 1, locks do
-  local bar, is_read = KEYS[locks + i], redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS
-  local till, writers = string.match(redis.call('GET', bar) or '', '^(%d+)%.?(%d*)$')
+  local intent_key, has_readers = KEYS[locks + i], redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS
+  local block_end, writers = string.match(redis.call('GET', intent_key) or '', '^(%d+)%.?(%d*)$')
   if writers == '' then
-    -- That of an older version, which deletes it by itself.
+    -- An older version set this key and will delete it. The placeholder keeps this script from
+    -- doing so.
     writers = '0'
   end
-  local left = till and redis.call('PTTL', bar) or 11 * span
+  local left = block_end and redis.call('PTTL', intent_key) or 11 * span
   local first, last = string.find(writers or '', writer, 1, true)
-  if span > 0 and is_read then
-    till = math.max(till or 0, now + math.min(span, left - span))
+  if span > 0 and has_readers then
+    block_end = math.max(block_end or 0, now + math.min(span, left - span))
     writers = (writers or '') .. (first and '' or writer)
   elseif span == 0 and first then
     writers = string.sub(writers, 1, first - 1) .. string.sub(writers, last + 1)
   else
-    till = nil
+    block_end = nil
   end
-  if till and writers == '' then
-    redis.call('DEL', bar)
-  elseif till then
-    redis.call('SET', bar, string.format('%.0f.%s', till, writers), 'PX', string.format('%.0f', math.max(left, 1)))
+  if block_end and writers == '' then
+    redis.call('DEL', intent_key)
+  elseif block_end then
+    redis.call('SET', intent_key, string.format('%.0f.%s', block_end, writers), 'PX', string.format('%.0f', math.max(left, 1)))
   end
 end
 return 1

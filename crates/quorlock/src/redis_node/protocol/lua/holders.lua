@@ -1,17 +1,21 @@
--- Reports who holds locks. Shows neither the secret of a lock nor anything that another program has written.
+-- Reports the holders of locks. The reply never contains the secret part of a lock value, or data
+-- that another program has written.
 --
 -- KEYS  the lock keys
 --
--- Returns a list for each key, which has two elements for each holder:
---   left    how many milliseconds the lock still lasts: -1 if the key does not expire, -2 if there is no such key
---   holder  the client's UUID, and with a colon before it the client's label if it has one. Empty if there is no such key, or its
---           value is no token. A client that reads several times stands there once.
--- and, if these share the lock as readers, `readers` as the last element
+-- Reply: one array per key, containing these two elements for each holder:
+--   left    the remaining time in milliseconds, -1 if the key has no expiry, or -2 if the key does
+--           not exist
+--   holder  the client's UUID, followed by a colon and the client label if there is one. This is
+--           empty if the key does not exist or does not contain a quorlock lock value.
+--
+-- For a read lock, the array ends with the string `readers`. A client that holds several read
+-- leases is listed once.
 
-local function holder_of(token)
-  local client, secret, label = string.match(token, '^([%x%-]+):(%x+)(.*)$')
-  local is_token = client and #client == 36 and #secret == 32 and (label == '' or string.sub(label, 1, 1) == ':')
-  return is_token and client .. label or ''
+local function holder_of(lock_value)
+  local client, secret, label = string.match(lock_value, '^([%x%-]+):(%x+)(.*)$')
+  local is_valid = client and #client == 36 and #secret == 32 and (label == '' or string.sub(label, 1, 1) == ':')
+  return is_valid and client .. label or ''
 end
 
 local found = {}

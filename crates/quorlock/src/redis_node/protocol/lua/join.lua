@@ -1,28 +1,44 @@
--- Looks at a node before it may grant locks: whether its server is fit for locks, and since when it has known every lock.
--- Sent when a client connects, and whenever the membership record may have changed. Writes the record where it is missing or
--- names another server process.
+-- Checks a node before it may grant locks. The script verifies that the server is suitable, and
+-- uses the membership record to find out how long the node has gone without losing a lock. A client
+-- runs it when it connects, and whenever the record may have changed. If the record is missing or
+-- names a different server process, the script writes a new one, which starts the quarantine: the
+-- node grants no new locks for `max_ttl`.
 --
--- KEYS     the key of the membership record
--- ARGV[1]  the names of all nodes, as the client has them
--- ARGV[2]  the client's `max_ttl` in milliseconds: the longest TTL of any lock
--- ARGV[3]  `durable` if a restarted server is known to have kept all its data; `outdated`, see below; else empty
--- ARGV[4]  one of these, if the record is unchanged; else empty:
---          the record, if this client has written it and may shorten the quarantine: if the server can show that it has forgotten
---          nothing, the quarantine is counted from the start of the process
---          with `outdated`, a record after which another server was this node: the quarantine is counted from now on
---          a record with another `max_ttl`, if no client is connected that may use it: it is replaced when their locks are over
---          Alternatively `track`: this is a new connection that is about to track the record. See `should_sweep`.
--- ARGV[5]  only where the server forbids `INFO` in scripts: what `INFO` has returned to the client
+-- The record has the form `1 RUN_ID:MASTER_REPLID SINCE MAX_TTL NODES`. `SINCE` is the Unix time in
+-- milliseconds since which the node has not lost a lock.
 --
--- Returns { state, run id, eviction policy, maxmemory, record, span, uptime, from }
---   state   `joined`, or why the node is not joined: `replica`, `cluster`, `mismatch` if the record has other nodes or another
---           `max_ttl`, or `expiring` if it is about to be replaced
---   span    if `joined`, for how many milliseconds the node has known every lock: the quarantine lasts until that is `max_ttl`;
---           if `expiring`, how many milliseconds are left until the record is replaced
---   uptime  for how many seconds the server process has run
---   from    from when the quarantine is counted: `known` if from the moment in the record that was found, which also holds after
---           a durable restart; `start` if from the start of the process; else why it is not counted from there. `forgot `
---           precedes the latter two if the record named another process, or was outdated. Empty if nothing was changed.
+-- KEYS[1]  the key of the membership record
+-- ARGV[1]  the names of all nodes in the client's configuration
+-- ARGV[2]  the client's `max_ttl` (the longest TTL of any lock) in milliseconds
+-- ARGV[3]  `durable` if the server is known to keep all of its data across restarts, `outdated`
+--          (see ARGV[4]), or empty
+-- ARGV[4]  empty, `track`, or a record that the client has read earlier. `track` marks a new
+--          connection that is about to track the record (see `should_sweep`). A record has an
+--          effect only if it is still the stored one:
+--          - If its `max_ttl` differs from ARGV[2], the client has found no connected client that
+--            might use it. It is replaced once all locks of its former users have expired.
+--          - If ARGV[3] is `outdated`, a different server has acted as this node since the record
+--            was written. The quarantine starts again now.
+--          - Otherwise this client wrote the record and wants to shorten the quarantine. If the
+--            server can prove that it has lost no data, the quarantine is counted from the start of
+--            the server process.
+-- ARGV[5]  optional: the `INFO` output that the client has read, if the server forbids `INFO` in
+--          scripts
+--
+-- Reply: { state, run_id, maxmemory_policy, maxmemory, record, span, uptime, from }, or an `UNFIT`
+-- error if `INFO` does not report `run_id` or `role`.
+--   state   `joined`, or the reason why the node cannot be used: `replica`, `cluster`, `mismatch`
+--           (the record has different nodes or a different `max_ttl`) or `expiring` (the record is
+--           about to be replaced)
+--   span    for `joined`, the milliseconds since `SINCE`. The quarantine lasts until this reaches
+--           `max_ttl`. For `expiring`, the milliseconds until the record can be replaced.
+--   uptime  the uptime of the server process in seconds
+--   from    the starting point of the quarantine, or empty unless `state` is `joined`:
+--           - `known` if it is the time in the existing record, as it is after a durable restart
+--           - `start` if the quarantine can be counted from the start of the server process
+--           - otherwise a message that explains why it cannot
+--           The last two have the prefix `forgot ` if the record named a different process or was
+--           outdated.
 
 local info = ARGV[5] or redis.call('INFO')
 local function field(name)
@@ -34,8 +50,8 @@ local function result(state, record, span, from)
 end
 
 if field('run_id') == '' or field('role') == '' then
-  local lacks = field('run_id') == '' and 'run_id: nobody could notice that it has restarted' or 'role: it may be a replica'
-  return redis.error_reply('UNFIT INFO names no ' .. lacks)
+  local missing = field('run_id') == '' and 'run_id, so restarts cannot be detected' or 'role, so the server may be a replica'
+  return redis.error_reply('UNFIT INFO reports no ' .. missing)
 elseif field('role') ~= 'master' then
   return result('replica', '', 0, '')
 elseif field('cluster_enabled') == '1' then
@@ -46,53 +62,61 @@ local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local max_ttl = tonumber(ARGV[2])
 
--- Returns when the server process has started, if the server can show that it has forgotten nothing since; else nil and why.
+-- Returns the start time of the server process if the server can prove that it has lost no data
+-- since then. Otherwise returns nil and the reason.
 local function start()
   if ARGV[5] then
-    return nil, 'its scripts may not ask INFO'
+    return nil, 'the server forbids INFO in scripts'
   end
   local uptime, stats = tonumber(field('uptime_in_seconds')), redis.call('INFO', 'commandstats')
   local function was_called(name)
     return string.find(stats, '\ncmdstat_' .. name .. ':', 1, true)
   end
-  -- This script has called INFO just now, so a server that does not count INFO hides its counts.
+  -- This script has just called `INFO`. If that call is not listed, the server hides its command
+  -- statistics.
   if not uptime or uptime < 1 or not was_called('info') then
-    return nil, 'INFO does not tell since when, or which commands were called'
+    return nil, 'INFO reports no uptime or no command statistics'
   end
-  -- Each of these commands can delete keys, or hide that another one did. Redis 6 counts all of CONFIG as one.
+  -- Each of these commands can delete keys or hide the fact that keys were deleted. Redis 6 counts
+  -- all `CONFIG` subcommands together.
   for _, name in ipairs({ 'flushall', 'flushdb', 'swapdb', 'debug', 'replicaof', 'slaveof', 'failover', 'psync', 'sync',
     'config|resetstat', 'config' }) do
     if was_called(name) then
-      return nil, string.upper(string.gsub(name, '|', ' ')) .. ' was called since it started'
+      return nil, string.upper(string.gsub(name, '|', ' ')) .. ' was called after the server started'
     end
   end
   if field('evicted_keys') ~= '0' then
-    return nil, 'it has evicted keys since it started'
+    return nil, 'the server has evicted keys'
   elseif not string.find(field('master_replid2'), '^0+$') then
-    return nil, 'it has been a replica since it started'
+    return nil, 'the server used to be a replica'
   end
-  -- Since Redis 7.4, a flush is not counted if its client has disconnected before the answer; the objects that it freed are.
+  -- Since Redis 7.4, a flush is not counted if its client disconnects before the reply. The objects
+  -- that it freed are still counted.
   local major, minor = string.match(field('redis_version'), '^(%d+)%.(%d+)')
   if (not major or major * 100 + minor >= 704)
     and (field('lazyfreed_objects') ~= '0' or field('lazyfree_pending_objects') ~= '0') then
-    return nil, 'it has freed data in the background since it started, perhaps by a flush'
+    return nil, 'the server has freed data in the background, possibly in a flush'
   end
-  -- The uptime is measured with the wall clock. If the event loop has run far fewer cycles than the server's `hz` demands for
-  -- that time, the clock was set forward.
+  -- The uptime is measured with the wall clock. If the event loop has run far fewer cycles than the
+  -- `hz` setting implies for that time, the clock must have been set forward.
   local cycles, hz = tonumber(field('eventloop_cycles')), tonumber(field('configured_hz'))
   if cycles and hz and cycles < hz * math.min(uptime, max_ttl / 1000) / 2 then
-    return nil, 'its clock was set forward since it started'
+    return nil, 'the clock was set forward after the server started'
   end
-  -- Both ends of the uptime are cut to whole seconds, and it begins before the server listens: two seconds more are safe.
+  -- Add a safety margin of two seconds. Both ends of the uptime are truncated to whole seconds, and
+  -- the uptime starts before the server accepts connections.
   return math.min(now, now - uptime * 1000 + 2000)
 end
 
--- Whether to rewrite the record unchanged. The server keeps the tracking entry of a closed connection until the tracked key is
--- written, so every connection would otherwise leak one (redis/redis#13867).
+-- Returns whether to rewrite the record with its current value. The server keeps the tracking entry
+-- of a closed connection until the tracked key is written, so every connection would otherwise leak
+-- one entry (redis/redis#13867).
 --
--- A write makes every connected client check the node again. If there are none, the record is rewritten whenever an entry exists.
--- Otherwise a few stale entries are tolerated, and then one in about `clients` new connections sweeps, which costs less than one
--- check per connection on average. That also limits the cost if the entries belong to another application.
+-- A write makes every connected client check the node again. If no client is tracking keys, the
+-- record is rewritten whenever an entry exists. Otherwise a few stale entries are tolerated, and
+-- beyond that about one in `clients` new connections rewrites the record. On average this costs
+-- less than one check per connection, which also limits the cost if the entries belong to another
+-- application.
 local function should_sweep()
   local tolerated = 16
   local clients, entries = tonumber(field('tracking_clients')), tonumber(field('tracking_total_items'))
@@ -106,60 +130,68 @@ local function should_sweep()
 end
 
 local old = redis.call('GET', KEYS[1])
--- A replica that takes over its master's data stays the same process, but gets another replication id.
+-- A replica that loads its master's data keeps its `run_id`, but gets a different replication ID.
 local process = field('run_id') .. ':' .. field('master_replid')
-local known, since, longest, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
+local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
 local from = 'known'
-if ARGV[4] == old and known and nodes == ARGV[1] and longest ~= ARGV[2] then
-  -- The locks of the last clients may last for their `max_ttl`. A client that comes back meanwhile, of whatever version, writes the
-  -- record without the zero, and so without the expiry. If nobody comes, a new record begins.
+if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2] then
+  -- Replace a record that has a different `max_ttl`. Locks of its former users can last for the old
+  -- `max_ttl`, so first mark the record with a leading zero and an expiry, and wait that long. If
+  -- one of those clients returns in the meantime, whatever its version, it rewrites the record
+  -- without the zero, which also clears the expiry. If no client comes at all, the record expires
+  -- and the next client starts a new one.
   local left = redis.call('PTTL', KEYS[1])
   if left < 0 then
-    left = 2 * longest
-    old = string.format('1 %s 0%s %s %s', known, since, longest, nodes)
+    left = 2 * old_max_ttl
+    old = string.format('1 %s 0%s %s %s', old_process, since, old_max_ttl, nodes)
     redis.call('SET', KEYS[1], old, 'PX', string.format('%.0f', left))
   end
-  if left > tonumber(longest) then
-    return result('expiring', old, left - longest, '')
+  if left > tonumber(old_max_ttl) then
+    return result('expiring', old, left - old_max_ttl, '')
   end
-  longest, old = ARGV[2], nil
+  old_max_ttl, old = ARGV[2], nil
 end
-if old and (not known or nodes ~= ARGV[1] or longest ~= ARGV[2]) then
+if old and (not old_process or nodes ~= ARGV[1] or old_max_ttl ~= ARGV[2]) then
   return result('mismatch', old, 0, '')
-elseif known ~= process then
-  -- Durable storage vouches for a restart, not for data from another server: a promoted replica has its master's record, and
-  -- its master's replication id as its own second one. That one is all zeros after a restart from an append-only file.
+elseif old_process ~= process then
+  -- Durable storage covers a restart, but not data that came from another server. A promoted
+  -- replica has its master's record, and reports its master's replication ID as `master_replid2`.
+  -- After a restart from an append-only file, that field is all zeros.
   local promoted = string.find(field('master_replid2'), '[^0]')
-  local restarted = known and string.match(known, '^[^:]*') ~= field('run_id') and not promoted
+  local restarted = old_process and string.match(old_process, '^[^:]*') ~= field('run_id') and not promoted
   if ARGV[3] ~= 'durable' or not restarted then
-    -- The server is new, restarted or flushed, so it may have forgotten locks. Whether another process was this node before is
-    -- known only to its clients.
+    -- The server is new, or was restarted or flushed, so it may have lost locks. The quarantine
+    -- starts now even if this process has lost nothing, because only the clients know whether a
+    -- different process acted as this node before.
     since = now
-    local started, why = start()
-    from = (known and 'forgot ' or '') .. (started and 'start' or why)
+    local started, reason = start()
+    from = (old_process and 'forgot ' or '') .. (started and 'start' or reason)
   end
 elseif ARGV[4] == old and ARGV[3] == 'outdated' then
-  since, from = now, 'forgot another server was this node meanwhile'
+  since, from = now, 'forgot a different server acted as this node in the meantime'
 elseif ARGV[4] == old then
-  local started, why = start()
+  local started, reason = start()
   since = math.min(tonumber(since), started or now)
-  from = why or 'start'
+  from = reason or 'start'
 end
--- A clock that was set back must not make the quarantine longer.
+-- A clock that was set back must not lengthen the quarantine.
 since = math.min(tonumber(since), now)
 
 local record = string.format('1 %s %.0f %s %s', process, math.max(since, 0), ARGV[2], ARGV[1])
 if record ~= old then
   redis.call('SET', KEYS[1], record)
 elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
-  -- The server may be out of memory because of these very entries. It still accepts `DEL`, and then lets the script finish its
-  -- writes. The deleted key never exists, because it would be the queue of a lock with an empty name.
+  -- The server may be out of memory because of these very entries. It still accepts `DEL`, and then
+  -- lets the script finish its writes. The deleted key never exists, because it would be the queue
+  -- of a lock with an empty name.
   redis.pcall('DEL', (string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:queue:')))
   redis.pcall('SET', KEYS[1], record)
 end
 if string.find(from, '^forgot ') then
-  -- The record does not show any more that there was one before. So `bootstrap.lua` looks for this key: beside the records of successes,
-  -- where the user has rights, and none of them, since it has no label. Without the right, only this client knows.
+  -- The new record does not reveal that an earlier one existed, so leave a key for `bootstrap.lua`
+  -- to find. The key is named like a completion record, so that the same ACL permissions cover it,
+  -- but has an empty run ID, so that it cannot collide with one. If the write is not permitted,
+  -- only this client knows about the data loss.
   redis.pcall('SET', string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' ', '', 'PX', ARGV[2])
 end
 return result('joined', record, now - since, from)

@@ -1,12 +1,16 @@
--- Releases a lock for reading, or what an attempt to acquire one may have left: ends the lease on each key, and leaves the other
--- readers alone. With ARGV[2] the lease ends only then, since the lock was requested with `hold_at_least`.
+-- Releases a read lock, or rolls back a failed attempt to acquire one. The script ends this
+-- reader's lease on each key and does not affect other readers.
 --
 -- KEYS     the lock keys
--- ARGV[1]  token
--- ARGV[2]  only for such a lock: how many milliseconds the lease may still last. It never lasts longer than before
+-- ARGV[1]  the lock value
+-- ARGV[2]  optional, for `hold_at_least`: end the lease after this many milliseconds instead of
+--          immediately. This never lengthens the lease.
 --
--- Returns { ended, others, persistent, holder }: the numbers of keys on which the lease has ended, of keys that another client holds
--- alone, and of those among the latter that never expire; and who holds the first of them, as in `release.lua`
+-- Reply: { ended, others, persistent, holder }
+--   ended       the number of keys on which this reader had a lease
+--   others      the number of keys that hold something other than a read lock
+--   persistent  how many of the `others` have no expiry
+--   holder      the holder of the first of the `others`, as in `release.lua`
 
 local ended, others, persistent, holder = 0, 0, 0, nil
 for i = 1, #KEYS do

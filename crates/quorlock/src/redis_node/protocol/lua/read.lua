@@ -1,17 +1,23 @@
--- Acquires, extends or repairs a lock for reading: on all of its keys, or on none. Never shortens a lease.
+-- Acquires, renews or repairs a read lock on either all of its keys or none of them. The script
+-- never shortens a lease. `readers.lua` describes how readers are stored.
 --
--- KEYS     the lock keys; to acquire, then their bars (see `hold_back.lua`); with ARGV[4], then the key of the membership record
--- ARGV[1]  token
--- ARGV[2]  TTL in milliseconds
--- ARGV[3]  `acquire`; `extend`, which needs the lease to be there; or `repair`, which does not, and is sent only after a quorum has
---          extended the lease in the same round
--- ARGV[4]  only to acquire, and only where the membership record has to be compared: its value as the client knows it
+-- KEYS     the lock keys, then their writer-intent keys if ARGV[3] is `acquire` (see
+--          `hold_back.lua`), then the key of the membership record if ARGV[4] is present
+-- ARGV[1]  the lock value
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  `acquire`, `extend` or `repair`. `extend` requires an existing lease on every key.
+--          `repair` does not, and is sent only after a quorum has renewed the lease in the same
+--          round.
+-- ARGV[4]  optional, `acquire` only: the membership record that the client expects
+-- ARGV[5]  optional: `behind` (see `same_process.lua`)
 --
--- Returns  { 1, left }   the lease holds every key, for at least the TTL; `left` is the smallest time that it had left before
---          { 0, ms }     to acquire: a writer waits, so no new reader is let in for so long; nothing was changed
---          { 0, -2 }     to extend: the lease is missing on at least one key; nothing was changed
---          { -1, -2 }    another client holds a key alone; nothing was changed
---          { -2, 0 }     the membership record or the server process has changed; nothing else was done
+-- Reply (only the first changes anything):
+--   { 1, left }  The reader holds every key for at least the TTL. `left` is the smallest remaining
+--                time before this call in milliseconds, or 0 if a key had no lease.
+--   { 0, ms }    `acquire` only: a waiting writer blocks new readers for another `ms` milliseconds.
+--   { 0, -2 }    `extend` only: the lease is missing on at least one key.
+--   { -1, -2 }   At least one key holds something other than a read lock.
+--   { -2, 0 }    The membership record or the server process has changed.
 
 local is_new = ARGV[3] == 'acquire'
 local locks = (ARGV[4] and #KEYS - 1 or #KEYS) / (is_new and 2 or 1)
@@ -19,7 +25,7 @@ if ARGV[4] and not is_same_process(KEYS[#KEYS], ARGV[4]) then
   return { -2, 0 }
 end
 
-local all, barred, missing, least = {}, 0, false, math.huge
+local all, blocked_for, missing, least = {}, 0, false, math.huge
 for i = 1, locks do
   all[i] = readers_of(KEYS[i], ARGV[1], is_new)
   if not all[i] then
@@ -27,15 +33,15 @@ for i = 1, locks do
   end
   local left = math.max((all[i].own or now) - now, 0)
   if is_new and left == 0 then
-    barred = math.max(barred, string.match(redis.call('GET', KEYS[locks + i]) or '0', '%d+') - now)
+    blocked_for = math.max(blocked_for, string.match(redis.call('GET', KEYS[locks + i]) or '0', '%d+') - now)
   end
   missing = missing or (left == 0 and ARGV[3] == 'extend')
   least = math.min(least, left)
 end
 if missing then
   return { 0, -2 }
-elseif barred > 0 then
-  return { 0, barred }
+elseif blocked_for > 0 then
+  return { 0, blocked_for }
 end
 
 for i = 1, locks do

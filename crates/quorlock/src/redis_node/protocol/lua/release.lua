@@ -1,15 +1,19 @@
--- Releases a lock, or what an attempt to acquire one may have left: deletes every key that holds the token, and no other. Sent
--- wherever neither the server's own compare-and-delete nor `release_together.lua` will do.
+-- Releases an exclusive lock, or rolls back a failed attempt to acquire one, by deleting only the
+-- keys that hold the lock value. This script is used whenever neither the server's native
+-- compare-and-delete command nor `release_together.lua` applies.
 --
 -- KEYS     the lock keys
--- ARGV[1]  token
+-- ARGV[1]  the lock value
 --
--- Returns  1  there is one key, and it is deleted
--- or { deleted, others, persistent, holder }: the numbers of keys that are deleted, of keys that hold another value, and of those
---    among the latter that never expire; and who holds the first of them: as much of its value as a client's UUID is long, or
---    nothing if it is of another type. All other keys were missing; `holder` is not there if no key holds another value.
+-- Reply: 1 if the lock has a single key and that key was deleted. Otherwise the reply is
+-- `{ deleted, others, persistent, holder }`. Missing keys are not counted.
+--   deleted     the number of keys that were deleted
+--   others      the number of keys that hold a different value
+--   persistent  how many of the `others` have no expiry
+--   holder      the first 36 bytes (the length of a client UUID) of the first of the `others`, or
+--               an empty string if that key is not a string. It is omitted if `others` is 0.
 
--- The usual case.
+-- Fast path for the common case.
 if #KEYS == 1 and redis.pcall('GET', KEYS[1]) == ARGV[1] then
   return redis.call('DEL', KEYS[1])
 end

@@ -1,15 +1,17 @@
--- Releases several held locks at once, each on one resource: deletes every key that holds its lock's token. The server needs
--- half the time of one script for each. `MGET` would save a little more, and need one more right.
+-- Releases a batch of single-resource locks by deleting every key that still holds its lock value.
 --
--- KEYS  the lock keys, one for each lock
--- ARGV  their tokens, in the same order
+-- This takes half as much server time as running one script per lock. `MGET` would save a little
+-- more, but would require another ACL permission.
 --
--- Returns  1  every key held its token and is deleted
--- or a list with one number for each lock:
---          1  the key held the token and is deleted
---          0  there was no such key
---          2  the key holds another value
---          3  the key could not be read, so nothing is known about it
+-- KEYS  one key per lock
+-- ARGV  the lock values, in the same order
+--
+-- Reply: 1 if every key held its lock value and was deleted. Otherwise the reply is an array with
+-- one code per lock:
+--   0  The key does not exist.
+--   1  The key held the lock value and was deleted.
+--   2  The key holds a different value.
+--   3  The key could not be read, so its state is unknown.
 
 local count, first = #KEYS, 1
 while first <= count and redis.pcall('GET', KEYS[first]) == ARGV[first] do

@@ -1,14 +1,16 @@
--- Repairs a held lock on a node that has lost keys of it: sets the missing keys again. It is sent only after a quorum has
--- extended the lock in the same round, and its answer never counts towards a quorum.
+-- Repairs a held lock on a node that lacks some of its keys, by setting those keys again. The
+-- script is sent only after a quorum has renewed the lock in the same round, and its reply never
+-- counts toward a quorum.
 --
--- KEYS     the lock keys; for a fenced lock, then their fence counters
--- ARGV[1]  token
--- ARGV[2]  TTL in milliseconds
--- ARGV[3]  only for a fenced lock: its fencing token
--- ARGV[4]  only for a fenced lock: how many milliseconds its counters are kept
+-- KEYS     the lock keys, followed by their fence counters if the lock is fenced
+-- ARGV[1]  the lock value
+-- ARGV[2]  the TTL in milliseconds
+-- ARGV[3]  fenced locks only: the fencing token
+-- ARGV[4]  fenced locks only: how long to keep the counters, in milliseconds
 --
--- Returns  1  granted: every key holds the token, for at least the TTL
---          0  denied: at least one key holds another value; nothing was changed
+-- Reply:
+--   1  Repaired. Every key holds the lock value for at least the TTL.
+--   0  Denied, because at least one key holds a different value. Nothing was changed.
 
 local locks = ARGV[3] and #KEYS / 2 or #KEYS
 local missing = {}

@@ -1,12 +1,14 @@
--- Precedes the scripts that acquire.
+-- A helper function that is prepended to the scripts that acquire locks.
 --
--- Whether the membership record under `key` still has the value `record`, and the server process that it names still runs. A
--- proxy may keep the connection open while the server behind it restarts; the record may then have survived, and a lock not.
+-- Returns whether the membership record at `key` still equals `record`, and still names the running
+-- server process. A proxy can keep a connection open while the server restarts, and the record may
+-- survive a restart that loses a lock.
 local function is_same_process(key, record)
   if redis.call('GET', key) ~= record then
     return false
   end
-  -- This server forbids `INFO` in scripts: the client sends `INFO` right behind the script, and compares the process itself.
+  -- A last argument of `behind` means that the server forbids `INFO` in scripts. The client then
+  -- sends `INFO` directly after the script and checks the process itself.
   if ARGV[#ARGV] == 'behind' then
     return true
   end

@@ -1,19 +1,22 @@
--- Starts tracking keys for a waiting client. Must directly follow `CLIENT CACHING YES`.
+-- Starts tracking keys for a waiting client, so that the server notifies it when they change. The
+-- call must directly follow `CLIENT CACHING YES`.
 --
--- The server removes a tracking entry only when its key changes, even if the client has disconnected. The client therefore passes
--- only keys that had an expiry a moment ago. If one has disappeared since, it might never change again, so this script creates and
--- deletes it to remove the entry. Scripts are atomic, so no other client sees that key.
+-- The server removes a tracking entry only when its key changes, even if the client has
+-- disconnected. The client therefore passes only keys that had an expiry a moment ago. If a key has
+-- disappeared since then, it might never change again, so this script creates and deletes it to
+-- remove the entry. Scripts are atomic, so no other client sees that key.
 --
 -- KEYS     the keys to track
 -- ARGV[1]  the index of the last byte to read from each value
 --
--- Returns the beginning of each value, or an empty string for a missing key
+-- Reply: an array with the beginning of each value, or an empty string for a missing key.
 
 local values = {}
 for i = 1, #KEYS do
   values[i] = redis.call('GETRANGE', KEYS[i], '0', ARGV[1])
 end
--- The writes come last because before Redis 7.2, every read in a script tracks all of the script's keys.
+-- The writes come last because before Redis 7.2, every read in a script tracks all of the script's
+-- keys.
 for i = 1, #KEYS do
   local created = values[i] == '' and redis.pcall('SET', KEYS[i], '', 'NX', 'PX', '1')
   if created and created.ok then

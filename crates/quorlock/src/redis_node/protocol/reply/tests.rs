@@ -1,4 +1,4 @@
-//! Tests of `redis_node/protocol/reply.rs`.
+//! Tests how responses are interpreted and how errors are classified and redacted.
 
 use crate::redis_node::protocol::command::NativeDelete;
 use crate::resources::Keys;
@@ -12,7 +12,7 @@ fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
     let acquire = NodeRequest { fence, ..request(Verb::Acquire) };
     let reply_to = |value| match read(&acquire, Form::SetOrEvalsha, None, Ok(value)) {
         Outcome::Reply(reply) => reply,
-        Outcome::TryNextForm | Outcome::FormRefused => panic!("the script is loaded"),
+        Outcome::TryNextForm | Outcome::FormRefused => panic!("expected a reply, not a fallback"),
     };
     let pair = |first, second| reply_to(Value::Array(vec![Value::Int(first), Value::Int(second)]));
     assert!(matches!(reply_to(Value::Int(1)), Reply::Counted(1_764_000_000_000_000)));
@@ -22,7 +22,7 @@ fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
     for value in [Value::Int(2), Value::Int(-2), Value::Okay, Value::Nil] {
         assert!(matches!(reply_to(value.clone()), Reply::Failed(_)), "{value:?}");
     }
-    assert!(matches!(pair(1, 0), Reply::Failed(_)), "counters begin at 1");
+    assert!(matches!(pair(1, 0), Reply::Failed(_)), "counters start at 1");
     assert!(matches!(pair(2, 7), Reply::Failed(_)));
 }
 
@@ -32,20 +32,20 @@ fn reply(verb: Verb, value: Value) -> Reply {
     match read(&request(verb), Form::Eval, None, Ok(value)) {
         Outcome::Reply(reply) => reply,
         Outcome::TryNextForm | Outcome::FormRefused => {
-            panic!("`EVAL` is the last form")
+            panic!("`EVAL` has no fallback form")
         }
     }
 }
 
-/// The value of one line that a server has sent.
+/// Parses one line of RESP.
 fn line(line: &str) -> Value {
     redis::parse_redis_value(format!("{line}\r\n").as_bytes()).unwrap()
 }
 
-fn failed(verb: Verb, said: &str) -> Failure {
-    match reply(verb, line(said)) {
+fn failed(verb: Verb, message: &str) -> Failure {
+    match reply(verb, line(message)) {
         Reply::Failed(failure) => failure,
-        other => panic!("{said} is {other:?}"),
+        other => panic!("expected a failure for {message}, got {other:?}"),
     }
 }
 
@@ -54,7 +54,7 @@ fn pair(a: i64, b: i64) -> Value {
 }
 
 #[test]
-fn only_the_one_expected_answer_grants() {
+fn valid_responses_map_to_their_replies() {
     assert!(matches!(reply(Verb::Acquire, Value::Okay), Reply::Granted));
     assert!(matches!(reply(Verb::Repair, Value::Int(1)), Reply::Granted));
     assert!(matches!(reply(Verb::Acquire, Value::Nil), Reply::Denied));
@@ -88,7 +88,7 @@ fn only_the_one_expected_answer_grants() {
 }
 
 #[test]
-fn anything_else_is_a_failure_and_never_a_grant() {
+fn an_unexpected_response_is_a_failure_and_never_a_grant() {
     let strange = [
         Value::Int(2),
         Value::Int(-1),
@@ -127,7 +127,7 @@ fn anything_else_is_a_failure_and_never_a_grant() {
 }
 
 #[test]
-fn every_reply_on_the_page_of_errors_has_the_kind_that_stands_beside_it() {
+fn every_server_error_in_the_manual_has_its_documented_kind() {
     let page = include_str!("../../../../docs/errors.md");
     let (_, table) = page.split_once("| the server replies |").unwrap();
     for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
@@ -140,7 +140,7 @@ fn every_reply_on_the_page_of_errors_has_the_kind_that_stands_beside_it() {
 }
 
 #[test]
-fn every_error_of_the_table_has_its_class() {
+fn server_errors_are_classified_by_code_and_message() {
     use NodeErrorKind::{Misconfigured, Refused, Unclear};
     let table = [
         ("-OOM command not allowed when used memory > 'maxmemory'.", Refused),
@@ -168,35 +168,35 @@ fn every_error_of_the_table_has_its_class() {
         ("-OOM command not allowed script: abc, on @user_script:7.", Unclear),
         ("-ERR Error running script (call to f_abc): @user_script:7: -OOM", Unclear),
     ];
-    for (said, class) in table {
+    for (message, class) in table {
         for verb in VERBS {
-            let failure = failed(verb, said);
-            assert_eq!(failure.kind(), class, "{verb:?}: {said}");
-            assert_eq!(failure.is_not_applied(), class != Unclear, "{said}");
+            let failure = failed(verb, message);
+            assert_eq!(failure.kind(), class, "{verb:?}: {message}");
+            assert_eq!(failure.is_not_applied(), class != Unclear, "{message}");
         }
     }
 }
 
 #[test]
-fn where_the_native_command_deletes_nothing_the_script_has_to_say_why() {
+fn a_native_delete_that_deletes_nothing_falls_back_to_the_script() {
     let form = Form::Native(NativeDelete::Delifeq);
     let read = |value| read(&request(Verb::Release), form, None, Ok(value));
     let deleted = read(Value::Int(1));
     assert!(matches!(deleted, Outcome::Reply(Reply::Released { deleted: 1, others: 0, .. })));
     assert!(matches!(read(Value::Int(0)), Outcome::TryNextForm));
     assert!(matches!(read(Value::Int(2)), Outcome::Reply(Reply::Failed(_))));
-    for said in ["-ERR unknown command 'DELIFEQ', with args", "-NOPERM no permissions"] {
-        assert!(matches!(read(line(said)), Outcome::FormRefused), "{said}");
+    for message in ["-ERR unknown command 'DELIFEQ', with args", "-NOPERM no permissions"] {
+        assert!(matches!(read(line(message)), Outcome::FormRefused), "{message}");
     }
-    for said in ["-WRONGTYPE Operation against a key", "-ERR Key should be of string type"] {
-        assert!(matches!(read(line(said)), Outcome::TryNextForm), "{said}");
+    for message in ["-WRONGTYPE Operation against a key", "-ERR Key should be of string type"] {
+        assert!(matches!(read(line(message)), Outcome::TryNextForm), "{message}");
     }
     assert!(matches!(read(line("-OOM no")), Outcome::Reply(Reply::Failed(_))));
 }
 
 #[test]
-fn releases_together_without_a_usable_reply_are_sent_again_one_by_one() {
-    let read = |answer| read(&request(Verb::Release), Form::Together, None, answer);
+fn batched_releases_without_a_usable_reply_are_resent_individually() {
+    let read = |response| read(&request(Verb::Release), Form::Together, None, response);
     let deleted = read(Ok(Value::Int(1)));
     assert!(matches!(deleted, Outcome::Reply(Reply::Released { deleted: 1, others: 0, .. })));
     let gone = read(Ok(Value::Int(0)));
@@ -205,47 +205,47 @@ fn releases_together_without_a_usable_reply_are_sent_again_one_by_one() {
     assert!(matches!(others, Outcome::Reply(Reply::Released { deleted: 0, others: 1, .. })));
     let temporary =
         ["-BUSY Redis is busy running a script.", "-MISCONF no, script: x, on @user_script:3."];
-    for said in [":3", temporary[0], temporary[1]] {
-        assert!(matches!(read(Ok(line(said))), Outcome::TryNextForm), "{said}");
+    for message in [":3", temporary[0], temporary[1]] {
+        assert!(matches!(read(Ok(line(message))), Outcome::TryNextForm), "{message}");
     }
-    let said = [
+    let message = [
         "-NOSCRIPT No script.",
-        "-NOPERM No right",
+        "-NOPERM No permission",
         "-CROSSSLOT x",
         "-ERR what",
         ":4",
         "*1\r\n:1",
         "$-1",
     ];
-    for said in said {
-        assert!(matches!(read(Ok(line(said))), Outcome::FormRefused), "{said}");
+    for message in message {
+        assert!(matches!(read(Ok(line(message))), Outcome::FormRefused), "{message}");
     }
     let broken = read(Err(std::io::Error::from(std::io::ErrorKind::BrokenPipe).into()));
-    let Outcome::Reply(Reply::Failed(failure)) = broken else { panic!("there was no reply") };
+    let Outcome::Reply(Reply::Failed(failure)) = broken else { panic!("expected a failure") };
     assert_eq!(failure.kind(), NodeErrorKind::Disconnected);
 }
 
 #[test]
-fn a_token_in_the_text_of_an_error_is_not_shown() {
+fn arguments_echoed_for_an_unknown_command_are_removed() {
     let line = b"-ERR unknown command 'EVALSHA', with args beginning with: '1' 'a' 'SECRET' \r\n";
     let value = redis::parse_redis_value(line).unwrap();
-    let Reply::Failed(failure) = reply(Verb::Release, value) else { panic!("it is an error") };
+    let Reply::Failed(failure) = reply(Verb::Release, value) else { panic!("expected a failure") };
     assert_eq!(failure.to_string(), "misconfigured (ERR unknown command 'EVALSHA')");
     assert!(!format!("{failure:?}").contains("SECRET"));
 }
 
 #[test]
-fn no_script_is_a_failure_where_the_text_was_sent() {
+fn noscript_in_response_to_eval_is_a_failure() {
     let no_script = || redis::parse_redis_value(b"-NOSCRIPT No matching script.\r\n").unwrap();
     for verb in VERBS {
-        assert!(matches!(reply(verb, no_script()), Reply::Failed(_)), "{verb:?} with its text");
+        assert!(matches!(reply(verb, no_script()), Reply::Failed(_)), "{verb:?} sent with EVAL");
     }
 }
 
 #[test]
-fn a_failure_has_the_text_of_the_server() {
+fn a_failure_includes_the_server_message() {
     let value = redis::parse_redis_value(b"-OOM command not allowed\r\n").unwrap();
-    let Reply::Failed(failure) = reply(Verb::Acquire, value) else { panic!("it is an error") };
+    let Reply::Failed(failure) = reply(Verb::Acquire, value) else { panic!("expected a failure") };
     assert_eq!(failure.kind(), NodeErrorKind::Refused);
     assert_eq!(failure.to_string(), "refused (OOM command not allowed)");
 }
@@ -255,26 +255,26 @@ fn info(text: &str) -> Value {
 }
 
 #[test]
-fn an_answer_counts_only_if_the_process_of_the_record_still_answers_behind_it() {
+fn a_response_counts_only_if_the_following_info_matches_the_record() {
     let (key, value) = ("quorlock:marker".to_owned(), "1 run:data 0 60000 nodes".to_owned());
     let expected = ExpectedRecord { key, value, info_follows: true };
-    let read = |answer: Value, run: &str, data: &str| {
+    let read = |response: Value, run: &str, data: &str| {
         let server = info(&format!("# Server\r\nrun_id:{run}\r\n"));
         let replication = info(&format!("# Replication\r\nmaster_replid:{data}\r\n"));
-        let answers = Value::Array(vec![answer, server, replication]);
-        checked_by_info(&expected, Ok(answers)).unwrap()
+        let responses = Value::Array(vec![response, server, replication]);
+        verify_with_info(&expected, Ok(responses)).unwrap()
     };
-    for answer in [Value::Int(1), Value::Int(0)] {
-        assert_eq!(read(answer.clone(), "run", "data"), answer);
+    for response in [Value::Int(1), Value::Int(0)] {
+        assert_eq!(read(response.clone(), "run", "data"), response);
         for (run, data) in [("again", "data"), ("run", "other"), ("", "data"), ("ru", "data")] {
-            assert_eq!(read(answer.clone(), run, data), Value::Int(-2), "{run}:{data}");
+            assert_eq!(read(response.clone(), run, data), Value::Int(-2), "{run}:{data}");
         }
     }
     let without_info = Value::Array(vec![Value::Int(1), Value::Nil, Value::Nil]);
-    assert_eq!(checked_by_info(&expected, Ok(without_info)).unwrap(), Value::Int(-2));
+    assert_eq!(verify_with_info(&expected, Ok(without_info)).unwrap(), Value::Int(-2));
 }
 
-/// The error in one line that a server has sent.
+/// Parses one line of RESP that contains an error.
 fn error(line: &str) -> RedisError {
     let value = redis::parse_redis_value(format!("{line}\r\n").as_bytes()).unwrap();
     value.extract_error().unwrap_err()
@@ -286,14 +286,14 @@ fn a_reply_that_cannot_be_parsed_is_described_in_one_line() {
         let error = redis::parse_redis_value(broken.as_bytes()).unwrap_err();
         let failure = failure(error);
         assert_eq!(failure.kind(), NodeErrorKind::Disconnected, "{broken}");
-        assert_eq!(failure.reason(), "what it sent is no reply of a Redis server");
+        assert_eq!(failure.reason(), "the server sent data that is not a valid Redis reply");
     }
 }
 
-/// The texts of Redis 6.2, 7.0 and 8 and of Valkey 9, also as passed on by a script.
+/// The messages come from Redis 6.2, 7.0 and 8 and from Valkey 9. Some were rethrown by a script.
 #[test]
-fn a_command_that_the_script_may_not_run_is_misconfigured_and_may_have_left_something() {
-    for said in [
+fn a_forbidden_command_in_a_script_is_misconfigured_and_may_be_partially_applied() {
+    for message in [
         "-ERR Error running script (call to f_abc): @user_script:10: @user_script: 10: The user executing the script \
              can't run this command or subcommand",
         "-ERR The user executing the script can't run this command or subcommand script: abc, on @user_script:10.",
@@ -308,43 +308,44 @@ fn a_command_that_the_script_may_not_run_is_misconfigured_and_may_have_left_some
         "-ERR This Redis command is not allowed from script script: abc, on @user_script:10.",
         "-ERR This Redis command is not allowed from scripts",
     ] {
-        let failure = request_failure(error(said), "token");
-        assert_eq!(failure.kind(), NodeErrorKind::Misconfigured, "{said}");
-        assert!(!failure.is_not_applied(), "{said}");
+        let failure = request_failure(error(message), "lock-value");
+        assert_eq!(failure.kind(), NodeErrorKind::Misconfigured, "{message}");
+        assert!(!failure.is_not_applied(), "{message}");
     }
 }
 
 #[test]
 fn a_bad_fence_counter_is_misconfigured_whatever_its_resource_is_called() {
     for key in ["orders", "script:deploy", "@user_script"] {
-        let said = format!("-FENCE no counter that could count on: quorlock:fence:{key}");
-        let failure = request_failure(error(&said), "token");
-        assert_eq!(failure.kind(), NodeErrorKind::Misconfigured, "{said}");
-        assert!(failure.is_not_applied(), "{said}");
+        let message = format!("-FENCE invalid or exhausted fence counter: quorlock:fence:{key}");
+        let failure = request_failure(error(&message), "lock-value");
+        assert_eq!(failure.kind(), NodeErrorKind::Misconfigured, "{message}");
+        assert!(failure.is_not_applied(), "{message}");
     }
 }
 
 #[test]
-fn a_password_in_the_text_of_an_error_is_not_shown() {
-    let said = |said: &str, password: &str| login_failure(error(said), password).to_string();
+fn a_password_in_an_error_message_is_hidden() {
+    let message =
+        |message: &str, password: &str| login_failure(error(message), password).to_string();
     let refused = "-WRONGPASS invalid username-password pair or user is disabled.";
-    assert!(said(refused, "open-sesame").contains("WRONGPASS invalid"));
-    assert!(said(refused, "").contains("WRONGPASS invalid"));
-    for before in 0..2 * MAX_TEXT {
+    assert!(message(refused, "open-sesame").contains("WRONGPASS invalid"));
+    assert!(message(refused, "").contains("WRONGPASS invalid"));
+    for before in 0..2 * MAX_ERROR_CHARS {
         let repeated = format!("-ERR {} open-sesame", "x".repeat(before));
-        assert!(!said(&repeated, "open-sesame").contains("open"));
+        assert!(!message(&repeated, "open-sesame").contains("open"));
     }
 }
 
 #[test]
-fn a_token_in_the_text_of_an_error_is_not_shown_and_long_texts_are_shortened() {
+fn lock_values_are_redacted_and_long_messages_are_truncated() {
     let lock_value = "0123456789abcdef:fedcba9876543210";
     let failed = |line: &str| request_failure(error(line), lock_value);
     let failure = failed(&format!("-ERR what is {lock_value} to you"));
     assert!(!failure.to_string().contains(lock_value), "{failure}");
     let failure = failed(&format!("-ERR {}", "x".repeat(100_000)));
     assert!(failure.to_string().len() < 300);
-    for before in 0..MAX_TEXT {
+    for before in 0..MAX_ERROR_CHARS {
         let failure = failed(&format!("-ERR {}{lock_value}", "x".repeat(before)));
         assert!(!failure.to_string().contains(&lock_value[..8]), "{failure}");
     }

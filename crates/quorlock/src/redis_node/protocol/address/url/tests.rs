@@ -1,4 +1,4 @@
-//! Tests of `redis_node/protocol/address/url.rs`.
+//! Tests the parsing of URL query parameters.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn one(name: &str, value: &str, is_tls: bool) -> Result<Parameters, String> {
 }
 
 #[test]
-fn parameters_about_how_to_connect_are_ignored() {
+fn connection_tuning_parameters_are_ignored() {
     for name in [
         "timeout",
         "socket_connect_timeout",
@@ -24,7 +24,7 @@ fn parameters_about_how_to_connect_are_ignored() {
 }
 
 #[test]
-fn a_parameter_about_tls_has_to_agree_with_the_scheme() {
+fn a_tls_parameter_must_agree_with_the_scheme() {
     for (name, value, with_tls, without) in [
         ("ssl", "true", true, false),
         ("tls", "False", false, true),
@@ -38,7 +38,7 @@ fn a_parameter_about_tls_has_to_agree_with_the_scheme() {
 }
 
 #[test]
-fn a_message_repeats_only_what_looks_like_the_name_of_a_parameter() {
+fn an_error_quotes_only_plausible_parameter_names() {
     let refused = |name: &str| one(name, "x", false).err().unwrap();
     assert!(refused("read_only").contains("`read_only`"));
     for secret in ["S3cret", "a b", &"a".repeat(33)] {
