@@ -1,11 +1,7 @@
-//! One attempt to acquire a lock: from a checked request to a guard, or to the reason why there is
-//! none.
+//! Makes one attempt to acquire a lock, turning a validated request into a guard or a failure.
 //!
-//! A round without a quorum is repeated where its reason may be over at once: a caller that does
-//! not wait would otherwise fail because of a connection that had been idle, for example. Nodes
-//! that have just started are in quarantine, since they may have forgotten locks. If so many are
-//! that no client can acquire any lock, quarantines may count from the start of the servers instead
-//! of from the first client.
+//! An attempt is normally a single round (`round.rs`). If that round finds no quorum for a reason
+//! that may already have passed, `repeat.rs` runs another round within the same request timeout.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,17 +28,19 @@ use crate::wait::Waiter;
 use crate::wait::readers::WriterIntent;
 use crate::wait::timing::WaitLimit;
 
-/// Only the client that wrote a node's membership record can have its quarantine count from the
-/// start of the server. It does so within this time if at all, and all other clients wait that
-/// long.
+/// How long to wait for a new quarantine to be shortened.
+///
+/// Only the client that wrote a node's membership record can make the quarantine count from the
+/// start of the server. If that client does so at all, it does so within this time, so other
+/// clients need not wait any longer.
 const DECIDED_WITHIN: Duration = Duration::from_millis(500);
 
-/// How often the round is repeated after membership records may have changed. Once is enough,
-/// unless other databases of the servers are flushed as fast as locks are taken.
+/// The maximum number of extra rounds after membership records may have changed. One is enough
+/// unless other databases on the same servers are flushed as often as locks are acquired.
 const MAX_REPEATS: usize = 8;
 
 impl Client {
-    /// One attempt. Readers make it together with the other tasks of their handle.
+    /// Makes one attempt. Readers share the attempt with the other tasks of their handle.
     pub(crate) fn attempt<'a>(
         self: &'a Arc<Self>,
         params: &'a LockParams,
@@ -57,10 +55,13 @@ impl Client {
         }
     }
 
-    /// Sends the request to every node, and again if a failure was over at once. Each time has a
-    /// new token (H1, late release).
-    // Not an `async fn`, whose future would hold its arguments twice. The future of a lock is kept
-    // small, and its rare parts are boxed: allocators are fast only up to some size.
+    /// Makes one attempt that is not shared with other tasks.
+    ///
+    /// Every round uses a new lock value. Otherwise the delayed rollback of one round could delete
+    /// the keys of the next (H1, late release).
+    // This is not an `async fn`, because its future would then store the arguments twice.
+    // Allocators are fastest for small sizes, so the future of a lock is kept small and its rare
+    // paths are boxed.
     pub(crate) fn attempt_direct(
         &self,
         params: &LockParams,
@@ -78,7 +79,7 @@ impl Client {
             )
             .await
             {
-                // Boxed, since it is rare.
+                // Boxed to keep this rare path out of the future.
                 Err(failure @ AcquireFailure::NoQuorum(_)) => {
                     let end = saturating_add(start, time_limit);
                     Box::pin(self.repeat(params, end, failure)).await
@@ -95,37 +96,38 @@ impl Client {
         Arc::new(LockValue::new(self.id, self.entropy.bytes()).labelled(self.label.clone()))
     }
 
-    /// The first attempt on a handle whose nodes may not be connected yet.
+    /// Waits for the first connections of a new handle, then makes the first attempt.
     pub(crate) async fn connect_and_attempt(
         self: &Arc<Self>,
         params: &LockParams,
         started: Instant,
     ) -> Result<Guard, AcquireFailure> {
-        // A limit of zero still means one request, also on a new handle.
+        // Even with a wait timeout of zero, allow one request timeout for connecting, so that the
+        // call can send one request.
         let once = saturating_add(started, params.spec.time_limit);
         let end = WaitLimit::new(started, params.wait_for).end().map(|end| end.max(once));
         let is_connected = self.connect(self.needed(params), end).await;
-        // Without connections there are no replies to wait for, and the attempt only collects the
-        // reasons.
+        // If connecting timed out, there are no replies to wait for. The attempt then only collects
+        // each node's error.
         let time_limit = if is_connected { params.spec.time_limit } else { Duration::ZERO };
-        // The validity counts from now, so that connecting does not shorten it.
+        // Read the clock again, so that the time spent connecting does not shorten the validity.
         let mut attempted = self.attempt(params, time_limit, self.nodes.clock.now()).await;
         if let Err(AcquireFailure::NoQuorum(failures)) = &mut attempted
             && !is_connected
         {
-            // They had no time to answer.
+            // Do not blame the healthy nodes, which were given no time to reply.
             failures.retain(|failure| !self.may_grant(failure.node()));
         }
         attempted
     }
 
-    /// Waits until `needed` nodes are connected and may grant locks, or every first attempt to
-    /// connect has ended. `false` if `end` came first.
+    /// Waits until `needed` nodes are connected and can grant locks, or until the first connection
+    /// attempt has finished for every node. Returns `false` if `end` is reached first.
     pub(crate) async fn connect(&self, needed: usize, end: Option<Instant>) -> bool {
         if self.nodes.are_settled() {
             return true;
         }
-        // Boxed: only the first few locks of a handle wait for connections.
+        // Boxed because only the first few locks of a handle wait for connections.
         let connect = Box::pin(self.connect_eligible(needed));
         let Some(end) = end else {
             connect.await;
@@ -138,6 +140,7 @@ impl Client {
         }
     }
 
+    /// Turns a successful round into a guard, records its round-trip time and emits the event.
     fn succeeded(&self, params: &LockParams, time_limit: Duration, acquired: Acquired) -> Guard {
         let Acquired { at, took, votes, margin, rounds, .. } = acquired;
         self.round_trip.note(took, time_limit);
@@ -159,6 +162,7 @@ impl Client {
         guard
     }
 
+    /// Emits the event for a failed attempt, and records the round-trip time of a denial.
     fn failed(&self, params: &LockParams, time_limit: Duration, failure: &AcquireFailure) {
         let resources = || params.spec.keys.resources().clone();
         match failure {
@@ -181,41 +185,41 @@ impl Client {
         }
     }
 
-    /// The guard of a lease that is held from `now` on.
+    /// Registers a lease that is held as of `now` with the renewal task, and returns its guard.
     pub(crate) fn guard(
         &self,
         lease: Arc<HeldLease>,
         auto_extend: AutoExtend,
         now: Instant,
     ) -> Guard {
-        // Only this process owns the lock: a forked one has a copy of the guard.
+        // Record which process owns the lock, because a forked child gets a copy of the guard.
         let owner = self.nodes.coalescer.home().owner();
         Guard::new(self.renewer.keep(lease, auto_extend, now), Arc::clone(&self.settings), owner)
     }
 
-    /// One more guard of a lease, which counts it already.
+    /// Creates another guard for a shared lease. [`HeldLease::join`] must already have counted it.
     pub(crate) fn share(&self, held: Arc<HeldLease>) -> Guard {
         let owner = self.nodes.coalescer.home().owner();
         Guard::new(self.renewer.share(held), Arc::clone(&self.settings), owner)
     }
 
-    /// Adds the fencing token to the guard of a request that has asked for one.
+    /// Wraps the guard of a fenced request in the type that exposes its fencing token.
     pub(crate) fn fenced(&self, params: &LockParams, guard: Guard) -> Result<Fenced<Guard>, Error> {
-        // An attempt with fencing only succeeds with a token.
+        // This cannot fail, because a fenced attempt succeeds only with a token.
         Fenced::new(guard).ok_or_else(|| no_quorum(&self.nodes, &params.spec, Vec::new()))
     }
 
-    /// How many nodes have to grant the lock.
+    /// Returns the number of nodes that must grant the lock.
     pub(crate) fn needed(&self, params: &LockParams) -> usize {
         params.spec.fencing.needed(self.nodes.quorum())
     }
 
-    /// Waits for `work`, unless the handle is closed first.
+    /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.
     pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         self.closing.unless(work).await.ok_or(Error::Closed)
     }
 
-    /// A place in the queue of the calls on this handle that wait for these keys.
+    /// Joins this handle's queue of calls that are waiting for the same keys.
     pub(crate) fn waiter<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
         let keys = &params.spec.keys;
         Waiter {
@@ -233,8 +237,10 @@ impl Client {
         }
     }
 
-    /// Whether another attempt is of no use within the limit of the call: too many nodes are
-    /// misconfigured, or their quarantine lasts longer.
+    /// Returns `true` if no further attempt can succeed within the call's wait timeout.
+    ///
+    /// This is the case if foreign keys block the lock, if too many nodes are misconfigured, or if
+    /// their quarantine outlasts the timeout.
     pub(crate) fn should_stop_retrying(
         &self,
         params: &LockParams,
@@ -247,7 +253,8 @@ impl Client {
         if failure.is_final(self.needed(params), &self.nodes) {
             return true;
         }
-        // A node that is away may come back and grant the lock before any quarantine ends.
+        // Keep trying if an unreachable node could recover and complete the quorum before any
+        // quarantine ends.
         is_for_quarantine(failures)
             && !may_vote_sooner(&self.statuses(), self.needed(params))
             && self
@@ -255,13 +262,18 @@ impl Client {
                 .is_some_and(|left| !limit.outlasts(left, self.nodes.clock.now()))
     }
 
-    /// How long until enough nodes may grant the lock, if only quarantines prevent it.
+    /// Returns the time until enough nodes can grant the lock, if quarantines are the only
+    /// obstacle.
     fn quarantine_left(&self, params: &LockParams) -> Option<Duration> {
         quarantine_left(&self.statuses(), self.needed(params))
     }
 
-    /// After a denied attempt: the error, if a key without expiry is what denied it, as far as that
-    /// is known by `end`.
+    /// Checks whether a denial was caused by foreign keys, and if so returns the error for the
+    /// caller.
+    ///
+    /// A foreign key has no expiry, so it is not a lock and waiting for it would be pointless. The
+    /// replies to the rollback reveal such keys. This waits for those replies until `end`, and
+    /// returns [`Error::Closed`] if the handle is closed in the meantime.
     pub(crate) async fn non_lock_key(
         &self,
         params: &LockParams,
@@ -270,7 +282,7 @@ impl Client {
     ) -> Option<Error> {
         let AcquireFailure::Denied { undo, .. } = failure else { return None };
         if params.choice.is_some() {
-            // Such a key only means that one lock less can be had.
+            // With `any_of`, a foreign key only makes one of the locks unavailable.
             return None;
         }
         let (needed, mut undo) = (self.needed(params), undo.take()?);
@@ -283,7 +295,7 @@ impl Client {
         }
     }
 
-    /// The error of a lock that keys without expiry deny.
+    /// Emits the event and builds the error for a lock that is blocked by keys without an expiry.
     pub(crate) fn foreign_key(&self, params: &LockParams, failures: Vec<NodeError>) -> Error {
         let resources = params.spec.keys.resources();
         self.nodes.events.emit(|| Event::AcquireFailed {
@@ -293,7 +305,7 @@ impl Client {
         Error::ForeignKey { resources: resources.clone(), failures }
     }
 
-    /// What a failed attempt means to the caller.
+    /// Converts a failed attempt into the error that the caller sees.
     pub(crate) fn error(
         &self,
         params: &LockParams,
@@ -316,8 +328,8 @@ impl Client {
         }
     }
 
-    /// Waits until `count` nodes are connected, or every first attempt to connect has ended, and
-    /// ends quarantines that may end.
+    /// Waits until `count` nodes are connected or the first connection attempt has finished for
+    /// every node, then shortens their quarantines if that is safe.
     pub(crate) async fn connect_eligible(&self, count: usize) {
         let last = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
         self.nodes.connect(count).await;
@@ -325,19 +337,20 @@ impl Client {
         self.count_from_start(count.min(self.nodes.quorum()), end).await;
     }
 
-    /// Lets quarantines count from the start of the servers if no client could acquire a lock
-    /// otherwise. `true` if `needed` nodes may grant locks by `end`.
+    /// Makes quarantines count from the start of each server, if no client could acquire a lock
+    /// otherwise. Returns `true` if it tried this and `needed` nodes can grant locks by `end`.
     ///
     /// # Cancel safety
     ///
-    /// If it is dropped, some quarantines may have ended and others not.
+    /// If the future is dropped, some quarantines may have been shortened and others not.
     pub(crate) async fn count_from_start(&self, needed: usize, end: Instant) -> bool {
         if !nobody_can_lock(&self.statuses(), self.nodes.quorum()) {
             return false;
         }
         let clock = &self.nodes.clock;
         let count_each = async {
-            // All at once, since a node that is reached later stays in quarantine.
+            // Wait for all nodes first, because a node that connects later would stay in
+            // quarantine.
             self.nodes.connect(self.nodes.len()).await;
             join_all(self.nodes.list.iter().map(|node| node.count_from_start())).await
         };
@@ -346,6 +359,8 @@ impl Client {
             is_decided = count_each => is_decided,
             () = clock.sleep_until(end) => Vec::new(),
         };
+        // If another client wrote a node's membership record, poll until that client has had time
+        // to shorten the quarantine.
         let mut pause = Duration::from_millis(1);
         loop {
             let (statuses, now) = (self.statuses(), clock.now());
@@ -359,8 +374,8 @@ impl Client {
         }
     }
 
-    /// Whether the client that wrote the membership record may still be about to end this
-    /// quarantine.
+    /// Returns `true` if this quarantine is so new that the client that wrote the membership record
+    /// may still be about to shorten it.
     fn may_end_early(&self, node: &NodeStatus) -> bool {
         let decided = self.settings.max_ttl.saturating_sub(DECIDED_WITHIN);
         matches!(node, NodeStatus::Quarantined { ends_in } if *ends_in > decided)
@@ -370,8 +385,8 @@ impl Client {
         self.nodes.list.iter().map(|node| node.status()).collect()
     }
 
-    /// Repeats the round by `end`, if nodes that did not grant the lock may do so now. Else returns
-    /// `failure`.
+    /// Runs another round by `end` if the nodes that failed may be able to grant the lock now.
+    /// Otherwise returns `failure`.
     pub(crate) async fn repeat(
         &self,
         params: &LockParams,
@@ -389,9 +404,11 @@ impl Client {
         }
     }
 
-    /// Whether nodes that may grant locks refused this one, since their membership records may have
-    /// changed. A server notifies of every flush and of every change of a key with that name,
-    /// whichever of its databases it is in.
+    /// Returns `true` if a node that can grant locks rejected this one because its membership
+    /// record may have changed.
+    ///
+    /// This can be a false alarm. A server sends a notification for every flush, and for every
+    /// change to a key with the record's name, in any of its databases.
     fn is_for_changed_record(&self, failure: &AcquireFailure) -> bool {
         let AcquireFailure::NoQuorum(failures) = failure else { return false };
         failures.iter().any(|failure| {
@@ -400,12 +417,12 @@ impl Client {
         })
     }
 
-    /// Whether the node of this name grants locks.
+    /// Returns `true` if the node with this name currently grants locks.
     pub(crate) fn may_grant(&self, name: &str) -> bool {
         self.nodes.list.iter().any(|node| **node.name() == *name && is_voting(&**node))
     }
 
-    /// Repeats the round once the records have been read again.
+    /// Repeats the round after the membership records have been checked again.
     async fn repeat_after_change(
         &self,
         params: &LockParams,
@@ -432,7 +449,7 @@ impl Client {
         Err(failure)
     }
 
-    /// Repeats the round if quarantines end by counting them from the start of the servers.
+    /// Repeats the round if enough quarantines end when counted from the start of each server.
     async fn repeat_after_quarantine(
         &self,
         params: &LockParams,
@@ -445,8 +462,10 @@ impl Client {
         self.repeat_once(params, end).await
     }
 
-    /// Repeats the round if enough nodes can be connected again: servers end idle connections, and
-    /// a process that was frozen finds all of its connections ended.
+    /// Repeats the round if enough nodes can be reconnected.
+    ///
+    /// Servers close idle connections, and a process that was suspended may find that all of its
+    /// connections have been closed.
     async fn repeat_after_reconnect(
         &self,
         params: &LockParams,
@@ -458,13 +477,14 @@ impl Client {
             return Err(failure);
         }
         match self.repeat_once(params, end).await {
-            // The first failures name the cause. The second ones may only say that a node is down
-            // since.
+            // Report the first failure, which names the cause. The second may only show that a node
+            // has been down since then.
             Err(AcquireFailure::NoQuorum(_)) => Err(failure),
             outcome => outcome,
         }
     }
 
+    /// Runs one more round, with a new lock value and the time that remains until `end`.
     async fn repeat_once(
         &self,
         params: &LockParams,

@@ -1,11 +1,14 @@
-//! How a lock is acquired: attempts until one succeeds or the caller's limit is over.
+//! Acquires locks by making attempts until one succeeds or the caller's wait timeout expires.
 //!
-//! - [`Client::lock`] makes the first attempt, which is all that a free lock needs.
-//!   [`Client::wait_and_retry`] is the loop for all later ones, and
-//!   [`Client::last_try_or_error`] its end.
-//! - [`Client::try_lock`] makes one attempt. After a denial, `split_vote.rs` finds out whether another
-//!   client holds the lock or only asked at the same moment.
-//! - For `any_of`, [`Client::choose`] picks the lock that each attempt asks for.
+//! - [`Client::lock`] makes the first attempt, which is enough for an uncontended lock.
+//!   [`Client::wait_and_retry`] makes all later attempts, and [`Client::last_try_or_error`]
+//!   finishes the call when its time is up.
+//! - [`Client::try_lock`] makes one attempt. If that is denied, `split_vote.rs` determines whether
+//!   another client holds the lock or merely requested it at the same time.
+//! - For `any_of`, [`Client::choose`] picks the lock that each attempt requests.
+//!
+//! To learn the algorithm, start with `round.rs`, which follows the published Redlock steps.
+//! `attempt.rs` runs a round and passes the outcome to `guards.rs` or `failure.rs`.
 
 mod attempt;
 mod resume;
@@ -31,15 +34,15 @@ use crate::runtime::clock::saturating_add;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
 use crate::wait::{Trigger, Waiter, nth};
 
-/// The nodes get this many round trips to report who holds the lock, even past the caller's limit.
+/// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
+/// caller's wait timeout.
 const REPORT_ROUND_TRIPS: u32 = 2;
 
-/// A request for a lock whose input has been checked.
+/// A lock request whose input has been validated.
 #[derive(Clone, Debug)]
 pub(crate) struct LockParams {
     pub(crate) spec: LockSpec,
-    /// The locks of which one will do, if there is a choice. Then `spec` has the keys of all of
-    /// them.
+    /// For `any_of`, the locks to choose from. `spec` then contains the keys of all of them.
     pub(crate) choice: Option<Box<[Keys]>>,
     pub(crate) wait_for: Option<Duration>,
     pub(crate) max_hold: Option<Duration>,
@@ -47,38 +50,39 @@ pub(crate) struct LockParams {
 }
 
 impl LockParams {
-    /// The locks of which one will do.
+    /// Returns the locks that would satisfy the request: the choices of `any_of`, or else the
+    /// single requested lock.
     pub(crate) fn locks(&self) -> &[Keys] {
         self.choice.as_deref().unwrap_or_else(|| std::slice::from_ref(&self.spec.keys))
     }
 }
 
-/// How a call waits between its attempts.
+/// The state that a call keeps while it waits between attempts.
 #[derive(Default)]
 struct Waiting<'a> {
-    /// Its place in the queue, where another client holds the lock.
+    /// The call's queue entry, while another client holds the lock.
     waiter: Option<Waiter<'a>>,
-    /// Why the last attempt was made.
+    /// The event that prompted the last attempt.
     trigger: Trigger,
 }
 
 impl Client {
-    /// Acquires a lock, and waits for it while another client holds it.
+    /// Acquires a lock, waiting for as long as another client holds it.
     ///
-    /// The first attempt stands outside of the loop, so that a free lock sets up nothing for
-    /// waiting.
+    /// The first attempt is made outside the retry loop, so that an uncontended lock does not pay
+    /// for setting up the wait.
     pub(crate) async fn lock(self: &Arc<Self>, params: &LockParams) -> Result<Guard, Error> {
         let started = self.nodes.clock.now();
         self.check_open()?;
         let limit = WaitLimit::new(started, params.wait_for);
-        // Read before the first attempt: on a new handle, the average would be that one slow
-        // attempt.
+        // Read the average before the first attempt. On a new handle, it would otherwise consist of
+        // that one slow attempt.
         let round_trip = self.round_trip.average();
         let is_reader = params.spec.access == Access::Shared;
         let is_contended =
             !is_reader && self.queues.is_contended(&params.spec.keys, started, slot(round_trip));
         if is_contended && self.has_time_to_queue(params, round_trip) {
-            // An attempt now would overtake those that wait.
+            // An immediate attempt would overtake the callers that are already waiting.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
         }
         let chosen = self.usual_choice(params).and_then(|usual| self.choose(params, Some(usual)));
@@ -86,8 +90,8 @@ impl Client {
         let first = if self.nodes.are_settled() {
             self.attempt(asked, asked.spec.time_limit, started).await
         } else {
-            // Boxed: only the first few locks of a handle wait for connections, and the future of
-            // all others stays small.
+            // Only the first few locks of a handle wait for connections. Boxing this path keeps the
+            // future small for all the others.
             Box::pin(self.connect_and_attempt(asked, started)).await
         };
         match first {
@@ -95,32 +99,35 @@ impl Client {
                 self.note_acquired(params);
                 Ok(guard)
             }
-            // Boxed as well: most locks are free.
+            // The retry loop is boxed too, because most locks are uncontended.
             Err(failure) => {
                 Box::pin(self.wait_and_retry(params, limit, round_trip, Some(failure))).await
             }
         }
     }
 
-    /// Notes for the queue of the lock that this handle has had its turn. Readers stand in no
-    /// queue.
+    /// Records in the lock's wait queue that this handle has acquired it. Readers do not queue.
     fn note_acquired(&self, params: &LockParams) {
         if params.spec.access == Access::Exclusive {
             self.queues.acquired(&params.spec.keys, || self.nodes.clock.now());
         }
     }
 
-    /// Whether the limit leaves time for a turn in the queue. A call with less sends its one
-    /// request at once. Half of the time is for the turn, and half for the one request after it,
-    /// which `Pacing::plan` reserves.
+    /// Returns `true` if the wait timeout is long enough to join the queue.
+    ///
+    /// The call needs half of the minimum time for queueing and half for the request that follows,
+    /// which `Pacing::plan` reserves. A call with less time sends its only request immediately.
     fn has_time_to_queue(&self, params: &LockParams, round_trip: Duration) -> bool {
         let reserve = self.settings.retry.delays(round_trip, &self.entropy).shortest();
         let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));
         params.wait_for.is_none_or(|limit| limit > least)
     }
 
-    /// Waits and attempts in turn until the lock is held or the limit is over. `first`: why the
-    /// first attempt failed; `None` where other calls were waiting, so that there was none.
+    /// Alternates between waiting and attempting until the lock is acquired or the wait timeout
+    /// expires.
+    ///
+    /// `first` is the failure of the first attempt, or `None` if that attempt was skipped because
+    /// other calls were already waiting.
     async fn wait_and_retry(
         self: &Arc<Self>,
         params: &LockParams,
@@ -156,7 +163,7 @@ impl Client {
             self.wait(params, &failure, &timing, poll_at, &mut waiting).await?;
             self.check_open()?;
             let now = clock.now();
-            // Near the caller's limit, an attempt gets only the time that is left.
+            // Near the end of the wait timeout, an attempt gets only the remaining time.
             let time = pacing.limit.cut(time_limit, now);
             let chosen = self.choose(params, waiting.waiter.as_ref().and_then(|it| it.free));
             match self.attempt(chosen.as_deref().unwrap_or(params), time, now).await {
@@ -177,7 +184,7 @@ impl Client {
         }
     }
 
-    /// Waits after a failed attempt until another one makes sense.
+    /// Waits after a failed attempt until another attempt may succeed.
     async fn wait<'a>(
         self: &'a Arc<Self>,
         params: &'a LockParams,
@@ -187,7 +194,8 @@ impl Client {
         waiting: &mut Waiting<'a>,
     ) -> Result<(), Error> {
         let AcquireFailure::Denied { by, held_back, .. } = *failure else {
-            // Only a lock that another client holds is waited for in turn.
+            // The queue is only for locks that another client holds. After any other failure, leave
+            // the queue and retry after a delay.
             waiting.waiter = None;
             return self.unless_closed(self.nodes.clock.sleep_until(poll_at)).await;
         };
@@ -201,9 +209,11 @@ impl Client {
         Ok(())
     }
 
-    /// Waits until the caller's limit is over (`end`), and returns the error of the call that began
-    /// at `started`. If the lock was denied although no client holds it, others ask for it at the
-    /// same moment: then it is decided first who gets it.
+    /// Waits until the wait timeout expires at `end`, then returns the error for the call that
+    /// began at `started`.
+    ///
+    /// If the lock was denied although no client holds it, other clients are competing for it at
+    /// the same time. In that case the split vote is resolved first, and this call may still win.
     async fn last_try_or_error(
         self: &Arc<Self>,
         params: &LockParams,
@@ -216,14 +226,15 @@ impl Client {
         if failure.is_denied() {
             let foreign =
                 self.non_lock_key(params, &mut failure, self.report_deadline(params, end));
-            // At the same time, so that the caller does not wait for two round trips.
+            // Run both queries concurrently, so that the caller waits for only one round trip.
             match join(foreign, self.holders_for_error(params, end)).await {
                 (Some(error), _) => return Err(error),
                 (None, holders) => found = holders,
             }
         }
         self.unless_closed(clock.sleep_until(end)).await?;
-        // A call that was never tried leaves it to those of its handle that it stood behind.
+        // A call that never sent a request must not overtake the calls ahead of it in the handle's
+        // queue.
         let is_tried = matches!(failure, AcquireFailure::Denied { by: Some(_), .. });
         if is_tried && params.locks().iter().any(|lock| !is_held(lock, &found)) {
             if let Some(guard) = self.try_connected(params).await? {
@@ -240,23 +251,25 @@ impl Client {
         Err(error)
     }
 
-    /// Returns how long to wait for the nodes to explain a denial. This is later than the caller's
-    /// limit (`end`) if that leaves them no time to reply.
+    /// Returns the deadline for the nodes to explain a denial. This is the end of the wait timeout
+    /// (`end`), or later if that would leave them no time to reply.
     fn report_deadline(&self, params: &LockParams, end: Instant) -> Instant {
         let patience = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
-        // The average may be that of locks with a far longer TTL, on slower nodes.
+        // The average may come from locks with a much longer TTL and request timeout, at a time
+        // when the nodes were slower.
         let patience = patience.min(params.spec.time_limit);
         saturating_add(self.nodes.clock.now(), patience).max(end)
     }
 
-    /// Who holds the lock, for [`Error::Held`]. Empty if the nodes do not report it in time.
+    /// Returns the holders of the lock for [`Error::Held`], or an empty list if the nodes do not
+    /// report them in time.
     async fn holders_for_error(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
         let end = self.report_deadline(params, end);
         let holders = self.unless_closed(self.holders_by(&params.spec, end)).await;
         holders.and_then(|it| it).map(|holders| holders.by_quorum).unwrap_or_default()
     }
 
-    /// Acquires a lock if it is free; `None` if another client holds it.
+    /// Acquires a lock if it is free. Returns `None` if another client holds it.
     pub(crate) async fn try_lock(
         self: &Arc<Self>,
         params: &LockParams,
@@ -266,7 +279,7 @@ impl Client {
         self.try_connected(params).await
     }
 
-    /// The same where the nodes are connected.
+    /// Like [`try_lock`](Self::try_lock), but assumes that the nodes are already connected.
     async fn try_connected(self: &Arc<Self>, params: &LockParams) -> Result<Option<Guard>, Error> {
         if params.choice.is_some() {
             return Box::pin(self.try_any(params)).await;
@@ -274,17 +287,17 @@ impl Client {
         let now = self.nodes.clock.now();
         match self.attempt(params, params.spec.time_limit, now).await {
             Ok(guard) => Ok(Some(guard)),
-            // The tasks that read have made this attempt together, and its undo is done.
+            // This was a shared attempt by readers, which has already handled its rollback.
             Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
-            // Boxed: most locks are free.
+            // Boxed because most locks are uncontended.
             Err(failure) => {
                 self.unless_closed(Box::pin(self.resolve_split_vote(params, failure))).await?
             }
         }
     }
 
-    /// The request for one of the locks that the call can choose from: for `preferred`, or any.
-    /// `None` where there is no choice.
+    /// Builds the request for one lock of an `any_of` call: the one at index `preferred`, or else a
+    /// random one. Returns `None` for other calls.
     pub(crate) fn choose(
         &self,
         params: &LockParams,
@@ -297,15 +310,18 @@ impl Client {
         Some(Box::new(LockParams { spec, choice: None, wait_for, max_hold, auto_extend }))
     }
 
-    /// The lock that this handle asks for first: always the same one, and mostly not that of
-    /// another handle. So a free lock takes one round trip, however many there are.
+    /// Returns the index of the `any_of` lock that this handle tries first.
+    ///
+    /// The index is derived from the client ID, so it is constant for a handle and usually differs
+    /// between handles. A free lock therefore takes one round trip, however many locks there are to
+    /// choose from.
     pub(crate) fn usual_choice(&self, params: &LockParams) -> Option<usize> {
         let count = u128::try_from(params.choice.as_deref()?.len()).ok()?;
         usize::try_from(self.id.as_u128().checked_rem(count)?).ok()
     }
 
-    /// Acquires one of the locks if one is free. Asks for the usual one, and then for those that no
-    /// client holds.
+    /// Acquires one lock of an `any_of` call, if any is free. Tries the handle's default choice
+    /// first, then each lock that no client holds.
     pub(crate) async fn try_any(
         self: &Arc<Self>,
         params: &LockParams,
@@ -320,10 +336,10 @@ impl Client {
             Err(failure) => return Err(self.error(&usual, failure, Duration::ZERO)),
         };
         let end = saturating_add(self.nodes.clock.now(), self.patience(took, time_limit));
-        // Without an answer, each is asked for.
+        // If the nodes do not report the holders in time, try every lock.
         let held = self.holders_by(&params.spec, end).await;
         let held = held.map(|holders| holders.by_quorum).unwrap_or_default();
-        // The usual one again at the end: it may only have been contested.
+        // The default choice comes up again last, because its denial may have been a split vote.
         for index in (1..=choice.len()).map(|offset| (first + offset) % choice.len()) {
             let Some(one) =
                 self.choose(params, Some(index)).filter(|one| !is_held(&one.spec.keys, &held))
@@ -331,7 +347,7 @@ impl Client {
                 continue;
             };
             match self.try_connected(&one).await {
-                // A key of another program only means that one lock less can be had.
+                // A foreign key only makes this one lock unavailable.
                 Ok(None) | Err(Error::ForeignKey { .. }) => {}
                 outcome => return outcome,
             }
@@ -340,7 +356,7 @@ impl Client {
     }
 }
 
-/// Whether one of these clients holds a name of `lock`.
+/// Returns `true` if any of `holders` holds one of the resources of `lock`.
 pub(crate) fn is_held(lock: &Keys, holders: &[Holder]) -> bool {
     lock.resources().names().any(|name| holders.iter().any(|holder| holder.resource == name))
 }

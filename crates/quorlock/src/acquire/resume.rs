@@ -16,12 +16,12 @@ use crate::release_report::ReleaseReport;
 use crate::runtime::clock::saturating_add;
 
 impl Client {
-    /// Holds the lease once a quorum has extended it.
+    /// Resumes a transferred lease. The guard is returned only after a quorum has renewed it.
     pub(crate) async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
         let were_settled = self.nodes.are_settled();
         let end = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
         match self.try_take_up(lease).await {
-            // The nodes that hold the lease may be among those that were still connecting.
+            // Some of the nodes that hold the lease may still have been connecting.
             Err(Error::NoQuorum { .. }) if !were_settled => {
                 self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
                 self.try_take_up(lease).await
@@ -37,11 +37,12 @@ impl Client {
         } else {
             (validity.zero(), AutoExtend::OneTtl)
         };
-        // Even a lease at the end of its maximum hold time needs a quorum: that another process
-        // held it proves nothing here.
+        // Contact a quorum even if `max_hold` leaves nothing to extend. That another process held
+        // the lease does not prove that it is still held.
         if let Err(error) = held.extend_on_quorum(validity).await {
             if matches!(error, Error::Lost { .. }) {
-                // Some nodes may just have extended it, and no process will resume it any more.
+                // Some nodes may have just extended the keys. No process can resume the lease any
+                // more, so delete them.
                 drop(held.releasing(self.nodes.clock.now()));
             }
             return Err(error);
@@ -53,13 +54,13 @@ impl Client {
         Ok(guard)
     }
 
-    /// Releases the lease.
+    /// Releases a transferred lease without resuming it.
     pub(crate) async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         let (held, _) = self.adopt(lease).await?;
         Ok(held.releasing(self.nodes.clock.now()).report().await)
     }
 
-    /// The lease as if it had been acquired here and not extended yet.
+    /// Reconstructs the lease as if this process had acquired it and not yet renewed it.
     async fn adopt(&self, lease: &Lease) -> Result<(HeldLease, Validity), Error> {
         self.check_open()?;
         self.connect(self.nodes.quorum(), None).await;
@@ -68,12 +69,11 @@ impl Client {
         let validity = spec.validity;
         let (now, wall) = (nodes.clock.now(), nodes.clock.wall());
         let left = |until: SystemTime| until.duration_since(wall).unwrap_or_default();
-        // As much as was left when it was written: the time of day may have been set since, or
-        // differ between the machines.
+        // Prefer the `hold_at_least` time that was left at the transfer to its end time. The wall
+        // clock may have been adjusted since then, or may differ between the hosts.
         let free_in = lease.free_in.or_else(|| lease.free_at.map(left));
         spec.hold_at_least = free_in.unwrap_or_default().min(lease.lasts);
-        // The wall clocks of two machines may differ, but no lease is valid for longer than its TTL
-        // allows.
+        // The two hosts' wall clocks may differ, so cap the validity at what the TTL allows.
         let until = saturating_add(now, left(lease.until).min(validity.length()));
         let acquired = Acquired::continued(&lease.lock_value, now, until, nodes.all());
         let acquired = Acquired { fencing: lease.fencing, ..acquired };

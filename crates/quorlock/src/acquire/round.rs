@@ -1,17 +1,22 @@
-//! The published algorithm for one attempt, with its step numbers
+//! Runs one round of the Redlock algorithm to acquire a lock.
+//!
+//! The steps are numbered as in the published algorithm
 //! (<https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>):
 //!
-//! 1. read the clock
-//! 2. try to set the keys on every node: here at the same time, with one time limit
-//! 3. the lock is acquired if a majority has set them in time: here within a third of the TTL
-//! 4. the validity counts from step 1
-//! 5. otherwise delete the keys on every node
+//! 1. Read the clock.
+//! 2. Try to set the keys on every node. quorlock contacts all nodes concurrently, with a single
+//!    request timeout.
+//! 3. The lock is acquired if a majority has set the keys in time. quorlock allows a third of the
+//!    TTL, because in a longer round a node could grant the lock, lose its data and still be
+//!    counted (H2).
+//! 4. Count the validity from step 1, because no key can have been set before then.
+//! 5. If the lock was not acquired, roll back by deleting the keys on every node.
 //!
-//! An attempt with fencing may need a second request. The highest counter among the nodes is the
-//! fencing token. Where nodes have counted this holder lower, they raise their counters to it,
-//! unless another client has been counted since. So the next holder, whose quorum shares a node
-//! with this one, gets a larger token (the proof is in `how-it-works.md`, the model in
-//! `crates/quorlock-model`).
+//! A fenced attempt may need a second request. Each node that grants the lock raises a counter, and
+//! the highest counter becomes the fencing token. Nodes that returned a lower value are then asked
+//! to raise their counters to the token, which they do unless they have granted the lock to another
+//! client in the meantime. The next holder's quorum shares a node with this one, so it gets a
+//! larger token. The proof is in `how-it-works.md`, and `crates/quorlock-model` checks it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -28,35 +33,34 @@ use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Broadcast, Nodes, fencing};
 use crate::runtime::clock::saturating_add;
 
-/// Why an attempt did not acquire the lock.
+/// The reason why an attempt did not acquire the lock.
 #[derive(Debug)]
 pub(crate) enum AcquireFailure {
-    /// Another client holds the lock, or competes for it.
+    /// Another client holds the lock or is competing for it.
     Denied {
-        /// How long the replies took, if they decided it and not the time limit.
+        /// How long the round took, or `None` if it timed out before the replies decided it.
         took: Option<Duration>,
-        /// The deletion of the keys (step 5), under way: its replies say what is there instead of
-        /// the lock.
+        /// The rollback (step 5) in progress. Its replies reveal whose keys are on each node.
         undo: Option<Broadcast>,
-        /// For how long no new reader is let in, where a reader was denied for that.
+        /// If a reader was denied because a writer is waiting, how long new readers are blocked.
         held_back: Option<Duration>,
-        /// The node that denied it first.
+        /// The index of the first node that denied the lock.
         by: Option<usize>,
     },
+    /// Too few nodes were able to vote.
     NoQuorum(Vec<NodeError>),
-    /// So many nodes hold a key without expiry that no client can acquire the lock.
+    /// So many nodes have a key without an expiry that no client can acquire the lock.
     ForeignKey(Vec<NodeError>),
-    /// A quorum granted the lock, and the verdict came too late to count.
-    TooLate {
-        took: Duration,
-    },
+    /// A quorum granted the lock, but the round took too long for the verdict to count.
+    TooLate { took: Duration },
 }
 
-/// Sends one request to every node and returns as soon as the replies decide. Unless the lock is
-/// acquired, what was set is deleted in the background, also when the future is dropped.
+/// Sends the acquire request to every node and returns as soon as the replies decide the outcome.
 ///
-/// `start` (step 1) is read before this is called, with no await in between.
-// Not an `async fn`, whose future would hold its arguments twice.
+/// If the lock is not acquired, or the future is dropped, any keys that were set are deleted in the
+/// background. The caller must read `start` (step 1) just before this call, with no await in
+/// between.
+// This is not an `async fn`, because its future would then store the arguments twice.
 pub(crate) fn acquire(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -81,7 +85,7 @@ pub(crate) fn acquire(
             CounterRaise { spec, time_limit, lock_value: &lock_value, counters: &attempt.counters };
         let mut rounds = 1;
         if let Some(goal) = raising.goal(&attempt.ballot) {
-            // Boxed, since it is rare.
+            // Boxed because the second request is rarely needed.
             Box::pin(raising.certify(goal, &mut broadcast, &mut attempt.ballot, latest)).await;
             rounds += 1;
         }
@@ -89,13 +93,13 @@ pub(crate) fn acquire(
     }
 }
 
-/// The fence counter that the request asks for, if the lock is to have a fencing token.
+/// Returns the instruction to raise the fencing counters, if the lock needs a fencing token.
 fn fence(nodes: &Nodes, spec: &LockSpec) -> Option<Fence> {
     matches!(spec.fencing, Fencing::Wanted { .. })
         .then(|| Fence::Count(fencing::proposal(nodes.clock.wall())))
 }
 
-/// One attempt while its replies arrive.
+/// The state of an attempt while its replies are arriving.
 struct Attempt<'a> {
     undo: Undo<'a>,
     ballot: Ballot,
@@ -106,6 +110,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
+    /// Counts one node's reply. Returns `Break` once the verdict is known.
     fn record(&mut self, index: usize, reply: Reply) -> ControlFlow<Verdict> {
         let failure = match reply {
             Reply::Granted if self.fence.is_none() => None,
@@ -118,7 +123,7 @@ impl Attempt<'_> {
                     self.held_back = self.held_back.max(Some(left));
                 }
                 self.denied_by.get_or_insert(index);
-                // If the lock is acquired without this node, the keeper sets the key there later.
+                // If the lock is acquired without this node, a repair sets the key there later.
                 self.undo.lock_value.note_gap(index);
                 Some(reply.into_failure())
             }
@@ -130,7 +135,8 @@ impl Attempt<'_> {
         self.ballot.record(index, failure)
     }
 
-    /// Steps 3 to 5. `time_limit_end` is the deadline of the replies, `latest` that of the verdict.
+    /// Performs steps 3 to 5. `time_limit_end` is the deadline for the replies, and `latest` is the
+    /// deadline for the verdict.
     fn conclude(
         mut self,
         start: Instant,
@@ -141,7 +147,7 @@ impl Attempt<'_> {
         let is_decided = self.ballot.tally.verdict() != Verdict::Pending;
         let verdict = self.ballot.close();
         let (nodes, lock_value) = (self.undo.nodes, self.undo.lock_value);
-        // Read again after the majority: this process may have stood still since the last reply.
+        // Read the clock again, because this process may have been paused since the last reply.
         let at = nodes.clock.now();
         let took = at.saturating_duration_since(start);
         debug_assert!(!lock_value.is_retired(), "only the undo deletes the keys of an attempt");
@@ -171,8 +177,10 @@ impl Attempt<'_> {
     }
 }
 
-/// Step 5: deletes the keys on every node that has or may have set them. Armed before the first
-/// request is sent, so that an attempt that is dropped at any await leaves nothing behind.
+/// Rolls back an attempt (step 5) by deleting the keys on every node that may have set them.
+///
+/// This is created before the first request is sent and also runs on drop, so an attempt that is
+/// canceled at any await point leaves no keys behind (G4).
 struct Undo<'a> {
     nodes: &'a Arc<Nodes>,
     spec: &'a LockSpec,
@@ -185,18 +193,18 @@ impl<'a> Undo<'a> {
         Self { nodes, spec, lock_value, touched: nodes.all() }
     }
 
-    /// This node has certainly set nothing.
+    /// Skips a node that is known not to have run the request.
     fn exclude(&mut self, index: usize) {
         self.touched = self.touched.without(index);
     }
 
-    /// Deletes nothing. Returns the nodes that hold the keys or may hold them.
+    /// Cancels the rollback, and returns the nodes that may hold the keys.
     fn disarm(mut self) -> NodeSet {
         std::mem::replace(&mut self.touched, NodeSet::EMPTY)
     }
 
-    /// Retires the token, so that no key is set to it any more, and puts the request to delete onto
-    /// the queue of each node.
+    /// Queues the delete request for each node. The lock value is retired first, so that no request
+    /// that sets a key to it can be sent afterward.
     fn send(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
         self.lock_value.retire();
@@ -209,15 +217,16 @@ impl Drop for Undo<'_> {
     fn drop(&mut self) {
         if !self.touched.is_empty() {
             drop(self.send());
-            // The thread may block next, and the requests are still on the queues.
+            // The requests are only queued, and the caller may block this thread next. Make sure
+            // that the task that sends them can still run.
             self.nodes.spawner.let_run();
         }
     }
 }
 
 impl AcquireFailure {
-    /// The state of a call that has sent no request yet, since other calls of its handle were
-    /// waiting.
+    /// The initial state of a call that has not sent a request yet because other calls on its
+    /// handle were already waiting.
     pub(crate) const UNKNOWN_HOLDER: Self =
         Self::Denied { took: None, undo: None, held_back: None, by: None };
 
@@ -225,17 +234,18 @@ impl AcquireFailure {
         matches!(self, Self::Denied { .. })
     }
 
-    /// Whether nodes in quarantine are among those that did not grant the lock.
+    /// Returns `true` if there was no quorum and at least one node was in quarantine.
     pub(crate) fn is_for_quarantine(&self) -> bool {
         matches!(self, Self::NoQuorum(failures) if is_for_quarantine(failures))
     }
 
-    /// Whether nodes without a connection are among those that did not grant the lock.
+    /// Returns `true` if there was no quorum and at least one node was not connected.
     pub(crate) fn is_for_connections(&self) -> bool {
         matches!(self, Self::NoQuorum(failures) if failures.iter().any(is_for_connection))
     }
 
-    /// The nodes that have granted the lock, or had no connection.
+    /// Returns the nodes that may grant the lock after reconnecting, which is every node that did
+    /// not fail for some other reason.
     pub(crate) fn granted_or_disconnected(&self, nodes: &Nodes) -> NodeSet {
         let Self::NoQuorum(failures) = self else { return nodes.all() };
         let others = failures.iter().filter(|failure| !is_for_connection(failure));
@@ -245,14 +255,16 @@ impl AcquireFailure {
         others.filter_map(index).fold(nodes.all(), NodeSet::without)
     }
 
-    /// Whether the nodes that will refuse every time leave fewer than are needed.
+    /// Returns `true` if so many nodes failed permanently that fewer than `needed` remain.
     pub(crate) fn is_final(&self, needed: usize, nodes: &Nodes) -> bool {
         matches!(self, Self::NoQuorum(failures) if leave_no_quorum(failures, needed, nodes.len()))
     }
 
-    /// Whether the failure of the attempt before this one is the better reason to report: this one
-    /// had less than its time limit, and has found out nothing new. `is_untried`: there was no
-    /// attempt before, since other calls were waiting.
+    /// Returns `true` if the previous failure is a better one to report than this failure, which
+    /// comes from an attempt with a shortened request timeout.
+    ///
+    /// `is_untried` means that there was no previous attempt because other calls were waiting. This
+    /// failure is then ignored only if it consists of timeouts and denials.
     pub(crate) fn is_less_informative(&self, is_untried: bool) -> bool {
         let Self::NoQuorum(failures) = self else { return false };
         let is_expected = |failure: &NodeError| {
@@ -266,28 +278,29 @@ fn is_for_connection(failure: &NodeError) -> bool {
     matches!(failure.kind(), NodeErrorKind::Down | NodeErrorKind::Disconnected)
 }
 
-/// The counters of one attempt, and what the second request needs.
+/// The second request of a fenced attempt, which raises lower counters to the fencing token.
 pub(crate) struct CounterRaise<'a> {
     pub(crate) spec: &'a LockSpec,
-    /// Of the second request as well.
+    /// The request timeout, which starts again for the second request.
     pub(crate) time_limit: Duration,
     pub(crate) lock_value: &'a Arc<LockValue>,
     pub(crate) counters: &'a Counters,
 }
 
 impl CounterRaise<'_> {
-    /// The fencing token, if a quorum has granted the lock and some of its counters are lower.
+    /// Returns the fencing token if a second request is needed, that is, if enough nodes granted
+    /// the lock but some of their counters are below the token.
     pub(crate) fn goal(&self, ballot: &Ballot) -> Option<FencingToken> {
         let highest = self.counters.highest()?;
         let is_below = self.counters.below(highest).next().is_some();
         (is_below && ballot.tally.verdict() == Verdict::Won).then_some(highest)
     }
 
-    /// Lets the nodes with lower counters raise them, until enough counters equal the token or the
-    /// time limit is over, and no longer than until `latest`.
+    /// Raises the lower counters to `highest`, and waits until the outcome is decided, the request
+    /// timeout expires or `latest` is reached.
     ///
-    /// Grants of the first request that arrive late count as well. A node with a higher counter
-    /// does not: it may have granted the lock to a later holder.
+    /// Late grants of the first request count too, unless the node's counter is above the token.
+    /// Such a node may have granted the lock to a later holder.
     pub(crate) async fn certify(
         self,
         highest: FencingToken,

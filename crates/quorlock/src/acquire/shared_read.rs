@@ -1,9 +1,9 @@
-//! How tasks of one handle read together: each joins the lease that the handle has, or the attempt
-//! that is under way.
+//! Lets the tasks of one handle share a read lock by joining its current lease or attempt.
 //!
-//! A lease takes no more tasks once the first of them has left it, and only while it is young. Then
-//! the next task asks the nodes again, which refuse while a writer waits. So a writer waits for two
-//! reads at most: for those that were in, and for those that joined them.
+//! A lease accepts new tasks only for a short time, and only until the first task leaves it. After
+//! that, the next task must contact the nodes again, and they deny it if a writer is waiting. A
+//! stream of readers therefore cannot starve a writer, which waits for at most two reads: those
+//! already in progress, and those that joined them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,19 +20,20 @@ use crate::runtime::clock::saturating_add;
 use crate::wait::readers::Reader;
 use crate::wait::timing::Timing;
 
-/// A task that joins a lease may lose this part of its `max_hold`, which counts from when the lease
-/// was acquired.
+/// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
+/// the lease was acquired, so a task that joins later loses that much of it.
 const OF_MAX_HOLD: u32 = 20;
 
-/// What a task finds that wants to read.
+/// Something that a task can join to get a read lock.
 enum Joinable {
     Lease(Arc<HeldLease>),
-    /// With when it began, and when its time limit is over.
+    /// An attempt in progress, with its start time and its deadline.
     Attempt(Attempt, Instant, Instant),
 }
 
 impl Client {
-    /// One attempt to read, together with all tasks that want the same at this time.
+    /// Makes one attempt to acquire a read lock, shared with all tasks that are making the same
+    /// request.
     pub(crate) async fn attempt_shared(
         self: &Arc<Self>,
         params: &LockParams,
@@ -49,13 +50,13 @@ impl Client {
             let outcome = tokio::select! {
                 biased;
                 outcome = attempt => outcome,
-                // Others may wait for longer.
+                // This task may have an earlier deadline than the shared attempt.
                 () = clock.sleep_until(end), if end < ends => return Err(self.no_answer()),
             };
             match outcome {
                 Ok(won) => {
                     let guard = self.guard_of(won, params.spec.time_limit);
-                    // This process may have stood still since the attempt has ended.
+                    // This process may have been paused since the attempt finished.
                     let now = clock.now();
                     let counts = now < params.spec.validity.verdict_by(began);
                     match guard.filter(|guard| counts && guard.is_valid()) {
@@ -67,7 +68,9 @@ impl Client {
                         None => {}
                     }
                 }
-                // An attempt that began earlier does not say how things were when this task asked.
+                // A failure applies to this task only if the attempt covered the task's whole
+                // request timeout. An earlier attempt may have seen a holder that has since left,
+                // so try again while there is time.
                 Err(failed) if began >= start && ends >= end => return Err(failed.into()),
                 Err(failed) if clock.now() >= end => return Err(failed.into()),
                 Err(_) => {}
@@ -75,12 +78,14 @@ impl Client {
         }
     }
 
+    /// Returns a failure that reports every node as not having replied.
     fn no_answer(&self) -> AcquireFailure {
         let names = self.nodes.names.iter();
         let failures = names.map(|name| NodeError::new(name, NodeErrorKind::NoAnswer.into()));
         AcquireFailure::NoQuorum(failures.collect())
     }
 
+    /// Joins the handle's current lease or attempt if possible, or else starts a new attempt.
     fn find(self: &Arc<Self>, params: &LockParams, now: Instant, end: Instant) -> Joinable {
         self.reads.with(&params.spec.keys, self.common(params), |reading| {
             if let Some((lease, until)) = &reading.lease
@@ -104,13 +109,14 @@ impl Client {
         })
     }
 
-    /// What has to be the same for tasks that read together.
+    /// Returns the settings that must match for tasks to share a lease.
     fn common(&self, params: &LockParams) -> Common {
         let LockParams { max_hold, auto_extend, .. } = *params;
         let (ttl, runtime) = (params.spec.validity.ttl(), self.nodes.spawner.runtime());
         Common { ttl, max_hold, auto_extend, runtime }
     }
 
+    /// Runs the shared attempt. If it succeeds, makes the lease available for other tasks to join.
     async fn attempt_for_all(
         self: Arc<Self>,
         params: LockParams,
@@ -143,14 +149,16 @@ impl Client {
         })
     }
 
-    /// The guard of a task that has waited for this lease; `None` if it comes too late.
+    /// Returns a guard for a task that awaited the shared attempt, or `None` if the lease has
+    /// already been released.
     fn guard_of(&self, won: Arc<Won>, time_limit: Duration) -> Option<Guard> {
         let won = match Arc::try_unwrap(won) {
             Ok(last) => return last.into_guard(),
             Err(won) => won,
         };
         let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
-        // A task that is not polled must not keep the lease forever.
+        // Other tasks have yet to claim their guards. Give them one request timeout, so that a task
+        // that is never polled cannot hold the lease forever.
         let (clock, won) = (Arc::clone(&self.nodes.clock), Arc::downgrade(&won));
         self.nodes.spawner.spawn(Box::pin(async move {
             clock.sleep_until(saturating_add(clock.now(), time_limit)).await;
@@ -161,8 +169,8 @@ impl Client {
         Some(self.share(held))
     }
 
-    /// Waits until the next attempt to read makes sense, together with the other tasks that wait
-    /// for that. The arguments are those of [`Reader::wait`].
+    /// Waits until another attempt to read may succeed. All waiting readers of the handle share one
+    /// wait. See [`Reader::wait`] for the arguments.
     pub(crate) async fn wait_shared(
         self: &Arc<Self>,
         params: &LockParams,

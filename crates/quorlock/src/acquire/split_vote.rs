@@ -1,10 +1,13 @@
-//! Decides who gets a lock that several clients ask for in the same moment: each may get some of
-//! the nodes, and none a quorum.
+//! Resolves a split vote, in which several clients request a lock at the same time and none of them
+//! gets a quorum.
 //!
-//! Every denied client undoes its attempt, and makes another after a random time. Until then it
-//! looks who has them, by the replies to its undo, so that all others hear of the first one that
-//! gets a quorum. All times are in units of the longest reply: what a client cannot know sooner
-//! than that differs with its distance from the nodes.
+//! A denial therefore does not prove that the lock is held, and `try_lock` must not give up on a
+//! lock that nobody has. Each denied client rolls back its attempt and tries again after a random
+//! delay. During the delay it polls the nodes by resending the rollback, whose replies reveal who
+//! has each key. This way, every client notices the first one to win a quorum.
+//!
+//! Delays are measured in multiples of the slowest round trip. A client cannot learn anything
+//! faster than that, and the time depends on its distance from the nodes.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -22,50 +25,51 @@ use crate::runtime::clock::saturating_add;
 use crate::settings::NO_QUORUM_LIMIT;
 use crate::wait::timing::slot;
 
-/// Within how many replies the second attempt is made. Twice as many for each further one, up to
-/// `MOST_DOUBLINGS` times: that leaves one client in front of some hundred.
+/// The length of the first backoff window, in round trips. The window doubles after each split
+/// vote, up to `MAX_DOUBLINGS` times, which is enough for one client to get ahead of a few hundred
+/// others.
 const FIRST_SPREAD: u32 = 4;
 const MOST_DOUBLINGS: u32 = 5;
 
-/// For how many replies a node is waited for whose answer may say that another client holds the
+/// How many round trips to wait for a node whose reply could show that another client holds the
 /// lock.
 const PATIENCE: u32 = 8;
 
-/// How long the keys of an attempt that is still undecided stay, mostly: the longest time limit by
-/// default. Those that are there for longer, on so many nodes that nobody can get the lock, are
-/// waited for no longer.
+/// How long the keys of an undecided attempt normally remain, which is the longest default request
+/// timeout. If keys block every client for longer than this, the lock is treated as held.
 const LONGEST_ATTEMPT: Duration = Duration::from_millis(500);
 
-/// What a client does next.
+/// The next action of a client that is backing off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Move {
-    /// Looks again who has the nodes.
+    /// Poll the nodes again at this time.
     Look(Instant),
-    /// Attempts to get the lock.
+    /// Make another attempt at this time.
     Attempt(Instant),
-    /// Nobody can get the lock as long as keys stay that are no attempt of a client.
+    /// Give up. The keys that block every client have been there too long to belong to an attempt.
     Blocked,
 }
 
-/// One client between two attempts. Pure.
+/// Schedules one client's polls between two attempts. It does no I/O and does not read the clock.
 struct Backoff {
-    /// The longest reply so far.
+    /// The slowest round trip observed.
     reply: Duration,
-    /// When the next attempt is made.
+    /// The time of the next attempt.
     due: Instant,
-    /// For how long too few nodes may be free for an attempt.
+    /// How long to keep polling while too few nodes are free for an attempt.
     patience: Duration,
-    /// Since when they are.
+    /// The time since which too few nodes have been free.
     blocked: Option<Instant>,
 }
 
 impl Backoff {
-    /// `spread`: within how long the next attempt is made. `unit`: random, from 0 to below 1.
+    /// Schedules the next attempt at a random time within `window`. `unit` is a random number in
+    /// `[0, 1)`.
     fn new(now: Instant, reply: Duration, spread: Duration, patience: Duration, unit: f64) -> Self {
         Self { reply, due: saturating_add(now, spread.mul_f64(unit)), patience, blocked: None }
     }
 
-    /// After a look that began at `looked`.
+    /// Returns the next step after a poll that began at `polled_at`.
     fn next(&mut self, looked: Instant, now: Instant, is_open: bool) -> Move {
         if is_open {
             self.blocked = None;
@@ -77,21 +81,26 @@ impl Backoff {
         if span >= self.patience {
             return Move::Blocked;
         }
-        // More seldom with time: a near node may be held by a client that is far from all others.
+        // Poll less often as time passes. A nearby node may be taken by a distant client, whose
+        // attempt lasts for many of this client's round trips.
         Move::Look(saturating_add(now, self.reply.max(span / 4)))
     }
 }
 
-/// Within how long the next attempt is made. `before`: how many attempts were decided by nobody.
-/// `left`: how long attempts are made at most. Where a reply was lost, the others would add up to a
-/// minute.
+/// Returns the length of the window in which the next attempt is made, after `retries` earlier
+/// retries.
+///
+/// The window is capped at `left`, the time that remains for attempts. Without the cap, a lost
+/// reply would inflate `round_trip` and stretch the window to about a minute.
 fn spread(reply: Duration, before: u32, left: Duration) -> Duration {
     reply.saturating_mul(FIRST_SPREAD << before.min(MOST_DOUBLINGS)).min(left)
 }
 
 impl Client {
-    /// After an attempt that was denied: `None` once another client holds the lock, or has all but
-    /// got it. Attempts again as long as nobody does.
+    /// Retries a denied attempt for as long as no client wins a quorum.
+    ///
+    /// Returns `None` once another client holds the lock or is about to, and an error if the vote
+    /// is still split after [`NO_QUORUM_LIMIT`].
     pub(crate) async fn resolve_split_vote(
         self: &Arc<Self>,
         params: &LockParams,
@@ -114,7 +123,8 @@ impl Client {
             if !failure.is_denied() {
                 continue;
             }
-            // The lock may have been held and released since the look before.
+            // Check the poll that was sent just before this attempt. Since the previous poll,
+            // another client may have won the lock and already released it.
             let limit = self.patience(None, params.spec.time_limit);
             let end = saturating_add(clock.now(), limit);
             if self.survey(params, &mut look, end).await?.is_held() {
@@ -126,9 +136,11 @@ impl Client {
         Err(self.error(params, AcquireFailure::NoQuorum(failures), Duration::ZERO))
     }
 
-    /// Waits after a denied attempt until the next one is due. Returns one more look, which has
-    /// just been sent; `None` if another client holds the lock, or nobody can get it. `end`: until
-    /// when attempts are made.
+    /// Polls the nodes after a denied attempt until the next attempt is due, which is by `end` at
+    /// the latest.
+    ///
+    /// Returns a final poll that has just been sent, or `None` if another client holds the lock or
+    /// no client can get it.
     async fn await_turn(
         &self,
         params: &LockParams,
@@ -141,14 +153,14 @@ impl Client {
         };
         let (clock, time_limit) = (&self.nodes.clock, params.spec.time_limit);
         let reply_limit = self.patience(took, time_limit);
-        // An attempt that no votes have decided has lasted for its whole time limit.
+        // If the attempt timed out, it has already waited a full request timeout.
         let patience = took.map_or(Duration::ZERO, |_| LONGEST_ATTEMPT.min(time_limit));
         let mut backoff = None;
         loop {
             let looked = clock.now();
             let survey =
                 self.survey(params, &mut undo, saturating_add(looked, reply_limit)).await?;
-            // A writer that waits goes before all readers.
+            // A waiting writer takes priority over all new readers.
             if survey.is_held() || held_back.is_some() {
                 return Ok(None);
             }
@@ -162,7 +174,8 @@ impl Client {
             let next = backoff.next(looked, now, survey.is_open());
             let (Move::Look(at) | Move::Attempt(at)) = next else { return Ok(None) };
             clock.sleep_until(at).await;
-            // The others may be far away: their answers count when they come.
+            // Poll only the nodes that replied. The others may just be far away, and their replies
+            // will count when they arrive.
             undo.ask_again(survey.answered);
             if matches!(next, Move::Attempt(_)) {
                 return Ok(Some(undo));
@@ -170,8 +183,8 @@ impl Client {
         }
     }
 
-    /// How long to wait for replies of nodes that may be frozen. `took`: the time of a round that
-    /// they have decided.
+    /// Returns how long to wait for replies from nodes that may be frozen. `took` is the duration
+    /// of the last round, if its replies decided it.
     pub(crate) fn patience(&self, took: Option<Duration>, time_limit: Duration) -> Duration {
         match took.unwrap_or_else(|| self.round_trip.average()) {
             Duration::ZERO => time_limit,
@@ -179,7 +192,8 @@ impl Client {
         }
     }
 
-    /// Takes the replies to an undo by `end`, until they say whether another client holds the lock.
+    /// Collects the replies to a rollback until they show whether another client holds the lock, or
+    /// until `end`.
     async fn survey(
         &self,
         params: &LockParams,
@@ -192,25 +206,25 @@ impl Client {
     }
 }
 
-/// The replies that have come.
+/// Tracks which clients have keys on which nodes, according to the replies to a rollback.
 pub(crate) struct Survey<'a> {
     nodes: &'a Nodes,
-    /// The votes on whether the lock can be had at all: a key without expiry, which is no lock,
-    /// denies it for good.
+    /// The votes on whether the lock can ever be acquired. A key without an expiry is not a lock,
+    /// so it counts as a permanent denial.
     ballot: Ballot,
-    /// The other clients, each with the number of nodes where it has a key.
+    /// The other clients, each with the number of nodes on which it has a key.
     holders: Vec<(Vec<u8>, usize)>,
-    /// How many nodes refuse to say who has a key, since the user has no right to that.
+    /// The number of nodes that cannot name the holder because the user lacks an ACL permission.
     silenced: usize,
-    /// The nodes where nobody has a key.
+    /// The nodes on which no client has a key.
     free: NodeSet,
     pub(crate) answered: NodeSet,
     end: Instant,
 }
 
 impl<'a> Survey<'a> {
-    /// Takes the replies to an `undo` until they are `enough`, or until `end`. `needed`: how many
-    /// nodes have to grant the lock.
+    /// Collects the replies to `undo` until `enough` returns `true` or `end` is reached. `needed`
+    /// is the number of nodes that must grant the lock.
     pub(crate) async fn take(
         nodes: &'a Nodes,
         needed: usize,
@@ -245,18 +259,19 @@ impl<'a> Survey<'a> {
                 Some((_, count)) => *count += 1,
                 None => self.holders.push((by, 1)),
             },
-            // A node that cannot say who has it.
+            // This node could not report who has the key.
             _ => return,
         }
         self.answered = self.answered.with(index);
     }
 
-    /// Whether it is known if keys without expiry deny the lock for good.
+    /// Returns `true` once it is known whether foreign keys block the lock permanently.
     pub(crate) fn knows_foreign(&self) -> bool {
         self.ballot.tally.verdict() != Verdict::Pending
     }
 
-    /// Whether it is also known if a client holds the lock, and else if an attempt could succeed.
+    /// Returns `true` once the replies settle whether foreign keys block the lock, whether a client
+    /// holds it and, if none does, whether an attempt could succeed.
     pub(crate) fn knows_all(&self) -> bool {
         let (awaited, needed) = (self.ballot.awaited.len(), self.ballot.tally.needed());
         let is_held_by_none = self.most() + awaited < self.nodes.quorum();
@@ -264,10 +279,12 @@ impl<'a> Survey<'a> {
         self.knows_foreign() && (self.is_held() || is_held_by_none && is_open_known)
     }
 
+    /// Returns `self` unless foreign keys block the lock.
+    ///
     /// # Errors
     ///
-    /// Those of the nodes that hold a key without expiry, if they are so many that no client can
-    /// acquire the lock.
+    /// Returns the errors of the nodes that have a key without an expiry, if there are so many that
+    /// no client can acquire the lock.
     pub(crate) fn unless_foreign(self) -> Result<Self, Vec<NodeError>> {
         if self.ballot.tally.is_denied_for_good() {
             Err(self.ballot.errors(self.nodes, self.end))
@@ -276,18 +293,20 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Whether one client has a quorum of nodes: it holds the lock, or is about to learn that it
-    /// does.
+    /// Returns `true` if one client has a quorum of the nodes. That client holds the lock, or will
+    /// as soon as it reads its replies.
     pub(crate) fn is_held(&self) -> bool {
         self.most() >= self.nodes.quorum()
     }
 
-    /// Whether an attempt could succeed now, or tell why too few nodes answer.
+    /// Returns `true` if an attempt could succeed now. Also returns `true` if too few nodes
+    /// replied, because an attempt would then find out why.
     pub(crate) fn is_open(&self) -> bool {
         self.free.len() >= self.ballot.tally.needed() || self.answered.len() < self.nodes.quorum()
     }
 
-    /// On how many nodes one client may have the key.
+    /// Returns the largest number of nodes that a single client may have, assuming that it also has
+    /// the nodes that cannot name their holder.
     fn most(&self) -> usize {
         self.holders.iter().map(|(_, count)| *count).max().unwrap_or_default() + self.silenced
     }
@@ -315,7 +334,7 @@ mod tests {
             Move::Look(after(now, 80)),
             "a reply apart"
         );
-        // Its answers would come after the attempt is due.
+        // The replies to another poll would arrive after the attempt is due.
         assert_eq!(
             backoff.next(after(now, 81), after(now, 161), true),
             Move::Attempt(after(now, 240))
@@ -379,8 +398,9 @@ mod tests {
             Reply::Occupied { by: vec![holder], is_foreign }
         }
 
-        /// What is said of five nodes, one after the other and 1 ms apart, of which all deny an
-        /// attempt; `None`: no reply.
+        /// Makes an attempt that five nodes deny, then collects their `replies` to the rollback,
+        /// which arrive 1 ms apart. A node with `None` never replies. Returns the result of `read`
+        /// and the elapsed milliseconds.
         async fn survey<T>(
             replies: [Option<Reply>; 5],
             read: impl Fn(Result<Survey<'_>, usize>) -> T,

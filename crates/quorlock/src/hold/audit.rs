@@ -1,6 +1,6 @@
 //! Decides whether a node's reply to a renewal counts as a vote.
 //!
-//! A reply that says the node has the keys is rejected in two cases:
+//! A reply that confirms the keys is still rejected in two cases:
 //!
 //! - The keys have less time left than the node confirmed earlier. Its clock ran ahead, or it
 //!   restarted with older data, so it may delete keys too early.
@@ -32,14 +32,16 @@ use crate::runtime::lock;
 /// remaining time.
 const ROUNDING: Duration = Duration::from_millis(1);
 
-/// Until when each node has confirmed that it keeps the keys of a lease, less the clock drift.
+/// The time until which each node has confirmed that it will keep a lease's keys, minus the clock
+/// drift.
 #[derive(Debug)]
 pub(crate) struct Baselines {
-    /// Empty until the first renewal, because most locks are released before that.
+    /// The baselines. This is empty until the first renewal, because most locks are released before
+    /// then.
     acknowledged: Mutex<PerNode>,
     /// The nodes that had granted the lock when it was acquired.
     granted: NodeSet,
-    /// The deadline of the lease at that time.
+    /// The deadline of the lease when it was acquired.
     first_deadline: Instant,
     /// A third of the TTL of the lease.
     third: Duration,
@@ -71,35 +73,38 @@ impl Baselines {
         acknowledged.clone()
     }
 
-    /// Whether `now` is in the last third of a lease that ends at `deadline`.
+    /// Returns `true` if `now` is in the last third of a lease that ends at `deadline`.
     fn is_last_third(&self, now: Instant, deadline: Instant) -> bool {
         saturating_add(now, self.third) > deadline
     }
 }
 
-/// What a reply to a renewal is worth.
+/// The decision on whether a reply to a renewal counts as a vote.
 #[derive(Debug)]
 pub(crate) enum Judgement {
     Counts,
-    /// It counts only if the node has not lost its data; see [`Audit::checked`].
+    /// The reply counts only if the node has not lost its data. See [`Audit::checked`].
     NeedsCheck,
     Fails(Failure),
 }
 
-/// The audit of one renewal, until its last reply.
+/// The state for judging the replies to one renewal. It lives until the last reply has arrived.
 #[derive(Debug)]
 pub(crate) struct Audit {
     sent: Instant,
-    /// The deadline that the renewal is to move.
+    /// The deadline of the lease before this renewal.
     old_deadline: Instant,
     baselines: Arc<Baselines>,
-    /// The baselines at `sent`. A reply says nothing about what a node has confirmed since.
+    /// The baselines when the renewal was sent. A reply must not be compared with a later
+    /// confirmation, because the node may have produced the reply first.
     before: PerNode,
 }
 
 impl Audit {
-    /// Must be called before the renewal is sent. The audit is boxed because the renewal task has
-    /// room for many renewals.
+    /// Starts the audit. This must be called before the renewal is sent.
+    ///
+    /// The audit is boxed to keep the future of a renewal small, because the renewal task may run
+    /// many at once.
     pub(crate) fn begin(
         nodes: &Nodes,
         lock_value: &LockValue,
@@ -107,14 +112,15 @@ impl Audit {
         sent: Instant,
         old_deadline: Instant,
     ) -> Box<Self> {
-        // All that is known about the time of these grants is that they came before `sent`.
+        // Late grants are only known to have arrived before `sent`. If that is in the last third of
+        // the lease, they may have been created too late to serve as baselines.
         let may_be_late = baselines.is_last_third(sent, old_deadline);
         let late_grants = if may_be_late { NodeSet::EMPTY } else { lock_value.late_grants() };
         let before = baselines.snapshot(nodes.len(), late_grants);
         Box::new(Self { sent, old_deadline, baselines: Arc::clone(baselines), before })
     }
 
-    /// Judges a reply, and updates the baseline of its node.
+    /// Judges a reply and updates the node's baseline.
     ///
     /// A node whose clock ran ahead has still extended its keys, so its next reply is compared with
     /// this renewal.
@@ -126,7 +132,8 @@ impl Audit {
         reply: Reply,
     ) -> Judgement {
         let Reply::Kept { found } = reply else {
-            // A failed request says nothing about the keys, so the baseline still holds.
+            // A failed request reveals nothing about the keys, so the baseline is cleared only if
+            // the node reports that it does not have them.
             if matches!(reply, Reply::Missing | Reply::HeldByAnother) {
                 self.baselines.set(index, None);
             }
@@ -150,8 +157,8 @@ impl Audit {
         Judgement::Fails(NodeErrorKind::ClockRanAhead.into())
     }
 
-    /// Completes the judgement of a reply that [needed a check](Judgement::NeedsCheck). Returns why
-    /// it does not count, or `None` if it does.
+    /// Completes the judgment of a reply that [needed a check](Judgment::NeedsCheck). Returns the
+    /// reason why the reply does not count, or `None` if it counts.
     pub(crate) fn checked(&self, spec: &LockSpec, index: usize, has_data: bool) -> Option<Failure> {
         if !has_data {
             let why = "the key may have been set too late to count, after the node lost its data";
@@ -161,16 +168,20 @@ impl Audit {
         None
     }
 
-    /// Whether a key with `found` left may have been created in the last third of the lease.
+    /// Returns `true` if a key whose remaining time is `found` may have been created in the last
+    /// third of the lease.
     ///
-    /// Every request that creates a key gives it more than two thirds of the TTL. Another client's
-    /// attempt takes at most a third of the TTL, so one that began earlier ends before this lease.
+    /// Every request that creates a key gives it more than two thirds of the TTL, so such a key
+    /// outlasts the lease by more than a third. Older keys are safe. Another client's attempt takes
+    /// at most a third of the TTL, so an attempt that began before the last third is over before
+    /// this lease ends.
     fn may_be_set_late(&self, found: Duration, now: Instant) -> bool {
         self.baselines.is_last_third(now, self.old_deadline)
             && saturating_add(now, found) > saturating_add(self.old_deadline, self.baselines.third)
     }
 
-    /// Notes that a node has confirmed the repair of a lease that now lasts until `until`.
+    /// Sets the baseline of a node that confirmed a repair to the lease's deadline `until`, unless
+    /// the confirmation arrived in the last third of the lease.
     pub(crate) fn repaired(&self, index: usize, until: Instant, now: Instant) {
         if !self.baselines.is_last_third(now, until) {
             self.baselines.set(index, Some(until));
@@ -178,13 +189,15 @@ impl Audit {
     }
 }
 
-/// How much time a key lacks, beyond drift and rounding. Its node had confirmed it until
-/// `acknowledged`, and replied that it had `found` left. The reply was read at `read`.
+/// Returns how much earlier than `acknowledged` a key will expire, beyond drift and rounding, or
+/// `None` if it lasts long enough. `found` is the remaining time that the node reported, and `read`
+/// is when that reply was read.
 ///
-/// The node may have set the key after the request was sent, and looked at it before the reply was
-/// read. Both only leave the key more time, so a node whose clock is correct is never accused.
+/// The node set the key some time after the request was sent, and measured `found` some time before
+/// the reply was read. Both delays make the key appear to last longer, so a node with a correct
+/// clock is never reported.
 fn missing(acknowledged: Instant, found: Duration, read: Instant) -> Option<Duration> {
-    // A key that lasts longer than the platform can count lacks nothing.
+    // An expiry too distant for `Instant` to represent is certainly late enough.
     let ends = read.checked_add(found.saturating_add(ROUNDING))?;
     let missing = acknowledged.saturating_duration_since(ends);
     (!missing.is_zero()).then_some(missing)

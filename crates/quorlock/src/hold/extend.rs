@@ -1,14 +1,14 @@
-//! How a held lease is extended and repaired: every node extends the keys, and a quorum decides
-//! whether the deadline moves.
+//! Renews a held lease and repairs it on nodes that have lost its keys.
 //!
-//! `extend` is for a guard, `extend_on_quorum` for a lease that is resumed, `extend_and_repair` for
-//! the keeper. Each runs one [`extend_round`].
+//! A renewal asks every node to extend the keys, and the deadline moves only if a quorum does so in
+//! time. `audit.rs` decides which replies count as votes. There are three entry points, each of
+//! which runs one [`extend_round`]: `extend` for a guard, `extend_on_quorum` for a resumed lease,
+//! and `extend_and_repair` for the renewal task.
 //!
-//! A *gap* is a node that does not hold the keys while a quorum does. Its index is noted in the
-//! token; the keeper extends the lease soon after, and then the node gets the keys again. The task
-//! that reads the replies does it, so no caller waits for it.
-//!
-//! `audit.rs` decides which replies count as votes.
+//! A *gap* is a node that does not have the keys although a quorum does. Gaps are recorded in the
+//! [`LockValue`], and cause the renewal task to renew the lease early. Once that renewal has
+//! confirmed the quorum, a *repair* sets the keys on the node again. No caller waits for a repair:
+//! its replies are handled by the task that reads them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,21 +31,24 @@ use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How long after a gap was found the lease is extended; each further failure doubles it. In most
-/// cases another client's release is on its way to the node, and arrives within this time.
+/// The delay between finding a gap and renewing the lease to repair it. It doubles after each
+/// failed repair. Most gaps exist because another client's release has not reached the node yet,
+/// and it usually arrives within this time.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 
-/// While renewals fail, nodes are reconnected a hundred times per TTL, within these bounds.
+/// The bounds on the reconnect interval while renewals are failing. Within them, the interval is a
+/// hundredth of the TTL.
 const RECONNECT_INTERVAL: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
 impl HeldLease {
-    /// Extends the lease for its guard. Does nothing where the deadline is at the end of the
-    /// maximum hold time already.
+    /// Renews the lease on behalf of its guard. Does nothing if the deadline has already reached
+    /// the end of `max_hold`.
     ///
     /// # Errors
     ///
-    /// `Lost` if the lease is over; `NoQuorum` if too few nodes extended it, or `TooLate`: then it
-    /// is valid until its old deadline.
+    /// Returns `Lost` if the lease has ended, `NoQuorum` if too few nodes extended the keys, and
+    /// `TooLate` if the round took too long. After the last two, the lease remains valid until its
+    /// old deadline.
     pub(crate) async fn extend(&self, validity: Validity) -> Result<(), Error> {
         if self.life.is_at_hold_end() && self.life.is_valid() {
             return Ok(());
@@ -53,13 +56,13 @@ impl HeldLease {
         self.extend_on_quorum(validity).await
     }
 
-    /// Like [`extend`](Self::extend), but always sends the request: success proves that a quorum
-    /// holds the lease.
+    /// Like [`extend`](Self::extend), but always contacts the nodes, so success proves that a
+    /// quorum holds the lease.
     pub(crate) async fn extend_on_quorum(&self, validity: Validity) -> Result<(), Error> {
         self.run_round(validity, NodeSet::EMPTY).await
     }
 
-    /// Extends the lease for its keeper, and repairs it on the nodes that are known not to hold it.
+    /// Renews the lease on behalf of the renewal task, and repairs its known gaps.
     pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
         let validity = self.spec.validity;
         let validity = if self.is_only_repaired() { validity.zero() } else { validity };
@@ -72,14 +75,14 @@ impl HeldLease {
         self.run_round(validity, gaps).await
     }
 
-    /// Runs a round, and does to the lease what follows from it.
+    /// Runs one renewal round and applies its outcome to the lease.
     async fn run_round(&self, validity: Validity, gaps: NodeSet) -> Result<(), Error> {
         let now = self.now();
         let old_deadline = match self.life.held_until() {
             Some(until) if now < until => until,
             _ => return Err(self.life.lost_error()),
         };
-        // A shorter extend still covers the old deadline, also on the nodes that are repaired.
+        // Even a short renewal must cover the old deadline, because repairs use the same TTL.
         let validity = validity.covering(old_deadline.saturating_duration_since(now));
         let spec = LockSpec { validity, hold_at_least: self.free_in(), ..self.spec.clone() };
         self.outlast(spec.key_ttl());
@@ -96,9 +99,10 @@ impl HeldLease {
             }
             Ok(mut extended) if life.move_deadline(extended.until) => {
                 if validity.ttl() <= self.spec.validity.third() * 2 {
-                    // A client that was granted the lock on such a node before may still be waiting
-                    // for the keys on the others to end. A later extend must not count a key that
-                    // was set again meanwhile.
+                    // Do not repair with a TTL this short. Another client may have got a grant from
+                    // the node before it lost its data, and may still be waiting for the other
+                    // nodes' keys to expire. The next audit could not tell that such a short-lived
+                    // key was set late, and would count it.
                     extended.missing = NodeSet::EMPTY;
                 }
                 if !extended.missing.is_empty() {
@@ -114,7 +118,7 @@ impl HeldLease {
             }
             Ok(_) => Err(life.lost_error()),
             Err(ExtendFailure::MajorityGone(failures)) => {
-                // Its loss may have been reported already.
+                // Do not report a failed renewal after the loss has been reported.
                 if life.is_valid() {
                     self.report_failure(&failures);
                 }
@@ -145,7 +149,8 @@ impl HeldLease {
         });
     }
 
-    /// When the keeper has to extend the lease again because of gaps; `None` where there are none.
+    /// Returns when the renewal task should renew the lease to repair its gaps, or `None` if there
+    /// are no gaps.
     pub(crate) fn repair_at(&self, now: Instant) -> Option<Instant> {
         self.lock_value.has_gaps().then(|| {
             let failed = self.failed_repairs.load(Ordering::Relaxed);
@@ -154,20 +159,23 @@ impl HeldLease {
     }
 }
 
+/// The reason why a renewal round failed.
 #[derive(Debug)]
 pub(crate) enum ExtendFailure {
-    /// So many nodes do not hold the keys that the others are no quorum: the lease is lost.
+    /// So many nodes lack the keys that the rest cannot form a quorum. The lease is lost.
     MajorityGone(Vec<NodeError>),
-    /// The lease is valid until its old deadline.
+    /// Too few nodes confirmed the keys. The lease remains valid until its old deadline.
     NoQuorum(Vec<NodeError>),
 }
 
-/// Has every node extend the keys. Waits until `old_deadline` at most, since a later reply must not
-/// revive the lease (G6, no revival).
+/// Asks every node to extend the keys, and waits for the verdict.
 ///
-/// `start` has to be read before the call: the new deadline counts from it. `gaps` are nodes that
-/// are known not to hold the keys. The round waits for their replies even after the verdict, since
-/// only nodes that reply by then are repaired.
+/// The wait ends at `old_deadline` at the latest. Another client may hold the lock after that, so a
+/// later reply must not revive the lease (G6, no revival). The new deadline counts from `start`,
+/// which the caller must read before this call.
+///
+/// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
+/// even after the verdict, because only nodes that reply before it returns are repaired.
 pub(crate) async fn extend_round(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -183,7 +191,7 @@ pub(crate) async fn extend_round(
     let (ballot, missing, unchecked) = (Ballot::new(nodes), NodeSet::EMPTY, NodeSet::EMPTY);
     let mut votes = Votes { nodes, spec, audit: &audit, ballot, gaps, missing, unchecked };
     let left = old_deadline.saturating_duration_since(start);
-    // A round that waits for more than the verdict must leave time for another one.
+    // A round that also waits for gaps must leave enough time for another round.
     let left = if gaps.is_empty() { left } else { left / 2 };
     let end = saturating_add(start, spec.time_limit.min(left));
     loop {
@@ -206,7 +214,7 @@ pub(crate) async fn extend_round(
     }
 }
 
-/// The votes of one renewal while its replies arrive.
+/// The votes of one renewal while its replies are arriving.
 struct Votes<'a> {
     nodes: &'a Nodes,
     spec: &'a LockSpec,
@@ -221,7 +229,7 @@ struct Votes<'a> {
 }
 
 impl Votes<'_> {
-    /// Counts a reply. Breaks when there is no reason to wait for the next one.
+    /// Counts a reply. Returns `Break` when there is no reason to wait for more.
     fn record(
         &mut self,
         lock_value: &LockValue,
@@ -229,9 +237,9 @@ impl Votes<'_> {
         reply: Reply,
     ) -> ControlFlow<Verdict> {
         match reply {
-            // Repaired as soon as the renewal has succeeded.
+            // The node is repaired as soon as the renewal has succeeded.
             Reply::Missing => self.missing = self.missing.with(index),
-            // The other client's key has to go first, so a later renewal repairs the node.
+            // The other client's key must disappear first, so leave the repair to a later renewal.
             Reply::HeldByAnother => lock_value.note_gap(index),
             _ => {}
         }
@@ -284,24 +292,25 @@ impl Votes<'_> {
     }
 }
 
-/// An extend that a quorum has granted. It counts only if the lease is still held.
+/// A renewal that a quorum has granted. It takes effect only if the lease is still valid.
 #[derive(Debug)]
 pub(crate) struct Extended {
     /// The new deadline.
     pub(crate) until: Instant,
-    /// The nodes that replied by the verdict that they have lost the keys.
+    /// The nodes that reported during the round that they have lost the keys.
     pub(crate) missing: NodeSet,
-    /// The replies that are still to come.
+    /// The replies that are still outstanding.
     pub(crate) late: Broadcast,
     pub(crate) audit: Box<Audit>,
 }
 
-/// Sets the keys again on the nodes that have lost them, and notes gaps among the replies that are
-/// still to come.
+/// Sets the keys again on the nodes that have lost them, and records any gaps that the outstanding
+/// replies reveal.
 ///
-/// It needs an extend that a quorum has just granted, and it never counts as a vote: a lease whose
-/// majority is gone is not brought back (G6, no revival). For the same reason a node that replies
-/// later is not repaired at once: the majority may be gone by then.
+/// A repair requires a renewal that a quorum has just granted, and never counts as a vote. It
+/// therefore cannot bring back a lease that has lost its majority (G6, no revival). For the same
+/// reason, a node that replies late is left for the next renewal, because the majority may be gone
+/// by the time its reply arrives.
 pub(crate) fn repair(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -312,7 +321,8 @@ pub(crate) fn repair(
     if missing.is_empty() && late.is_done() {
         return;
     }
-    // Weak, since the nodes own the requests that own this. If the nodes are gone, so is the lease.
+    // The nodes own the requests that own these callbacks, so a strong reference would form a
+    // cycle. If the nodes have been dropped, so has the lease.
     let lease = Arc::new((Arc::downgrade(nodes), spec.clone(), Arc::clone(lock_value), audit));
     if !missing.is_empty() {
         let request = spec.request(Verb::Repair, lock_value, nodes.clock.now());
@@ -339,7 +349,7 @@ pub(crate) fn repair(
         let (nodes, spec, lock_value, audit) = &*lease;
         let Some(nodes) = nodes.upgrade() else { return };
         let is_gap = matches!(reply, Reply::Missing | Reply::HeldByAnother);
-        // Too late for a vote, but a wrong clock is reported all the same.
+        // The reply is too late to count as a vote, but it can still reveal a clock anomaly.
         drop(audit.judge(&nodes, spec, index, reply));
         if is_gap {
             nodes.report_gap(lock_value, index);

@@ -1,6 +1,9 @@
-//! The lifetime of a lease: held, then lost or released. Its guard, its keeper and every caller of
-//! `Guard::lost` share it. It reports the loss before the deadline by a timer of its own (G5, loss
-//! reported in time), and the keeper does so too, for callers that do not wait.
+//! Tracks whether a lease is held, lost or released, and reports a loss before the deadline (G5).
+//!
+//! The guard, the renewal task and every caller of `Guard::lost` share one [`Lifetime`]. A loss is
+//! reported at the *notice time*, shortly before the deadline, so that the holder can stop while
+//! the lock is still valid. Each waiting caller has its own timer for this. The renewal task has
+//! one too, so that the loss is reported even if no caller is waiting.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -15,11 +18,13 @@ use crate::resources::Resources;
 use crate::runtime::clock::{Clock, saturating_add};
 use crate::runtime::lock;
 
-/// How long before the end of the maximum hold time the loss is reported.
+/// How long before the end of `max_hold` the loss is reported.
 const HOLD_NOTICE: Duration = Duration::from_millis(5);
 
-/// Invariant (G5, loss reported in time; G6, no revival; H3, late extend): `Lost` and `Released`
-/// are final, and while the lease is `Held` the deadline only grows.
+/// The state of a lease.
+///
+/// `Lost` and `Released` are final, and the deadline of a `Held` lease only moves forward. G5 (loss
+/// reported in time), G6 (no revival) and H3 (late renewal) rely on this invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LeaseState {
     Held { until: Instant },
@@ -32,8 +37,8 @@ impl LeaseState {
         matches!(self, Self::Held { until } if now < *until)
     }
 
-    /// Moves the deadline to `until` if the old one has not passed at `now`. Returns whether it has
-    /// not.
+    /// Moves the deadline forward to `until`. Returns `false`, and changes nothing, if the lease
+    /// has ended or its deadline has passed at `now`.
     pub(crate) fn move_deadline(&mut self, now: Instant, until: Instant) -> bool {
         match self {
             Self::Held { until: old } if now < *old => {
@@ -44,7 +49,7 @@ impl LeaseState {
         }
     }
 
-    /// Ends a lease that is still held. Returns whether it was.
+    /// Sets the final state if the lease is still `Held`. Returns `true` if it was.
     pub(crate) fn end(&mut self, end: Self) -> bool {
         let held = matches!(self, Self::Held { .. });
         if held {
@@ -54,12 +59,15 @@ impl LeaseState {
     }
 }
 
-/// When the lease ends, its token is retired: from then on no key is set to it (G6, no revival).
+/// The shared state and deadline of a lease.
+///
+/// Ending the lease retires its lock value, so that no key is ever set to that value again (G6, no
+/// revival).
 #[derive(Debug)]
 pub(crate) struct Lifetime {
     state: Mutex<LeaseState>,
-    /// Notified at every change of `state`. It wakes the waiting tasks in their order, where a
-    /// watch channel has a random one: a simulation must repeat itself.
+    /// Notified whenever `state` changes. Unlike a watch channel, which wakes tasks in random
+    /// order, `Notify` wakes them in order and so keeps simulations reproducible.
     changed: Notify,
     validity: Validity,
     max_hold: Option<MaxHold>,
@@ -67,7 +75,7 @@ pub(crate) struct Lifetime {
     lock_value: Arc<LockValue>,
     clock: Arc<dyn Clock>,
     events: EventSink,
-    /// How long this process was paused when the lease ran out.
+    /// How long this process had been paused, if the lease expired during a pause.
     stood_still: OnceLock<Duration>,
 }
 
@@ -78,7 +86,8 @@ struct MaxHold {
 }
 
 impl Lifetime {
-    /// For a lease that is held from now until `until`, and never for longer than `max_hold`.
+    /// Starts the lifetime of a lease that is held from now until `until`. Renewals can never
+    /// extend it beyond `max_hold` from now.
     pub(crate) fn begin(
         until: Instant,
         max_hold: Option<Duration>,
@@ -110,7 +119,8 @@ impl Lifetime {
         &self.resources
     }
 
-    /// The deadline, as long as the lease is held; it may have passed.
+    /// Returns the deadline, or `None` if the lease has ended. The deadline may already have
+    /// passed.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         match self.state() {
             LeaseState::Held { until } => Some(until),
@@ -134,23 +144,25 @@ impl Lifetime {
         self.held_until().map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
-    /// The end of the maximum hold time, if there is one.
+    /// Returns the time at which `max_hold` ends, if it is set.
     pub(crate) fn hold_end(&self) -> Option<Instant> {
         self.max_hold.map(|max| max.end)
     }
 
-    /// Whether the deadline is at the end of the maximum hold time: no extend can move it.
+    /// Returns `true` if the deadline has reached the end of `max_hold`, so that no renewal can
+    /// move it.
     pub(crate) fn is_at_hold_end(&self) -> bool {
         self.max_hold.is_some_and(|max| self.held_until() == Some(max.end))
     }
 
-    /// Moves the deadline after an extend. Returns whether the lease was still held.
+    /// Moves the deadline after a renewal. Returns `true` if the lease was still valid.
     pub(crate) fn move_deadline(&self, until: Instant) -> bool {
         let until = self.max_hold.map_or(until, |max| until.min(max.end));
         self.change(|state| state.move_deadline(self.clock.now(), until))
     }
 
-    /// Ends the lease as lost: for `reason`, or because its deadline has passed.
+    /// Marks the lease as lost. If its deadline has already passed, that is recorded as the cause
+    /// instead of `reason`.
     pub(crate) fn lose(&self, reason: LostReason) {
         let now = self.clock.now();
         self.lose_if(|until| {
@@ -158,8 +170,8 @@ impl Lifetime {
         });
     }
 
-    /// Ends the lease before a release or a transfer. Returns the reason if it was lost before, or
-    /// its deadline had passed.
+    /// Ends the lease for a release or a transfer. Returns the reason as an error if the lease was
+    /// already lost or its deadline had passed.
     pub(crate) fn end(&self, now: Instant) -> Result<(), LostReason> {
         self.lose_if(|until| (until <= now).then(|| self.reason_to_end_at(until)));
         self.change(|state| state.end(LeaseState::Released));
@@ -170,12 +182,12 @@ impl Lifetime {
         }
     }
 
-    /// Resolves when the lease is released or lost: no later than its [notice](Self::notice_at),
-    /// before the deadline.
+    /// Waits until the lease is released or lost. Unless the lease is renewed, this resolves at the
+    /// [notice time](Self::notice_at), before the deadline.
     ///
-    /// It has a timer of its own, so that it depends on no node and no other task (G5, loss
-    /// reported in time). It also resolves after a release, so that a task that waits for the loss
-    /// ends with the guard.
+    /// The future has its own timer, so it does not depend on any node or other task (G5, loss
+    /// reported in time). It also resolves after a release, so that a task that is waiting for a
+    /// loss does not outlive the guard.
     pub(crate) async fn ended(&self) -> LostReason {
         loop {
             // Created before the state is read, so that no change is missed.
@@ -194,19 +206,19 @@ impl Lifetime {
         }
     }
 
-    /// When the loss will be reported if no extend succeeds before.
+    /// Returns the notice time, at which the loss is reported unless a renewal succeeds first.
     pub(crate) fn notice_at(&self) -> Option<Instant> {
         self.held_until().map(|until| self.notice(until))
     }
 
-    /// Ends the lease as lost if its [notice](Self::notice_at) has come. Returns the notice if the
-    /// lease is still held.
+    /// Marks the lease as lost if its [notice time](Self::notice_at) has been reached. Returns the
+    /// notice time if the lease is still held.
     pub(crate) fn lose_at_notice(&self, now: Instant) -> Option<Instant> {
         self.lose_if(|until| (self.notice(until) <= now).then(|| self.reason_to_end_at(until)));
         self.notice_at()
     }
 
-    /// The error that says how the lease was lost.
+    /// Returns the error that describes how the lease ended.
     pub(crate) fn lost_error(&self) -> Error {
         let reason = match self.state() {
             LeaseState::Lost(reason) => reason,
@@ -216,13 +228,14 @@ impl Lifetime {
         self.error_of(reason)
     }
 
-    /// The error for a lease that was lost for `reason`.
+    /// Returns the error for a lease that was lost for `reason`.
     pub(crate) fn error_of(&self, reason: LostReason) -> Error {
         let stood_still = self.stood_still.get().copied();
         Error::Lost { resources: self.resources.clone(), reason, stood_still }
     }
 
-    /// Returns what `change` returns: whether it has changed the state.
+    /// Applies `change` to the state and returns its result. If that is `true`, the state has
+    /// changed and the waiting tasks are woken.
     fn change(&self, change: impl FnOnce(&mut LeaseState) -> bool) -> bool {
         let changed = change(&mut lock(&self.state));
         if changed {
@@ -231,14 +244,15 @@ impl Lifetime {
         changed
     }
 
-    /// Ends a held lease as lost if `reason` returns one for its deadline.
+    /// Marks a held lease as lost if `reason`, which is called with the deadline, returns `Some`.
     fn lose_if(&self, reason: impl Fn(Instant) -> Option<LostReason>) {
         let mut lost = None;
         self.change(|state| {
             let LeaseState::Held { until } = *state else { return false };
             lost = reason(until);
             let Some(reason) = lost else { return false };
-            // The timer needs only this process, so if it is late, the process was paused.
+            // The timer does not depend on the network, so if it fires late, the process was
+            // paused.
             let late = self.clock.now().saturating_duration_since(self.notice(until));
             if let Some(stood_still) = pause(late)
                 && reason == LostReason::Expired
@@ -257,7 +271,7 @@ impl Lifetime {
         }
     }
 
-    /// When to report the loss of a lease that ends at `until`.
+    /// Returns the notice time for a lease that ends at `until`.
     fn notice(&self, until: Instant) -> Instant {
         match self.max_hold {
             Some(max) if max.end == until => max.notice,

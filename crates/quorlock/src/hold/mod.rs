@@ -1,5 +1,7 @@
-//! A held lease, and how it ends: released, turned into that of a reader, or kept for another
-//! process.
+//! Represents a held lease, and ends it by a release, a downgrade or a transfer to another process.
+//!
+//! `lifetime.rs` tracks the lease's deadline, and `extend.rs` moves that deadline by renewing the
+//! lease on a quorum. `renewer.rs` does so automatically in the background.
 
 mod audit;
 pub(crate) mod extend;
@@ -27,32 +29,32 @@ use crate::release_report::{NodeRelease, ReleaseReport};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Entropy, lock};
 
-/// A won round. The keys exist on the nodes from now on, so it has to become a [`HeldLease`] or be
-/// released.
+/// The result of a successful acquire round. The keys now exist on the nodes, so this must be
+/// turned into a [`HeldLease`] or released.
 #[derive(Debug)]
 pub(crate) struct Acquired {
     pub(crate) lock_value: Arc<LockValue>,
-    /// When the round was won.
+    /// The time of the verdict.
     pub(crate) at: Instant,
     /// The deadline of the lease.
     pub(crate) until: Instant,
-    /// The nodes that hold the keys or may hold them.
+    /// The nodes that may hold the keys.
     pub(crate) touched: NodeSet,
-    /// The nodes that had granted by the verdict.
+    /// The nodes that had granted the lock at the time of the verdict.
     pub(crate) granted: NodeSet,
     pub(crate) took: Duration,
     pub(crate) votes: usize,
-    /// How many more nodes could have failed.
+    /// How many more nodes could have failed without preventing the acquisition.
     pub(crate) margin: usize,
     /// The fencing token, for a fenced lock.
     pub(crate) fencing: Option<FencingToken>,
-    /// How many round trips it took: a fencing token takes a second one where the counters of the
-    /// nodes differed.
+    /// The number of round trips. A fenced lock takes a second one if the nodes' counters differed.
     pub(crate) rounds: usize,
 }
 
 impl Acquired {
-    /// A lease that continues another one until `until`, on the nodes that may have its keys.
+    /// Creates the starting point for a lease that continues an earlier one until `until`, after a
+    /// transfer or a downgrade. `touched` is the set of nodes that may have its keys.
     pub(crate) fn continued(
         lock_value: &LockValue,
         at: Instant,
@@ -65,7 +67,7 @@ impl Acquired {
     }
 }
 
-/// A held lease. The guard and the keeper share it.
+/// A held lease, shared by its guards and the renewal task.
 #[derive(Debug)]
 pub(crate) struct HeldLease {
     nodes: Arc<Nodes>,
@@ -75,43 +77,45 @@ pub(crate) struct HeldLease {
     entropy: Arc<Entropy>,
     footprint: Mutex<Footprint>,
     baselines: Arc<Baselines>,
-    /// Where the lease is in the keeper's schedule.
+    /// The lease's position in the renewal schedule.
     position: Mutex<Option<Position>>,
-    /// How many extends in a row have found nodes that do not hold the lease.
+    /// The number of consecutive renewals that began with nodes in need of repair.
     failed_repairs: AtomicU32,
-    /// The keeper sets missing keys again, but does not extend the lease: the lock was requested
-    /// `without_auto_renew`.
+    /// Whether the lock was requested `without_auto_renew`. The renewal task then restores missing
+    /// keys but does not move the deadline.
     is_only_repaired: AtomicBool,
-    /// Before this moment a release lets the keys expire instead of deleting them: the lock was
-    /// requested with `hold_at_least`. By the monotonic clock.
+    /// The end of the `hold_at_least` time, on the monotonic clock. A release before then leaves
+    /// the keys to expire instead of deleting them.
     free_at: Option<Instant>,
-    /// The caller has given that up, since another client is to get the lock at once.
+    /// Whether the caller has waived `hold_at_least`, so that another client can get the lock
+    /// immediately.
     is_free_at_once: AtomicBool,
-    /// How many guards have the lease, and [`CLOSED`] from when one of them has given it up: tasks
-    /// that read share one.
+    /// The number of guards, which can exceed one because readers share a lease. The [`CLOSED`] bit
+    /// is set once any guard has left.
     guards: AtomicUsize,
 }
 
-/// See `HeldLease::guards`.
+/// The bit in `HeldLease::guards` that stops late tasks from joining the lease.
 const CLOSED: usize = 1 << (usize::BITS - 1);
 
-/// Who may get a guard of a lease that others have.
+/// Describes a task that wants to join a shared lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Joining {
-    /// A task that has waited for the lease.
+    /// The task awaited the attempt that acquired the lease. It can join while any guard remains.
     Awaited,
-    /// One that comes later: only until the first guard is given up.
+    /// The task arrived after the lease was acquired. It can join only until the first guard
+    /// leaves.
     Late,
 }
 
-/// When the keeper looks at a lease next, and a number that tells apart leases with the same
-/// moment.
+/// A key in the renewal schedule: the time at which the lease next needs attention, and a sequence
+/// number that breaks ties.
 type Position = (Instant, u64);
 
-/// What a release has to cover.
+/// The nodes and the time span that a release must cover.
 #[derive(Clone, Copy, Debug)]
 struct Footprint {
-    /// The nodes that hold the keys or may hold them.
+    /// The nodes that may hold the keys.
     touched: NodeSet,
     /// The longest TTL that any key was set to.
     ttl: Duration,
@@ -148,7 +152,7 @@ impl HeldLease {
         }
     }
 
-    /// Counts one more guard. Returns `false` if the lease takes no more.
+    /// Adds a guard to the count. Returns `false` if the lease can no longer be joined.
     pub(crate) fn join(&self, joining: Joining) -> bool {
         let more = |guards: usize| {
             let is_open = guards & CLOSED == 0 || joining == Joining::Awaited;
@@ -157,8 +161,8 @@ impl HeldLease {
         self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more).is_ok()
     }
 
-    /// A guard gives the lease up. Returns whether it was the last one: then the lease has to be
-    /// released.
+    /// Removes a guard from the count. Returns `true` if it was the last guard, in which case the
+    /// caller must release the lease.
     pub(crate) fn leave(&self) -> bool {
         let less = |guards: usize| Some((guards | CLOSED).saturating_sub(1).max(CLOSED));
         let before = self.guards.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
@@ -169,7 +173,7 @@ impl HeldLease {
         self.guards.load(Ordering::SeqCst) & !CLOSED > 0
     }
 
-    /// The value of the keys.
+    /// Returns the lock value as it is stored in the keys.
     pub(crate) fn lock_value_text(&self) -> String {
         self.lock_value.text()
     }
@@ -178,7 +182,7 @@ impl HeldLease {
         self.nodes.clock.now()
     }
 
-    /// The deadline on the clock of the standard library, as long as the lease is held.
+    /// Returns the deadline on the standard library's clock, or `None` if the lease has ended.
     pub(crate) fn valid_until(&self) -> Option<Instant> {
         self.life.held_until().map(|until| self.nodes.clock.on_std_clock(until))
     }
@@ -187,13 +191,13 @@ impl HeldLease {
         self.is_only_repaired.load(Ordering::Relaxed)
     }
 
-    /// From now on a release deletes the keys, even if the lock was requested with `hold_at_least`.
+    /// Waives `hold_at_least`, so that a release deletes the keys immediately.
     pub(crate) fn free_at_once(&self) {
         self.is_free_at_once.store(true, Ordering::Relaxed);
     }
 
-    /// For how long other clients do not get the lock even if it is released now. Zero for a lock
-    /// without `hold_at_least`.
+    /// Returns the remaining `hold_at_least` time, during which other clients cannot get the lock
+    /// even if it is released. This is zero for a lock without that option.
     fn free_in(&self) -> Duration {
         match self.free_at {
             Some(free_at) if !self.is_free_at_once.load(Ordering::Relaxed) => {
@@ -203,21 +207,22 @@ impl HeldLease {
         }
     }
 
-    /// Notes that the keys may last for `ttl`, so that a release is repeated for at least as long.
+    /// Records that the keys may last for `ttl`, so that a pending release is retried for at least
+    /// that long.
     pub(crate) fn outlast(&self, ttl: Duration) {
         let mut footprint = lock(&self.footprint);
         footprint.ttl = footprint.ttl.max(ttl);
     }
 
-    /// Turns the lease into data for another process. Its keys stay on the nodes, and this process
-    /// sets them no more.
+    /// Ends the lease in this process and returns it as data that another process can resume. The
+    /// keys stay on the nodes, but this process never sets them again.
     ///
     /// # Errors
     ///
-    /// How the lease was lost, if it was.
+    /// Returns the reason if the lease was already lost.
     pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
-        // The time of day is read first: a delay after it can only make the written deadline
-        // earlier than the true one.
+        // Read the wall clock first. A pause between the two reads can then only make the recorded
+        // deadline earlier than the real one, which is safe.
         let (wall, now) = (self.nodes.clock.wall(), self.now());
         let until = self.life.held_until();
         let free_in = Some(self.free_in()).filter(|left| !left.is_zero());
@@ -241,13 +246,13 @@ impl HeldLease {
         })
     }
 
-    /// Ends the lease and queues the release for every node before it returns. The first value says
-    /// whether the lease was still valid.
+    /// Ends the lease and queues the release for every node that may hold it. The first element of
+    /// the result is an error if the lease was already lost.
     pub(crate) fn release(&self) -> (Result<(), LostReason>, Releasing<'_>) {
         let now = self.now();
         let valid_for = self.life.valid_for_at(now);
-        // Retires the token before the footprint is read: a late repair is either part of it or is
-        // not sent.
+        // This retires the lock value before the footprint is read. A concurrent repair is
+        // therefore either covered by the footprint or never sent.
         let was = self.life.end(now);
         let releasing = self.releasing(now);
         self.nodes.events.emit(|| Event::Released {
@@ -258,42 +263,42 @@ impl HeldLease {
         (was, releasing)
     }
 
-    /// Like [`release`](Self::release), for a caller that does not wait and may block its thread
-    /// next.
+    /// Like [`release`](Self::release), but for a caller that does not wait for the replies and may
+    /// block its thread next.
     pub(crate) fn release_on_drop(&self) {
         drop(self.release());
         self.nodes.spawner.let_run();
     }
 
-    /// The report for a guard that gives the lease up while others of its handle have it.
+    /// Returns the report for a guard that leaves while other guards still share the lease.
     pub(crate) fn shared(&self) -> ReleaseReport {
         let nodes = &self.nodes;
         ReleaseReport::new(&nodes.names, vec![NodeRelease::Shared; nodes.len()])
     }
 
-    /// Queues the release of a lease that has ended.
+    /// Queues the release requests for a lease that has already ended.
     pub(crate) fn releasing(&self, now: Instant) -> Releasing<'_> {
         let free_in = self.free_in();
         let verb = if free_in.is_zero() {
             Verb::Release
         } else {
-            // The drift is added, so that no node lets the keys expire too early.
+            // `ttl_for` adds the clock drift, so that no node expires the keys too early.
             Verb::Expire { within_ms: self.spec.validity.ttl_for(free_in) }
         };
         let footprint = *lock(&self.footprint);
         release(&self.nodes, &self.spec, &self.lock_value, verb, footprint, now)
     }
 
-    /// Ends the lease, and returns it as that of a reader: with the same token, deadline, maximum
-    /// and least hold time.
+    /// Ends this write lease and returns a read lease with the same lock value, deadline,
+    /// `max_hold` and `hold_at_least`.
     ///
-    /// An extend of the writer that is still under way belongs to the lease that has ended. Nodes
-    /// that know the reader answer it with "held by another", which would otherwise count as a
-    /// loss.
+    /// The read lease is a separate object because a renewal of the write lease may still be in
+    /// flight. Nodes that already have the reader's key reply "held by another" to that renewal,
+    /// which must not count as a loss of the read lease.
     ///
     /// # Errors
     ///
-    /// How the lease was lost, if it was.
+    /// Returns the reason if the lease was already lost.
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
         let (now, until) = (self.now(), self.life.held_until());
         self.life.end(now)?;
@@ -312,8 +317,10 @@ impl HeldLease {
         Ok(reading)
     }
 
-    /// Queues the record for every node before it waits, and returns when a quorum has it. Also for
-    /// a lease that is lost.
+    /// Writes the completion record for the run ID `label`, and waits until a quorum has stored it.
+    ///
+    /// The write is queued for every node before the first await. It is made even if the lease has
+    /// been lost.
     pub(crate) async fn record_success(&self, label: &str, program: &str) -> Result<(), Error> {
         let (nodes, spec) = (&self.nodes, &self.spec);
         let key = key_of(&spec.keys, label)?;
@@ -329,7 +336,7 @@ impl HeldLease {
     }
 }
 
-/// The error of a round in which too few nodes took part.
+/// Builds the error for a round in which too few nodes took part.
 pub(crate) fn no_quorum(nodes: &Nodes, spec: &LockSpec, failures: Vec<NodeError>) -> Error {
     Error::NoQuorum {
         resources: spec.keys.resources().clone(),
@@ -339,8 +346,8 @@ pub(crate) fn no_quorum(nodes: &Nodes, spec: &LockSpec, failures: Vec<NodeError>
     }
 }
 
-/// Retires the token and queues the release for the nodes of the footprint before it returns (step
-/// 5 of the algorithm).
+/// Retires the lock value and queues the release for every node in the footprint, as in step 5 of
+/// the algorithm.
 fn release<'a>(
     nodes: &'a Arc<Nodes>,
     spec: &'a LockSpec,
@@ -350,7 +357,7 @@ fn release<'a>(
     now: Instant,
 ) -> Releasing<'a> {
     lock_value.retire();
-    // The other nodes have no keys to delete, so they count as confirmed.
+    // Nodes outside the footprint have no keys to delete, so they count as confirmed.
     let needed = nodes.quorum().saturating_sub(nodes.len() - touched.len());
     let request = NodeRequest { ttl, ..spec.request(verb, lock_value, now) };
     let replies = nodes.ask(touched, request, WakePolicy::Decided { needed });
@@ -358,7 +365,7 @@ fn release<'a>(
     Releasing { nodes, spec, verb, replies, touched, end }
 }
 
-/// A release that was queued. Dropped, it goes on in the background.
+/// A release that has been queued. If this is dropped, the release continues in the background.
 #[derive(Debug)]
 pub(crate) struct Releasing<'a> {
     nodes: &'a Nodes,
@@ -370,7 +377,8 @@ pub(crate) struct Releasing<'a> {
 }
 
 impl Releasing<'_> {
-    /// Waits until a quorum has replied or cannot reply any more, for one time limit at most.
+    /// Waits until a quorum has replied, a quorum is impossible or the request timeout expires, and
+    /// reports the outcome on each node.
     pub(crate) async fn report(self) -> ReleaseReport {
         let Self { nodes, spec, verb, mut replies, touched, end } = self;
         let mut ballot = Ballot::new(nodes);
@@ -405,6 +413,8 @@ impl Releasing<'_> {
     }
 }
 
+/// Converts a node's reply to a release into its entry in the report, and a failure if the node did
+/// not confirm the release.
 fn outcome_of(
     verb: Verb,
     reply: Reply,

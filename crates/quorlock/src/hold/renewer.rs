@@ -1,17 +1,17 @@
-//! The keeper: the watchdog that extends each lease as long as its guard lives, and reports a loss
-//! before the deadline.
+//! Renews each lease in the background while it has a guard, and reports a loss before the
+//! deadline.
 //!
-//! One task serves all leases of a handle that were acquired on one runtime, by their [`Schedule`].
-//! Runtimes end separately, so each has its own. A task for each lease would cost more, and mostly
-//! for nothing: few are held long enough to be extended.
+//! One renewal task serves all leases that a handle has acquired on one runtime. Each runtime gets
+//! its own task because runtimes shut down independently. A task per lease would cost more and
+//! mostly be wasted, since few locks are held long enough to be renewed.
 //!
-//! 1. [`Renewer::keep`] puts a new lease into the schedule, and its guard gets a [`Registration`].
-//! 2. The schedule sorts leases by their next moment: the next extend, or the *notice*, when the
-//!    loss has to be reported, whichever comes first. To change that, a lease is removed and
-//!    inserted again.
-//! 3. [`RenewalTask`] sleeps until the first moment, extends the leases that are due, and
-//!    reschedules each when its extend has ended.
-//! 4. The lease leaves the schedule when it is lost, or its last registration is dropped.
+//! 1. [`Renewer::register`] adds a new lease to the runtime's [`Schedule`] and returns a
+//!    [`Registration`] for its guard.
+//! 2. The schedule orders leases by when they next need attention: at their next renewal, or at the
+//!    notice time when their loss must be reported, whichever comes first.
+//! 3. [`RenewalTask`] sleeps until the earliest of those times, renews the leases that are due, and
+//!    reschedules each lease when its renewal has finished.
+//! 4. A lease leaves the schedule when it is lost or its last registration is dropped.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -35,22 +35,23 @@ use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::{Closing, lock, opaque_debug};
 
-/// A lease that is due within this part of its interval is extended together with the first one, so
-/// that their requests are sent together.
+/// A lease that is due within its renewal interval divided by this number joins the current batch,
+/// so that the requests are sent together.
 const BATCH_WINDOW_DIVISOR: u32 = 32;
-/// How many leases can be due at once; the others follow. Fewer would take more system calls where
-/// thousands are held.
+/// The maximum number of leases in one batch. Any others follow in the next batch. Smaller batches
+/// would need more system calls when thousands of locks are held.
 pub(crate) const MOST_AT_ONCE: usize = 256;
 
-/// Whether the keeper extends a lease.
+/// Whether the renewal task renews a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AutoExtend {
     Extended,
-    /// The lease lasts for one TTL, and the keeper only repairs it.
+    /// The lease lasts for one TTL, and the renewal task only repairs it.
     OneTtl,
 }
 
-/// Keeps the leases of a handle. When it is dropped, the tasks go on until their last lease ends.
+/// Manages the renewal tasks of a handle. After it is dropped, each task keeps running until its
+/// last lease ends.
 pub(crate) struct Renewer {
     clock: Arc<dyn Clock>,
     spawner: Arc<dyn Spawner>,
@@ -63,7 +64,7 @@ impl Renewer {
         Self { clock, spawner, schedules: Arc::default() }
     }
 
-    /// Keeps the lease until it ends or the registration is dropped.
+    /// Schedules the lease for renewal until it ends or its last registration is dropped.
     pub(crate) fn keep(
         &self,
         held: Arc<HeldLease>,
@@ -73,12 +74,12 @@ impl Renewer {
         Registration::new(self.schedule(), held, auto_extend, now, (&self.clock, &self.spawner))
     }
 
-    /// For one more guard of a lease that is kept on the current runtime.
+    /// Returns another registration for a lease that is already scheduled on the current runtime.
     pub(crate) fn share(&self, held: Arc<HeldLease>) -> Registration {
         Registration::of(held, self.schedule())
     }
 
-    /// Returns a callback that makes every automatically renewed lease due at once.
+    /// Returns a callback that makes every automatically renewed lease due immediately.
     ///
     /// It is called when a node may have lost its keys: the renewal repairs the node, or finds that
     /// the lease is lost. It is also called when a node reconnects while renewals are failing.
@@ -90,8 +91,8 @@ impl Renewer {
         }
     }
 
-    /// The callback for when a node does not hold the lease of a token. It has the lease extended
-    /// soon, which repairs the node.
+    /// Returns the callback that is called when a node lacks the keys for a lock value. It
+    /// schedules an early renewal of that lease, which repairs the node.
     pub(crate) fn on_gap(&self) -> OnGap {
         let (clock, schedules) = (Arc::clone(&self.clock), Arc::downgrade(&self.schedules));
         OnGap(Arc::new(move |lock_value| {
@@ -107,18 +108,18 @@ impl Renewer {
         }))
     }
 
-    /// Leaves the leases alone when this is dropped, in a forked process; see
+    /// Leaks the schedules, so that dropping this in a forked process does not touch them. See
     /// [`Registration::forget`].
     pub(crate) fn forget(&mut self) {
         std::mem::forget(std::mem::take(&mut self.schedules));
     }
 
-    /// Whether this handle holds any lease.
+    /// Returns `true` if this handle holds any lease.
     pub(crate) fn keeps_any(&self) -> bool {
         lock(&self.schedules).iter().any(|schedule| !schedule.is_empty())
     }
 
-    /// The resources of each lease that this handle holds.
+    /// Returns the resources of each lease that this handle holds.
     pub(crate) fn resources(&self) -> Vec<Resources> {
         let mut all = Vec::new();
         for schedule in lock(&self.schedules).iter() {
@@ -128,15 +129,15 @@ impl Renewer {
         all
     }
 
-    /// The schedule of the current runtime.
+    /// Returns the schedule of the current runtime, creating it if necessary.
     fn schedule(&self) -> Arc<Schedule> {
         let runtime = self.spawner.runtime();
         let mut schedules = lock(&self.schedules);
         if let Some(schedule) = schedules.iter().find(|schedule| schedule.runtime == runtime) {
             return Arc::clone(schedule);
         }
-        // Forgets the schedules of runtimes that have ended: no task and no registration has them
-        // any more.
+        // Discard the schedules of runtimes that have shut down. No task or registration refers to
+        // them any more.
         schedules.retain(|schedule| Arc::strong_count(schedule) > 1);
         let schedule = Arc::new(Schedule::new(runtime));
         schedules.push(Arc::clone(&schedule));
@@ -152,13 +153,14 @@ impl Drop for Renewer {
 
 opaque_debug!(Renewer);
 
-/// A lease that the keeper keeps until the last of its guards has given it up.
+/// A guard's link to its scheduled lease. The lease stays in the schedule until its last guard has
+/// left.
 pub(crate) struct Registration {
     pub(crate) held: Arc<HeldLease>,
     schedule: Arc<Schedule>,
     is_forgotten: bool,
-    /// For a reader, which may share the lease with others: closed when its guard has given the
-    /// lease up.
+    /// For a reader, a signal that is closed when this guard leaves. Readers need it because the
+    /// shared lease can outlive the guard.
     left: Option<Arc<Closing>>,
 }
 
@@ -168,7 +170,8 @@ impl Registration {
         Self { held, schedule, is_forgotten: false, left }
     }
 
-    /// Gives the lease up. Returns whether no other guard has it: then it has to be released.
+    /// Removes this guard from the lease. Returns `true` if it was the last guard, in which case
+    /// the caller must release the lease.
     pub(crate) fn leave(&self) -> bool {
         let is_last = self.held.leave();
         if let Some(left) = &self.left {
@@ -177,7 +180,7 @@ impl Registration {
         is_last
     }
 
-    /// Resolves when the lease has ended, or its guard has given it up.
+    /// Returns a future that resolves when the lease ends or this guard leaves it.
     pub(crate) fn ended(&self) -> impl Future<Output = LostReason> + Send + use<> {
         let (life, left) = (Arc::clone(&self.held.life), self.left.clone());
         async move {
@@ -190,7 +193,7 @@ impl Registration {
         }
     }
 
-    /// Schedules the lease, and starts the task if none runs.
+    /// Schedules the lease, and starts the renewal task if it is not running.
     fn new(
         schedule: Arc<Schedule>,
         held: Arc<HeldLease>,
@@ -207,7 +210,7 @@ impl Registration {
             let task = RenewalTask { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
             spawner.spawn(Box::pin(task.run()));
         }
-        // After `add`, so that no gap is missed that is reported at this moment.
+        // This must follow `add`, or a gap that is reported concurrently could be missed.
         schedule.repair_soon(&held, now);
         if added != Added::Nothing {
             // The task was woken on this thread, which the caller may block next.
@@ -216,18 +219,20 @@ impl Registration {
         Self::of(held, schedule)
     }
 
-    /// Has this dropped without a trace, in a forked process: a thread that only the parent has may
-    /// have locked any mutex of the lease, and never unlocks the copy of it.
+    /// Makes dropping this registration do nothing, for use in a forked process.
+    ///
+    /// Another thread of the parent may have held one of the lease's mutexes at the time of the
+    /// fork. That thread does not exist in the child, so the child's copy would never be unlocked.
     pub(crate) fn forget(&mut self) {
         self.is_forgotten = true;
         std::mem::forget((Arc::clone(&self.held), Arc::clone(&self.schedule)));
     }
 
-    /// Keeps the lease as that of a reader from now on.
+    /// Downgrades the lease to a read lease, and returns the registration for that new lease.
     ///
     /// # Errors
     ///
-    /// How the lease was lost, if it was.
+    /// Returns the reason if the lease was already lost.
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
         let reading = Arc::new(self.held.downgrade()?);
         let auto_extend =
@@ -237,7 +242,7 @@ impl Registration {
         Ok(Self::new(schedule, reading, auto_extend, now, (&nodes.clock, &nodes.spawner)))
     }
 
-    /// Ends the work of the keeper, and not the lease.
+    /// Removes the lease from the schedule without ending it.
     pub(crate) fn unregister(&self) {
         self.schedule.remove(&self.held);
     }
@@ -251,8 +256,8 @@ impl Drop for Registration {
     }
 }
 
-/// The task that serves a schedule. If it ends early, because its runtime has, the leases are kept
-/// no longer.
+/// The task that serves one schedule. If its runtime shuts down, the task is dropped and the leases
+/// are no longer renewed.
 struct RenewalTask {
     schedule: Arc<Schedule>,
     clock: Arc<dyn Clock>,
@@ -283,7 +288,7 @@ impl RenewalTask {
             let are_many = due.len() >= MOST_AT_ONCE;
             extends.extend(due.into_iter().map(extend_due));
             if are_many {
-                // After a suspend all leases are due at once. Other tasks get to run in between.
+                // After a suspend, all leases are due at once. Let other tasks run between batches.
                 tokio::task::yield_now().await;
             }
         }
@@ -296,9 +301,9 @@ impl Drop for RenewalTask {
     }
 }
 
-/// Extends a lease that is due, and returns it with when to extend it next, if ever.
+/// Renews a lease that is due. Returns the lease and the time of its next renewal, if any.
 ///
-/// If an observer panics, only this lease is extended no more.
+/// A panic stops the renewals of this lease only, and does not affect the rest of the schedule.
 async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
     let extending = async {
         match held.extend_and_repair().await {
@@ -312,76 +317,81 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
     (held, next)
 }
 
-/// Soon if there are nodes to repair. Otherwise after the usual interval, unless the deadline
-/// cannot move any more.
+/// Returns when to renew after a successful renewal: soon if there are nodes to repair, and
+/// otherwise after the usual interval. Returns `None` if there is nothing to repair and the
+/// deadline cannot move.
 fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
     let can_move = !held.life.is_at_hold_end() && !held.is_only_repaired();
     let next = can_move.then(|| after_interval(held, now));
     held.repair_at(now).into_iter().chain(next).min()
 }
 
-/// After a third of the TTL, less up to a tenth of that, so that leases spread out.
+/// Returns the time of the next regular renewal, a third of the TTL from `now`. Up to a tenth of
+/// the interval is subtracted at random to spread out the renewals of different leases.
 fn after_interval(held: &HeldLease, now: Instant) -> Instant {
     let interval = held.spec.validity.third();
     saturating_add(now, jittered(interval - interval / 10, interval, &held.entropy))
 }
 
-/// After a fortieth to a thirtieth of the TTL, so that a retry follows an outage before the lease
-/// ends. A shorter delay would hide a node's fast clock within the drift allowance.
+/// Returns when to retry a failed renewal, which is after a fortieth to a thirtieth of the TTL.
+///
+/// That is frequent enough to renew the lease after an outage that ends shortly before the
+/// deadline. Over a shorter delay, the error of a node's fast clock would stay within the drift
+/// allowance and go undetected.
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
     let delay = |divisor| (held.spec.validity.ttl() / divisor).max(Duration::from_millis(1));
     saturating_add(now, jittered(delay(40), delay(30), &held.entropy))
 }
 
-/// The leases that were acquired on one runtime. A task serves them.
+/// The leases that were acquired on one runtime, served by one renewal task.
 pub(crate) struct Schedule {
     runtime: Option<Id>,
     leases: Mutex<Leases>,
-    /// Wakes the task before its timer does.
+    /// Wakes the task before its timer fires.
     changed: Notify,
 }
 
 #[derive(Default)]
 struct Leases {
     by_position: BTreeMap<Position, Scheduled>,
-    /// How many positions have been given out.
+    /// The sequence number for the next position.
     positions: u64,
-    /// When the task looks at the schedule next, by its timer or by a notification that is under
-    /// way.
+    /// When the task will next check the schedule, because of either its timer or a notification
+    /// that has already been sent.
     wakes_at: Option<Instant>,
-    /// Whether a [`RenewalTask`] runs.
+    /// Whether a renewal task is running.
     has_task: bool,
-    /// No lease will be added: the handle was dropped.
+    /// Whether the handle has been dropped, so that no more leases will be added.
     is_closed: bool,
 }
 
 /// A lease in the schedule.
 struct Scheduled {
     held: Arc<HeldLease>,
-    /// When to extend the lease next; `None` while an extend is under way, and for a lease that the
-    /// keeper does not extend.
+    /// The time of the next renewal. This is `None` while a renewal is in progress, and for a lease
+    /// that is not renewed automatically.
     extend_at: Option<Instant>,
-    /// When to extend the lease after the extend that is under way, if that is sooner than usual.
+    /// An early renewal that was requested while another renewal was in progress.
     then_extend_at: Option<Instant>,
 }
 
-/// What the caller has to do after it has added a lease.
+/// The action that the caller must take after adding a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
     Nothing,
-    /// The task was woken, since the lease is due before all others. It has to get a chance to run.
+    /// The task was woken because this lease is due first. The caller must give it a chance to run.
     Woken,
-    /// No task serves the schedule: the caller has to start one.
+    /// No task is serving the schedule, so the caller must start one.
     NeedsTask,
 }
 
-/// When the task wakes next.
+/// Tells the renewal task when to wake up next.
 pub(crate) enum Wake {
-    /// To look again at this moment, or after a change.
+    /// Wake up at this time, or earlier if the schedule changes.
     At(Instant),
-    /// To wait for a change.
+    /// Wake up when the schedule changes.
     OnChange,
-    /// To end: no lease is left, and none will come.
+    /// Exit, because the schedule is empty and closed.
     End,
 }
 
@@ -419,19 +429,19 @@ impl Schedule {
         }
     }
 
-    /// Keeps the mutex locked, as a thread that works with the schedule does.
+    /// Locks the schedule's mutex, to simulate another thread that is using it.
     #[cfg(test)]
     pub(crate) fn locked(&self) -> impl Sized {
         lock(&self.leases)
     }
 
-    /// From now on no lease is added. The task ends after the last one.
+    /// Records that no more leases will be added, so that the task exits after the last one ends.
     pub(crate) fn close(&self) {
         lock(&self.leases).is_closed = true;
         self.changed.notify_one();
     }
 
-    /// Removes all leases, since the task has ended.
+    /// Removes all leases after the task has stopped.
     pub(crate) fn abandon(&self) {
         let mut leases = lock(&self.leases);
         leases.has_task = false;
@@ -445,10 +455,11 @@ impl Schedule {
         lock(&self.leases).by_position.is_empty()
     }
 
-    /// What the task has to do next.
+    /// Returns when the task should wake up next.
     ///
-    /// It keeps the moment for which it was going to wake, even if that lease is gone. Otherwise,
-    /// where locks follow one another, each new one would be due first and wake the task.
+    /// A planned wakeup is kept even if its lease has been removed. Otherwise, when locks are
+    /// acquired and released in quick succession, every new lease would be the first one due and
+    /// would have to wake the task.
     pub(crate) fn next(&self, now: Instant) -> Wake {
         let mut leases = lock(&self.leases);
         if leases.is_closed && leases.by_position.is_empty() {
@@ -460,8 +471,8 @@ impl Schedule {
         leases.wakes_at.map_or(Wake::OnChange, Wake::At)
     }
 
-    /// Sets when to extend a lease next, after an extend. Does nothing if the lease was removed in
-    /// the meantime.
+    /// Sets the time of a lease's next renewal after a renewal has finished. Does nothing if the
+    /// lease was removed in the meantime.
     pub(crate) fn reschedule(&self, held: &HeldLease, extend_at: Option<Instant>) {
         let Some(notice) = held.life.notice_at() else { return self.remove(held) };
         let mut leases = lock(&self.leases);
@@ -471,14 +482,14 @@ impl Schedule {
         leases.insert(entry, notice);
     }
 
-    /// Brings the next extend of a lease forward if some nodes do not hold it.
+    /// Brings a lease's next renewal forward if the lease has gaps.
     pub(crate) fn repair_soon(&self, held: &HeldLease, now: Instant) {
-        // Checked first, since every lock comes by here and hardly any has gaps.
+        // Check this before locking the schedule. Every new lock gets here, and few have gaps.
         let Some(repair_at) = held.repair_at(now) else { return };
         let Some(notice) = held.life.notice_at() else { return };
         let mut leases = lock(&self.leases);
         let Some(mut entry) = leases.remove(held) else { return };
-        // While an extend is under way, the repair follows it.
+        // If a renewal is in progress, schedule the repair to follow it.
         let extend_at = match entry.extend_at {
             None if !held.is_only_repaired() => &mut entry.then_extend_at,
             _ => &mut entry.extend_at,
@@ -491,15 +502,15 @@ impl Schedule {
         }
     }
 
-    /// The lease with this token. The search begins with the leases that are due last, since a new
-    /// lease is among them.
+    /// Returns the lease with this lock value. The search runs backward, because a new lease is
+    /// among those that are due last.
     pub(crate) fn find(&self, lock_value: &LockValue) -> Option<Arc<HeldLease>> {
         let leases = lock(&self.leases);
         let mut all = leases.by_position.values().rev().map(|entry| &entry.held);
         all.find(|held| std::ptr::eq(&*held.lock_value, lock_value)).map(Arc::clone)
     }
 
-    /// Makes every lease that the keeper extends due at once.
+    /// Makes every automatically renewed lease due immediately.
     pub(crate) fn extend_all(&self, now: Instant) {
         let mut leases = lock(&self.leases);
         for ((moment, _), mut entry) in std::mem::take(&mut leases.by_position) {
@@ -507,19 +518,19 @@ impl Schedule {
                 Some(extend_at) => *extend_at = now.min(*extend_at),
                 None => entry.then_extend_at = Some(now),
             }
-            // The old moment stands in for the notice of loss, which is never earlier.
+            // The old position's time can stand in for the notice time, which is never earlier.
             leases.insert(entry, moment);
         }
         drop(leases);
         self.changed.notify_one();
     }
 
-    /// Ends the leases that are lost by now, and returns those that are to be extended.
+    /// Ends the leases whose notice time has been reached, and returns the leases to renew.
     pub(crate) fn due(&self, now: Instant) -> Vec<Arc<HeldLease>> {
         let due = lock(&self.leases).due(now);
         let mut to_extend = Vec::new();
         for held in due {
-            // Not under the mutex, since observers are notified of a loss.
+            // A loss calls the observers, so the mutex must not be held here.
             let Some(notice) = held.life.lose_at_notice(now) else {
                 self.remove(&held);
                 continue;
@@ -537,8 +548,8 @@ impl Schedule {
 }
 
 impl Leases {
-    /// `notice` is when the loss of the lease is reported, unless it is extended before. Returns
-    /// whether the lease is due before the task wakes: then the task has to be notified.
+    /// Inserts a lease at the earlier of its next renewal and its `notice` time. Returns `true` if
+    /// that is before the task's planned wakeup, in which case the caller must notify the task.
     fn insert(&mut self, entry: Scheduled, notice: Instant) -> bool {
         let moment = entry.extend_at.map_or(notice, |extend_at| extend_at.min(notice));
         let position = (moment, self.positions);
@@ -557,7 +568,7 @@ impl Leases {
         self.by_position.remove(&position)
     }
 
-    /// The leases whose moment has come, and those behind them that are nearly due.
+    /// Returns the next batch: the leases that are due, followed by those that are nearly due.
     fn due(&self, now: Instant) -> Vec<Arc<HeldLease>> {
         let mut due = Vec::new();
         for ((moment, _), entry) in &self.by_position {

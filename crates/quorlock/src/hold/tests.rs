@@ -1,4 +1,4 @@
-//! Tests of `hold/mod.rs`.
+//! Tests releasing a lease against scripted nodes.
 
 use std::time::Duration;
 

@@ -1,9 +1,11 @@
-//! How readers and writers that wait take turns.
+//! Coordinates waiting readers and writers, so that neither can starve the other.
 //!
-//! Readers stand in no queue and do not back off: all of them ask as soon as the lock may be free
-//! for them, since they do not exclude each other. While the bar of a writer that waits is up, the
-//! nodes let no new reader in, so that the writer gets its turn. A bar only speeds the writer up:
-//! exclusion does not depend on it.
+//! Readers do not exclude each other, so they neither queue nor back off. They all make an attempt
+//! as soon as the lock may be available to them.
+//!
+//! A waiting writer sets a writer-intent key, which makes the nodes deny new readers until the
+//! writer has had its chance. That key only shortens the writer's wait. Mutual exclusion does not
+//! depend on it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,24 +23,27 @@ use crate::runtime::{Closing, Entropy};
 use crate::wait::timing::Timing;
 use crate::wait::waiter_keys::{WaiterKey, WaiterKeys};
 
-/// A bar is set again after this long, as long as somebody reads.
+/// The minimum interval at which a writer refreshes its writer-intent key while readers hold the
+/// lock.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// A bar lasts for a TTL, and for at least this long: a writer looks at the lock about every
-/// second. One that is killed keeps readers out for as long.
+/// The minimum time for which a writer blocks new readers. Otherwise the lock's TTL is used.
+///
+/// A waiting writer checks the lock about once a second, so the intent must last longer than that.
+/// A writer that is killed keeps blocking readers until its intent expires.
 const SHORTEST: Duration = Duration::from_secs(2);
 
-/// How many slots a node has to confirm that it will notify. Then the next node is tried.
+/// How many slots (round trips) to wait for a node to confirm that it will send notifications,
+/// before trying the next node.
 const PATIENCE: u32 = 8;
 
-/// A call for reading that waits while another client holds the lock alone, or while a writer is
-/// let in first.
+/// A read lock request that is waiting because a writer holds the lock or is waiting for it.
 pub(crate) struct Reader<'a> {
     nodes: &'a Nodes,
     closing: &'a Closing,
-    /// The lock keys, then their bars.
+    /// The lock keys, followed by their writer-intent keys.
     keys: Vec<Name>,
-    /// The node that notifies of a change first.
+    /// The index of the node to try first for change notifications.
     nearest: usize,
 }
 
@@ -49,9 +54,10 @@ impl<'a> Reader<'a> {
         Self { nodes, closing, keys, nearest: 0 }
     }
 
-    /// Waits until the next request makes sense, or the handle is closed. `by`: the node that
-    /// denied the last one first. `held_back`: for how long no new reader is let in, if that is
-    /// why.
+    /// Waits until another attempt may succeed or the handle is closed.
+    ///
+    /// `by` is the first node that denied the last attempt. If that attempt was denied because a
+    /// writer is waiting, `held_back` is how long new readers remain blocked.
     pub(crate) async fn wait(
         &mut self,
         timing: &Timing,
@@ -65,7 +71,8 @@ impl<'a> Reader<'a> {
         loop {
             let listening = listen(self.nodes, &self.keys, &mut self.nearest, anyway, timing.slot);
             let Some(Listening { found, changed }) = listening.await else {
-                // A read that was cut short by `anyway` does not show that no node notifies.
+                // No node sends notifications, so fall back to polling. If `listen` was only cut
+                // short by `poll_at`, the next attempt is already due.
                 if self.nodes.clock.now() < anyway {
                     self.sleep_until(timing.at(timing.poll, now)).await;
                 }
@@ -93,8 +100,8 @@ impl<'a> Reader<'a> {
                 return;
             }
             if is_held {
-                // Another writer may wait as well. It asks without a look at the keys, so it would
-                // always be ahead.
+                // Make an attempt without reading the keys again. A waiting writer skips that read
+                // too, and would otherwise always be one round trip ahead.
                 return self.sleep_until(timing.earliest.min(timing.latest)).await;
             }
         }
@@ -105,17 +112,19 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What keeps a new reader from a lock.
+/// The obstacle that prevents a new reader from acquiring a lock.
 #[derive(Debug, PartialEq, Eq)]
 enum Blocker {
     Nobody,
-    /// A client that holds a key alone, for so long; `None` without an expiry.
+    /// A client holds a key exclusively. The value is the key's remaining time, or `None` if it has
+    /// no expiry.
     Holder(Option<Duration>),
-    /// A writer that waits.
+    /// A writer is waiting.
     Writer,
 }
 
-/// `found` is the state of the lock keys, then that of their bars.
+/// Determines what blocks a new reader. `found` has the state of each lock key, followed by the
+/// state of each writer-intent key.
 fn blocker(mut found: Vec<Found>) -> Blocker {
     let bars = found.split_off(found.len() / 2);
     match Found::longest(found.into_iter().filter(|found| !found.has_readers())) {
@@ -125,12 +134,12 @@ fn blocker(mut found: Vec<Found>) -> Blocker {
     }
 }
 
-/// The bar of one call, which is taken back when this is dropped.
+/// A waiting writer's request to block new readers. Dropping it withdraws the request.
 pub(crate) struct WriterIntent<'a> {
     nodes: &'a Arc<Nodes>,
     entropy: &'a Entropy,
     waiter_keys: &'a WaiterKeys,
-    /// Its token, and when it was set last.
+    /// The value that identifies this writer's intent, and when the intent was last sent.
     set: Option<(Arc<LockValue>, Instant)>,
 }
 
@@ -143,8 +152,10 @@ impl<'a> WriterIntent<'a> {
         Self { nodes, entropy, waiter_keys, set: None }
     }
 
-    /// Keeps new readers out for a while. It asks for no less where this call ends sooner: of
-    /// several writers that wait, the first one decides for how long the bar may stand in all.
+    /// Blocks new readers for a limited time, or refreshes the block.
+    ///
+    /// This requests the full time even if the call will give up sooner. When several writers are
+    /// waiting, the first one's request determines for how long readers can be blocked in total.
     pub(crate) fn hold_back(&mut self, spec: &LockSpec) {
         let now = self.nodes.clock.now();
         let is_recent = |(_, last): &(_, Instant)| now < saturating_add(*last, AGAIN);
@@ -171,8 +182,10 @@ impl Drop for WriterIntent<'_> {
     }
 }
 
-/// Begins with the node `nearest`, and stores there which one will notify. `None` where no node
-/// does.
+/// Reads `keys` on one node and subscribes to their next change.
+///
+/// Tries the nodes in order, starting at `nearest`, and updates `nearest` to the node that will
+/// send the notification. Returns `None` if no node can send one.
 pub(crate) async fn listen(
     nodes: &Nodes,
     keys: &[Name],
@@ -192,7 +205,8 @@ pub(crate) async fn listen(
         let is_free = |listening: &Listening| listening.found.iter().all(|it| *it == Found::Free);
         match listening {
             None => {}
-            // Another node denied the last request, and this one may never have had the keys.
+            // A different node denied the last attempt, and this one may never have had the keys.
+            // Use this result only if no other node has them.
             Some(listening) if index != first && is_free(&listening) => free = Some(listening),
             Some(listening) => {
                 *nearest = index;

@@ -1,8 +1,8 @@
-//! The keys that waiting calls have set on the nodes, each with the request that releases it.
+//! Tracks the temporary keys that waiting calls have set on the nodes, so that they can be deleted.
 //!
-//! Such a mark is a place in a queue, or the bar by which a writer keeps new readers out. A call
-//! releases its own when it ends. `close` releases those of all calls, since the process may end
-//! before they are polled again.
+//! There are two kinds of waiter key: an entry in a node's wait queue, and a writer-intent key that
+//! blocks new readers. Each call deletes its own keys when it finishes. `close` deletes the keys of
+//! all calls, because the process may exit before those calls are polled again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,38 +14,39 @@ use crate::quorum::node::WakePolicy;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::{lock, opaque_debug};
 
-/// A bar or a place that a call has asked for.
+/// A queue entry or writer-intent key that a call has requested.
 pub(crate) struct WaiterKey {
-    /// The nodes that may have its key.
+    /// The nodes that may have the key.
     pub(crate) on: NodeSet,
-    /// The request that deletes it.
+    /// The request that deletes the key.
     pub(crate) release: NodeRequest,
 }
 
 impl WaiterKey {
-    /// Deletes it in the background. A node that is not reached now gets the request when it is
-    /// back.
+    /// Deletes the key in the background. An unreachable node receives the request when it
+    /// reconnects.
     pub(crate) fn release(mut self, nodes: &Arc<Nodes>) {
-        // Before the request, so that nothing that sets the key can follow it.
+        // Retire the value first, so that no request that sets the key can follow the delete.
         self.release.lock_value.retire();
         self.release.asked = nodes.clock.now();
         drop(nodes.ask(self.on, self.release, WakePolicy::Each));
     }
 }
 
-/// The marks of a handle that are not released yet, by their tokens.
+/// The waiter keys of a handle that have not been released yet, indexed by their lock values.
 #[derive(Default)]
 pub(crate) struct WaiterKeys(Mutex<BTreeMap<String, WaiterKey>>);
 
 opaque_debug!(WaiterKeys);
 
 impl WaiterKeys {
-    /// Notes a mark before its key is set.
+    /// Registers a key. This must be called before the key is set on any node.
     pub(crate) fn add(&self, mark: WaiterKey) {
         lock(&self.0).insert(mark.release.lock_value.text(), mark);
     }
 
-    /// The mark with this token; `None` if none was added, or `close` has released it.
+    /// Removes and returns the key with this lock value. Returns `None` if it was never added or
+    /// `close` has already released it.
     pub(crate) fn take(&self, lock_value: &LockValue) -> Option<WaiterKey> {
         lock(&self.0).remove(&lock_value.text())
     }

@@ -1,4 +1,4 @@
-//! Tests of `acquire/round.rs`.
+//! Tests a single acquire round against scripted nodes.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ async fn attempt(nodes: &Arc<Nodes>) -> Result<Acquired, AcquireFailure> {
     acquire(nodes, &spec(), lock_value(), SystemClock.now()).await
 }
 
-/// Waits for answers beyond the validity.
+/// Returns a spec whose request timeout is longer than its validity.
 fn patient() -> LockSpec {
     LockSpec { time_limit: Duration::from_secs(5), ..spec() }
 }
@@ -42,7 +42,7 @@ async fn g3_a_silent_minority_costs_no_waiting() {
 
 #[tokio::test(start_paused = true)]
 async fn the_margin_is_how_many_nodes_more_could_have_failed() {
-    // Silence is no failure yet, a denial is one.
+    // A denial counts as a failure, but a reply that is still outstanding does not.
     for (failed, silent) in [(0, 2), (1, 1), (2, 0)] {
         let (nodes, scripted) = nodes(5);
         let replies = [Reply::Denied, down()];
@@ -83,7 +83,7 @@ async fn how_long_a_denial_took_is_known_where_votes_decided_it() {
     assert!(
         matches!(failure, Err(AcquireFailure::Denied { took: Some(took), .. }) if took == 7 * MS)
     );
-    // One said no, one went along, one said nothing until the end of the time.
+    // One node denies, one grants, and one does not reply before the timeout.
     scripted[1].plan(Verb::Acquire, [after(7, Reply::Granted)]);
     let failure = attempt(&nodes).await;
     assert!(matches!(failure, Err(AcquireFailure::Denied { took: None, .. })), "{failure:?}");
@@ -140,8 +140,7 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
     }
 }
 
-/// A client that is stopped between the request and its look at the answers, which wait in its
-/// buffers.
+/// The client is paused after sending its request, and the replies wait in its buffers.
 #[tokio::test(start_paused = true)]
 async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_wait_for_it() {
     let (nodes, scripted) = nodes(3);
@@ -150,7 +149,7 @@ async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_w
     let mut round = Box::pin(acquire(&nodes, &spec, lock_value(), SystemClock.now()));
     assert!((&mut round).now_or_never().is_none());
     tokio::time::advance(spec.validity.third()).await;
-    // The answers are read before the round looks.
+    // Let the replies arrive before the round is polled again.
     tokio::task::yield_now().await;
     let failure = round.await;
     assert!(matches!(failure, Err(AcquireFailure::TooLate { .. })), "{failure:?}");
@@ -249,7 +248,7 @@ mod certify {
         LockSpec { fencing: Fencing::Wanted { certify_on }, ..spec() }
     }
 
-    /// Nodes that count an attempt so.
+    /// Returns nodes that grant an attempt with the given counters.
     fn counting(counters: &[u64]) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
         let (nodes, scripted) = nodes(counters.len());
         for (node, counter) in scripted.iter().zip(counters) {
@@ -266,7 +265,7 @@ mod certify {
         won.fencing.expect("it was asked for").get()
     }
 
-    /// From where to where each node was asked to raise its counters.
+    /// Returns the old and new counter of the raise request that each node received, if any.
     fn raises(scripted: &[Arc<Scripted>]) -> Vec<Option<(u64, u64)>> {
         let raise = |node: &Arc<Scripted>| {
             let asked = node.requests.lock().unwrap();
@@ -307,8 +306,8 @@ mod certify {
 
     #[tokio::test(start_paused = true)]
     async fn g2_a_late_grant_is_counted_raised_or_left_out_by_where_it_stands() {
-        // One of three does not certify; of the late ones the first stands higher, the second is
-        // raised or alike.
+        // One of the first three nodes never confirms the token. Of the two late nodes, the first
+        // has a higher counter, and the second either matches the token or is raised to it.
         for late in [7, 9] {
             let (nodes, scripted) = counting(&[7, 9, 7, 11, late]);
             scripted[0].plan(Verb::Certify, [None]);
@@ -354,7 +353,7 @@ mod certify {
         scripted[4].plan(Verb::Acquire, [after(4, Reply::Counted(7))]);
         let won = acquire(&nodes, &fenced(4), lock_value(), SystemClock.now()).await.unwrap();
         assert_eq!((number(&won), won.rounds, won.votes), (9, 2, 4));
-        // Two that are away are two too many.
+        // With two nodes down, fewer than the four required nodes remain.
         scripted[..2].iter().for_each(|node| node.plan(Verb::Acquire, [after(0, down())]));
         let failure = acquire(&nodes, &fenced(4), lock_value(), SystemClock.now()).await;
         assert!(matches!(failure, Err(AcquireFailure::NoQuorum(_))), "{failure:?}");

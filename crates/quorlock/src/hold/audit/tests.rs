@@ -1,4 +1,4 @@
-//! Tests of `hold/audit.rs`.
+//! Tests which replies to a renewal count as votes, and when a clock anomaly is reported.
 
 use proptest::prelude::*;
 
@@ -13,7 +13,7 @@ use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// The anomalies that were reported: which node, and how much time was missing.
+/// Records each reported clock anomaly as the node's name and the missing time.
 #[derive(Debug, Default)]
 struct Anomalies(Mutex<Vec<(String, Duration)>>);
 
@@ -26,7 +26,7 @@ impl Observer for Anomalies {
     }
 }
 
-/// Nodes that have just acknowledged a lease.
+/// A set of nodes that have just confirmed a lease.
 struct Scene {
     nodes: Arc<Nodes>,
     scripted: Vec<Arc<Scripted>>,
@@ -46,7 +46,7 @@ impl Scene {
         Self { nodes, scripted, baselines, anomalies }
     }
 
-    /// From now on these nodes reply that their keys have this many milliseconds left.
+    /// Makes these nodes report that their keys have `ms` milliseconds left.
     fn find(&self, which: impl IntoIterator<Item = usize>, ms: u64) {
         for index in which {
             self.scripted[index].plan(Verb::Extend, [after(0, kept(ms))]);
@@ -57,7 +57,7 @@ impl Scene {
         self.extend_before(spec().validity.length()).await
     }
 
-    /// The lease ends after `left`.
+    /// Runs a renewal for a lease whose deadline is `left` from now.
     async fn extend_before(&self, left: Duration) -> Result<Extended, ExtendFailure> {
         let now = SystemClock.now();
         let old = now + left;
@@ -97,7 +97,7 @@ async fn a_minority_whose_clocks_ran_ahead_is_named_and_the_others_extend() {
     scene.find(0..2, 200);
     scene.find(2..5, 700);
     scene.extend().await.unwrap();
-    // Of a second, 12 ms are drift and one is rounding.
+    // The one-second TTL allows 12 ms for drift and 1 ms for rounding.
     let missing = 487 * MS;
     assert_eq!(scene.anomalies(), [("node-0".to_owned(), missing), ("node-1".to_owned(), missing)]);
 }
@@ -139,7 +139,7 @@ async fn a_node_is_not_accused_however_late_its_reply_is_read() {
         pass(300).await;
         scene.scripted[0].plan(Verb::Extend, [after(late, kept(700 - 12))]);
         scene.extend().await.unwrap();
-        // The node looked at the key, and extended it, when the request arrived.
+        // The node read and extended the key as soon as the request arrived.
         pass(700 - late).await;
         scene.find([0], 300);
         scene.extend().await.unwrap();
@@ -154,7 +154,7 @@ async fn without_a_baseline_no_node_is_accused() {
     scene.find(0..3, 0);
     scene.extend().await.unwrap();
     assert_eq!(scene.anomalies(), []);
-    // That extend is the baseline of the next.
+    // That renewal has set the baseline for the next one.
     pass(100).await;
     assert!(matches!(scene.extend().await, Err(ExtendFailure::NoQuorum(_))));
 }
@@ -173,7 +173,7 @@ async fn in_the_last_third_of_a_lease_a_key_that_may_have_been_set_late_does_not
         if !is_known {
             scene.baselines.set(0, None);
         }
-        // What did not count is not known the next time either.
+        // A rejected reply sets no baseline, so it is rejected the second time too.
         for _ in 0..if counts { 1 } else { 2 } {
             scene.find([0], found);
             let extended = scene.extend_before(left * MS).await;
@@ -239,7 +239,7 @@ async fn a_key_that_lasts_longer_than_the_ttl_is_measured_by_its_own_time() {
     pass(500).await;
     scene.find([0], 50_000);
     assert!(scene.extend().await.is_err());
-    // Of a minute, 602 ms are drift.
+    // A one-minute TTL allows 602 ms for drift.
     assert_eq!(scene.anomalies(), [("node-0".to_owned(), 8_897 * MS)]);
 }
 
@@ -307,7 +307,7 @@ fn a_baseline_takes_sixteen_bytes_a_node() {
 
 #[test]
 fn exactly_at_the_edge_nothing_is_missing_and_a_moment_below_it_is() {
-    // Ten seconds, of which 102 ms are drift and 1 ms is rounding; three have passed.
+    // A ten-second TTL allows 102 ms for drift and 1 ms for rounding. Three seconds have passed.
     let sent = SystemClock.now();
     let (backed, read) = (validity(10_000).deadline(sent), sent + 3_000 * MS);
     assert_eq!(missing(backed, 7_000 * MS, read), None);
@@ -335,7 +335,7 @@ fn a_key_that_lasts_forever_lacks_nothing() {
     }
 }
 
-/// The clock of a node: it shows microseconds and runs at a rate.
+/// A node's clock, which initially reads `shows` microseconds and runs at `rate` times real time.
 struct Node {
     shows: u64,
     rate: f64,
@@ -347,8 +347,8 @@ impl Node {
         i64::try_from(shown / 1_000).unwrap()
     }
 
-    /// The time left of a key that was set `set_us` after the request and looked at `found_us`
-    /// later; `None` if it is gone.
+    /// Returns the remaining time of a key that was set `set_us` after the request and read
+    /// `found_us` after that, or `None` if the key has expired.
     fn found(&self, ttl_ms: u64, set_us: u64, found_us: u64, jump_ms: i64) -> Option<Duration> {
         let ends = self.ms(set_us) + i64::try_from(ttl_ms).unwrap();
         let left = ends - (self.ms(set_us + found_us) + jump_ms);
@@ -356,7 +356,7 @@ impl Node {
     }
 }
 
-/// TTLs of every magnitude, and shares of a TTL.
+/// Generates a TTL of any magnitude and three delays as fractions of that TTL.
 fn cases() -> impl Strategy<Value = (u64, f64, f64, f64)> {
     (1.1..18.0f64, 0.0..1.2f64, 0.0..1.2f64, 0.0..1.2f64)
         .prop_map(|(magnitude, a, b, c)| (magnitude.exp() as u64, a, b, c))
@@ -373,7 +373,7 @@ proptest! {
         let node = Node { shows, rate };
         let Some(left) = node.found(ttl, us(set), us(found), 0) else { return Ok(()) };
         let sent = SystemClock.now();
-        // The reply is read when the node has looked at the key, or at any time later.
+        // The reply can be read at any time after the node has read the key.
         let read = sent + Duration::from_micros(us(set) + us(found) + us(read));
         prop_assert_eq!(missing(validity(ttl).deadline(sent), left, read), None);
     }
@@ -384,7 +384,7 @@ proptest! {
     ) {
         let node = Node { shows, rate: 1.0 };
         let after = (found * ttl as f64 * 1_000.0) as u64;
-        // Drift, rounding, and a millisecond that the node may round up.
+        // The jump exceeds drift, rounding and one more millisecond that the node may round up.
         let jump = ttl as f64 * 0.01 + 5.0 + jump * ttl as f64 / 100.0;
         let Some(left) = node.found(ttl, 0, after, jump as i64) else { return Ok(()) };
         let sent = SystemClock.now();

@@ -1,4 +1,4 @@
-//! Tests of `hold/extend.rs`.
+//! Tests renewal rounds and repairs against scripted nodes.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 
-/// The baselines of nodes that have acknowledged nothing.
+/// Returns the baselines of nodes that have not confirmed anything yet.
 fn unknown() -> Arc<Baselines> {
     Arc::new(Baselines::new(NodeSet::EMPTY, SystemClock.now(), spec().validity))
 }
@@ -102,7 +102,7 @@ mod repair {
     use std::sync::Mutex;
     use std::time::Duration;
 
-    /// An extend that a quorum has granted, on nodes that had acknowledged nothing before.
+    /// Runs a successful renewal on nodes that have no baselines.
     async fn extended(nodes: &Arc<Nodes>) -> Extended {
         let unknown = unknown();
         let now = SystemClock.now();
@@ -133,7 +133,7 @@ mod repair {
         scripted[4].plan(Verb::Extend, [after(300, KEPT)]);
         let kept = extended(&nodes).await;
         repair(&nodes, &spec(), &lock_value(), kept);
-        // This is the only one.
+        // The renewal no longer counts, so this is the only operation in progress.
         nodes.coalescer.begin_operation();
         nodes.coalescer.begin_turn();
         assert!(!nodes.coalescer.defers_write(|| true, std::task::Waker::noop()));
@@ -145,8 +145,7 @@ mod repair {
         );
     }
 
-    /// Extends a lease with known gaps. Returns which nodes are to be repaired, and how long the
-    /// extend took.
+    /// Renews a lease with known gaps. Returns the nodes to repair and how long the renewal took.
     async fn extend_with_gaps(
         plans: [Option<(Duration, Reply)>; 5],
         gaps: NodeSet,
@@ -190,7 +189,7 @@ mod repair {
         );
     }
 
-    /// Panics instead of starting a task.
+    /// A spawner that panics instead of starting a task.
     #[derive(Debug)]
     struct NoTasks;
 
@@ -213,7 +212,7 @@ mod repair {
         assert_eq!(scripted[4].asked(), [Verb::Extend]);
     }
 
-    /// Notes which nodes were repaired, and panics each time.
+    /// An observer that records each repaired node and then panics.
     #[derive(Debug, Default)]
     struct Panics(Mutex<Vec<String>>);
 

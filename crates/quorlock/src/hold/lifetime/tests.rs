@@ -1,5 +1,4 @@
-//! The lifetime of a lease under paused time: when its end is reported and why, and what moves the
-//! deadline.
+//! Tests when and why a lease ends and how its deadline moves, using tokio's paused clock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +13,7 @@ use crate::scripted::{lock_value, spec};
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A lease of [`spec`] that begins now. Its loss is reported 10 ms before the deadline.
+/// Returns a lease for [`spec`] that begins now. Its loss is reported 10 ms before the deadline.
 fn lease(valid_for: Duration, max_hold: Option<Duration>) -> Lifetime {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
     let until = clock.now() + valid_for;
@@ -25,7 +24,7 @@ fn now() -> Instant {
     SystemClock.now()
 }
 
-/// When the end of the lease is reported, and why.
+/// Waits for the lease to end, and returns the elapsed time and the reason.
 async fn end_of(life: &Lifetime) -> (Duration, LostReason) {
     let begun = now();
     let reason = life.ended().await;

@@ -1,4 +1,4 @@
-//! Tests of `hold/renewer.rs`.
+//! Tests automatic renewal and its schedule against scripted nodes.
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,11 +20,11 @@ use crate::scripted::{KEPT, Scripted, acquire, after, lock_value, nodes, spec};
 use super::*;
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
-/// `max(5 ms, ttl / 100)` for the TTL of these tests, written out so that the formula is checked
-/// and not repeated.
+/// The notice margin, `max(5 ms, ttl / 100)`, for the TTL of these tests. It is a literal so that
+/// the tests check the formula instead of repeating it.
 const NOTICE: Duration = Duration::from_millis(10);
 
-/// A lease with its keeper.
+/// A registered lease and its renewer.
 struct Holding {
     kept: Registration,
     _keeper: Renewer,
@@ -115,7 +115,8 @@ async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() 
     }
 }
 
-/// `ended` has a timer of its own. Observers and the token depend on the keeper's.
+/// `ended` has its own timer, but notifying observers and retiring the lock value depend on the
+/// renewal task's timer when nobody awaits it.
 #[tokio::test(start_paused = true)]
 async fn g5_a_loss_is_reported_during_an_extend_even_if_no_caller_waits_for_it() {
     let (nodes, scripted) = nodes(3);
@@ -170,7 +171,7 @@ async fn after_a_failed_extend_several_tries_fit_in_before_the_deadline() {
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [refused()]));
     assert_eq!(held.life.ended().await, LostReason::Expired);
-    // From a third of the second to its end, each 25 to 33 ms after the one before.
+    // Retries are 25 to 33 ms apart, and run for the last two thirds of the one-second TTL.
     let count = extends(&scripted[0]);
     assert!((19..=28).contains(&count), "{count} extends");
 }
@@ -184,7 +185,8 @@ async fn a_shorter_extend_covers_the_old_deadline_and_a_release_the_longest_ttl(
     held.extend(of(100)).await.unwrap();
     let moved = held.life.held_until().unwrap() - until;
     assert!(moved < 2 * MS, "{moved:?}");
-    // The time that is left, with its drift: a repaired node holds the keys for as long.
+    // The request covers the remaining validity plus drift, so a repaired node would keep the keys
+    // as long as the others.
     let asked = scripted[0].last().unwrap().ttl;
     assert!(asked >= spec().validity.ttl() && asked < spec().validity.ttl() + 2 * MS, "{asked:?}");
     held.extend(of(4_000)).await.unwrap();
@@ -198,7 +200,7 @@ async fn a_shorter_extend_covers_the_old_deadline_and_a_release_the_longest_ttl(
 async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
     let (nodes, scripted) = nodes(3);
     let held = held(&nodes, spec(), None).await;
-    // Without a keeper, nothing has ended the lease.
+    // The lease is not registered with a renewal task, so nothing has marked it as lost.
     SystemClock.sleep_until(held.life.held_until().unwrap()).await;
     let extended = held.extend(spec().validity).await;
     assert!(matches!(extended, Err(Error::Lost { reason: LostReason::Expired, .. })));
@@ -232,8 +234,8 @@ async fn g6_an_extend_answered_after_the_deadline_revives_nothing() {
     assert_eq!(held.life.held_until(), None);
 }
 
-/// How many extends it takes to move the deadline when the keys have too little time left on every
-/// node. `granted` had granted by the verdict of the acquire.
+/// Returns how many renewals it takes to move the deadline when every node first reports too little
+/// remaining time. `granted` is the set of nodes that had granted the lock by the verdict.
 async fn extends_after(granted: NodeSet) -> usize {
     let (nodes, scripted) = nodes(3);
     let found = 100 * MS;
@@ -311,7 +313,7 @@ async fn many_leases_are_kept_by_one_task_that_ends_with_the_last_of_them() {
     let each = extends(&scripted[0]) as f64 / 200.0;
     assert!((9.0..=10.5).contains(&each), "{each} extends each in 3 TTLs");
     drop(renewer);
-    // The keeper's task, and the empty task of `Spawner::let_run`.
+    // Two tasks have started: the renewal task, and the empty task from `Spawner::let_run`.
     assert_eq!(spawner.counts(), [2, 1]);
     all.drain(1..).for_each(|kept| assert!(kept.leave()));
     tokio::time::sleep(spec().validity.ttl() * 3).await;
@@ -331,7 +333,7 @@ async fn a_lease_that_is_due_sooner_than_those_before_it_is_kept_too() {
         let kept = renewer.keep(held, AutoExtend::Extended, SystemClock.now());
         tokio::time::sleep(2_000 * MS).await;
         assert!(kept.held.life.is_valid());
-        // It stays in the schedule for as long as it lasts.
+        // Leak the registration so that the lease stays in the schedule.
         std::mem::forget(kept);
     }
 }
@@ -346,8 +348,8 @@ async fn leases_that_are_held_one_after_the_other_do_not_wake_the_keeper_each() 
         drop(renewer.keep(held, AutoExtend::Extended, SystemClock.now()));
         tokio::task::yield_now().await;
     }
-    // Each wake-up of the keeper starts an empty task: for the first lease, and for each that is
-    // due before all earlier ones, which are about five of a hundred.
+    // Each wakeup of the renewal task spawns an empty task. That happens for the first lease and
+    // for each lease that is due before all earlier ones, about five in a hundred.
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, spec(), None).await);
     let kept = renewer.keep(last, AutoExtend::Extended, SystemClock.now());
@@ -362,7 +364,7 @@ async fn leases_that_are_nearly_due_are_extended_with_the_first() {
     let mut all = Vec::new();
     for _ in 0..200 {
         let held = Arc::new(held(&nodes, spec(), None).await);
-        // A third of a second, of which a 32nd is ten milliseconds.
+        // The renewal interval is 333 ms, so the batch window (1/32 of it) is about 10 ms.
         schedule.add(&held, Some(held.now() + (100 + all.len() as u32) * MS));
         all.push(held);
     }
@@ -374,7 +376,7 @@ async fn leases_that_are_nearly_due_are_extended_with_the_first() {
     assert_eq!(schedule.due(begun + 300 * MS).len(), 79);
 }
 
-/// Counts the tasks that begin and the tasks that end.
+/// A spawner that counts how many tasks have started and finished.
 #[derive(Debug, Default)]
 struct Counting {
     spawner: TokioSpawner,
@@ -398,7 +400,7 @@ impl Spawner for Counting {
     }
 }
 
-/// Panics at an extend, a failed extend, and a loss.
+/// An observer that panics on every renewal, failed renewal and loss.
 #[derive(Debug)]
 struct Panics;
 
