@@ -1,5 +1,7 @@
-//! Keeps a connection to one node up: opens it, greets the server, notices that it has ended or
-//! fallen silent, and opens the next.
+//! Maintains the connection to one node.
+//!
+//! The connection task opens a connection, performs the handshake, and serves requests until the
+//! connection closes or the node stops replying. It then reconnects with a backoff.
 
 use std::future::{pending, poll_fn};
 use std::iter::repeat;
@@ -18,7 +20,7 @@ use crate::observe::Event;
 use crate::quorum::message::Reply;
 use crate::quorum::node::{CONNECT_LIMIT, ReplyTo};
 use crate::redis_node::eligibility::{
-    Occasion, Step, keep_checked, report_eligibility, report_eviction,
+    CheckReason, Step, keep_checked, report_eligibility, report_eviction,
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
 use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, words};
@@ -37,13 +39,15 @@ use crate::retry::Retry;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// The pauses between attempts to connect.
+/// The backoff between connection attempts.
 const RECONNECT: Retry = Retry::between(Duration::from_millis(10), Duration::from_secs(1));
-/// A connection that ends earlier without an answer was of no use: the pauses go on growing.
-const STABLE: Duration = Duration::from_millis(50);
+/// A connection that closes sooner than this without a reply to any request does not reset the
+/// backoff.
+const STABLE_AFTER: Duration = Duration::from_millis(50);
 
-/// Keeps a connection up until the handle is dropped (`alive`) and no release is pending.
-pub(crate) fn keep_up(
+/// Returns the connection task. It runs until the sender of `alive` has been dropped and no release
+/// is pending.
+pub(crate) fn connection_task(
     node: &Arc<NodeCore>,
     alive: watch::Receiver<()>,
 ) -> impl Future<Output = ()> + Send + use<> {
@@ -69,17 +73,18 @@ pub(crate) fn keep_up(
     }
 }
 
-/// Resolves when no request will come any more, and no release is pending.
+/// Resolves when the node has been dropped and no release is pending.
 type Unwanted<'a> = BoxFuture<'a, ()>;
 
 async fn unwanted(node: &NodeCore, mut alive: watch::Receiver<()>) {
-    // Nothing is ever sent: an error means that the handle was dropped.
+    // No value is ever sent, so `changed` returns only when the sender is dropped.
     while alive.changed().await.is_ok() {}
     node.drained().await;
 }
 
-/// Marks the node as idle when the future of [`keep_up`] is dropped, so that the next request
-/// starts another. The runtime may end before that future was ever polled.
+/// Marks the node as idle when the connection task is dropped, so that the next request starts a
+/// new task. It is created outside the task's future, because the runtime may shut down before it
+/// polls that future.
 struct IdleOnDrop(Arc<NodeCore>);
 
 impl Drop for IdleOnDrop {
@@ -87,8 +92,8 @@ impl Drop for IdleOnDrop {
         let mut state = lock(&self.0.state);
         let old = state.replace_link(Link::Idle);
         let early_acquires = std::mem::take(&mut state.early_acquires);
-        // Under the mutex: a caller that finds the node unsettled also finds it idle, and starts a
-        // service.
+        // Clear the flag under the mutex, so that a caller that sees the node as unsettled also
+        // sees it as idle and starts a new task.
         self.0.settled.set(false);
         drop(state);
         self.0.settled.changed.notify_waiters();
@@ -96,15 +101,17 @@ impl Drop for IdleOnDrop {
     }
 }
 
-/// How a connection has ended.
+/// The outcome of one connection.
 enum Ended {
-    /// It is needed no more.
+    /// The connection is not needed anymore.
     Unwanted,
+    /// The connection received a reply or lasted for [`STABLE_AFTER`], so the backoff is reset.
     Useful,
+    /// The connection could not be opened or closed right away, so the backoff keeps growing.
     Useless,
 }
 
-/// One connection from its opening to its end.
+/// Opens one connection and serves it until it closes.
 async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     let opened = tokio::select! {
         biased;
@@ -114,45 +121,45 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     let (opened, abort) = match opened {
         Ok(opened) => opened,
         Err(failure) => {
-            down(node, &failure, false);
+            mark_down(node, &failure, false);
             return Ended::Useless;
         }
     };
     let pipeline = Arc::clone(&opened.connection.pipeline);
-    let stable = saturating_add(node.clock.now(), STABLE);
-    let (origin, mut driver) = up(node, opened);
-    // Each of these futures is polled only when it was woken itself.
+    let stable = saturating_add(node.clock.now(), STABLE_AFTER);
+    let (origin, mut driver) = mark_up(node, opened);
+    // `FuturesUnordered` polls only the futures that were woken, not all of them on every reply.
     let mut ends = FuturesUnordered::<BoxFuture<'_, Option<NodeErrorKind>>>::new();
-    ends.push(Box::pin(silent(node, &pipeline).map(|()| Some(NodeErrorKind::NoAnswer))));
+    ends.push(Box::pin(detect_silence(node, &pipeline).map(|()| Some(NodeErrorKind::NoAnswer))));
     ends.push(Box::pin(keep_checked(node).map(Some)));
     ends.push(Box::pin(node.resend_due().map(|never| match never {})));
     ends.push(Box::pin(unwanted.map(|()| None)));
     let why = tokio::select! {
         biased;
-        // First, because nearly every wake-up is for this one.
+        // Poll the driver first, because nearly every wakeup is for I/O.
         why = drive(node, &origin, &mut driver) => Some(why),
         why = ends.select_next_some() => why,
     };
     drop(ends);
     let Some(why) = why else { return Ended::Unwanted };
-    let has_answered = matches!(&lock(&node.state).link, Link::Up(session) if session.received > 0);
-    let is_useful = has_answered || node.clock.now() >= stable;
-    // Before the driver is dropped, which closes the stream.
+    let has_replied = matches!(&lock(&node.state).link, Link::Up(session) if session.received > 0);
+    let is_useful = has_replied || node.clock.now() >= stable;
+    // Set the abort flag first, because dropping the driver closes the stream.
     abort.set();
     drop(driver);
-    // A server that has restarted, or closes idle connections, takes the next one at once. A silent
-    // one does not.
+    // A server that has restarted or that closes idle connections will accept a new connection
+    // immediately. An unresponsive server will not.
     let reconnects = matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
-    down(node, &why.into(), is_useful && reconnects);
+    mark_down(node, &why.into(), is_useful && reconnects);
     if is_useful { Ended::Useful } else { Ended::Useless }
 }
 
-/// Reads and writes until the connection ends.
+/// Writes requests and processes replies until the connection closes.
 async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -> NodeErrorKind {
     let mut arrived = Vec::new();
     poll_fn(|cx| {
         loop {
-            let mut receive = |request: InFlight, answer| arrived.push(request.read(answer));
+            let mut receive = |request: InFlight, reply| arrived.push(request.read(reply));
             let result = ready!(driver.poll_answers(cx, &mut receive));
             let may_be_more = arrived.len() >= ANSWERS_PER_POLL;
             node.receive(origin, &mut arrived);
@@ -167,6 +174,7 @@ async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -
     .await
 }
 
+/// Makes one connection attempt, which fails if it takes longer than [`CONNECT_LIMIT`].
 async fn open(node: &NodeCore, abort: Abort) -> Result<Opened, Failure> {
     let previous = lock(&node.state).identity.clone();
     tokio::select! {
@@ -174,56 +182,59 @@ async fn open(node: &NodeCore, abort: Abort) -> Result<Opened, Failure> {
         opened = Box::pin(handshake(node, previous.as_ref(), abort.clone())) => opened,
         () = node.sleep(CONNECT_LIMIT) => {
             abort.set();
-            let why = "no answer to a greeting in TLS; where it speaks none, its URL begins with `redis://`";
+            let why = "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
             Err(if abort.awaits_tls() { Failure::with_source(NodeErrorKind::NoAnswer, why) } else { NodeErrorKind::NoAnswer.into() })
         }
     }
 }
 
-/// The longest time until an idle connection is noticed.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// How often [`detect_silence`] checks for progress, and so how soon it notices an idle connection.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Resolves when the node is silent: a request waits, and it gives no answer for half of its
-/// patience, and does not answer a `PING` for the other half (invariant 6). Answers arrive in
-/// order, so a connection is silent, and not a request. The `PING` is for a client that was stopped
-/// itself: it finds its patience over, whatever the node has answered meanwhile.
+/// Resolves when the node has stopped replying (invariant 6 in `mod.rs`).
 ///
-/// When it finds the connection idle, it also gives back the memory of the last burst. Doing that
-/// after each burst would cost a busy client a good part of its time.
-async fn silent(node: &NodeCore, pipeline: &NodePipeline) {
-    let awaited = || match &lock(&node.state).link {
-        Link::Up(session) => session.awaited(),
+/// That is the case if a request is in flight, no reply arrives for half of the silence timeout,
+/// and a `PING` gets no reply during the other half. Replies arrive in order, so it is enough to
+/// time the connection instead of each request. The `PING` covers a client that was paused itself:
+/// when it resumes, its timer has expired even if the node replied in the meantime.
+///
+/// When the connection is idle, this also frees the buffer space used by the last burst of
+/// requests. Doing so after every burst would slow down a busy client considerably.
+async fn detect_silence(node: &NodeCore, pipeline: &NodePipeline) {
+    let progress = || match &lock(&node.state).link {
+        Link::Up(session) => session.progress(),
         _ => None,
     };
     loop {
-        let Some((received, patience)) = awaited() else {
+        let Some((received, silence_timeout)) = progress() else {
             pipeline.shrink();
             lock(&node.state).outbox.shrink();
             node.busy.notified().await;
             continue;
         };
-        let is_silent = || awaited().is_some_and(|(now, _)| now == received);
-        let end = saturating_add(node.clock.now(), patience / 2);
+        let is_silent = || progress().is_some_and(|(now, _)| now == received);
+        let end = saturating_add(node.clock.now(), silence_timeout / 2);
         while is_silent() && node.clock.now() < end {
             let left = end.saturating_duration_since(node.clock.now());
-            node.sleep(left.min(LOOK_AGAIN)).await;
+            node.sleep(left.min(PROGRESS_POLL_INTERVAL)).await;
         }
         if is_silent() {
-            let answer = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                answer = pipeline.ask(words(&["PING"])) => answer,
-                () = node.sleep(patience / 2) => return,
+                reply = pipeline.ask(words(&["PING"])) => reply,
+                () = node.sleep(silence_timeout / 2) => return,
             };
-            if answer.is_err_and(|error| error.is_io_error()) {
-                // The connection has ended, which the driver notices.
+            if reply.is_err_and(|error| error.is_io_error()) {
+                // The connection has closed, which the driver will report.
                 return pending().await;
             }
         }
     }
 }
 
-/// Publishes a new connection. All pending releases are queued before anything else (invariant 3).
-fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
+/// Makes `opened` the node's current connection, and queues all pending releases ahead of any other
+/// request (invariant 3).
+fn mark_up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     let mut state = lock(&node.state);
     let before = state.replaced_replica();
     let has_forgotten = state.note_check(&mut opened.check);
@@ -237,11 +248,12 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     let number = state.connections;
     let invalidations = Arc::clone(&opened.connection.invalidations);
     let (mut session, driver) =
-        Session::new(number, opened, !state.has_sent(), state.overlap_since);
-    let pending = state.outbox.restart();
+        Session::new(number, opened, !state.has_requested_lock(), state.overlap_since);
+    let pending = state.outbox.resend_all();
     let owed = pending.len();
     for (release_number, release) in pending {
-        // Never comes back: the connection cannot end before the driver is polled.
+        // `send` always returns `None` here, because the connection cannot close before its driver
+        // is polled.
         drop(node.send(&mut session, ReplyTo::nobody(release), None, Some(release_number)));
     }
     session.connection.pipeline.close_batch();
@@ -268,16 +280,17 @@ fn up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     (Origin { number, invalidations }, driver)
 }
 
-/// Publishes that there is no connection. If the next attempt follows at once (`reconnects`), the
-/// node is reported as down only when that fails.
-fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
-    // What a setting may mend is shown to callers as it is.
+/// Marks the node as disconnected. If `reconnects` is set, the next attempt follows immediately,
+/// and the `NodeDown` event is emitted only if that attempt fails.
+fn mark_down(node: &NodeCore, why: &Failure, reconnects: bool) {
+    // Configuration problems keep their kind. Callers see every other failure as `Down`.
     let kind = if why.kind().is_for_setting() { why.kind() } else { NodeErrorKind::Down };
     if let Some(checker) = &node.checker {
         checker.servers.forget(checker.index);
     }
     let mut state = lock(&node.state);
-    let failure = state.furthest_step.judge(Step::Login, Failure::with_source(kind, why.reason()));
+    let failure =
+        state.furthest_step.classify(Step::Login, Failure::with_source(kind, why.reason()));
     let old = state.replace_link(Link::Down(failure.clone()));
     let was_reconnecting = std::mem::replace(&mut state.reconnects, reconnects);
     let early_acquires = std::mem::take(&mut state.early_acquires);
@@ -294,12 +307,14 @@ fn down(node: &NodeCore, why: &Failure, reconnects: bool) {
     }
 }
 
-/// Opens a connection, and makes sure that the `previous` one delivers no more commands.
+/// Opens a connection, performs the handshake, and tries to kill the `previous` connection.
+///
+/// If the server hangs up, the next simpler [`Handshake`] is tried on a new connection.
 ///
 /// # Errors
 ///
-/// Why the stream, the login or the handshake failed. If the server hangs up at every greeting, why
-/// it did at the first.
+/// Fails if connecting, logging in or the rest of the handshake fails. If the server hangs up on
+/// every kind of handshake, the first of those failures is returned.
 pub(crate) async fn handshake(
     node: &NodeCore,
     previous: Option<&Identity>,
@@ -309,22 +324,24 @@ pub(crate) async fn handshake(
     let connect = |handshake| connect_and_log_in(node, previous, abort.clone(), &login, handshake);
     let mut hung_up = None;
     for handshake in Handshake::all(&login) {
-        let longer =
+        let fuller =
             previous.map(|previous| previous.handshake).filter(|before| before < handshake);
-        match (connect(*handshake).await, longer) {
+        match (connect(*handshake).await, fuller) {
             (Err(failure), _) if failure.kind() == NodeErrorKind::Disconnected => {
                 hung_up = hung_up.or(Some(failure));
             }
-            // The node took a longer greeting before. If it was only away for a moment, it does so
-            // again. Without that it reports no changes, or does not let us close the previous
-            // connection.
-            (Ok(opened), Some(longer)) => return connect(longer).await.or(Ok(opened)),
+            // The node accepted a fuller handshake before, and may only have been down for a
+            // moment, so try that handshake again. The simpler one lacks change notifications or
+            // cannot kill the previous connection.
+            (Ok(opened), Some(fuller)) => return connect(fuller).await.or(Ok(opened)),
             (result, _) => return result,
         }
     }
     Err(hung_up.unwrap_or_else(|| NodeErrorKind::Disconnected.into()))
 }
 
+/// Connects once using the given kind of handshake: logs in, identifies both ends of the
+/// connection, and runs the node check.
 async fn connect_and_log_in(
     node: &NodeCore,
     previous: Option<&Identity>,
@@ -345,37 +362,37 @@ async fn connect_and_log_in(
         let may_need_tls = previous.is_none() && matches!(server, Server::Tcp { .. });
         let protocol = match log_in(&pipeline, may_need_tls, login, handshake).await {
             Err(failure) if failure.kind() == NodeErrorKind::Misconfigured => {
-                // A Sentinel refuses `SELECT`, for example.
+                // The server may be a Sentinel, which rejects commands such as `SELECT`.
                 refuse_sentinel(&pipeline.ask(words(&["INFO", "server"])).await)?;
                 return Err(failure);
             }
             protocol => protocol?,
         };
-        let introduced = match handshake {
-            // Without names and numbers no older connection can be closed.
+        let identified = match handshake {
+            // Without the `run_id` and client ID, the previous connection cannot be killed.
             Handshake::Minimal => {
                 (Identity { handshake, run_id: None, client_id: None }, previous.is_some(), None)
             }
             _ => {
                 let name = node.connection_name(&lock(&node.state));
-                introduce(&pipeline, &name, handshake, previous).await?
+                identify(&pipeline, &name, handshake, previous).await?
             }
         };
         let connection =
             Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, handshake };
         let check = match &node.checker {
             None => NodeCheck::default(),
-            Some(checker) => checker.check(&connection, node, Occasion::Connected).await,
+            Some(checker) => checker.check(&connection, node, CheckReason::Connected).await,
         };
-        Ok((connection, introduced, check))
+        Ok((connection, identified, check))
     });
     let (connection, (identity, overlaps, native), check) = tokio::select! {
         biased;
-        // First, so that its commands are queued before anything is read: a server that has too
-        // many clients says so without a request, and hangs up.
+        // Poll the handshake first, so that its commands are queued before anything is read. A
+        // server with too many clients sends an error unprompted and then hangs up.
         result = &mut handshake => result?,
         end = poll_fn(|cx| driver.poll_answers(cx, &mut |_, _| ())) => {
-            // The handshake has received all answers by now, and the end of the connection.
+            // The connection has closed, so all of the handshake's commands have their results.
             let result: Result<_, Failure> = handshake.await;
             let end = || end.map_or_else(failure, |()| NodeErrorKind::Disconnected.into());
             return Err(result.err().unwrap_or_else(end));
@@ -385,11 +402,13 @@ async fn connect_and_log_in(
     Ok(Opened { connection, driver, identity, overlaps, native, check })
 }
 
-/// Names the connection, loads the scripts that the server lacks, and learns who both ends are and
-/// which delete command the server has. Closes the `previous` connection if the server process is
-/// the same: after a restart the numbers of clients start again (H5, late delivery). Returns
-/// whether that connection may still deliver commands.
-async fn introduce(
+/// Names the connection, loads missing scripts, and kills the `previous` connection (H5, late
+/// delivery).
+///
+/// The previous connection is not killed if the server has restarted, because client IDs start over
+/// after a restart. Returns the identity of the new connection, whether the previous connection may
+/// still deliver commands, and the server's native compare-and-delete command.
+async fn identify(
     pipeline: &NodePipeline,
     client_name: &str,
     handshake: Handshake,
@@ -403,11 +422,11 @@ async fn introduce(
         words(&[&["COMMAND", "INFO"], &NativeDelete::ALL.map(NativeDelete::name)[..]].concat()),
         words(&[&["SCRIPT", "EXISTS"], &hashes[..]].concat()),
     ];
-    let answers = pipeline.ask_all(&commands).await;
-    refuse_sentinel(&answers[1])?;
-    load_missing(pipeline, &answers[4]);
-    let run_id = read::<String>(&answers[1]).and_then(|info| run_id(&info));
-    let identity = Identity { handshake, run_id, client_id: read(&answers[2]) };
+    let replies = pipeline.ask_all(&commands).await;
+    refuse_sentinel(&replies[1])?;
+    load_missing(pipeline, &replies[4]);
+    let run_id = read::<String>(&replies[1]).and_then(|info| run_id(&info));
+    let identity = Identity { handshake, run_id, client_id: read(&replies[2]) };
     let overlaps = match (previous, &identity.run_id) {
         (None, _) => false,
         (Some(Identity { run_id: Some(old), .. }), Some(new)) if old != new => false,
@@ -417,12 +436,13 @@ async fn introduce(
         }
         _ => true,
     };
-    Ok((identity, overlaps, native_delete(&answers[3])))
+    Ok((identity, overlaps, native_delete(&replies[3])))
 }
 
-/// Queues the scripts that the server lacks, ahead of all requests. `exist` is its answer to
-/// `SCRIPT EXISTS`: if it refuses that, all are sent. Nothing waits for the answers, since a
-/// request whose script is missing is sent again with the text.
+/// Queues `SCRIPT LOAD` for the scripts that the server lacks, ahead of all requests.
+///
+/// `exist` is the reply to `SCRIPT EXISTS`. If that command failed, all scripts are loaded. The
+/// replies are ignored, because a request whose script is missing is retried with `EVAL`.
 fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
     let exist: Vec<bool> = read(exist).unwrap_or_default();
     for (script, exists) in scripts::LOADED.iter().zip(exist.into_iter().chain(repeat(false))) {
@@ -435,15 +455,16 @@ fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
 fn refuse_sentinel(info: &RedisResult<Value>) -> Result<(), Failure> {
     let info: String = read(info).unwrap_or_default();
     if info.lines().any(|line| line.trim_end().ends_with("_mode:sentinel")) {
-        let what = "a Sentinel: use the fixed address of one server, never an address that follows a failover";
+        let what = "this server is a Sentinel: use the fixed address of one server, never an address that follows a failover";
         return Err(Failure::with_source(NodeErrorKind::Misconfigured, what));
     }
     Ok(())
 }
 
-/// Reads `COMMAND INFO`. Version numbers would not do: Redis and Valkey count differently.
-fn native_delete(answer: &RedisResult<Value>) -> Option<NativeDelete> {
-    let Ok(Value::Array(infos)) = answer else { return None };
+/// Finds the server's native compare-and-delete command in the reply to `COMMAND INFO`. A version
+/// check would not work, because Redis and Valkey number their versions differently.
+fn native_delete(reply: &RedisResult<Value>) -> Option<NativeDelete> {
+    let Ok(Value::Array(infos)) = reply else { return None };
     let mut all = NativeDelete::ALL.into_iter().zip(infos);
     all.find(|(_, info)| matches!(info, Value::Array(_))).map(|(delete, _)| delete)
 }

@@ -1,4 +1,5 @@
-//! Whether a connected node may grant new locks, and when that is checked again.
+//! Tracks whether a connected node may grant new locks, and schedules the node checks that decide
+//! it. The check itself is in `quarantine.rs`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -12,39 +13,41 @@ use crate::redis_node::{Link, NodeCore};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// Between two checks of a node that is refused.
+/// The interval between checks of a refused node.
 pub(crate) const RECHECK: Duration = Duration::from_secs(1);
 
-/// Between two checks of a node that may evict locks: no server reports that its policy was
-/// changed.
-const RECHECK_OF_EVICTION: Duration = Duration::from_secs(30);
+/// The interval between checks of a node that may evict locks. Polling is necessary because servers
+/// do not report changes to their eviction policy.
+const EVICTION_RECHECK: Duration = Duration::from_secs(30);
 
-/// Before the connection to a replica is closed, requests under way get this many pauses to be
-/// answered.
-const GRACE: (usize, Duration) = (10, Duration::from_millis(5));
+/// How many times, and for how long each time, to wait for outstanding replies before closing the
+/// connection to a replica.
+const REPLICA_GRACE: (usize, Duration) = (10, Duration::from_millis(5));
 
+/// Whether a node may grant new locks, according to the latest node check.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Eligibility {
-    /// It grants new locks.
+    /// The node may grant new locks.
     #[default]
     Eligible,
-    /// It may have forgotten locks that are still held, so it grants no new ones yet.
+    /// The node may have forgotten locks that are still held, so it may not grant new locks yet.
     Quarantined {
         until: Instant,
-        /// Since when it is in quarantine and why, for errors.
+        /// The explanation of the quarantine, for error messages.
         reason: Arc<str>,
     },
-    /// It cannot be a node as it is configured, or the check failed.
+    /// The server's configuration makes it unsuitable as a node, or the check failed.
     Refused(Failure),
 }
 
 impl Eligibility {
-    /// Why a request is not sent to the node; `None` if it is sent.
+    /// Returns the reason why a request with this verb must not be sent, or `None` if it may be.
     pub(crate) fn refusal(&self, verb: Verb, now: impl FnOnce() -> Instant) -> Option<Failure> {
         match self {
             _ if verb.is_release() => None,
             Self::Eligible => None,
-            // A server that serves two nodes would count twice, also for a lock that is held.
+            // A server that acts as two nodes would vote twice, even on a lock that is already
+            // held.
             Self::Refused(failure)
                 if verb == Verb::Acquire || failure.kind() == NodeErrorKind::SameServer =>
             {
@@ -59,7 +62,7 @@ impl Eligibility {
         }
     }
 
-    /// When the node has to be checked again although nothing was reported.
+    /// Returns when to check the node again if the server reports no change before then.
     pub(crate) fn next_check(&self, now: Instant) -> Option<Instant> {
         match self {
             Self::Eligible => None,
@@ -77,51 +80,54 @@ impl Eligibility {
     }
 }
 
-/// The reason for a check.
-pub(crate) enum Occasion<'a> {
+/// The reason for a node check.
+pub(crate) enum CheckReason<'a> {
     /// The connection has just been opened.
     Connected,
     /// The result of the previous check may be out of date.
     Recheck,
-    /// This client wrote the given record, and wants the quarantine counted from the start of the
-    /// server process.
+    /// This client wrote the given record, and requests that the quarantine be measured from the
+    /// start of the server process.
     CountFromStart(&'a str),
 }
 
-/// What a node lets a handle do, each after the one before. What it has accepted once it may accept
-/// again: its refusal is a fault that is waited for, and no wrong setting of this program
-/// ([`Failure::is_final`]).
+/// The steps that a handle goes through on a node, in order.
+///
+/// If a step has succeeded once, this program's settings for it are correct. A later failure of
+/// that step is therefore treated as a temporary fault, and calls wait for it to clear (see
+/// [`Failure::is_final`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Step {
     #[default]
     Nothing,
     Login,
-    /// The check whether the node may grant locks to this handle.
+    /// The node check, which decides whether the node may grant locks to this handle.
     Check,
-    /// A request for a lock, whoever has it.
+    /// A lock request, whether it was granted or denied.
     Request,
 }
 
 impl Step {
-    /// The failure of `step`, where this is the last one that was accepted.
-    pub(crate) fn judge(self, step: Self, failure: Failure) -> Failure {
+    /// Returns `failure`, marked as temporary if `step` has succeeded before. `self` is the
+    /// furthest step that has succeeded.
+    pub(crate) fn classify(self, step: Self, failure: Failure) -> Failure {
         if self >= step { failure.once_accepted() } else { failure }
     }
 }
 
-/// Checks the node again when its membership record has changed, its quarantine ends, or whatever
-/// made it ineligible may be over.
+/// Repeats the node check whenever the membership record changes, the quarantine expires, or a
+/// periodic check is due.
 ///
-/// Resolves when the connection has to be replaced: the check is not answered, or the server is a
-/// replica. After a failover the node's name leads to another server, while this one may run on for
-/// long.
+/// Resolves when the connection has to be replaced, because the check timed out or the server is a
+/// replica. After a failover, the node's name leads to another server, but the connection to the
+/// old server could stay open for a long time.
 pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
     loop {
         let now = node.clock.now();
         let session = match &lock(&node.state).link {
             Link::Up(session) => {
                 let evicts = session.check.eviction_policy.is_some();
-                let recheck = evicts.then(|| saturating_add(now, RECHECK_OF_EVICTION));
+                let recheck = evicts.then(|| saturating_add(now, EVICTION_RECHECK));
                 let next_check = session.check.eligibility.next_check(now).or(recheck);
                 Some((Arc::clone(&session.connection.invalidations), next_check))
             }
@@ -129,8 +135,8 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
         };
         let Some((invalidations, next_check)) = session else { return pending().await };
         if node.checker.is_none() {
-            // Without a membership record only a read-only server requests a check. The next
-            // connection may lead to another one.
+            // Without a membership record, a check is requested only when the server turns out to
+            // be read-only. Reconnect, because the node's name may lead to another server.
             invalidations.check_needed().await;
             node.sleep(RECHECK).await;
             return NodeErrorKind::Disconnected;
@@ -147,7 +153,7 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
         }
         let is_replica = |link: &Link| matches!(link, Link::Up(session) if session.check.eligibility.is_replica());
         if is_replica(&lock(&node.state).link) {
-            let (pauses, pause) = GRACE;
+            let (pauses, pause) = REPLICA_GRACE;
             for _ in 0..pauses {
                 if matches!(&lock(&node.state).link, Link::Up(session) if session.is_idle()) {
                     break;
@@ -159,12 +165,12 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
     }
 }
 
-/// Whether the node is connected and has kept its data for at least `max_ttl`, up to a moment after
-/// all replies that have been received so far.
+/// Returns whether the node is connected and has kept its data for at least `max_ttl`. The result
+/// covers all replies received so far.
 pub(crate) async fn has_kept_its_data(node: &NodeCore) -> bool {
     match &lock(&node.state).link {
         Link::Up(session) if session.check.eligibility.is_eligible() => {
-            // The server reports a change of the record before any later reply.
+            // The server reports a change to the record before it sends any later reply.
             if session.check.view.is_current(&session.connection.invalidations) {
                 return true;
             }
@@ -174,15 +180,16 @@ pub(crate) async fn has_kept_its_data(node: &NodeCore) -> bool {
     check_now(node, None).await
 }
 
-/// Checks the node on the connection that is up, and returns whether it may grant new locks.
+/// Checks the node on the current connection, stores the result, and returns whether the node may
+/// grant new locks. `own_record` is the record for [`CheckReason::CountFromStart`], if any.
 async fn check(node: &NodeCore, own_record: Option<&str>) -> bool {
     let Some(checker) = &node.checker else { return true };
     let (number, connection) = match &lock(&node.state).link {
         Link::Up(session) => (session.number, session.connection.clone()),
         _ => return false,
     };
-    let occasion = own_record.map_or(Occasion::Recheck, Occasion::CountFromStart);
-    let mut check = checker.check(&connection, node, occasion).await;
+    let reason = own_record.map_or(CheckReason::Recheck, CheckReason::CountFromStart);
+    let mut check = checker.check(&connection, node, reason).await;
     let mut state = lock(&node.state);
     if !matches!(&state.link, Link::Up(session) if session.number == number) {
         return false;
@@ -192,7 +199,7 @@ async fn check(node: &NodeCore, own_record: Option<&str>) -> bool {
     let Link::Up(session) = &mut state.link else { return false };
     let before = (session.check.eligibility.clone(), session.check.eviction_policy.clone());
     if matches!(check.eligibility, Eligibility::Refused(_)) {
-        // A check that has failed does not know the policy.
+        // A failed check does not report the eviction policy, so keep the previous value.
         check.eviction_policy = check.eviction_policy.take().or_else(|| before.1.clone());
     }
     session.update(check);
@@ -206,8 +213,10 @@ async fn check(node: &NodeCore, own_record: Option<&str>) -> bool {
     is_eligible
 }
 
-/// Checks the node at once. [`keep_checked`] checks it once more after that: it does not know this
-/// result, nor until when it holds.
+/// Checks the node immediately, and returns whether it may grant new locks.
+///
+/// This also makes [`keep_checked`] run another check, because its timer is still based on the
+/// previous result.
 pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) -> bool {
     let is_eligible = check(node, own_record).await;
     if let Link::Up(session) = &lock(&node.state).link {
@@ -216,8 +225,9 @@ pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) -> bool
     is_eligible
 }
 
-/// Has the quarantine counted from the start of the server process, if this client wrote the
-/// membership record when it first connected to the node. Returns whether it did.
+/// Requests that the quarantine be measured from the start of the server process, if this client
+/// wrote the membership record on its first connection to the node. Returns whether this client
+/// wrote the record.
 pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
         Link::Up(session) => (session.own_record.take(), session.wrote_record),
@@ -233,6 +243,7 @@ pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
     wrote_record
 }
 
+/// Emits an event if the node's eligibility has changed.
 pub(crate) fn report_eligibility(
     node: &NodeCore,
     before: Option<&Eligibility>,
@@ -255,7 +266,7 @@ pub(crate) fn report_eligibility(
     }
 }
 
-/// Reports another eviction policy, and the end of the last one.
+/// Emits an event if the eviction policy has changed. `None` means that locks cannot be evicted.
 pub(crate) fn report_eviction(node: &NodeCore, before: Option<&str>, after: Option<&str>) {
     let name = || Arc::clone(&node.name);
     match after {
@@ -282,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_that_would_count_twice_gets_no_requests_for_held_locks() {
+    fn only_a_duplicate_server_is_refused_requests_for_held_locks() {
         for verb in [Verb::Certify, Verb::Extend, Verb::Repair] {
             let same_server = NodeErrorKind::SameServer;
             assert_eq!(refusal(&refused(same_server), verb), Some(same_server));
@@ -297,12 +308,12 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_acquires_while_it_is_eligible_and_is_checked_again_when_that_may_change() {
+    fn only_eligible_nodes_get_acquires_and_other_nodes_are_checked_again() {
         let now = SystemClock.now();
         let until = now + Duration::from_secs(5);
         assert_eq!(refusal(&Eligibility::Eligible, Verb::Acquire), None);
         assert_eq!(Eligibility::Eligible.next_check(now), None);
-        let quarantined = Eligibility::Quarantined { until, reason: "it has started".into() };
+        let quarantined = Eligibility::Quarantined { until, reason: "restarted".into() };
         assert_eq!(refusal(&quarantined, Verb::Acquire), Some(NodeErrorKind::Quarantined));
         assert_eq!(refusal(&quarantined, Verb::Extend), None);
         assert_eq!(quarantined.next_check(now), Some(until));

@@ -1,19 +1,45 @@
-//! The way of a request to one node and back.
+//! Sends requests to one node and delivers the node's replies to the callers.
 //!
-//! 1. [`NodeCore::submit`] queues it on the [`Session`], which is the connection that is up, or
-//!    replies with the reason why it cannot.
-//! 2. [`NodeCore::receive`] gets the answer from the task that reads the connection, and passes the
-//!    reply to the caller. If the server did not know the command or script, the request is
-//!    submitted again in its next [`Form`].
-//! 3. A release also stands in the outbox (`outbox.rs`), under a number, until the node has
-//!    confirmed it. [`NodeCore::follow_up`] removes it there, or plans to send it again. The record
-//!    of a success goes the same way, and counts as a release here.
+//! # Terms
 //!
-//! A connection that could not be closed on the server may still deliver an acquire. For one TTL
-//! after the next one is up, the two *overlap*: then a confirmed release is sent once more, later.
+//! - A *request* is one operation on one node, such as an acquire, a renewal or a release. It
+//!   travels in a [`ReplyTo`], which also carries the reply back to the caller.
+//! - The [`Session`] is the current connection to the node, together with its bookkeeping.
+//! - A [`Form`] is one way to encode a request as a Redis command. For example, a release can be a
+//!   native compare-and-delete, an `EVALSHA` or an `EVAL`. The cheapest form is tried first.
+//! - The *outbox* (`outbox.rs`) holds every release that the node has not confirmed yet, each under
+//!   a sequence number. Writing a completion record (the key that marks a job as done) also has to
+//!   be confirmed, so "release" includes those writes wherever the outbox is concerned.
 //!
-//! All of this goes on if the caller has stopped waiting. The numbered invariants are those of
-//! `redis_node/mod.rs`.
+//! # The life of a request
+//!
+//! 1. [`NodeCore::submit`] queues the request on the session, after adding it to the outbox if it
+//!    is a release. The request fails immediately if the node is down, is overloaded, or may not
+//!    serve it (see `quarantine.rs`). As an exception, acquires wait for the first connection
+//!    attempt.
+//! 2. The connection task (`connection.rs`) writes the command and reads the server's reply.
+//! 3. [`NodeCore::receive`] updates the node's state and the outbox from the reply.
+//! 4. [`NodeCore::respond`] passes the reply to the caller. If the server could not handle the
+//!    form, for example because it lacks the script, the request returns to step 1 in its next
+//!    form.
+//!
+//! These steps run to completion even if the caller has stopped waiting.
+//!
+//! # Retrying releases
+//!
+//! A lost release would leave the lock key on the node until it expires. So a release stays in the
+//! outbox, even if its caller has been given a failure, and is sent again in three cases:
+//!
+//! - The connection was down or broke. The next connection starts by sending the whole outbox.
+//! - The server replied with an error. [`NodeCore::resend_due`] retries after a random delay, until
+//!   the keys must have expired anyway.
+//! - The server confirmed the release during an *overlap*. A new connection normally kills the
+//!   previous one on the server. If it cannot, an acquire that is still buffered on the old
+//!   connection may run after its release and set the keys again. The two connections are then
+//!   assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
+//!   later.
+//!
+//! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,7 +50,7 @@ use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::eligibility::Step;
 use crate::redis_node::login::{Connection, Handshake};
-use crate::redis_node::outbox::{MAX_UNANSWERED, ReleaseState, SLACK};
+use crate::redis_node::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply::{Outcome, is_for_counter};
@@ -34,35 +60,37 @@ use crate::retry::jittered;
 use crate::runtime::clock::{Clock, saturating_add};
 use crate::runtime::lock;
 
-/// A release that the node refuses is sent again after a random time between these.
-const RESEND: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
-/// A connection gets at least this long to answer, however short the time limits of requests are: a
-/// short pause of a node is not its end.
-const MIN_PATIENCE: Duration = Duration::from_millis(100);
+/// The minimum and maximum of the random delay before a release that the server rejected is resent.
+const RESEND_DELAY: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+/// The minimum time that a node may stay silent before its connection is closed. It keeps a very
+/// short request timeout from turning every brief pause of the server into a reconnect.
+const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why a request is submitted.
+/// Tells [`NodeCore::submit`] whether a request is new or is being retried.
 #[derive(Clone, Copy)]
 pub(crate) enum Submission {
-    /// A caller has just made it.
+    /// A caller has just made the request.
     First,
-    /// The node did not take it in an earlier form. `release` is its number in the outbox, if any.
+    /// The previous form did not work, so the request is retried in `form`. If the request is a
+    /// release, `release` is its outbox number.
     NextForm { form: Form, release: Option<u64> },
-    /// It is the release with this number in the outbox, and still unconfirmed.
+    /// The pending release with this outbox number is due to be sent again.
     Resend(u64),
 }
 
 impl NodeCore {
-    /// Queues the request, or replies at once.
+    /// Queues the request in `to` on the current connection, or replies immediately if the request
+    /// cannot be sent or does not need to be.
     pub(crate) fn submit(&self, to: ReplyTo, submission: Submission) {
         let mut state = lock(&self.state);
         let request = to.request();
-        // It would set keys whose release is queued already (invariant 2).
+        // The lock is already being released, so this request must not set its keys (invariant 2).
         if request.is_revoked() {
             drop(state);
             return to.send(Reply::Failed(NodeErrorKind::Down.into()));
         }
         let (form, release) = match submission {
-            Submission::First if state.has_no_key_of(request) => {
+            Submission::First if state.is_needless_release(request) => {
                 drop(state);
                 return to.send(Reply::Released { deleted: 0, others: 0 });
             }
@@ -79,31 +107,35 @@ impl NodeCore {
                 Some(failure) => failure,
                 None => {
                     let unsent = self.send(session, to, form, release);
-                    // Not under the mutex: dropping a request sends its caller a reply, and the
-                    // caller may do anything.
+                    // Unlock first. Dropping an unsent request delivers a failure to its caller,
+                    // which may run arbitrary code.
                     drop(state);
                     return drop(unsent);
                 }
             },
-            // Submitted again when the first attempt to connect has ended.
+            // Hold the acquire until the first connection attempt finishes. `connection.rs` then
+            // submits it again or fails it.
             Link::Connecting
                 if request.verb == Verb::Acquire
-                    && (early_acquires.len() as u64) < MAX_UNANSWERED =>
+                    && (early_acquires.len() as u64) < MAX_IN_FLIGHT =>
             {
                 return early_acquires.push(to);
             }
             Link::Idle | Link::Connecting => NodeErrorKind::Down.into(),
             Link::Down(failure) => failure.clone(),
         };
+        // The request fails, but a release stays in the outbox, so keep the outbox bounded.
         let dropped = outbox.trim(self.clock.now());
         drop(state);
         self.report_dropped(dropped);
         to.send(Reply::Failed(failure));
     }
 
-    /// Queues the request on the connection that is up. If that has ended, the request comes back
-    /// and has to be dropped; a release stays in the outbox for the next connection.
-    #[must_use = "its caller gets a reply when it is dropped"]
+    /// Queues the request on `session`. `release` is the outbox number if the request is a release.
+    ///
+    /// Returns the request if the connection has already closed. Dropping it then delivers a
+    /// failure to its caller. A release stays in the outbox for the next connection.
+    #[must_use = "dropping the request delivers a failure to its caller"]
     pub(crate) fn send(
         &self,
         session: &mut Session,
@@ -115,13 +147,15 @@ impl NodeCore {
             self.busy.notify_one();
         }
         if session.is_newcomer && !matches!(to.request().verb, Verb::Look | Verb::Record) {
-            session.announce(&self.client_name);
+            session.announce_lock_use(&self.client_name);
         }
         session.push(to, form, release).err()
     }
 
-    /// Takes the answers that have arrived on a connection, in their order. All of them are noted
-    /// before the first caller is woken, so that the mutex is locked only once.
+    /// Processes the replies that have arrived on the connection `origin`, and empties `arrived`.
+    ///
+    /// The first pass updates the node's state for all replies, so the mutex is locked only once.
+    /// The second pass runs without the mutex and wakes the callers.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
         let (mut has_outbox_shrunk, mut dropped) = (false, 0);
         let mut state = lock(&self.state);
@@ -132,7 +166,8 @@ impl NodeCore {
             match (outcome, sent.release) {
                 (Outcome::Reply(reply), None) => state.note_reply(origin, sent, reply),
                 (Outcome::Reply(reply), Some(number)) => {
-                    let next = self.follow_up(&mut state, origin, number, sent.to.request(), reply);
+                    let next =
+                        self.on_release_reply(&mut state, origin, number, sent.to.request(), reply);
                     has_outbox_shrunk |= next != ReleaseState::Pending;
                     dropped += usize::from(next == ReleaseState::Dropped);
                 }
@@ -150,9 +185,11 @@ impl NodeCore {
         }
     }
 
-    /// Decides what becomes of a release that the node has answered: it is over, or sent again on
-    /// the same connection. If that has ended, the next one sends it.
-    fn follow_up(
+    /// Handles the reply to the release with outbox number `number`, and returns its new state.
+    ///
+    /// The release is either removed from the outbox or scheduled for a resend on the same
+    /// connection. If that connection has closed, the next connection sends it instead.
+    fn on_release_reply(
         &self,
         NodeState { link, outbox, .. }: &mut NodeState,
         origin: &Origin,
@@ -162,6 +199,8 @@ impl NodeCore {
     ) -> ReleaseState {
         let session = link.session(origin).map(|session| &*session);
         let overlap_end = session.and_then(|session| session.overlap_end(release));
+        // `Occupied` confirms a rollback that found only another client's keys, and `Granted`
+        // confirms a completion record.
         let is_done =
             matches!(reply, Reply::Released { .. } | Reply::Occupied { .. } | Reply::Granted);
         if is_done && overlap_end.is_none_or(|end| self.clock.now() >= end) {
@@ -169,14 +208,17 @@ impl NodeCore {
         }
         let now = self.clock.now();
         let (next, delay) = if is_done {
-            // A late acquire on an older connection may set the keys again: release them once more.
-            (outbox.renew(number, now), release.ttl.saturating_add(SLACK))
+            // A late acquire on the old connection may still set the keys, so release them again.
+            (outbox.keep_pending(number, now), release.ttl.saturating_add(EXPIRY_SLACK))
         } else if matches!(reply, Reply::Failed(failure) if failure.is_server_reply()) {
-            // The server has refused it, for example while it loads its data.
+            // The server replied with an error, for example because it is still loading its data.
             let last = overlap_end.unwrap_or(now).max(now);
-            (outbox.refuse(number, last, now), jittered(RESEND[0], RESEND[1], &self.entropy))
+            (
+                outbox.note_rejection(number, last, now),
+                jittered(RESEND_DELAY[0], RESEND_DELAY[1], &self.entropy),
+            )
         } else {
-            // The connection has ended.
+            // The connection broke before the server replied.
             return ReleaseState::Pending;
         };
         if next == ReleaseState::Pending
@@ -188,10 +230,12 @@ impl NodeCore {
         next
     }
 
-    /// Gives the reply to the caller, or sends the request once more in its next form.
+    /// Delivers the reply to the caller, or resubmits the request in its next form.
     fn respond(&self, origin: &Origin, sent: InFlight, outcome: Outcome) {
         let InFlight { to, form, release, check } = sent;
         match (outcome, check) {
+            // Only acquires have a `check`. It turns a grant into a failure if the node may have
+            // lost its data while the acquire was in flight (invariant 5).
             (Outcome::Reply(reply), Some(check)) => {
                 to.send(check.apply(reply, &origin.invalidations));
             }
@@ -202,7 +246,7 @@ impl NodeCore {
         }
     }
 
-    /// Sends releases again on the connection that is up, each at its time.
+    /// Resends pending releases on the current connection as they become due. Never returns.
     pub(crate) async fn resend_due(&self) -> Infallible {
         loop {
             let next = lock(&self.state).outbox.next_resend();
@@ -221,19 +265,23 @@ impl NodeCore {
 }
 
 impl NodeState {
-    /// Learns from the reply to a request other than a release: whether this handle has the rights
-    /// for a lock, and until when this server was the node.
+    /// Updates the node's state from the reply to a request that is not a release.
+    ///
+    /// A success proves that this handle has the ACL permissions that locks need. A granted acquire
+    /// also proves that this server was still acting as the node, which `quarantine.rs` uses to
+    /// detect that the node's name has switched between servers.
     fn note_reply(&mut self, origin: &Origin, sent: &InFlight, reply: &mut Reply) {
         let request = sent.to.request();
-        // These need rights of their own, so they prove nothing about those of a lock.
+        // Reading a completion record and joining a wait queue need separate ACL permissions, so
+        // their replies prove nothing about the permissions for locks.
         if matches!(request.verb, Verb::Look | Verb::Enqueue { .. }) {
             return;
         }
         if let Reply::Failed(failure) = reply {
-            // A node that has served this handle before may do so again: then the failure is marked
-            // as temporary. That for a fence counter which another program has written never is.
+            // If the node has served this handle before, it may do so again, so mark the failure as
+            // temporary. The exception is a fence counter that another program has overwritten.
             if !is_for_counter(failure) {
-                *failure = self.furthest_step.judge(Step::Request, failure.clone());
+                *failure = self.furthest_step.classify(Step::Request, failure.clone());
             }
             return;
         }
@@ -244,12 +292,13 @@ impl NodeState {
             && self.link.session(origin).is_some()
             && let Some(server) = &mut self.last_server
         {
-            // A request that has waited for the connection is older than the check.
-            server.asked = server.asked.max(request.asked);
+            // Use `max` because an acquire that waited for the connection was made before the node
+            // check that first set this time.
+            server.active_at = server.active_at.max(request.asked);
         }
     }
 
-    /// The server refuses plain releases in this form, so later ones are sent in another.
+    /// Switches later plain releases to another form, because the server does not support `form`.
     fn note_refused_form(&mut self, origin: &Origin, form: Form) {
         if let Some(session) = self.link.session(origin).filter(|it| it.plain_release == form) {
             session.plain_release = form.after_refusal();
@@ -258,7 +307,7 @@ impl NodeState {
 }
 
 impl Link {
-    /// The connection that an answer came from; `None` if it has been replaced since.
+    /// Returns the session that a reply arrived on, or `None` if it is not the current session.
     fn session(&mut self, origin: &Origin) -> Option<&mut Session> {
         match self {
             Self::Up(session) if session.number == origin.number => Some(session),
@@ -267,56 +316,62 @@ impl Link {
     }
 }
 
-/// A connection that is ready for requests.
+/// A connection that has finished its handshake and is about to become the [`Session`].
 pub(crate) struct Opened {
     pub(crate) connection: Connection,
-    /// Reads and writes; the connection is closed when it is dropped.
+    /// Performs the connection's I/O. Dropping it closes the connection.
     pub(crate) driver: NodeDriver,
     pub(crate) identity: Identity,
-    /// Whether the connection before this one may still deliver commands.
+    /// Whether the previous connection could not be killed, and so may still deliver commands.
     pub(crate) overlaps: bool,
-    /// The server's own compare-and-delete command, if it has one.
+    /// The server's native compare-and-delete command, if it has one.
     pub(crate) native: Option<NativeDelete>,
+    /// The result of the node check, which decides whether the node may grant new locks.
     pub(crate) check: NodeCheck,
 }
 
-/// The ends of a connection: enough to close it from a later one, and to greet the node as before.
+/// The details of a connection that the next connection needs in order to kill it on the server and
+/// to use the same handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) handshake: Handshake,
-    /// The server process.
+    /// The server's `run_id`, which changes when the server restarts.
     pub(crate) run_id: Option<String>,
-    /// The client's number there.
+    /// The connection's `CLIENT ID` on that server.
     pub(crate) client_id: Option<i64>,
 }
 
-/// The connection that is up: what was sent on it, what has arrived, and what the last check found.
+/// The current connection to a node, with its request counters and the latest node check.
 pub(crate) struct Session {
-    /// Connections to a node are numbered from 1.
+    /// The sequence number of this connection. Connections to a node are numbered from 1.
     pub(crate) number: u64,
     pub(crate) connection: Connection,
+    /// The result of the latest node check (`quarantine.rs`).
     pub(crate) check: NodeCheck,
-    /// Whether no request for a lock has been sent, on this connection or an earlier one.
+    /// Whether this handle has yet to send a lock request to the node, on any connection. Other
+    /// clients can see this in the connection's name (`peers.rs`).
     is_newcomer: bool,
-    /// Since when an older connection may still deliver commands, if one may.
+    /// When the most recent overlap with an older connection began, if there has been one.
     overlap_since: Option<Instant>,
-    /// How plain releases are sent, as long as the server does not refuse it.
+    /// The form used for plain releases, which release an exclusive lock on a single resource.
     plain_release: Form,
-    /// The membership record, if this client wrote it on its first connection to the node, and may
-    /// still have the quarantine counted from the start of the process. A client that knew the node
-    /// before cannot vouch that its name still leads to the same server.
+    /// The membership record (`quarantine.rs`), if this handle wrote it on its first connection to
+    /// the node. It allows the handle to request once that the quarantine be measured from the
+    /// start of the server process. Later connections do not qualify, because a handle that knew
+    /// the node earlier cannot be sure that its name still leads to the same server.
     pub(crate) own_record: Option<String>,
-    /// Whether there was such a record.
+    /// Whether `own_record` was ever set. It stays `true` after the record has been taken.
     pub(crate) wrote_record: bool,
-    /// How many requests were queued.
+    /// The number of requests queued on this connection.
     sent: u64,
-    /// How many of them were answered.
+    /// The number of those requests that have received a reply.
     pub(crate) received: u64,
-    /// The longest time limit of a request.
+    /// The longest timeout of any request queued on this connection.
     time_limit: Duration,
 }
 
 impl Session {
+    /// Creates the session for a new connection, and returns it with the driver for its I/O.
     pub(crate) fn new(
         number: u64,
         opened: Opened,
@@ -342,8 +397,10 @@ impl Session {
         (session, driver)
     }
 
-    /// Replaces the result of the last check. Two checks may run at a time, and the older one must
-    /// not replace the newer: no notification would correct it.
+    /// Stores the result of a node check, unless a newer result is already stored.
+    ///
+    /// Two checks can run concurrently and finish out of order. If the older result won, no further
+    /// notification would arrive to correct it.
     pub(crate) fn update(&mut self, check: NodeCheck) {
         if check.view.changes >= self.check.view.changes {
             self.check = check;
@@ -351,8 +408,8 @@ impl Session {
         }
     }
 
-    /// Whether callers can wait here for a lock: the node grants locks, and the server reports
-    /// changes of their keys.
+    /// Returns whether a caller that is waiting for a lock can rely on this node for notifications.
+    /// The node must be eligible to grant locks, support key tracking and not be overloaded.
     pub(crate) fn reports_changes(&self) -> bool {
         self.connection.can_track()
             && !self.check.view.is_untracked()
@@ -361,15 +418,15 @@ impl Session {
             && !self.is_full()
     }
 
-    /// Why the request is not sent; `None` if it is.
+    /// Returns the reason why `request` must not be sent, or `None` if it may be sent.
     fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
         let is_full = || self.is_full() && !request.verb.needs_confirmation();
         let refusal = self.check.eligibility.refusal(request.verb, || clock.now());
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
     }
 
-    /// Queues the request, in the first form that the node knows unless `form` is another. Returns
-    /// it if the connection has ended.
+    /// Pushes the request into the connection's pipeline, in `form` or by default in the cheapest
+    /// form that the server supports. Returns the request as an error if the connection has closed.
     fn push(
         &mut self,
         to: ReplyTo,
@@ -394,21 +451,22 @@ impl Session {
         self.connection.pipeline.push(InFlight { to, form, release, check })
     }
 
-    /// Tells other clients, by the connection's name, that this one may hold locks from now on.
+    /// Renames the connection to show other clients that this client may hold locks from here on.
     #[cold]
-    fn announce(&mut self, client_name: &str) {
+    fn announce_lock_use(&mut self, client_name: &str) {
         self.is_newcomer = false;
         self.connection.rename(client_name);
     }
 
-    /// How many answers have arrived, and how long the node may take for the next; `None` if no
-    /// request waits for one.
-    pub(crate) fn awaited(&self) -> Option<(u64, Duration)> {
-        let patience = self.time_limit.saturating_mul(2).max(MIN_PATIENCE);
-        (!self.is_idle()).then_some((self.received, patience))
+    /// Returns the number of replies received so far and how long the node may stay silent before
+    /// the connection is closed (invariant 6). Returns `None` if no request is waiting for a reply.
+    pub(crate) fn progress(&self) -> Option<(u64, Duration)> {
+        let silence_timeout = self.time_limit.saturating_mul(2).max(MIN_SILENCE_TIMEOUT);
+        (!self.is_idle()).then_some((self.received, silence_timeout))
     }
 
-    pub(crate) fn has_sent(&self) -> bool {
+    /// Returns whether this handle has sent a lock request to the node, on any connection.
+    pub(crate) fn has_requested_lock(&self) -> bool {
         !self.is_newcomer
     }
 
@@ -417,10 +475,11 @@ impl Session {
     }
 
     fn is_full(&self) -> bool {
-        self.sent - self.received >= MAX_UNANSWERED
+        self.sent - self.received >= MAX_IN_FLIGHT
     }
 
-    /// Until when an older connection may set the keys of this release again, if one may.
+    /// Returns the time until which an older connection may set the keys of `release` again.
+    /// Returns `None` if there has been no overlap, or if the request writes a completion record.
     fn overlap_end(&self, release: &NodeRequest) -> Option<Instant> {
         let since = self.overlap_since.filter(|_| release.is_release());
         since.map(|since| saturating_add(since, release.ttl))

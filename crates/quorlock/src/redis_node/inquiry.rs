@@ -1,8 +1,8 @@
-//! Inquiries to a node: who holds a lock, which clients are connected, and what
-//! a tool wants to know.
+//! Sends inquiries, which are commands outside the lock protocol: finding a lock's holder, listing
+//! the connected clients, and running raw commands for tools.
 //!
-//! Of the key of a lock they read only as much as names the holder: the rest is secret, and a
-//! non-lock key may hold megabytes.
+//! Only the part of a lock key's value that identifies the holder is read. The rest is secret, and
+//! a key that is not a lock may hold megabytes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,8 @@ use crate::redis_node::{Link, NodeCore};
 use crate::resources::Name;
 use crate::runtime::lock;
 
-/// Sends a command, unless `refusal` has something against the node.
+/// Sends `command` and waits for the reply. Fails without sending anything if the node is down, too
+/// many inquiries are in flight, or `refusal` returns a failure for the node's eligibility.
 pub(crate) async fn ask(
     node: &NodeCore,
     command: Cmd,
@@ -39,66 +40,67 @@ pub(crate) async fn ask(
         Link::Down(failure) => return Err(failure.clone()),
         Link::Idle | Link::Connecting => return Err(NodeErrorKind::Down.into()),
     };
-    let Ok(permit) = Arc::clone(&node.reports).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&node.inquiry_permits).try_acquire_owned() else {
         return Err(NodeErrorKind::Overloaded.into());
     };
-    // In a task of its own, since a caller may stop waiting, and the command of a frozen node
-    // counts until it is answered.
-    let (answered, answer) = oneshot::channel();
+    // Use a separate task, so that the permit is held until the reply arrives even if the caller
+    // stops waiting. Otherwise, commands could pile up on a frozen node.
+    let (sender, reply) = oneshot::channel();
     node.spawner.spawn(Box::pin(async move {
-        drop(answered.send(pipeline.ask(command).await));
+        drop(sender.send(pipeline.ask(command).await));
         drop(permit);
     }));
-    let answer = answer.await.map_err(|_| Failure::from(NodeErrorKind::Down))?;
-    answer.map_err(failure)
+    let reply = reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?;
+    reply.map_err(failure)
 }
 
-/// Sends a command to any node that is connected. Returns the texts of the answer in their order:
-/// one for a text, two for each pair of a map, none for "nothing".
+/// Sends `command` to a connected node, whatever its eligibility, and returns the reply flattened
+/// into strings. A scalar yields one string, each map entry yields its key and value, and nil
+/// yields nothing.
 pub(crate) async fn raw_command(
     node: &NodeCore,
     command: Vec<String>,
 ) -> Result<Vec<String>, Failure> {
     let command: Vec<_> = command.iter().map(String::as_str).collect();
-    let answer = ask(node, words(&command), |_| None).await?;
-    let mut texts = Vec::new();
-    flatten(answer, &mut texts);
-    Ok(texts)
+    let reply = ask(node, words(&command), |_| None).await?;
+    let mut strings = Vec::new();
+    flatten(reply, &mut strings);
+    Ok(strings)
 }
 
-fn flatten(answer: Value, texts: &mut Vec<String>) {
-    match answer {
+fn flatten(reply: Value, strings: &mut Vec<String>) {
+    match reply {
         Value::Nil => {}
-        Value::Okay => texts.push("OK".to_owned()),
-        Value::Int(number) => texts.push(number.to_string()),
-        Value::BulkString(bytes) => texts.push(String::from_utf8_lossy(&bytes).into_owned()),
-        Value::SimpleString(text) | Value::VerbatimString { text, .. } => texts.push(text),
+        Value::Okay => strings.push("OK".to_owned()),
+        Value::Int(number) => strings.push(number.to_string()),
+        Value::BulkString(bytes) => strings.push(String::from_utf8_lossy(&bytes).into_owned()),
+        Value::SimpleString(text) | Value::VerbatimString { text, .. } => strings.push(text),
         Value::Array(parts) | Value::Set(parts) => {
-            parts.into_iter().for_each(|part| flatten(part, texts));
+            parts.into_iter().for_each(|part| flatten(part, strings));
         }
         Value::Map(pairs) => pairs.into_iter().for_each(|(name, value)| {
-            flatten(name, texts);
-            flatten(value, texts);
+            flatten(name, strings);
+            flatten(value, strings);
         }),
-        // No command that reads answers with anything else.
-        other => texts.push(format!("{other:?}")),
+        // Read-only commands do not return any other type.
+        other => strings.push(format!("{other:?}")),
     }
 }
 
-/// The holder of each of `keys` that the node has.
+/// Returns the holders of the keys in `keys` that exist on the node.
 pub(crate) async fn holders(node: &NodeCore, keys: Vec<Name>) -> Result<Vec<Holder>, Failure> {
     let clock = &node.clock;
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::HOLDERS).arg(keys.len()).arg(&keys);
-    // As for a lock that is held: only a server that would count twice is not asked.
+    // Use the same rule as for renewals, which skips only a server that would be counted twice.
     let refusal = |node: &Eligibility| node.refusal(Verb::Extend, || clock.now());
-    let answer = ask(node, eval, refusal).await?;
-    holders_in(keys, &answer).ok_or_else(|| unexpected(&answer))
+    let reply = ask(node, eval, refusal).await?;
+    holders_in(keys, &reply).ok_or_else(|| unexpected(&reply))
 }
 
-/// Reads the answer of `holders.lua`; `None` if it is of another shape.
-fn holders_in(keys: Vec<Name>, answer: &Value) -> Option<Vec<Holder>> {
-    let Value::Array(found) = answer else { return None };
+/// Parses the reply of `holders.lua`. Returns `None` if the reply is malformed.
+fn holders_in(keys: Vec<Name>, reply: &Value) -> Option<Vec<Holder>> {
+    let Value::Array(found) = reply else { return None };
     if found.len() != keys.len() {
         return None;
     }
@@ -134,7 +136,8 @@ fn holders_in(keys: Vec<Name>, answer: &Value) -> Option<Vec<Holder>> {
     Some(holders)
 }
 
-/// The id of the client and its label. `None` for what no client of this library can have written.
+/// Parses a holder into its client ID and client label. Returns `None` if a quorlock client cannot
+/// have written the value.
 fn client(holder: &str) -> Option<(String, Option<String>)> {
     let (id, label) = holder.split_once(':').unwrap_or((holder, ""));
     let id = Uuid::try_parse(id).ok()?.to_string();
@@ -142,21 +145,21 @@ fn client(holder: &str) -> Option<(String, Option<String>)> {
     Some((id, label.map(|label| label.as_str().to_owned())))
 }
 
-/// What the names of connections tell.
+/// Whether other relevant clients are connected to a node, judging by their connection names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Others {
+pub(crate) enum OtherClients {
     None,
     Connected,
-    /// The server does not say who is connected.
+    /// The server does not reveal which clients are connected.
     Unknown,
 }
 
-impl Others {
-    /// What to do so that the node takes another `max_ttl`.
+impl OtherClients {
+    /// Returns advice on how to make the node accept a different `max_ttl`, for error messages.
     pub(crate) fn remedy(self) -> Option<&'static str> {
         match self {
             Self::None => None,
-            Self::Connected => Some("end the other clients, whose locks then have to be over"),
+            Self::Connected => Some("stop the other clients and wait for their locks to expire"),
             Self::Unknown => Some(
                 "let this client use `CLIENT LIST` without a proxy, so that it can see whether other clients are connected",
             ),
@@ -164,31 +167,34 @@ impl Others {
     }
 }
 
-/// Whether another client is connected that may hold a lock.
-pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) -> Others {
-    others(pipeline, own, |peer| peer.may_hold).await
+/// Returns whether another connected client may hold a lock.
+pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) -> OtherClients {
+    other_clients(pipeline, own, |peer| peer.may_hold).await
 }
 
-/// Whether a client other than `own` is connected for which `counts` returns true.
-pub(crate) async fn others(
+/// Returns whether any connected quorlock client other than `own` satisfies `counts`.
+///
+/// If `CLIENT LIST` is unavailable, the result is `Unknown` unless `INFO` shows that this is the
+/// only connection.
+pub(crate) async fn other_clients(
     pipeline: &NodePipeline,
     own: &str,
     counts: impl Fn(Peer<'_>) -> bool,
-) -> Others {
+) -> OtherClients {
     let clients = pipeline.ask(words(&["CLIENT", "LIST"])).await;
     let Some(clients) = read::<String>(&clients) else {
         let info: Option<String> = read(&pipeline.ask(words(&["INFO", "clients"])).await);
         return match info.and_then(|info| number(&info, "connected_clients:")) {
-            Some(1) => Others::None,
-            _ => Others::Unknown,
+            Some(1) => OtherClients::None,
+            _ => OtherClients::Unknown,
         };
     };
     let names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
     let mut peers = names.filter(|name| !name.starts_with(own)).filter_map(Peer::parse);
-    if peers.any(counts) { Others::Connected } else { Others::None }
+    if peers.any(counts) { OtherClients::Connected } else { OtherClients::None }
 }
 
-/// A number in an answer to `INFO`.
+/// Returns the value of a numeric field in the output of `INFO`. `name` includes the colon.
 pub(crate) fn number(info: &str, name: &str) -> Option<u64> {
     info.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
@@ -199,14 +205,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_older_and_the_newer_protocol_give_the_same_texts() {
+    fn resp2_and_resp3_replies_flatten_to_the_same_strings() {
         let text = |text: &str| Value::BulkString(text.into());
         let pairs = [(text("save"), text("")), (text("timeout"), Value::Int(0))];
         let older = pairs.iter().flat_map(|(name, value)| [name.clone(), value.clone()]).collect();
-        for answer in [Value::Array(older), Value::Map(pairs.to_vec())] {
-            let mut texts = Vec::new();
-            flatten(answer, &mut texts);
-            assert_eq!(texts, ["save", "", "timeout", "0"]);
+        for reply in [Value::Array(older), Value::Map(pairs.to_vec())] {
+            let mut strings = Vec::new();
+            flatten(reply, &mut strings);
+            assert_eq!(strings, ["save", "", "timeout", "0"]);
         }
     }
 
@@ -214,8 +220,8 @@ mod tests {
         Value::Array(vec![Value::Int(left), Value::BulkString(holder.into())])
     }
 
-    fn read_one(answer: Value) -> Option<Vec<Holder>> {
-        holders_in(vec!["a".to_owned().into()], &Value::Array(vec![answer]))
+    fn read_one(reply: Value) -> Option<Vec<Holder>> {
+        holders_in(vec!["a".to_owned().into()], &Value::Array(vec![reply]))
     }
 
     #[test]
@@ -234,13 +240,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_be_missing_or_last_forever_and_anything_else_is_no_answer() {
+    fn missing_and_persistent_keys_are_parsed_and_malformed_replies_are_rejected() {
         assert_eq!(read_one(reported(-2, "")), Some(Vec::new()));
         assert_eq!(read_one(reported(-1, "")).unwrap()[0].left, None);
         assert_eq!(holders_in(vec![], &Value::Array(vec![reported(1, "")])), None, "too many");
-        for answer in [Value::Nil, Value::Int(1), Value::Array(vec![Value::Int(1)])] {
-            assert_eq!(read_one(answer.clone()), None);
-            assert_eq!(holders_in(vec!["a".to_owned().into()], &answer), None);
+        for reply in [Value::Nil, Value::Int(1), Value::Array(vec![Value::Int(1)])] {
+            assert_eq!(read_one(reply.clone()), None);
+            assert_eq!(holders_in(vec!["a".to_owned().into()], &reply), None);
         }
     }
 }

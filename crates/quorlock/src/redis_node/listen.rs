@@ -1,12 +1,12 @@
-//! Watches the keys that a caller waits for, without leaving tracking entries on the server.
+//! Watches the keys that a caller is waiting for, without leaking tracking entries on the server.
 //!
 //! The server removes a tracking entry only when its key changes, even if the client has
-//! disconnected. The keys are therefore read without tracking first, and only those that have an
-//! expiry are then tracked. Their entries disappear when they expire at the latest, however the
-//! client exits.
+//! disconnected. The keys are therefore read without tracking first, and only the keys that have an
+//! expiry are then tracked. Their entries disappear at the latest when the keys expire, no matter
+//! how the client exits.
 //!
 //! A missing key blocks nobody, so it does not need to be watched. A key without an expiry belongs
-//! to another program, and the waiter notices its deletion at its next periodic check.
+//! to another program, and the waiter notices its deletion at the next periodic check.
 
 use std::future::pending;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use crate::redis_node::protocol::command::{self, Form};
 use crate::redis_node::tracking::{enable_tracking, track_next};
 use crate::resources::Name;
 
-/// The index of the last byte of a lock value that identifies its holder. The rest is secret.
-const HOLDER: &str = "35";
+/// The index of the last byte of the holder's ID in a lock value. The bytes after it are secret.
+const HOLDER_ID_END: &str = "35";
 
-/// Reads `keys`, and returns a future that resolves when one that is held may have changed. Returns
-/// `None` if the server cannot report changes.
+/// Reads `keys`, and returns their state with a future that resolves when a held key may have
+/// changed. Returns `None` if the keys cannot be read or the server cannot report changes.
 ///
-/// `is_tracking` says whether the check of the node has already turned tracking on.
+/// `is_tracking` is `true` if the node check has already enabled tracking on this connection.
 pub(crate) async fn listen(
     connection: Connection,
     keys: Vec<Name>,
@@ -35,16 +35,16 @@ pub(crate) async fn listen(
     let ahead = commands.len();
     commands.extend(keys.iter().flat_map(|key| {
         let (mut value, mut ttl) = (words(&["GETRANGE"]), words(&["PTTL"]));
-        value.arg(key).arg("0").arg(HOLDER);
+        value.arg(key).arg("0").arg(HOLDER_ID_END);
         ttl.arg(key);
         [value, ttl]
     }));
-    let answers = connection.pipeline.ask_all(&commands).await;
-    if answers.iter().any(is_refused) {
+    let replies = connection.pipeline.ask_all(&commands).await;
+    if replies.iter().any(is_refused) {
         connection.invalidations.refuse_listeners();
         return None;
     }
-    let found = answers[ahead..].chunks(2).map(found).collect::<Option<Vec<_>>>()?;
+    let found = replies[ahead..].chunks(2).map(found).collect::<Option<Vec<_>>>()?;
     let expiring = keys.into_iter().zip(&found).filter_map(|(key, found)| match found {
         Found::Held { by, left: Some(_) } => Some((key, by.clone())),
         _ => None,
@@ -53,27 +53,27 @@ pub(crate) async fn listen(
     Some(Listening { found, changed: Box::pin(changed(connection, keys, holders)) })
 }
 
-/// Tracks `keys`, and resolves when one of them changes or no longer has its holder in `holders`.
+/// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`.
 async fn changed(connection: Connection, keys: Vec<Name>, holders: Vec<HolderId>) {
     if keys.is_empty() {
         return pending().await;
     }
     let track = async |form| {
-        let commands = [track_next(), command::watch(form, &keys, HOLDER)];
+        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END)];
         connection.pipeline.ask_all(&commands).await
     };
     let listener = connection.invalidations.listen(keys.clone());
-    let mut answers = track(Form::SetOrEvalsha).await;
-    if answers.iter().any(|answer| has_code(answer, &["NOSCRIPT"])) {
-        answers = track(Form::Eval).await;
+    let mut replies = track(Form::SetOrEvalsha).await;
+    if replies.iter().any(|reply| has_code(reply, &["NOSCRIPT"])) {
+        replies = track(Form::Eval).await;
     }
-    if answers.iter().any(is_refused) {
+    if replies.iter().any(is_refused) {
         return connection.invalidations.refuse_listeners();
     }
-    match answers.last() {
+    match replies.last() {
         Some(Ok(Value::Array(values))) if !are_held_by(values, &holders) => {}
         Some(Err(error)) if error.is_io_error() => {}
-        // Also after other errors: resolving now would make the caller retry in a tight loop.
+        // Wait after other errors too. Resolving here would make the caller retry in a tight loop.
         _ => listener.changed().await,
     }
 }
@@ -84,20 +84,20 @@ fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {
     })
 }
 
-/// Whether the server will reject the command for as long as the connection lasts, because the
-/// command is unknown or the user lacks the permission.
-fn is_refused(answer: &RedisResult<Value>) -> bool {
-    has_code(answer, &["NOPERM", "ERR"])
+/// Returns whether the server will reject the command for as long as the connection lasts, because
+/// the command is unknown or the user lacks the ACL permission.
+fn is_refused(reply: &RedisResult<Value>) -> bool {
+    has_code(reply, &["NOPERM", "ERR"])
 }
 
-fn has_code(answer: &RedisResult<Value>, codes: &[&str]) -> bool {
-    answer.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
+fn has_code(reply: &RedisResult<Value>, codes: &[&str]) -> bool {
+    reply.as_ref().is_err_and(|error| error.code().is_some_and(|code| codes.contains(&code)))
 }
 
-/// Parses the two answers for one key.
-fn found(answers: &[RedisResult<Value>]) -> Option<Found> {
+/// Parses the replies to `GETRANGE` and `PTTL` for one key.
+fn found(replies: &[RedisResult<Value>]) -> Option<Found> {
     // A key that is not a string is not a lock. The next acquire reports it.
-    let [Ok(Value::BulkString(value)), ttl] = answers else { return None };
+    let [Ok(Value::BulkString(value)), ttl] = replies else { return None };
     let left = match read::<i64>(ttl)? {
         // The key does not exist.
         -2 => return Some(Found::Free),

@@ -1,5 +1,4 @@
-//! The login of a connection: user, database and protocol, and what the server's answers to that
-//! mean.
+//! Logs in on a new connection: authenticates, selects the database and negotiates the protocol.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unex
 use crate::redis_node::tracking::Invalidations;
 use crate::redis_node::transport::DOWN_BEHIND_PROXY;
 
-/// Returns the user and the password for a node; see
+/// A callback that returns the username and password for a node; see
 /// [`Builder::credentials`](crate::Builder::credentials).
 pub(crate) type AskCredentials = Arc<
     dyn Fn(&str) -> BoxFuture<'static, Result<(String, String), Box<dyn StdError + Send + Sync>>>
@@ -35,13 +34,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Whether this connection can receive invalidation messages. With RESP2, a server accepts
-    /// `CLIENT TRACKING` and stores the entries, but never sends anything.
+    /// Returns whether this connection can receive invalidation messages. With RESP2, a server
+    /// accepts `CLIENT TRACKING` and stores the entries, but never sends anything.
     pub(crate) fn can_track(&self) -> bool {
         self.protocol != ProtocolVersion::RESP2
     }
 
-    /// Sets the name of the connection, unless the server might hang up at that command.
+    /// Sets the connection name, unless the server might hang up on that command.
     pub(crate) fn rename(&self, name: &str) {
         if self.handshake != Handshake::Minimal {
             self.pipeline.send(&words(&["CLIENT", "SETNAME", name]));
@@ -49,20 +48,22 @@ impl Connection {
     }
 }
 
-/// How much is sent at the login. Some servers, and more of the proxies in front of them, hang up
-/// at a command that they do not know. The longest comes first.
+/// The optional commands that are sent when logging in, ordered from most to fewest.
+///
+/// Some servers, and more often the proxies in front of them, hang up on commands that they do not
+/// know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Handshake {
-    /// `HELLO 3`, and the name and version of this library.
+    /// Sends `HELLO 3`, and the name and version of this library.
     Resp3,
-    /// The name and version of this library.
+    /// Sends the name and version of this library.
     Resp2,
-    /// Nothing that a lock can do without, neither at the login nor later.
+    /// Sends only the commands that locks require, both at login and afterward.
     Minimal,
 }
 
 impl Handshake {
-    /// The greetings to try one after the other, until the server does not hang up.
+    /// Returns the handshakes to try, in order, until the server does not hang up.
     pub(crate) fn all(login: &RedisConnectionInfo) -> &'static [Self] {
         match login.protocol() {
             ProtocolVersion::RESP3 => &[Self::Resp3, Self::Resp2, Self::Minimal],
@@ -71,27 +72,27 @@ impl Handshake {
     }
 }
 
-/// The login as the URL has it, with the user and password of the program's callback where there is
-/// one.
+/// Returns the login settings from the node's URL. If the application has set a credentials
+/// callback, its username and password take precedence.
 pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, Failure> {
     let login = node.address.login.clone();
     let Some(ask) = &node.credentials else { return Ok(login) };
-    // In a task of its own, since one task serves all nodes: a secret store may be slow, and the
-    // callback may panic.
-    let (mut answered, answer) = oneshot::channel();
+    // Run the callback in a separate task, because it may be slow or panic, and the current task
+    // serves all nodes.
+    let (mut sender, reply) = oneshot::channel();
     let (ask, name) = (Arc::clone(ask), Arc::clone(&node.name));
     node.spawner.spawn(Box::pin(async move {
-        let answer = tokio::select! {
+        let reply = tokio::select! {
             biased;
-            answer = ask(&name) => answer,
-            // Connecting took too long.
-            () = answered.cancellation() => return,
+            reply = ask(&name) => reply,
+            // The connection attempt has timed out or been abandoned.
+            () = sender.cancellation() => return,
         };
-        drop(answered.send(answer));
+        drop(sender.send(reply));
     }));
-    let answer = answer.await.unwrap_or_else(|_| Err("asking for credentials panicked".into()));
+    let reply = reply.await.unwrap_or_else(|_| Err("the credentials callback panicked".into()));
     let (user, password) =
-        answer.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
+        reply.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
     let login = match user.as_str() {
         "" if login.username().is_none() => login,
         "" => login.set_username("default"),
@@ -100,14 +101,17 @@ pub(crate) async fn credentials(node: &NodeCore) -> Result<RedisConnectionInfo, 
     Ok(login.set_password(password))
 }
 
-/// Sends the login and the greeting at once, and waits for all answers. Returns the protocol of the
-/// connection. `may_need_tls` is false if the node is known to work without TLS, or if the
-/// connection is not plain TCP.
+/// Sends the required and optional login commands together, waits for all replies, and returns the
+/// negotiated protocol.
+///
+/// `may_need_tls` adds a hint about TLS to the error. It is `false` if the node is known to work
+/// without TLS, or if the connection is not plain TCP.
 ///
 /// # Errors
 ///
-/// The server's answer to the first command of the login that it refused. If it hung up: why, if it
-/// said so, else how the connection broke. Never contains the password.
+/// Returns the server's error for the first required command that it rejected. If the server hung
+/// up, returns the reason that it gave, or otherwise the I/O error. The error never contains the
+/// password.
 pub(crate) async fn log_in(
     pipeline: &NodePipeline,
     may_need_tls: bool,
@@ -117,25 +121,27 @@ pub(crate) async fn log_in(
     let (required, password) = (required(login), login.password().unwrap_or_default());
     let mut commands: Vec<_> = required.iter().cloned().chain(optional(handshake)).collect();
     if commands.is_empty() {
-        // A proxy accepts connections even if its server is down, so only a reply proves anything.
+        // A proxy accepts connections even while its server is down, so wait for an actual reply.
         commands.push(words(&["PING"]));
     }
-    let answers = pipeline.ask_all(&commands).await;
+    let replies = pipeline.ask_all(&commands).await;
     let (mut protocol, mut first_refusal) = (ProtocolVersion::RESP2, None);
-    for (index, answer) in answers.into_iter().enumerate() {
-        if index == 0 && answer.as_ref().is_err_and(RedisError::is_connection_dropped) {
-            return answer.map(|_| protocol).map_err(|error| hung_up_at_once(may_need_tls, error));
+    for (index, reply) in replies.into_iter().enumerate() {
+        if index == 0 && reply.as_ref().is_err_and(RedisError::is_connection_dropped) {
+            return reply
+                .map(|_| protocol)
+                .map_err(|error| closed_without_reply(may_need_tls, error));
         }
-        let failure = match answer.map_err(|error| login_failure(error, password)) {
+        let failure = match reply.map_err(|error| login_failure(error, password)) {
             Ok(Value::Okay) => continue,
             Ok(Value::SimpleString(reply)) if required.is_empty() && reply == "PONG" => continue,
-            // The answer to `HELLO 3`.
+            // This is the reply to `HELLO 3`.
             Ok(Value::Map(_)) => {
                 protocol = ProtocolVersion::RESP3;
                 continue;
             }
             Ok(other) => unexpected(&other),
-            // Any password will do.
+            // The server has no password, so it does not matter that it rejected `AUTH`.
             Err(failure) if needs_no_password(&failure) => continue,
             Err(failure) => failure,
         };
@@ -145,26 +151,28 @@ pub(crate) async fn log_in(
         if failure.kind() == NodeErrorKind::Disconnected {
             return Err(first_refusal.map_or(failure, why_it_hung_up));
         }
-        // The server may refuse an optional command. But one that has too many clients, or none to
-        // let in, says so in answer to the first command, whichever that is, and hangs up.
+        // The server may reject an optional command. Keep the error anyway: a server that has too
+        // many clients, or accepts none, reports that in its first reply and then hangs up.
         first_refusal = first_refusal.or(Some(failure));
     }
     Ok(protocol)
 }
 
-/// Explains a connection that was accepted and then closed without a reply.
+/// Returns the failure for a connection that was accepted and then closed without a reply.
 ///
 /// A proxy or a container's published port does this while the server behind it is down. So does a
 /// server that requires TLS, and the client cannot tell the two apart.
-fn hung_up_at_once(may_need_tls: bool, error: RedisError) -> Failure {
+fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Failure {
     let failure = Failure::with_source(NodeErrorKind::Disconnected, error);
     let tls = if may_need_tls { ", or it may require TLS (`rediss://`)" } else { "" };
     let reason = failure.reason();
     failure.in_words(format!("{reason} at the first command: {DOWN_BEHIND_PROXY}{tls}"))
 }
 
-/// `refusal` is the server's last answer before it hung up. If it is about one command, a shorter
-/// greeting may do.
+/// Returns the failure for a server that sent the error `refusal` and then hung up.
+///
+/// If the error concerns only one command, the result is `Disconnected`, which makes the caller try
+/// a simpler handshake.
 fn why_it_hung_up(refusal: Failure) -> Failure {
     match refusal.kind() {
         NodeErrorKind::Refused => refusal,
@@ -173,8 +181,8 @@ fn why_it_hung_up(refusal: Failure) -> Failure {
     }
 }
 
-/// Whether a server that has no password refuses the one that it got: the words of Redis 6.0 and
-/// later, and of older ones.
+/// Returns whether the server rejected `AUTH` because it has no password. The first message is from
+/// Redis 6.0 and later, and the second from older versions.
 fn needs_no_password(failure: &Failure) -> bool {
     let reason = failure.reason();
     ["without any password configured", "but no password is set"]
@@ -182,7 +190,7 @@ fn needs_no_password(failure: &Failure) -> bool {
         .any(|end| reason.contains(end))
 }
 
-/// The commands that the server has to accept.
+/// Returns the login commands that must succeed.
 fn required(login: &RedisConnectionInfo) -> Vec<Cmd> {
     let mut commands = Vec::new();
     match (login.username(), login.password()) {
@@ -196,8 +204,8 @@ fn required(login: &RedisConnectionInfo) -> Vec<Cmd> {
     commands
 }
 
-/// The commands that the server may refuse: the newer protocol, and what `CLIENT LIST` shows of
-/// this client.
+/// Returns the login commands that the server may reject. They switch to RESP3 and set the library
+/// name and version shown by `CLIENT LIST`.
 fn optional(handshake: Handshake) -> Vec<Cmd> {
     let shown = [("LIB-NAME", env!("CARGO_PKG_NAME")), ("LIB-VER", env!("CARGO_PKG_VERSION"))]
         .map(|(what, value)| words(&["CLIENT", "SETINFO", what, value]));
@@ -208,16 +216,16 @@ fn optional(handshake: Handshake) -> Vec<Cmd> {
     }
 }
 
-/// The command that consists of these words.
+/// Builds a command from its name and arguments.
 pub(crate) fn words(words: &[&str]) -> Cmd {
     let mut command = Cmd::new();
     command.arg(words);
     command
 }
 
-/// The answer as a `T`; `None` if the server refused the command, or answered something else.
-pub(crate) fn read<T: FromRedisValue>(answer: &RedisResult<Value>) -> Option<T> {
-    answer.as_ref().ok().and_then(|value| T::from_redis_value_ref(value).ok())
+/// Converts a reply to `T`. Returns `None` if the reply is an error or has another type.
+pub(crate) fn read<T: FromRedisValue>(reply: &RedisResult<Value>) -> Option<T> {
+    reply.as_ref().ok().and_then(|value| T::from_redis_value_ref(value).ok())
 }
 
 #[cfg(test)]
@@ -232,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_password_and_the_database_have_to_be_accepted() {
+    fn only_auth_and_select_are_required() {
         let login = RedisConnectionInfo::default;
         assert_eq!(sent(login()), [""; 0]);
         assert_eq!(sent(login().set_password("p")), ["AUTH p"]);

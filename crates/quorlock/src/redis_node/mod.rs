@@ -1,32 +1,35 @@
-//! One Redis or Valkey server: its connection is kept up in the background, and requests leave in
-//! their order. What the server sends is called an answer; what that means for a request, a reply.
+//! The client for one Redis or Valkey server (a node).
 //!
-//! A request goes through `exchange.rs` into the `pipeline/` of the connection that `connection.rs`
-//! keeps up. What the node may do is found by the check in `quarantine.rs`.
+//! [`RedisNode`] maintains a single connection in the background and sends requests on it in the
+//! order in which they were made. `exchange.rs` accepts requests and delivers their replies,
+//! `pipeline/` performs the I/O, and `connection.rs` connects and reconnects. The *node check* in
+//! `quarantine.rs` decides whether the node is *eligible*, that is, whether it may grant new locks.
 //!
 //! # Invariants
 //!
-//! 1. Requests are queued under the mutex of `state`, so they leave in the order of the calls: a
-//!    release that is requested after an acquire is behind it on the wire. Only a release that
-//!    shares a command with others may be overtaken, by requests for other keys.
-//! 2. A token is retired before its release is requested, and under the same mutex every request
-//!    checks whether its token is. So nothing that sets a key is queued behind the release of that
-//!    key, neither on this connection nor on a later one.
-//! 3. A release is in the outbox before it is sent, and leaves it only when the node has confirmed
-//!    it. A new connection first closes the old one on the server, then sends the whole outbox, and
-//!    only then anything else.
-//! 4. The pipeline takes whatever is pushed, so the bounds are in front of it. At most
-//!    `MAX_UNANSWERED` requests wait for an answer, not counting releases, of which there are no
-//!    more than locks. As many inquiries may wait (`inquiry.rs`). Where calls wait for a lock, one
-//!    of them at a time adds two commands for each of its keys, and two more to be notified of a
-//!    change (`listen.rs`).
-//! 5. A node gets an acquire only while it is eligible. Its grant counts only if its membership
-//!    record did not change between the request and the answer: the server has reported no change,
-//!    or has compared the record itself (G1, exclusion; `quarantine.rs`).
-//! 6. A connection is closed if a request waits and the node gives no answer for half of its
-//!    patience, and does not answer a `PING` for the other half. Then all requests on it fail, so a
-//!    frozen node collects nothing (G7, bounded).
-//! 7. Every answer is read and followed up, whether or not a caller still waits for it.
+//! 1. Requests are queued while the `state` mutex is held, so they are sent in call order. In
+//!    particular, a release follows its acquire on the wire. The only exception is a release that
+//!    is batched with others into one command, which requests for other keys may overtake.
+//! 2. A lock value is marked as retired before its release is requested, and every request checks
+//!    that mark under the same mutex. A command that sets a key is therefore never queued after the
+//!    release of that key, on this connection or on a later one.
+//! 3. A release is added to the outbox (`outbox.rs`) before it is sent, and stays there until the
+//!    node confirms it. The exceptions are a full outbox, and a release that the node keeps
+//!    rejecting until its keys have expired. A new connection first kills the old connection on the
+//!    server, then sends the whole outbox, and only then sends other requests.
+//! 4. The pipeline is unbounded, so its users enforce the limits. At most `MAX_IN_FLIGHT` requests
+//!    are in flight, not counting releases, which are limited by the number of locks. The same
+//!    number of inquiries may be in flight (`inquiry.rs`). Of the calls that wait for a lock, one
+//!    at a time adds two commands per key, plus two to subscribe to changes (`listen.rs`).
+//! 5. An acquire is sent only to an eligible node. A grant counts only if the node's membership
+//!    record did not change between the request and the reply. Either the server has reported no
+//!    change, or it has compared the record as part of the acquire (G1, exclusion;
+//!    `quarantine.rs`).
+//! 6. A connection is closed if a request is in flight, no reply arrives for half of the *silence
+//!    timeout*, and a `PING` gets no reply during the other half. All requests on the connection
+//!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is
+//!    twice the longest request timeout, and at least 100 ms.
+//! 7. Every reply is read and processed, whether or not a caller is still waiting for it.
 
 mod bootstrap;
 mod connection;
@@ -39,7 +42,7 @@ pub(crate) mod login;
 mod outbox;
 mod peers;
 mod pipeline;
-/// Requests to a server and its answers, as bytes and as types; and the addresses of servers. Pure.
+/// Encodes requests, decodes replies and parses server addresses.
 pub(crate) mod protocol {
     pub(crate) mod address;
     pub(crate) mod command;
@@ -68,7 +71,7 @@ use self::exchange::{Identity, Session, Submission};
 use self::inquiry::holders;
 use self::listen::listen;
 pub(crate) use self::login::AskCredentials;
-use self::outbox::{MAX_UNANSWERED, Outbox};
+use self::outbox::{MAX_IN_FLIGHT, Outbox};
 use self::peers::Takeover;
 pub use self::protocol::address::{Address, Server, connections, parse_addresses};
 #[cfg(feature = "redis-1")]
@@ -90,10 +93,11 @@ use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::runtime::{Entropy, lock};
 
-/// What a node is built from.
+/// The settings and shared services needed to create a [`RedisNode`].
 pub(crate) struct Parts {
     pub(crate) name: String,
     pub(crate) address: Address,
+    /// `None` if the quarantine is disabled.
     pub(crate) checker: Option<Checker>,
     pub(crate) client_name: String,
     pub(crate) credentials: Option<AskCredentials>,
@@ -101,16 +105,16 @@ pub(crate) struct Parts {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) spawner: Arc<dyn Spawner>,
-    /// Serves the connections of all nodes in one task.
+    /// The event loop that drives the connections of all nodes in one task.
     pub(crate) services: Arc<EventLoop>,
     pub(crate) events: EventSink,
 }
 
-/// The handle of one node. It is connected from the first request on, until the handle is dropped.
+/// One node of a handle. It connects on first use and stays connected until it is dropped.
 pub(crate) struct RedisNode {
     core: Arc<NodeCore>,
     services: Arc<EventLoop>,
-    /// Dropped with the handle, which ends the connection once no release is pending.
+    /// Dropping this sender makes the connection task exit once no release is pending.
     alive: watch::Sender<()>,
 }
 
@@ -138,13 +142,14 @@ impl RedisNode {
             urged: Notify::new(),
             confirmed: Notify::new(),
             earlier_resend: Notify::new(),
-            reports: Arc::new(Semaphore::new(MAX_UNANSWERED as usize)),
+            inquiry_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)),
             on_data_loss: OnceLock::new(),
         };
         let alive = watch::Sender::new(());
         Self { core: Arc::new(core), services: parts.services, alive }
     }
 
+    /// Starts the connection task, unless it is already running.
     fn start(&self) {
         if self.core.settled.is_settled() {
             return;
@@ -153,7 +158,7 @@ impl RedisNode {
         if matches!(state.link, Link::Idle) {
             state.link = Link::Connecting;
             drop(state);
-            let service = connection::keep_up(&self.core, self.alive.subscribe());
+            let service = connection::connection_task(&self.core, self.alive.subscribe());
             self.services.run(Box::pin(service));
         }
     }
@@ -178,15 +183,15 @@ impl Node for RedisNode {
         let core = Arc::clone(&self.core);
         Box::pin(async move {
             loop {
-                // First, so that no later change is missed.
+                // Subscribe before reading the state, so that no change is missed.
                 let changed = core.settled.changed.notified();
                 match core.is_connected() {
                     None => changed.await,
                     Some(false) => return false,
                     Some(true) => match core.next_check() {
                         None => return true,
-                        // Only this one: another may always be due, if the record changes all the
-                        // time.
+                        // Wait for one check only. If the record keeps changing, another check may
+                        // always be due.
                         Some(checked) => tokio::select! {
                             biased;
                             () = changed => {}
@@ -259,7 +264,7 @@ impl Node for RedisNode {
     }
 
     fn on_data_loss(&self, callback: OnDataLoss) {
-        // Called once, by the handle that the node belongs to.
+        // The handle that owns the node calls this only once, so `set` cannot fail.
         drop(self.core.on_data_loss.set(callback));
     }
 
@@ -268,7 +273,7 @@ impl Node for RedisNode {
     }
 
     fn drained(&self) -> BoxFuture<'static, ()> {
-        // There is no connection if the runtime that kept it up has ended.
+        // Restart the connection task in case its runtime has shut down.
         if self.pending_releases() > 0 {
             self.start();
         }
@@ -283,12 +288,12 @@ impl fmt::Debug for RedisNode {
     }
 }
 
-/// What is shared by the handle and the service that keeps the connection up.
+/// The state shared by a [`RedisNode`] and its connection task.
 pub(crate) struct NodeCore {
     name: Arc<str>,
     address: Address,
     checker: Option<Checker>,
-    /// The name of the connection without its suffix; see `peers.rs`.
+    /// The connection name without its suffix; see `peers.rs`.
     client_name: String,
     credentials: Option<AskCredentials>,
     connector: Arc<dyn Connector>,
@@ -299,25 +304,25 @@ pub(crate) struct NodeCore {
     coalescer: WriteCoalescer,
     state: Mutex<NodeState>,
     settled: Settled,
-    /// Notified when an idle connection gets a request.
+    /// Notified when a request is queued on an idle connection.
     busy: Notify,
     /// Notified when reconnecting becomes urgent, or more urgent.
     urged: Notify,
     /// Notified when a pending release is confirmed or dropped.
     confirmed: Notify,
-    /// Notified when a release has to be sent again earlier than all others.
+    /// Notified when a resend is scheduled ahead of all other resends.
     earlier_resend: Notify,
-    /// A permit for each command that asks who holds locks: until it is answered, whether or not a
-    /// caller still waits.
-    reports: Arc<Semaphore>,
-    /// Renews all held locks at once.
+    /// Limits the number of inquiries in flight. An inquiry holds its permit until the reply
+    /// arrives, even if the caller has stopped waiting.
+    inquiry_permits: Arc<Semaphore>,
+    /// A callback that renews all held locks immediately.
     on_data_loss: OnceLock<OnDataLoss>,
 }
 
 impl NodeCore {
-    /// The name that the connection should have now.
+    /// Returns the name that the connection should have in the given state.
     fn connection_name(&self, state: &NodeState) -> String {
-        format!("{}{}", self.client_name, state.takeover.suffix(state.has_sent()))
+        format!("{}{}", self.client_name, state.takeover.suffix(state.has_requested_lock()))
     }
 
     fn report_dropped(&self, releases: usize) {
@@ -332,7 +337,8 @@ impl NodeCore {
         }
     }
 
-    /// `None` during an attempt to connect that is worth waiting for.
+    /// Returns whether the node is connected, or `None` while the first connection attempt or an
+    /// immediate reconnect is in progress.
     fn is_connected(&self) -> Option<bool> {
         let state = lock(&self.state);
         match state.link {
@@ -343,7 +349,8 @@ impl NodeCore {
         }
     }
 
-    /// The check that is under way because the membership record may have changed.
+    /// Returns a future that resolves after the next node check, if one is due because the
+    /// membership record may have changed.
     fn next_check(&self) -> Option<OwnedNotified> {
         match &lock(&self.state).link {
             Link::Up(session) => {
@@ -353,7 +360,8 @@ impl NodeCore {
         }
     }
 
-    /// Resolves when every release is confirmed, or its keys must have expired on a node that runs.
+    /// Waits until every pending release is confirmed, or until its keys must have expired
+    /// (assuming that the node is not frozen).
     async fn drained(&self) {
         loop {
             let confirmed = self.confirmed.notified();
@@ -380,8 +388,10 @@ impl NodeCore {
     }
 }
 
-/// Whether the first attempt to connect has ended. No watch channel: that wakes in random order,
-/// and a simulation would not repeat itself.
+/// Whether the first connection attempt has finished.
+///
+/// This is not a `watch` channel because `watch` wakes its receivers in random order, which would
+/// make simulations nondeterministic.
 #[derive(Default)]
 pub(crate) struct Settled {
     is_settled: AtomicBool,
@@ -398,69 +408,75 @@ impl Settled {
     }
 }
 
+/// The mutable state of a node, protected by the mutex in [`NodeCore`].
 #[derive(Default)]
 pub(crate) struct NodeState {
     pub(crate) link: Link,
-    /// The last connection was of use, and the next attempt to connect follows at once: the node
-    /// does not count as down yet.
+    /// Whether a working connection has just closed and is being replaced immediately. The node is
+    /// not reported as down unless that attempt fails.
     pub(crate) reconnects: bool,
     /// Set when a renewal fails; see `urgency.rs`.
     urgency: Option<Urgency>,
     pub(crate) outbox: Outbox,
-    /// How far the node has ever let this handle come: login, check, or a request for a lock.
+    /// The furthest step that has ever succeeded on this node: login, node check or lock request.
     pub(crate) furthest_step: Step,
-    /// How many connections there have been.
+    /// The number of connections established so far.
     pub(crate) connections: u64,
-    /// Whether a request for a lock was sent on an earlier connection.
-    has_sent: bool,
+    /// Whether a lock request was sent on an earlier connection.
+    has_requested_lock: bool,
     takeover: Takeover,
-    /// The server that the last check found; also after its connection has ended.
+    /// The server found by the last successful node check. It is kept after the connection closes.
     pub(crate) last_server: Option<Box<LastServer>>,
-    /// Whether the node may ever have forgotten locks, as far as this client knows. If so, it is
-    /// not brand-new.
+    /// Whether this client has ever seen evidence that the node lost data. Such a node is not new,
+    /// so it cannot be bootstrapped.
     pub(crate) has_ever_forgotten: bool,
-    /// Acquires that wait for the end of the first attempt to connect.
+    /// Acquires that are waiting for the first connection attempt to finish.
     pub(crate) early_acquires: Vec<ReplyTo>,
-    /// The last connection, which the next one has to close on the server.
+    /// The most recent connection, which the next connection has to kill on the server.
     pub(crate) identity: Option<Identity>,
-    /// When a new connection last failed to close the one before it. From then on that one may
-    /// deliver commands, whatever later connections close.
+    /// When a new connection last failed to kill its predecessor. That predecessor may still
+    /// deliver commands, even if later connections succeed in killing theirs.
     pub(crate) overlap_since: Option<Instant>,
 }
 
+/// The state of the connection to a node.
 #[derive(Default)]
 pub(crate) enum Link {
-    /// No task keeps a connection up: nothing was requested yet, or the runtime of that task has
-    /// ended.
+    /// No connection task is running, because nothing has been requested yet or because the task's
+    /// runtime has shut down.
     #[default]
     Idle,
-    /// The first attempt is being made. Acquires wait for it.
+    /// The first connection attempt is in progress. Acquires wait for it.
     Connecting,
     Up(Session),
-    /// All requests fail at once, with this.
+    /// There is no connection. All requests fail immediately with this failure.
     Down(Failure),
 }
 
 impl NodeState {
-    /// Whether a request for a lock was ever sent. Completion records do not count.
-    pub(crate) fn has_sent(&self) -> bool {
-        self.has_sent || matches!(&self.link, Link::Up(session) if session.has_sent())
+    /// Returns whether a lock request was ever sent. Reading or writing a completion record does
+    /// not count.
+    pub(crate) fn has_requested_lock(&self) -> bool {
+        self.has_requested_lock
+            || matches!(&self.link, Link::Up(session) if session.has_requested_lock())
     }
 
-    /// Whether this is a release and the node cannot have its keys: only this handle could have set
-    /// them, and it has requested no lock.
-    pub(crate) fn has_no_key_of(&self, request: &NodeRequest) -> bool {
-        request.is_release() && !self.has_sent() && !request.lock_value.is_from_elsewhere()
+    /// Returns whether `request` releases keys that cannot exist on the node, because only this
+    /// handle could have set them and it has never sent the node a lock request.
+    pub(crate) fn is_needless_release(&self, request: &NodeRequest) -> bool {
+        request.is_release()
+            && !self.has_requested_lock()
+            && !request.lock_value.is_from_elsewhere()
     }
 
-    /// Returns the old link.
+    /// Replaces the link and returns the old one.
     pub(crate) fn replace_link(&mut self, link: Link) -> Link {
-        self.has_sent = self.has_sent();
+        self.has_requested_lock = self.has_requested_lock();
         std::mem::replace(&mut self.link, link)
     }
 
-    /// While the connection to a replica is being replaced: what the node was. It stays that until
-    /// another server answers.
+    /// Returns the node's previous eligibility while a connection to a replica is being replaced.
+    /// The node keeps that status until the reconnect finishes.
     pub(crate) fn replaced_replica(&self) -> Option<Eligibility> {
         match &self.link {
             Link::Down(failure) if self.reconnects && failure.kind() == NodeErrorKind::Replica => {
@@ -470,11 +486,11 @@ impl NodeState {
         }
     }
 
-    /// Notes what a check has found: whether the node has accepted this handle, and its server.
-    /// Returns whether the node may have forgotten locks since the check before.
+    /// Records the result of a node check: whether the node accepted this handle, and which server
+    /// replied. Returns whether the node may have forgotten locks since the previous check.
     pub(crate) fn note_check(&mut self, check: &mut NodeCheck) -> bool {
         if let Eligibility::Refused(failure) = &mut check.eligibility {
-            *failure = self.furthest_step.judge(Step::Check, failure.clone());
+            *failure = self.furthest_step.classify(Step::Check, failure.clone());
             self.furthest_step = self.furthest_step.max(Step::Login);
         } else {
             self.furthest_step = self.furthest_step.max(Step::Check);

@@ -1,9 +1,11 @@
-//! Releases that a node has not confirmed yet, and when each is sent again: `exchange.rs` does that
-//! on the connection that is up, and a new connection begins with all of them.
+//! Stores the releases that a node has not confirmed yet, and the times at which to resend them.
 //!
-//! A release stays here until the node has confirmed it, not only until its keys must have expired:
-//! a command that waits in the buffers of a frozen node sets its key when the node runs again, for
-//! a full TTL from then.
+//! `exchange.rs` resends releases on the current connection as they become due. A new connection
+//! starts by sending all of them.
+//!
+//! A release stays in the outbox until the node confirms it, even after its TTL has elapsed. An
+//! acquire that is buffered on a frozen node sets its key when the node resumes, and the key then
+//! lasts for a full TTL.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -13,31 +15,32 @@ use std::time::{Duration, Instant};
 use crate::quorum::node::Inbox;
 use crate::runtime::clock::saturating_add;
 
-/// The most commands other than releases that wait for the answer of one node.
-pub(crate) const MAX_UNANSWERED: u64 = 8192;
-/// The most pending releases of one node; beyond it the oldest is dropped. Twice what may wait for
-/// an answer when a node freezes, since all of that has to be released.
-const MAX_PENDING: usize = 2 * MAX_UNANSWERED as usize;
-/// A full outbox is searched for expired releases at most once per this many new ones. The search
-/// visits every release, so this limits its cost to about eight steps per release.
-const SEARCH_INTERVAL: u64 = MAX_UNANSWERED / 4;
-/// The room for pending releases that is kept after a burst.
-const KEPT: usize = 256;
-/// Redis keeps a key for up to a millisecond longer than its TTL (H36, rounded expiry), and clocks
-/// run at slightly different speeds.
-pub(crate) const SLACK: Duration = Duration::from_millis(100);
+/// The maximum number of requests in flight to one node, not counting releases.
+pub(crate) const MAX_IN_FLIGHT: u64 = 8192;
+/// The maximum number of pending releases per node. Beyond this, the oldest is dropped. It is twice
+/// the number of requests that can be in flight when a node freezes, all of which may need a
+/// release.
+const MAX_PENDING: usize = 2 * MAX_IN_FLIGHT as usize;
+/// A full outbox is searched for expired releases at most once per this many new releases. The
+/// search visits every release, so this limits its cost to about eight steps per release.
+const SEARCH_INTERVAL: u64 = MAX_IN_FLIGHT / 4;
+/// The capacity that the outbox keeps when it shrinks after a burst.
+const RETAINED_CAPACITY: usize = 256;
+/// A margin added to expiry times. Redis keeps a key for up to a millisecond longer than its TTL
+/// (H36, rounded expiry), and clocks run at slightly different speeds.
+pub(crate) const EXPIRY_SLACK: Duration = Duration::from_millis(100);
 
 /// The pending releases of one node.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
-    /// In the order of their numbers, in which nearly all are confirmed. A map costs a lock 2% more
-    /// instructions, and 4% at eight locks at once.
+    /// Sorted by number, which is also the order in which nearly all releases are confirmed. A map
+    /// would cost 2% more instructions per lock, or 4% with eight concurrent locks.
     pending: VecDeque<PendingRelease>,
     next_number: u64,
     /// The value of `next_number` from which `trim` may search for expired releases again.
     next_search: u64,
-    /// Releases that are sent again on the connection that is up, by time. One table with one
-    /// timer: a task for each would be woken by every confirmation.
+    /// The due time and number of each release to resend on the current connection. One heap needs
+    /// only one timer, whereas a task per release would be woken by every confirmation.
     resends: BinaryHeap<Reverse<(Instant, u64)>>,
 }
 
@@ -45,39 +48,42 @@ pub(crate) struct Outbox {
 struct PendingRelease {
     number: u64,
     release: Arc<Inbox>,
-    /// The keys may exist for one TTL from then.
+    /// The keys may exist until one TTL after this time.
     since: Instant,
-    /// Whether the node has refused it before.
-    is_refused: bool,
+    /// Whether the node has already rejected this release.
+    was_rejected: bool,
 }
 
 impl PendingRelease {
-    /// When its keys must have expired on a node that runs.
+    /// Returns the time by which the keys must have expired, assuming that the node is not frozen.
     fn expiry(&self) -> Instant {
         #[cfg(test)]
         tests::VISITS.set(tests::VISITS.get() + 1);
-        saturating_add(saturating_add(self.since, self.release.request().pending_for()), SLACK)
+        saturating_add(
+            saturating_add(self.since, self.release.request().pending_for()),
+            EXPIRY_SLACK,
+        )
     }
 }
 
-/// What becomes of a release when the node has answered it.
+/// The state of a release after the node has replied to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReleaseState {
-    /// Its keys may still exist: it has to be sent again.
+    /// The keys may still exist, so the release has to be sent again.
     Pending,
-    /// The node has confirmed it, or its keys must have expired.
+    /// The node has confirmed the release, or the keys must have expired.
     Confirmed,
-    /// Its keys may still exist, but there are too many pending releases.
+    /// The keys may still exist, but the release was dropped because the outbox is full.
     Dropped,
 }
 
 impl Outbox {
-    /// Adds a release before it is sent. Returns its number.
+    /// Adds a release that is about to be sent, and returns its number.
     pub(crate) fn add(&mut self, release: Arc<Inbox>) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
         let since = release.request().asked;
-        self.pending.push_back(PendingRelease { number, release, since, is_refused: false });
+        self.pending.push_back(PendingRelease { number, release, since, was_rejected: false });
         number
     }
 
@@ -89,7 +95,7 @@ impl Outbox {
         self.position(number).and_then(|position| self.pending.get_mut(position))
     }
 
-    /// The node has confirmed it.
+    /// Removes a release that the node has confirmed.
     pub(crate) fn confirm(&mut self, number: u64) -> ReleaseState {
         self.remove(number);
         ReleaseState::Confirmed
@@ -103,9 +109,9 @@ impl Outbox {
         }
     }
 
-    /// The node has confirmed it, but an older connection may set its keys again, for a TTL from
-    /// `now`.
-    pub(crate) fn renew(&mut self, number: u64, now: Instant) -> ReleaseState {
+    /// Keeps a confirmed release pending, because an older connection may set its keys again for up
+    /// to one TTL after `now`. Drops the release instead if the outbox is full.
+    pub(crate) fn keep_pending(&mut self, number: u64, now: Instant) -> ReleaseState {
         let is_full = self.pending.len() > MAX_PENDING;
         let Some(pending) = self.get_mut(number) else { return ReleaseState::Confirmed };
         if is_full {
@@ -116,25 +122,34 @@ impl Outbox {
         ReleaseState::Pending
     }
 
-    /// The node has refused it. Commands that were sent earlier may set its keys until `last`,
-    /// which is not before `now`.
-    pub(crate) fn refuse(&mut self, number: u64, last: Instant, now: Instant) -> ReleaseState {
+    /// Records that the node rejected a release, and returns whether it is still pending.
+    ///
+    /// `last` is the latest time at which an earlier command may set the keys. It must not be
+    /// before `now`.
+    pub(crate) fn note_rejection(
+        &mut self,
+        number: u64,
+        last: Instant,
+        now: Instant,
+    ) -> ReleaseState {
         let is_full = self.pending.len() > MAX_PENDING;
         let Some(pending) = self.get_mut(number) else { return ReleaseState::Confirmed };
-        // Only the first time: a node that was frozen may have set the keys just before it refused.
-        if !std::mem::replace(&mut pending.is_refused, true) {
+        // A node that was frozen may have set the keys just before its first rejection, so count
+        // the TTL from then. Later rejections do not move the expiry.
+        if !std::mem::replace(&mut pending.was_rejected, true) {
             pending.since = pending.since.max(last);
         }
         let has_expired = pending.expiry() <= now;
         if !has_expired && !is_full {
             return ReleaseState::Pending;
         }
-        // A full outbox drops this one and not the oldest, whose answer may be on its way.
+        // If the outbox is full, drop this release instead of the oldest, whose reply may be on its
+        // way.
         self.remove(number);
         if has_expired { ReleaseState::Confirmed } else { ReleaseState::Dropped }
     }
 
-    /// Has `number` sent again at `at`. Returns whether that is earlier than all other resends.
+    /// Schedules release `number` for a resend at `at`. Returns whether it is the earliest resend.
     pub(crate) fn resend_at(&mut self, at: Instant, number: u64) -> bool {
         let is_next = self.next_resend().is_none_or(|next| at < next);
         self.resends.push(Reverse((at, number)));
@@ -145,8 +160,8 @@ impl Outbox {
         self.resends.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Takes the releases that have to be sent again by now and are still pending, in the order of
-    /// their times.
+    /// Removes the resends that are due at `now` from the schedule, and returns the ones that are
+    /// still pending, earliest first.
     pub(crate) fn take_resends(&mut self, now: Instant) -> Vec<(u64, Arc<Inbox>)> {
         let mut due = Vec::new();
         while self.next_resend().is_some_and(|next| next <= now) {
@@ -155,27 +170,28 @@ impl Outbox {
             due.extend(pending.map(|pending| (pending.number, Arc::clone(&pending.release))));
         }
         if self.resends.is_empty() {
-            // Gives back the memory of a burst.
+            // Free the memory used by a burst.
             self.resends = BinaryHeap::new();
         }
         due
     }
 
-    /// All pending releases in order, for a new connection to begin with. That replaces what the
-    /// last one had to send again.
-    pub(crate) fn restart(&mut self) -> Vec<(u64, Arc<Inbox>)> {
+    /// Returns all pending releases in order, for a new connection to send first. This also clears
+    /// the previous connection's resend schedule.
+    pub(crate) fn resend_all(&mut self) -> Vec<(u64, Arc<Inbox>)> {
         self.resends = BinaryHeap::new();
         let all = self.pending.iter();
         all.map(|pending| (pending.number, Arc::clone(&pending.release))).collect()
     }
 
-    /// Drops releases beyond the bound, in amortized constant time. Returns how many of them may
-    /// still have keys.
+    /// Drops the releases that exceed [`MAX_PENDING`], in amortized constant time. Returns how many
+    /// of the dropped releases may still have keys on the node.
     ///
     /// Expired releases are dropped first, unless they were searched for recently. The oldest are
     /// dropped next.
     ///
-    /// Only for a node that cannot be reached: on a live connection, the answers are on their way.
+    /// This is meant for a node that cannot be reached. On a working connection, the replies that
+    /// will shrink the outbox are already on their way.
     pub(crate) fn trim(&mut self, now: Instant) -> usize {
         if self.pending.len() <= MAX_PENDING {
             return 0;
@@ -188,17 +204,18 @@ impl Outbox {
         self.pending.drain(..excess).filter(|dropped| dropped.expiry() > now).count()
     }
 
-    /// Gives back the memory of a burst.
+    /// Frees the memory used by a burst.
     pub(crate) fn shrink(&mut self) {
-        self.pending.shrink_to(KEPT);
+        self.pending.shrink_to(RETAINED_CAPACITY);
     }
 
-    /// How many releases may still have a key on a node that runs.
+    /// Returns the number of releases whose keys may still exist, assuming that the node is not
+    /// frozen.
     pub(crate) fn count(&self, now: Instant) -> usize {
         self.expiries(now).count()
     }
 
-    /// When the keys of the newest of those releases must have expired. This usually visits one
+    /// Returns the expiry of the newest release whose keys may still exist. This usually visits one
     /// release, which matters because a closing handle calls it after every confirmation.
     pub(crate) fn newest_expiry(&self, now: Instant) -> Option<Instant> {
         self.expiries(now).next_back()
@@ -239,8 +256,8 @@ mod tests {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let short = outbox.add(release(10, now));
         let long = outbox.add(release(60_000, now));
-        let expiry = now + Duration::from_millis(10) + SLACK;
-        let newest = now + Duration::from_secs(60) + SLACK;
+        let expiry = now + Duration::from_millis(10) + EXPIRY_SLACK;
+        let newest = now + Duration::from_secs(60) + EXPIRY_SLACK;
         assert_eq!((outbox.count(now), outbox.newest_expiry(now)), (2, Some(newest)));
         assert_eq!(outbox.count(expiry), 1);
         assert_eq!(numbers(&outbox), [short, long]);
@@ -252,8 +269,8 @@ mod tests {
 
     #[test]
     fn the_cost_of_a_release_does_not_grow_when_the_outbox_of_a_dead_node_is_full() {
-        // With one release per millisecond: none expires, one expires at each step, or every other
-        // one expires early.
+        // One release is added per millisecond. In the three cases, no release expires, one expires
+        // at each step, and every other one expires early.
         for ttls in [[600_000; 2], [MAX_PENDING as u64 - 100; 2], [600_000, 10]] {
             let (mut outbox, start) = (Outbox::default(), SystemClock.now());
             VISITS.set(0);
@@ -269,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn beyond_the_bound_expired_releases_are_dropped_first_and_then_the_oldest() {
+    fn a_full_outbox_drops_expired_releases_first_and_then_the_oldest() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let first = outbox.add(release(60_000, now));
         let expired = outbox.add(release(10, now));
@@ -288,17 +305,17 @@ mod tests {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let number = outbox.add(release(10, now));
         let soon = now + Duration::from_millis(9);
-        assert_eq!(outbox.renew(number, soon), ReleaseState::Pending);
-        assert_eq!(outbox.count(soon + Duration::from_millis(11) + SLACK), 1);
+        assert_eq!(outbox.keep_pending(number, soon), ReleaseState::Pending);
+        assert_eq!(outbox.count(soon + Duration::from_millis(11) + EXPIRY_SLACK), 1);
     }
 
     #[test]
-    fn beyond_the_bound_a_confirmed_release_is_not_sent_again() {
+    fn a_full_outbox_does_not_resend_a_confirmed_release() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let all: Vec<_> = (0..=MAX_PENDING).map(|_| outbox.add(release(60_000, now))).collect();
-        assert_eq!(outbox.renew(all[7], now), ReleaseState::Dropped);
-        assert_eq!(outbox.renew(all[7], now), ReleaseState::Confirmed, "it is not there");
-        assert_eq!(outbox.renew(all[8], now), ReleaseState::Pending);
+        assert_eq!(outbox.keep_pending(all[7], now), ReleaseState::Dropped);
+        assert_eq!(outbox.keep_pending(all[7], now), ReleaseState::Confirmed, "already removed");
+        assert_eq!(outbox.keep_pending(all[8], now), ReleaseState::Pending);
         assert_eq!(outbox.pending.len(), MAX_PENDING);
     }
 
@@ -306,32 +323,36 @@ mod tests {
     fn a_refused_release_is_pending_until_its_keys_must_have_expired_after_the_first_refusal() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let number = outbox.add(release(10, now));
-        // The node was frozen, and has run all earlier commands just now.
+        // The node was frozen, and has only just run all the earlier commands.
         let thawed = now + Duration::from_secs(60);
-        assert_eq!(outbox.refuse(number, thawed, thawed), ReleaseState::Pending);
-        let soon = thawed + Duration::from_millis(9) + SLACK;
-        let again = outbox.refuse(number, soon, soon);
+        assert_eq!(outbox.note_rejection(number, thawed, thawed), ReleaseState::Pending);
+        let soon = thawed + Duration::from_millis(9) + EXPIRY_SLACK;
+        let again = outbox.note_rejection(number, soon, soon);
         assert_eq!(again, ReleaseState::Pending, "counted from the first refusal");
         assert_eq!(numbers(&outbox), [number]);
-        let over = thawed + Duration::from_millis(10) + SLACK;
-        assert_eq!(outbox.refuse(number, over, over), ReleaseState::Confirmed);
-        assert_eq!(outbox.refuse(number, over, over), ReleaseState::Confirmed, "it is not there");
+        let over = thawed + Duration::from_millis(10) + EXPIRY_SLACK;
+        assert_eq!(outbox.note_rejection(number, over, over), ReleaseState::Confirmed);
+        assert_eq!(
+            outbox.note_rejection(number, over, over),
+            ReleaseState::Confirmed,
+            "already removed"
+        );
         assert_eq!(outbox.pending.len(), 0);
     }
 
     #[test]
-    fn beyond_the_bound_a_refused_release_is_dropped_and_not_one_whose_answer_is_on_its_way() {
+    fn a_full_outbox_drops_the_rejected_release_instead_of_the_oldest() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let oldest = outbox.add(release(60_000, now));
         let rest: Vec<_> = (0..MAX_PENDING).map(|_| outbox.add(release(60_000, now))).collect();
-        assert_eq!(outbox.refuse(rest[7], now, now), ReleaseState::Dropped);
+        assert_eq!(outbox.note_rejection(rest[7], now, now), ReleaseState::Dropped);
         assert!(numbers(&outbox).contains(&oldest) && !numbers(&outbox).contains(&rest[7]));
-        assert_eq!(outbox.refuse(rest[8], now, now), ReleaseState::Pending);
+        assert_eq!(outbox.note_rejection(rest[8], now, now), ReleaseState::Pending);
         assert_eq!(outbox.pending.len(), MAX_PENDING);
     }
 
     #[test]
-    fn releases_are_sent_again_once_each_at_their_times() {
+    fn each_scheduled_release_is_resent_once_when_it_is_due() {
         let (mut outbox, now) = (Outbox::default(), SystemClock.now());
         let at = |millis| now + Duration::from_millis(millis);
         let resends = |outbox: &mut Outbox, now| -> Vec<u64> {
@@ -341,7 +362,7 @@ mod tests {
             assert_eq!(outbox.add(release(10, now)), number);
         }
         assert_eq!((outbox.next_resend(), resends(&mut outbox, now)), (None, vec![]));
-        assert!(outbox.resend_at(at(20), 1), "there is no other");
+        assert!(outbox.resend_at(at(20), 1), "the only resend is the earliest");
         assert!(!outbox.resend_at(at(20), 0) && !outbox.resend_at(at(30), 2));
         assert!(outbox.resend_at(at(10), 3));
         assert_eq!(outbox.next_resend(), Some(at(10)));
@@ -352,7 +373,7 @@ mod tests {
         outbox.confirm(4);
         assert_eq!((resends(&mut outbox, at(60)), outbox.next_resend()), (vec![2], None));
         outbox.resend_at(at(70), 0);
-        assert_eq!(outbox.restart().len(), 4, "a new connection sends all of them");
+        assert_eq!(outbox.resend_all().len(), 4, "a new connection sends all of them");
         assert_eq!(outbox.next_resend(), None);
     }
 }

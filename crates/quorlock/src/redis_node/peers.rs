@@ -1,13 +1,15 @@
-//! The names of connections, from which clients learn about each other through `CLIENT LIST`.
+//! Builds and parses connection names, through which clients see each other in `CLIENT LIST`.
 //!
-//! A name is `quorlock:ID:60000ms`, with the client's id and `max_ttl`, and an optional suffix:
+//! A name has the form `quorlock:ID:60000ms`, with the client's ID and `max_ttl`, followed by an
+//! optional suffix:
 //!
-//! | suffix | meaning |
+//! | Suffix | Meaning |
 //! |---|---|
 //! | `:new` | The client has not requested a lock on this node. |
-//! | `:other:new` | The same, and its `max_ttl` differs from the membership record's. |
+//! | `:other:new` | Like `:new`, and the client's `max_ttl` differs from the membership record's. |
 //!
-//! Earlier releases omit the `max_ttl` and read only the suffix, so the suffixes must not change.
+//! Older versions of quorlock omit the `max_ttl` and read only the suffix, so the suffixes must not
+//! change.
 
 use std::time::Duration;
 
@@ -17,25 +19,25 @@ const PREFIX: &str = "quorlock:";
 const NEWCOMER: &str = ":new";
 const OUTSIDER: &str = ":other:new";
 
-/// Appends `max_ttl` to `quorlock:ID`. The result is the name of a connection without its suffix.
+/// Appends `max_ttl` to `quorlock:ID`, which gives the connection name without its suffix.
 pub(crate) fn with_max_ttl(client: &str, max_ttl: Duration) -> String {
     format!("{client}:{}ms", millis(max_ttl))
 }
 
-/// How far this client is in replacing another `max_ttl` in a node's membership record.
+/// This client's progress in replacing a different `max_ttl` in a node's membership record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Takeover {
     /// The record has this client's `max_ttl`, or has not been read yet.
     #[default]
     NotNeeded,
-    /// The record has another `max_ttl`.
+    /// The record has a different `max_ttl`.
     Waiting,
-    /// This client has seen the record being replaced.
+    /// This client has seen that the record is marked for replacement.
     Started,
 }
 
 impl Takeover {
-    /// The suffix for the name of this client's connection.
+    /// Returns the suffix for this client's connection name.
     pub(crate) fn suffix(self, may_hold: bool) -> &'static str {
         match self {
             _ if may_hold => "",
@@ -45,19 +47,20 @@ impl Takeover {
     }
 }
 
-/// What the name of a connection says about its client.
+/// The information in another client's connection name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Peer<'a> {
-    /// Its `max_ttl` in milliseconds. `None` for an earlier release, or a client without quarantine.
+    /// The client's `max_ttl` in milliseconds. `None` for an older version of quorlock, or if the
+    /// client has disabled the quarantine.
     max_ttl: Option<&'a str>,
-    /// Whether it has requested a lock on this node.
+    /// Whether the client has requested a lock on this node.
     pub(crate) may_hold: bool,
-    /// Whether it has found another `max_ttl` in the membership record.
+    /// Whether the client has found a different `max_ttl` in the membership record.
     is_outsider: bool,
 }
 
 impl<'a> Peer<'a> {
-    /// Returns `None` if the name belongs to another library.
+    /// Parses a connection name. Returns `None` if it does not belong to a quorlock client.
     pub(crate) fn parse(name: &'a str) -> Option<Self> {
         let after_id = name.strip_prefix(PREFIX)?.split(':').nth(1);
         Some(Self {
@@ -67,12 +70,12 @@ impl<'a> Peer<'a> {
         })
     }
 
-    /// Whether this client prevents the `max_ttl` in the record from being changed `from` one value
-    /// `to` another.
+    /// Returns whether this peer prevents changing the record's `max_ttl` from `from` to `to`.
     ///
-    /// `was_restored` says that some client has undone an earlier attempt. A client of an earlier
-    /// release still calls itself an outsider after it has written its own value, so it may be the
-    /// one. Without this rule, the two clients would overwrite each other's record indefinitely.
+    /// `was_restored` means that some client has undone an earlier attempt at the change. An older
+    /// version of quorlock keeps the `:other:new` suffix even after it has written its own
+    /// `max_ttl`, so such a peer may be that client and has to block the change. Otherwise, the two
+    /// clients would overwrite each other's record indefinitely.
     pub(crate) fn blocks_change(self, from: &str, to: &str, was_restored: bool) -> bool {
         match self.max_ttl {
             Some(max_ttl) => max_ttl == from || (self.may_hold && max_ttl != to),
@@ -86,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_parsed_as_it_was_written() {
+    fn connection_names_round_trip() {
         let base = with_max_ttl("quorlock:1234", Duration::from_secs(60));
         for (takeover, may_hold, is_outsider) in [
             (Takeover::NotNeeded, false, false),

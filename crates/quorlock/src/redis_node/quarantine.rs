@@ -1,41 +1,53 @@
-//! The check of a server: may this node grant new locks? It is made on each connect, and again
-//! whenever the answer may have changed.
+//! Checks whether a node may grant new locks, and quarantines it if it may have lost data.
+//!
+//! A server that restarts or is flushed forgets locks that clients still hold, and could grant them
+//! a second time. Such a node is put in *quarantine*: it grants no new locks for `max_ttl`, the
+//! longest TTL that any client may use. By then, every forgotten lock has expired. This automates
+//! the "delayed restart" in the Redis documentation. Renewals and releases continue.
 //!
 //! # The membership record
 //!
-//! A node that has restarted or lost its data may have forgotten locks that are still held. The
-//! membership record, a key on the node, shows it: the record names the server process and its
-//! data, and since when the node has known every lock. If it names another process, the node is in
-//! quarantine for `max_ttl`, after which no forgotten lock can still be valid.
+//! Clients detect data loss through the *membership record*, a key on each node with the value
+//! `1 RUN_ID:REPLICATION_ID SINCE MAX_TTL NODES`. The leading `1` is the format version. `MAX_TTL`
+//! and `NODES` (the names of all nodes) are settings that all clients must share. The two IDs
+//! identify the server process and its data set. `SINCE` is the time since which the data has been
+//! *intact*, meaning that no lock has been forgotten.
 //!
-//! # The check
+//! If the record is missing or has other IDs, it is rewritten with the current time as `SINCE`.
+//! (With `durable_nodes()`, a plain restart keeps the old time.) The node is in quarantine until
+//! its data has been intact for `max_ttl`.
 //!
-//! [`Checker::check`] runs the script, [`Joined`] is its answer, and [`Checker::judge`] decides.
+//! # The node check
 //!
-//! A script makes the check and writes the record (`join.lua`), so that two clients cannot record
-//! two different starts. After the check the record is tracked: the server reports its next change,
-//! and a grant counts only if none was reported before it. Where the server cannot report changes,
-//! each acquire has the node compare the record (`same_process.lua`), or the client does.
+//! [`Checker::check`] runs on every new connection, and again whenever its result may have changed:
 //!
-//! The server keeps a tracking entry until its key is written, even after the connection has
-//! closed. New connections therefore rewrite the record unchanged when stale entries have
-//! accumulated, and a client tracks only a record that will be rewritten or will expire.
+//! 1. It runs `join.lua`, which compares the record with the server and rewrites it if necessary.
+//!    The script is atomic, so two clients cannot start two different quarantines.
+//! 2. It *tracks* the record (`CLIENT TRACKING`), so that the server reports the next change, such
+//!    as a flush. A later grant counts only if no change was reported before it. If the server does
+//!    not support tracking, every acquire compares the record instead (`same_process.lua`).
+//! 3. It turns the script's [`JoinReply`] into an [`Eligibility`]. The node is eligible to grant
+//!    locks, in quarantine, or refused (for example, because it is a replica or its record has
+//!    other settings).
 //!
-//! Some changes of the record need what only the client knows. It passes that as a [`Claim`]:
+//! # Claims
 //!
-//! | the record | claim | effect |
-//! |---|---|---|
-//! | this client has just written it | `Own` | the quarantine counts from the start of the server |
-//! | has another `max_ttl`, and no user | `Unused` | it expires, and is then replaced |
-//! | is older than another server of this name | `Outdated` | the quarantine begins anew |
+//! Some changes to the record depend on facts that only the client knows. The client passes such a
+//! fact to the script as a [`Claim`], running the script a second time if necessary.
 //!
-//! # A name that changes its server
-//!
-//! The name of a node can lead from server A to B and back to A, which never stopped. The
-//! membership record of A is still its own, so A seems to know every lock, but it knows none that B
-//! has granted. Only clients that knew B can notice this. Servers' clocks may differ, so a client
-//! compares spans: for how long A has had its record, and for how long B has not been heard of
-//! ([`LastServer::came_after`]).
+//! - `Own` shortens a quarantine. The client that wrote the record makes this claim when so many
+//!   nodes are in quarantine that nobody can get a lock. If the server's statistics show that it
+//!   has lost nothing since it started, `SINCE` moves back to that start.
+//! - `Unused` changes `max_ttl`. The record has a different value than this client, and no
+//!   connected client uses that value. The record is replaced after the old `max_ttl`, when all old
+//!   locks have expired (`takeover.rs`).
+//! - `Outdated` restarts the quarantine. A node's name can lead to server A, then to B, and then
+//!   back to A, which never stopped. A's record still looks valid, but A has none of the locks that
+//!   B granted. Only a client that used B can notice this ([`LastServer::came_after`]).
+//! - `NewTracker` cleans up. The server keeps a tracking entry until the key is written, even after
+//!   the entry's connection has closed. So a new connection lets the script *sweep* accumulated
+//!   entries by rewriting the record unchanged. For the same reason, a client tracks only a record
+//!   that will be rewritten or will expire.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -45,8 +57,8 @@ use redis::{RedisResult, Value};
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Assertion, Durability, Eviction};
 use crate::redis_node::NodeCore;
-use crate::redis_node::eligibility::{Eligibility, Occasion};
-use crate::redis_node::inquiry::Others;
+use crate::redis_node::eligibility::{CheckReason, Eligibility};
+use crate::redis_node::inquiry::OtherClients;
 use crate::redis_node::login::{Connection, read, words};
 use crate::redis_node::peers::Takeover;
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
@@ -58,38 +70,38 @@ use crate::redis_node::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How often the record is read before its changes are left to the node: if it changes all the
-/// time, each acquire compares it.
+/// The maximum number of tries in one check. If the record is still changing after that, the last
+/// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
 
-/// How the last part of the answer begins if the node may have forgotten locks.
-const FORGOT: &str = "forgot ";
+/// The prefix of the script's last reply field if the node may have forgotten locks.
+const FORGOT_PREFIX: &str = "forgot ";
 
-/// Checks one node against the settings of this client.
+/// Checks one node against this client's settings.
 #[derive(Debug)]
 pub(crate) struct Checker {
+    /// The settings that the node must match, including the node list and `max_ttl`.
     pub(crate) assertion: Assertion,
     pub(crate) servers: Arc<Servers>,
-    /// The position of the node in the list.
+    /// The node's position in the node list.
     pub(crate) index: usize,
-    /// The number of the database on the server.
+    /// The database number on the server.
     pub(crate) db: i64,
 }
 
-/// The result of a check. The default is that of a node that needs none.
+/// The result of a node check. The default is an eligible node, for handles without quarantine.
 #[derive(Debug, Default)]
 pub(crate) struct NodeCheck {
     pub(crate) eligibility: Eligibility,
+    /// The record that later grants are validated against, and whether it is tracked.
     pub(crate) view: RecordView,
-    /// The server's eviction policy, if it can delete locks to make room.
+    /// The server's eviction policy, if the server may evict locks to free memory.
     pub(crate) eviction_policy: Option<String>,
-    /// Whether this check wrote the membership record, and in it from when the quarantine is
-    /// counted.
+    /// Whether this check wrote the record's `SINCE` time, from which the quarantine is measured.
     pub(crate) wrote_record: bool,
-    /// Whether the node may have forgotten locks before this check: it found the record of another
-    /// process, or of other data.
+    /// Whether this check found evidence of data loss: an outdated record, or one with other IDs.
     pub(crate) has_forgotten: bool,
-    /// The server, if it has a membership record for this client.
+    /// The server that was checked, if its record matches this client's settings.
     pub(crate) server: Option<Box<LastServer>>,
 }
 
@@ -100,35 +112,36 @@ impl NodeCheck {
     }
 }
 
-/// How this client will notice that the membership record changes after it was read.
+/// How this client will notice a change to the membership record after the check.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tracking {
     /// The server reports the next change.
     Active,
-    /// The server reports none, so each acquire compares the record.
+    /// The record is not tracked, so each acquire compares it.
     Unsupported,
-    /// The same, and scripts may not read `INFO`: it is read behind each acquire.
+    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends it after each
+    /// acquire.
     UnsupportedWithoutInfo,
-    /// A change may have been missed: it happened after the script, and before the server began to
-    /// track the record.
+    /// The record changed after the script ran but before tracking began, so the result is stale.
     Late,
 }
 
-/// What the earlier runs of the script in one check have found.
+/// The state that one check carries from one run of the script to the next.
 #[derive(Default)]
 struct Findings {
-    /// What this client asks the script to do with the record.
+    /// The claim to pass to the next run.
     claim: Option<Claim>,
-    /// The clients that may use a record with another `max_ttl`; `None` until that matters.
-    users: Option<Others>,
-    /// The record in which a run has written the start of the quarantine. Later runs only find it.
+    /// Whether other clients still use a record with a different `max_ttl`, once that is looked up.
+    users: Option<OtherClients>,
+    /// The record, if an earlier run set its `SINCE` time. Later runs report it as unchanged.
     written: Option<String>,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
 }
 
 impl Findings {
-    fn note(&mut self, joined: &Joined) {
+    /// Remembers the parts of a run's result that later runs will need.
+    fn note(&mut self, joined: &JoinReply) {
         if joined.replaced_in.is_some() {
             self.claim = Some(Claim::Unused(joined.record.clone()));
         }
@@ -140,18 +153,18 @@ impl Findings {
 }
 
 impl Checker {
-    /// Checks the node on `connection`, and has the server report the next change of its membership
-    /// record. The check is repeated if the record may have changed meanwhile.
+    /// Checks the node on `connection` and starts tracking its membership record. Tries again if
+    /// the record changed during the check, up to [`MAX_TRIES`] times in total.
     pub(crate) async fn check(
         &self,
         connection: &Connection,
         node: &NodeCore,
-        occasion: Occasion<'_>,
+        reason: CheckReason<'_>,
     ) -> NodeCheck {
-        let claim = match occasion {
-            Occasion::Connected => connection.can_track().then_some(Claim::NewTracker),
-            Occasion::Recheck => None,
-            Occasion::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
+        let claim = match reason {
+            CheckReason::Connected => connection.can_track().then_some(Claim::NewTracker),
+            CheckReason::Recheck => None,
+            CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
         let mut findings = Findings { claim, ..Findings::default() };
         for _ in 1..MAX_TRIES {
@@ -163,10 +176,11 @@ impl Checker {
         self.check_once(connection, node, &mut findings).await.0
     }
 
-    /// Runs the script, and again with a [`Claim`] if this client has one on the record that it
-    /// found. Also returns whether tracking began too late for that record ([`Tracking::Late`]).
+    /// Runs the script, and runs it again if the reply gives this client a [`Claim`] to make.
+    /// Returns the result, and `true` if that is already stale ([`Tracking::Late`]).
     ///
-    /// The loop ends: other clients are counted only once, and an outdated record is written anew.
+    /// The loop terminates because other clients are looked up only once, and because the
+    /// `Outdated` claim replaces the outdated record.
     async fn check_once(
         &self,
         connection: &Connection,
@@ -174,38 +188,39 @@ impl Checker {
         findings: &mut Findings,
     ) -> (NodeCheck, bool) {
         loop {
-            let (asked, changes) = (node.clock.now(), connection.invalidations.changes());
-            let answer = self.run_script(connection, findings.claim.as_ref()).await;
-            // Only the first run may sweep, because a sweep makes other clients check again.
+            let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
+            let reply = self.run_script(connection, findings.claim.as_ref()).await;
+            // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
-            let (joined, tracking) = match answer {
-                Ok(answer) => answer,
+            let (joined, tracking) = match reply {
+                Ok(reply) => reply,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
             };
             if findings.users.is_none() && self.assertion.other_max_ttl(&joined.record).is_some() {
-                // Such a record may be replaced if none of its clients is left.
+                // The record has a different `max_ttl`. It can be replaced if no client uses it.
                 let users = users_of_record(connection, node, &self.assertion, &joined.record);
                 findings.users = Some(users.await);
-                if findings.users == Some(Others::None) {
+                if findings.users == Some(OtherClients::None) {
                     findings.claim = Some(Claim::Unused(joined.record));
                 }
                 continue;
             }
             if self.is_outdated(&joined, node) {
-                // Another server has been this node in between: the quarantine begins anew.
+                // Another server acted as this node in the meantime, so restart the quarantine.
                 findings.claim = Some(Claim::Outdated(joined.record));
                 continue;
             }
             findings.note(&joined);
+            // Keep the connection's name in step with any change of `max_ttl` (`takeover.rs`).
             if joined.is_accepted() {
                 note_takeover(connection, node, |_| Takeover::NotNeeded);
             } else if joined.replaced_in.is_some() {
                 note_takeover(connection, node, |_| Takeover::Started);
             }
             let is_late = tracking == Tracking::Late && joined.is_accepted();
-            let server = || Box::new(LastServer { record: joined.record.clone(), asked });
+            let server = || Box::new(LastServer { record: joined.record.clone(), active_at });
             let check = NodeCheck {
-                eligibility: self.judge(&joined, findings.users, node.clock.now()),
+                eligibility: self.decide(&joined, findings.users, node.clock.now()),
                 eviction_policy: joined.may_evict().then(|| joined.policy.clone()),
                 wrote_record: findings.written.as_ref() == Some(&joined.record),
                 has_forgotten: findings.has_forgotten,
@@ -216,37 +231,37 @@ impl Checker {
         }
     }
 
-    /// Whether this client has found another server here since the record was written.
-    fn is_outdated(&self, joined: &Joined, node: &NodeCore) -> bool {
+    /// Returns whether this client has used another server as this node since the record's `SINCE`.
+    fn is_outdated(&self, joined: &JoinReply, node: &NodeCore) -> bool {
         let (now, durability) = (node.clock.now(), self.assertion.durability);
         joined.is_accepted()
             && lock(&node.state).last_server.as_ref().is_some_and(|last| {
-                last.came_after(&joined.record, joined.known_for, now, durability)
+                last.came_after(&joined.record, joined.intact_for, now, durability)
             })
     }
 
-    /// Runs the script, and then tracks the record if this client can use it.
+    /// Runs `join.lua`, and then tracks the record if it is accepted or about to be replaced.
     ///
-    /// Tracking waits for the script's answer. On a node that is refused, such as a replica, nothing
-    /// would ever remove the tracking entry. Such a node is checked periodically instead.
+    /// Tracking has to wait for the script's reply, because nothing would ever remove the tracking
+    /// entry on a refused node such as a replica. Refused nodes are checked periodically instead.
     async fn run_script(
         &self,
         connection: &Connection,
         claim: Option<&Claim>,
-    ) -> Result<(Joined, Tracking), Failure> {
+    ) -> Result<(JoinReply, Tracking), Failure> {
         let pipeline = &connection.pipeline;
         let join = |form| pipeline.ask(command::join(form, &self.assertion, claim, None));
-        let mut answer = join(Form::SetOrEvalsha).await;
-        if answer.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
-            answer = join(Form::Eval).await;
+        let mut reply = join(Form::SetOrEvalsha).await;
+        if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
+            reply = join(Form::Eval).await;
         }
-        if answer.as_ref().is_err_and(is_forbidden_in_scripts) {
+        if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
-            let answer = self.run_script_without_info(pipeline, claim).await;
-            let joined = Joined::read(&answer.map_err(check_failure)?)?;
+            let reply = self.run_script_without_info(pipeline, claim).await;
+            let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
             return Ok((joined, Tracking::UnsupportedWithoutInfo));
         }
-        let joined = Joined::read(&answer.map_err(check_failure)?)?;
+        let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
         if !connection.can_track() || !(joined.is_accepted() || joined.replaced_in.is_some()) {
             return Ok((joined, Tracking::Unsupported));
         }
@@ -258,8 +273,8 @@ impl Checker {
         Ok((joined, tracking))
     }
 
-    /// The check where no script may read `INFO`: the script gets what the client has read. Then
-    /// the client reads it again, to be sure that the same process has run the script.
+    /// Runs `join.lua` on a server that forbids `INFO` in scripts. The client passes in the output
+    /// of `INFO`, and reads it again afterward to verify that the same process ran the script.
     async fn run_script_without_info(
         &self,
         pipeline: &NodePipeline,
@@ -267,30 +282,30 @@ impl Checker {
     ) -> RedisResult<Value> {
         let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
         let join = command::join(Form::Eval, &self.assertion, claim, Some(&info));
-        let behind = [words(&["INFO", "server"]), words(&["INFO", "replication"])];
-        let mut answers = pipeline.ask_all(&[&[join], &behind[..]].concat()).await.into_iter();
-        let answer = answers.next().transpose()?.unwrap_or(Value::Nil);
-        let infos: Vec<_> = answers.map(Result::unwrap_or_default).collect();
-        match Joined::read(&answer) {
+        let info_after = [words(&["INFO", "server"]), words(&["INFO", "replication"])];
+        let mut replies = pipeline.ask_all(&[&[join], &info_after[..]].concat()).await.into_iter();
+        let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
+        let infos: Vec<_> = replies.map(Result::unwrap_or_default).collect();
+        match JoinReply::read(&reply) {
             Ok(joined) if joined.is_accepted() && !names_process(&joined.record, &infos) => {
-                Err(std::io::Error::other("it has restarted while it was checked").into())
+                Err(std::io::Error::other("the server restarted during the node check").into())
             }
-            _ => Ok(answer),
+            _ => Ok(reply),
         }
     }
 
-    /// Whether the node is refused, in quarantine, or may grant locks. `users`: the clients that
-    /// may still use a record with another `max_ttl`.
-    fn judge(&self, joined: &Joined, users: Option<Others>, now: Instant) -> Eligibility {
+    /// Decides whether the node is refused, in quarantine or eligible. `users` tells whether other
+    /// clients still use a record with a different `max_ttl`, and only affects the error message.
+    fn decide(&self, joined: &JoinReply, users: Option<OtherClients>, now: Instant) -> Eligibility {
         let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
         let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
-        // First, because this reason also excludes requests for held locks.
-        if !joined.run_id.is_empty() && !self.servers.claim(self.index, &joined.run_id) {
+        // This test comes first because it is the only refusal that also blocks renewals.
+        if !joined.run_id.is_empty() && !self.servers.register(self.index, &joined.run_id) {
             return refused(NodeErrorKind::SameServer);
         }
         if let Some(replaced_in) = joined.replaced_in {
             let other = self.assertion.other_max_ttl(&joined.record).unwrap_or_default();
-            let reason = format!("its last clients had a `max_ttl` of {other} ms").into();
+            let reason = format!("its previous clients used a `max_ttl` of {other} ms").into();
             return Eligibility::Quarantined { until: saturating_add(now, replaced_in), reason };
         }
         match joined.state.as_str() {
@@ -298,14 +313,15 @@ impl Checker {
             "replica" => return refused(NodeErrorKind::Replica),
             "cluster" => return refused(NodeErrorKind::Cluster),
             _ => {
-                let why = self.assertion.mismatch(&joined.record, users.and_then(Others::remedy));
+                let why =
+                    self.assertion.mismatch(&joined.record, users.and_then(OtherClients::remedy));
                 return because(NodeErrorKind::ConfigMismatch, why);
             }
         }
         if joined.may_evict() && self.assertion.eviction == Eviction::Refuse {
             return because(NodeErrorKind::MayEvict, joined.policy.clone());
         }
-        let left = self.assertion.max_ttl.saturating_sub(joined.known_for);
+        let left = self.assertion.max_ttl.saturating_sub(joined.intact_for);
         if left.is_zero() {
             return Eligibility::Eligible;
         }
@@ -314,8 +330,8 @@ impl Checker {
         Eligibility::Quarantined { until, reason }
     }
 
-    /// What later grants on this connection are checked against.
-    fn view(&self, joined: Joined, tracking: Tracking, changes: u64) -> RecordView {
+    /// Returns the view of the record that later grants on this connection are validated against.
+    fn view(&self, joined: JoinReply, tracking: Tracking, changes: u64) -> RecordView {
         let record = joined.is_accepted().then(|| {
             Arc::new(ExpectedRecord {
                 key: self.assertion.marker.clone(),
@@ -327,50 +343,50 @@ impl Checker {
     }
 }
 
-/// Reads the membership record, and has the server report its next change. `CLIENT CACHING` is for
-/// the very next command on the connection, so the commands are queued together.
+/// Reads the membership record at the key `record` and tracks it. `CLIENT CACHING` applies only to
+/// the next command on the connection, so the commands are queued together.
 async fn read_tracked(pipeline: &NodePipeline, record: &str) -> RedisResult<Option<String>> {
     let commands = [enable_tracking(), track_next(), words(&["GET", record])];
-    let answers: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
-    Ok(answers?.last().and_then(text))
+    let replies: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
+    Ok(replies?.last().and_then(text))
 }
 
-/// The answer of `join.lua`.
-struct Joined {
-    /// `joined`, or why the node was left as it was.
+/// The parsed reply of `join.lua`.
+struct JoinReply {
+    /// `joined` if the record is accepted. Otherwise `replica`, `cluster`, `mismatch` or
+    /// `expiring`.
     state: String,
     run_id: String,
-    /// The eviction policy.
+    /// The server's `maxmemory-policy`.
     policy: String,
-    /// Whether the server's memory is limited.
+    /// Whether the server has a memory limit.
     has_maxmemory: bool,
     record: String,
-    /// For how long the node has known every lock; zero unless the record is accepted.
-    known_for: Duration,
-    /// For a record with another `max_ttl` that is about to be replaced: how long that takes.
+    /// How long the node's data has been intact. Zero unless the record is accepted.
+    intact_for: Duration,
+    /// The time left until a record with a different `max_ttl` is replaced, if it is `expiring`.
     replaced_in: Option<Duration>,
-    /// How long the server process has run.
     uptime: Duration,
     start: Start,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
 }
 
-/// From when a run of the script has the quarantine counted.
+/// What a run of the script reports about the start of the quarantine.
 #[derive(PartialEq, Eq)]
 enum Start {
-    /// From the moment in the record that it found.
+    /// The run kept the `SINCE` time that it found.
     Unchanged,
-    /// From the start of the server process.
+    /// The server has provably lost nothing since it started, so `Claim::Own` can count from then.
     OfProcess,
-    /// From the first client, for this reason.
+    /// The quarantine must count from the first client's check, for the given reason.
     FirstClient(String),
 }
 
-impl Joined {
-    fn read(answer: &Value) -> Result<Self, Failure> {
+impl JoinReply {
+    fn read(reply: &Value) -> Result<Self, Failure> {
         let unclear = || Failure::from(NodeErrorKind::Unclear);
-        let Value::Array(parts) = answer else { return Err(unclear()) };
+        let Value::Array(parts) = reply else { return Err(unclear()) };
         let [state, run_id, policy, memory, record, Value::Int(span), Value::Int(uptime), from] =
             parts.as_slice()
         else {
@@ -378,7 +394,7 @@ impl Joined {
         };
         let text = |value| text(value).ok_or_else(unclear);
         let from = text(from)?;
-        let start = match from.strip_prefix(FORGOT).unwrap_or(&from) {
+        let start = match from.strip_prefix(FORGOT_PREFIX).unwrap_or(&from) {
             "known" | "" => Start::Unchanged,
             "start" => Start::OfProcess,
             why => Start::FirstClient(why.to_owned()),
@@ -386,44 +402,48 @@ impl Joined {
         let state = text(state)?;
         let span = Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?);
         Ok(Self {
-            known_for: if state == "joined" { span } else { Duration::ZERO },
+            intact_for: if state == "joined" { span } else { Duration::ZERO },
             replaced_in: (state == "expiring").then_some(span),
             state,
             run_id: text(run_id)?,
             policy: Some(text(policy)?)
                 .filter(|policy| !policy.is_empty())
-                .unwrap_or_else(|| "which `INFO` does not tell".to_owned()),
+                .unwrap_or_else(|| "not reported by `INFO`".to_owned()),
             has_maxmemory: text(memory)? != "0",
             record: text(record)?,
             uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
             start,
-            has_forgotten: from.starts_with(FORGOT),
+            has_forgotten: from.starts_with(FORGOT_PREFIX),
         })
     }
 
-    /// Whether the membership record agrees with this client.
+    /// Returns whether the server is suitable and its record matches this client's settings.
     fn is_accepted(&self) -> bool {
         self.state == "joined"
     }
 
-    /// Why the node is in quarantine, for errors. They repeat it until the next check.
+    /// Returns the explanation of the quarantine that errors show until the next check.
     fn quarantine_reason(&self, max_ttl: Duration) -> String {
         match &self.start {
-            // The uptime is in whole seconds, and a quarantine from the start has two of them as a
-            // margin.
-            _ if self.uptime < max_ttl && self.uptime < self.known_for + Duration::from_secs(5) => {
-                format!("its server started {} s before it was checked", self.uptime.as_secs())
+            // The quarantine began at about the time the server started. The five seconds cover the
+            // script's two-second safety margin and the rounding of the uptime to whole seconds.
+            _ if self.uptime < max_ttl
+                && self.uptime < self.intact_for + Duration::from_secs(5) =>
+            {
+                format!("its server started {} s before the last check", self.uptime.as_secs())
             }
             _ if self.uptime < max_ttl => {
-                let unused = self.uptime.saturating_sub(self.known_for).as_secs();
-                format!("its server started {unused} s before its first client came")
+                let unused = self.uptime.saturating_sub(self.intact_for).as_secs();
+                format!("its server started {unused} s before the first client connected")
             }
-            Start::FirstClient(why) => format!("counted from its first client, since {why}"),
-            _ => "counted from its first client".to_owned(),
+            Start::FirstClient(why) => {
+                format!("counted from when the first client connected, because {why}")
+            }
+            _ => "counted from when the first client connected".to_owned(),
         }
     }
 
-    /// Whether the server can delete locks to make room.
+    /// Returns whether the server may evict locks to free memory.
     fn may_evict(&self) -> bool {
         self.has_maxmemory && self.policy != "noeviction"
     }
@@ -437,14 +457,14 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The server process that serves each node of a handle. One process must not serve two nodes (H12,
-/// one server twice).
+/// The server `run_id` of each node of a handle, by node index. It detects two addresses that lead
+/// to the same server, which would otherwise vote twice (H12).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 
 impl Servers {
-    /// Notes the process of node `index`. Returns false if it serves another node already.
-    fn claim(&self, index: usize, run_id: &str) -> bool {
+    /// Assigns `run_id` to node `index`. Returns `false` if another node already has that `run_id`.
+    fn register(&self, index: usize, run_id: &str) -> bool {
         let mut all = lock(&self.0);
         all.retain(|(known, _)| *known != index);
         let is_free = all.iter().all(|(_, known)| known != run_id);
@@ -454,63 +474,65 @@ impl Servers {
         is_free
     }
 
-    /// Node `index` is served by no process any more.
+    /// Removes the entry of node `index`, which has lost its connection.
     pub(crate) fn forget(&self, index: usize) {
         lock(&self.0).retain(|(known, _)| *known != index);
     }
 }
 
-/// The server that this client last found under the name of a node.
+/// The server that this client most recently found at a node's address.
 #[derive(Clone, Debug)]
 pub(crate) struct LastServer {
-    /// Its membership record.
+    /// The server's membership record.
     pub(crate) record: String,
-    /// When this client last asked it for something that it has done: for its record, or for a
-    /// lock.
-    pub(crate) asked: Instant,
+    /// When this client made the latest check or granted acquire that the server handled.
+    pub(crate) active_at: Instant,
 }
 
 impl LastServer {
-    /// Whether this server (B) was the node after the one that answers now (A) had written its
-    /// `record`. Then A may not know every lock.
+    /// Returns whether this server (B) acted as the node during the period that the current server
+    /// (A) considers intact. If so, A may be missing locks that B granted.
     ///
-    /// `known_for`: for how long A has known every lock by that record, as A said before `now`.
+    /// `record` and `intact_for` are from A's reply, which arrived before `now`. The servers'
+    /// clocks may differ, so this compares durations: `intact_for` and the time since B was last
+    /// active.
     pub(crate) fn came_after(
         &self,
         record: &str,
-        known_for: Duration,
+        intact_for: Duration,
         now: Instant,
         durability: Durability,
     ) -> bool {
-        let (Some((b, b_since)), Some((a, a_since))) = (parts(&self.record), parts(record)) else {
+        let (Some((b, b_since)), Some((a, a_since))) =
+            (parse_record(&self.record), parse_record(record))
+        else {
             return false;
         };
-        // A restart with all data changes the process in the record, but not the moment.
+        // A durable server that restarts with all its data gets a new `run_id` but keeps `SINCE`.
         let has_restarted = durability == Durability::AllOrNothing && b_since == a_since;
         run_id(b) != run_id(a)
             && !has_restarted
-            && known_for > now.saturating_duration_since(self.asked)
+            && intact_for > now.saturating_duration_since(self.active_at)
     }
 }
 
-/// Whether a node whose membership record was `before` may have forgotten locks since: the record
-/// names another process, or other data.
+/// Returns whether a node may have forgotten locks between having the membership record `before`
+/// and having `record`. That is the case if the IDs differ or `SINCE` has moved forward.
 pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
-    match (parts(before), parts(record)) {
-        // An earlier moment only means that the quarantine was shortened.
+    match (parse_record(before), parse_record(record)) {
+        // An earlier `SINCE` only means that the quarantine was shortened.
         (Some((old, old_since)), Some((new, new_since))) => old != new || new_since > old_since,
         _ => true,
     }
 }
 
-/// The server process and its data in a membership record, and since when it has known every lock,
-/// in milliseconds by its clock.
-fn parts(record: &str) -> Option<(&str, u64)> {
+/// Returns a record's `RUN_ID:REPLICATION_ID`, and its `SINCE` in milliseconds of server time.
+fn parse_record(record: &str) -> Option<(&str, u64)> {
     let mut words = record.split(' ').skip(1);
     Some((words.next()?, words.next()?.parse().ok()?))
 }
 
-/// Without the id of its data, which changes when it gets its first replica.
+/// Strips the replication ID, which also changes when the server gets its first replica.
 fn run_id(process: &str) -> Option<&str> {
     process.split(':').next()
 }

@@ -1,7 +1,7 @@
-//! Client-side caching notifications of one connection: who is notified that a key has changed.
+//! Dispatches the invalidation messages (client-side caching) that arrive on one connection.
 //!
-//! The server sends them for keys that this client has read with tracking on: the node's membership
-//! record, and the keys of locks that callers wait for.
+//! The server sends an invalidation when a tracked key changes. quorlock tracks the node's
+//! membership record and the keys of the locks that callers are waiting for.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -14,39 +14,41 @@ use tokio::sync::futures::OwnedNotified;
 use crate::resources::Name;
 use crate::runtime::lock;
 
-/// How many acquires compare the membership record after a grant that did not count. Where another
-/// program flushes its databases all the time, the next grant would not count either.
-const COMPARED: u32 = 64;
+/// The number of acquires that compare the membership record after a grant had to be discarded.
+///
+/// A flush of any database invalidates all keys. If another program flushes frequently, the
+/// following grants would otherwise be discarded too.
+const FORCED_COMPARISONS: u32 = 64;
 
-/// Turns tracking on. No key is tracked unless [`track_next`] asks for it.
+/// Returns the command that enables tracking. Keys are tracked only after [`track_next`].
 pub(crate) fn enable_tracking() -> Cmd {
     redis::cmd("CLIENT").arg(&["TRACKING", "ON", "OPTIN"]).take()
 }
 
-/// Makes the server track the keys that the next command on the connection reads.
+/// Returns the command that makes the server track the keys read by the next command.
 pub(crate) fn track_next() -> Cmd {
     redis::cmd("CLIENT").arg(&["CACHING", "YES"]).take()
 }
 
-/// The notifications that have arrived on one connection, and who waits for the next.
+/// Counts the invalidations received on one connection, and wakes the tasks that wait for them.
 ///
 /// A grant counts only if the number of record changes is the same before the acquire is sent and
-/// after its answer is read. That is enough, because the server reports a change before it answers
-/// any later command.
+/// after its reply is read. That is sufficient because the server reports a change before it
+/// replies to any later command.
 #[derive(Debug, Default)]
 pub(crate) struct Invalidations {
-    /// The key of the membership record, where the node has one.
+    /// The key of the membership record, or `None` if the quarantine is disabled.
     record: Option<String>,
     changes: AtomicU64,
     /// Notified when the node has to be checked again.
     check_needed: Notify,
-    /// Notified when it has been.
+    /// Notified when a node check has finished.
     checked: Arc<Notify>,
-    /// How many of the next acquires compare the record although it is not known to have changed.
+    /// The number of upcoming acquires that must compare the record even if it seems unchanged.
     compared: AtomicU32,
     /// Whether the server refuses to report changes of lock keys.
     refuses_listeners: AtomicBool,
-    /// Who is notified of changes, by lock key.
+    /// The listeners to notify, by lock key.
     listeners: Mutex<BTreeMap<Name, Vec<Arc<Notify>>>>,
 }
 
@@ -63,7 +65,7 @@ impl Invalidations {
         self.refuses_listeners.store(true, Ordering::Relaxed);
     }
 
-    /// How many changes of the membership record are known.
+    /// Returns the number of possible changes to the membership record seen so far.
     pub(crate) fn changes(&self) -> u64 {
         self.changes.load(Ordering::SeqCst)
     }
@@ -73,29 +75,30 @@ impl Invalidations {
         self.request_check();
     }
 
-    /// Has the next acquires compare the membership record.
+    /// Makes the next [`FORCED_COMPARISONS`] acquires compare the membership record.
     pub(crate) fn compare_next(&self) {
-        self.compared.store(COMPARED, Ordering::Relaxed);
+        self.compared.store(FORCED_COMPARISONS, Ordering::Relaxed);
     }
 
-    /// Whether the acquire that is sent now is one of those.
+    /// Returns whether the acquire about to be sent must compare the record because of
+    /// [`Self::compare_next`], and counts it if so.
     pub(crate) fn must_compare(&self) -> bool {
         let less = |left: u32| left.checked_sub(1);
         self.compared.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
-    /// Has the node checked again, whether or not its record has changed.
+    /// Requests a node check, whether or not the record has changed.
     pub(crate) fn request_check(&self) {
         self.check_needed.notify_one();
     }
 
-    /// Resolves when a check was requested since this resolved last.
+    /// Waits for a check request. Returns immediately if one was made since the previous call.
     pub(crate) async fn check_needed(&self) {
         self.check_needed.notified().await;
     }
 
-    /// Resolves at the end of the check that is due because the record has changed since there were
-    /// `changes`; `None` if it has not.
+    /// Returns a future that resolves after the next node check, or `None` if the change count
+    /// still equals `changes`, in which case no check is due.
     pub(crate) fn next_check(&self, changes: u64) -> Option<OwnedNotified> {
         (self.changes() != changes).then(|| Arc::clone(&self.checked).notified_owned())
     }
@@ -104,7 +107,7 @@ impl Invalidations {
         self.checked.notify_waiters();
     }
 
-    /// From now on the returned listener is notified of changes of `keys`.
+    /// Returns a listener that is notified of later changes to `keys`.
     pub(crate) fn listen(self: &Arc<Self>, keys: Vec<Name>) -> Listener {
         let changed = Arc::new(Notify::new());
         let mut listeners = lock(&self.listeners);
@@ -115,20 +118,20 @@ impl Invalidations {
         Listener { invalidations: Arc::clone(self), keys, changed }
     }
 
-    /// Takes what the server has sent without a request.
+    /// Handles a push message from the server.
     fn receive(&self, push: &PushInfo) {
         if push.kind != PushKind::Invalidate {
             return;
         }
         let Some(Value::Array(keys)) = push.data.first() else {
-            // The server does not name keys when it flushes its databases.
+            // An invalidation without keys means that a database was flushed.
             self.note_possible_record_change();
             return self.notify_all();
         };
         for key in keys {
             match key {
                 Value::BulkString(key) if !self.is_record(key) => self.notify(key),
-                // The record, or something unreadable that may be the record.
+                // This is either the record or an unreadable key that could be the record.
                 _ => self.note_possible_record_change(),
             }
         }
@@ -138,7 +141,7 @@ impl Invalidations {
         self.record.as_ref().is_some_and(|record| record.as_bytes() == key)
     }
 
-    /// A node without a record is not checked for one.
+    /// Counts a change to the membership record, if the node has one.
     fn note_possible_record_change(&self) {
         if self.record.is_some() {
             self.note_record_change();
@@ -156,8 +159,10 @@ impl Invalidations {
     }
 }
 
-/// Receives notifications for [`Invalidations`]. It is dropped with the connection: then every
-/// listener is notified, because no change will be reported any more.
+/// Forwards push messages to [`Invalidations`].
+///
+/// It is dropped when the connection closes. All listeners are then woken, because no further
+/// changes will be reported.
 pub(crate) struct Receiver(pub(crate) Arc<Invalidations>);
 
 impl Receiver {
@@ -172,7 +177,7 @@ impl Drop for Receiver {
     }
 }
 
-/// Is notified of changes of its keys until it is dropped.
+/// A subscription to changes of some keys. Dropping it unsubscribes.
 #[derive(Debug)]
 pub(crate) struct Listener {
     invalidations: Arc<Invalidations>,
@@ -181,7 +186,7 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Resolves when a key has changed since the listener was made, or may have.
+    /// Resolves when one of the keys may have changed since the listener was created.
     pub(crate) async fn changed(self) {
         self.changed.notified().await;
     }
@@ -220,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_but_the_key_of_a_lock_may_be_a_change_of_the_record() {
+    fn every_invalidation_except_for_a_lock_key_counts_as_a_record_change() {
         let invalidations = Invalidations::new(Some("record".to_owned()));
         let changes = |push: Value| {
             invalidations.receive(&invalidation(push));

@@ -1,7 +1,8 @@
 //! Reconnects without the usual backoff while a held lock cannot be renewed.
 //!
-//! After an outage, the backoff and a connection attempt that hangs can add three seconds, which a
-//! lease may not have. So while renewals fail, attempts start at short intervals and overlap.
+//! After an outage, the backoff and a hanging connection attempt can together take three seconds,
+//! which may be longer than a lease has left. While renewals are failing, connection attempts
+//! therefore start at short intervals and run concurrently.
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +15,19 @@ use crate::redis_node::{NodeCore, NodeState};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// How many connection attempts to one node may be in progress at a time. With a hundred attempts per
-/// TTL, each then has 7% of the TTL to finish, which is more than a lease has to spare.
+/// The maximum number of concurrent connection attempts to one node. At a hundred attempts per TTL,
+/// each attempt has 7% of the TTL to finish, which is more than a lease has to spare.
 const MAX_ATTEMPTS: usize = 8;
 
 impl NodeState {
-    /// The interval between connection attempts, if reconnecting is urgent at `now`.
+    /// Returns the interval between connection attempts, if reconnecting is urgent at `now`.
     pub(crate) fn urgent_interval(&self, now: Instant) -> Option<Duration> {
         self.urgency.filter(|urgency| now < urgency.until).map(|urgency| urgency.interval)
     }
 }
 
 impl NodeCore {
-    /// Makes reconnecting at least as urgent as `new` demands.
+    /// Merges `new` into the current urgency, keeping the shorter interval and the later end.
     pub(crate) fn urge(&self, new: Urgency) {
         let mut state = lock(&self.state);
         let old = state.urgent_interval(self.clock.now());
@@ -53,8 +54,9 @@ impl NodeCore {
         }
     }
 
-    /// Runs `attempt`, and more of them in parallel while reconnecting is urgent. Returns the result
-    /// of the first that finishes, with the handle that resets its connection.
+    /// Runs `attempt`, and starts further attempts concurrently while reconnecting is urgent.
+    /// Returns the result of the first attempt to finish, with the handle that aborts its
+    /// connection.
     pub(crate) async fn first_of_attempts<'a, T>(
         &self,
         attempt: impl Fn(Abort) -> BoxFuture<'a, Result<T, Failure>>,
@@ -62,7 +64,7 @@ impl NodeCore {
         let mut attempts: Vec<(Abort, BoxFuture<'a, _>)> = Vec::new();
         loop {
             if attempts.len() == MAX_ATTEMPTS {
-                // The oldest attempt stays, because on a slow network only it has time to finish.
+                // Keep the oldest attempt, because on a slow network no other has time to finish.
                 attempts.remove(1).0.set();
             }
             let (abort, started) = (Abort::default(), self.clock.now());
