@@ -1,21 +1,22 @@
-//! Tells the program how it is built: from which commit, and whether with what only Linux has.
+//! Embeds the Git commit in the version string and sets the `linux` cfg flag.
 
 use std::env;
 use std::fs::read_to_string;
 use std::process::Command;
 
-/// In a package, where cargo writes the commit.
+/// The file in which Cargo records the commit of a packaged crate.
 const PACKAGED: &str = ".cargo_vcs_info.json";
 
 fn main() {
-    // With this variable, Linux builds the `quorlock run` of macOS, so that it can be tested there.
+    // Setting this variable builds the macOS implementation of `quorlock run` on Linux, for
+    // testing.
     println!("cargo::rerun-if-env-changed=POSIX_ONLY");
     println!("cargo::rustc-check-cfg=cfg(linux)");
     let is_linux = env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "linux");
     if is_linux && env::var_os("POSIX_ONLY").is_none() {
         println!("cargo::rustc-cfg=linux");
     }
-    // A package may lie in a checkout of something else.
+    // Prefer Cargo's file, because a package may be unpacked inside an unrelated Git repository.
     let commit = match read_to_string(PACKAGED) {
         Ok(text) => text.split('"').find(|word| word.len() == 40).map(|hash| hash[..7].to_owned()),
         Err(_) => git(&["rev-parse", "--short=7", "HEAD"]),
@@ -23,13 +24,13 @@ fn main() {
     let commit = commit.map(|commit| format!(" ({commit})")).unwrap_or_default();
     println!("cargo::rustc-env=QUORLOCK_VERSION={}{commit}", env!("CARGO_PKG_VERSION"));
     println!("cargo::rerun-if-changed=build.rs");
-    // Grows with every commit and every checkout.
+    // The reflog changes with every commit and checkout.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo::rerun-if-changed={log}");
     }
 }
 
-/// What git says, if there is git and a checkout.
+/// Runs Git and returns its output, or `None` if Git is missing or fails.
 fn git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").args(args).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?.trim().to_owned();

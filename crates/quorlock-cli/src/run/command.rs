@@ -1,7 +1,8 @@
-//! The command: how it is started, and how it has ended.
+//! Starts the command and collects its exit status.
 //!
-//! Between fork and exec, a process would need `unsafe` to prepare itself. So this program is
-//! started once more, prepares itself while the keeper waits for the lock, and becomes the command.
+//! Running setup code between `fork` and `exec` would require `unsafe`. Instead, the supervisor
+//! starts this program again as `ql-exec` while it waits for the lock. That process does the setup,
+//! and executes the command once the lock is held.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -21,44 +22,45 @@ use rustix::stdio::dup2_stdin;
 use crate::failure::Code;
 use crate::print::{LogFormat, format, say, set_format};
 use crate::run::RunArgs;
-use crate::run::course::Ended;
-use crate::run::link::{hand_over, receive};
+use crate::run::link::{receive_descriptors, send_setup};
 use crate::run::listener::Listener;
 use crate::run::lock::Lock;
+use crate::run::shutdown::CommandExit;
 #[cfg(not(linux))]
 use crate::unix::system::Terminal;
-use crate::unix::system::{Tree, another};
+use crate::unix::system::{Tree, reexec};
 use crate::unix::{set_variables, signals};
 
-/// The name, in the place of the program's own, of the process that becomes the command.
+/// The `argv[0]` of the process that will execute the command.
 pub(crate) const NAME: &str = "ql-exec";
 
-/// In these variables, systemd names the process that it has started: only that one takes the
-/// sockets, or answers the watchdog.
-const NAMES_OF_PROCESS: [&str; 3] = ["LISTEN_PID", "WATCHDOG_PID", "SYSTEMD_EXEC_PID"];
-/// The same for the sockets, in a form that another process cannot know of itself.
-const OTHER_NAME_OF_PROCESS: &str = "LISTEN_PIDFDID";
+/// The variables that systemd sets to the PID of the process it started. A process accepts
+/// activation sockets or notifies the watchdog only if they contain its own PID.
+const SYSTEMD_PID_VARIABLES: [&str; 3] = ["LISTEN_PID", "WATCHDOG_PID", "SYSTEMD_EXEC_PID"];
+/// Identifies the same process as `LISTEN_PID`, by pidfd. We cannot compute this value for the
+/// command, so the variable is removed.
+const SYSTEMD_PIDFD_VARIABLE: &str = "LISTEN_PIDFDID";
 
-/// What the command is told about its lock: variables, the process that the caller has started, and
-/// the form of messages until then.
-type Told = (BTreeMap<String, Option<String>>, i32, LogFormat);
+/// The setup message for `ql-exec`: the command's environment variables, the launcher's PID, and
+/// the log format for errors that occur before the command starts.
+type Setup = (BTreeMap<String, Option<String>>, i32, LogFormat);
 
-/// The command and everything that it has started.
+/// The command and its descendants.
 pub(crate) struct Children {
     pub(crate) tree: Tree,
     #[cfg(not(linux))]
     pub(crate) terminal: Terminal,
-    /// To the process that becomes the command, and waits for that.
+    /// The connection to `ql-exec`, which waits on it for the setup message.
     socket: UnixStream,
-    pub(crate) ended: Option<Ended>,
+    pub(crate) exit: Option<CommandExit>,
 }
 
 impl Children {
-    /// Prepares a process for the command while the keeper waits for the lock. It ends with the
-    /// keeper.
+    /// Spawns `ql-exec` while the supervisor is still waiting for the lock. The process exits if
+    /// the supervisor dies.
     pub(crate) fn prepare(command: &[OsString]) -> io::Result<Self> {
         let (socket, theirs) = UnixStream::pair()?;
-        let mut child = another(NAME)?;
+        let mut child = reexec(NAME)?;
         child.arg(std::process::id().to_string()).args(command).stdin(OwnedFd::from(theirs));
         let tree = Tree { command: Pid::from_child(&child.spawn()?) };
         Ok(Self {
@@ -66,44 +68,46 @@ impl Children {
             #[cfg(not(linux))]
             terminal: Terminal::new(tree),
             socket,
-            ended: None,
+            exit: None,
         })
     }
 
-    /// Starts the command.
+    /// Tells `ql-exec` to execute the command.
     pub(crate) fn start(&mut self, stdin: OwnedFd, args: &RunArgs, lock: &Lock) -> io::Result<()> {
         let variables = [
             ("QUORLOCK_NAME", Some(args.names.join(","))),
-            // Without a value, that of a lock under which this one was taken is removed.
+            // `None` removes a token inherited from an enclosing `quorlock run`.
             ("QUORLOCK_FENCING_TOKEN", lock.fencing_token.map(|token| token.to_string())),
             ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
         ];
         let contact = lock.valid_until.command.variables().into_iter();
         let variables = contact.map(|(name, value)| (name, Some(value))).chain(variables);
         let variables = variables.map(|(name, value)| (name.to_owned(), value));
-        let front = getppid().map_or(0, Pid::as_raw_pid);
-        let told: Told = (variables.collect(), front, format());
+        let launcher = getppid().map_or(0, Pid::as_raw_pid);
+        let setup: Setup = (variables.collect(), launcher, format());
         #[cfg(not(linux))]
         self.terminal.begin();
-        hand_over(&mut self.socket, [stdin.as_fd()], &told)
+        send_setup(&mut self.socket, [stdin.as_fd()], &setup)
     }
 
-    /// Passes a signal on. The id cannot belong to another process, since only `reap` frees it.
+    /// Forwards a signal to the command unless it has exited. Its PID cannot have been reused,
+    /// because only `reap` frees it.
     pub(crate) fn signal(&self, signal: Signal) {
-        if self.ended.is_none() {
+        if self.exit.is_none() {
             self.tree.signal(signal);
         }
     }
 
-    /// Takes note of all that have ended, daemons too, and tells `listener` when the command was
-    /// stopped or continued. Returns whether none is left: what the kernel says, not what `/proc`
-    /// shows.
+    /// Reaps all children that have exited, including daemons, and notifies `listener` if the
+    /// command was stopped or continued.
+    ///
+    /// Returns `true` if no processes remain. This is based on `wait`, not on a scan of `/proc`.
     pub(crate) fn reap(&mut self, listener: &mut Listener) -> bool {
         let options = WaitOptions::NOHANG | WaitOptions::UNTRACED | WaitOptions::CONTINUED;
         loop {
             match wait(options) {
                 Ok(Some((pid, status))) if pid == self.tree.command => {
-                    self.ended = self.how(status);
+                    self.exit = self.exit_of(status);
                     if status.continued() {
                         listener.stops.continued();
                     } else if status.stopped() {
@@ -121,39 +125,40 @@ impl Children {
         }
     }
 
-    /// How the command has ended, if it has.
-    fn how(&self, status: WaitStatus) -> Option<Ended> {
+    /// Returns how the command exited, or `None` if it was only stopped or continued.
+    fn exit_of(&self, status: WaitStatus) -> Option<CommandExit> {
         if let Some(signal) = status.terminating_signal() {
-            return Some(Ended::Killed(signal));
+            return Some(CommandExit::Killed(signal));
         }
         let code = status.exit_status()?.try_into().unwrap_or(u8::MAX);
-        // A command has closed the socket. Its own code may be that of one that was not found.
+        // The status cannot tell us whether `exec` failed, since a command may itself exit with 126
+        // or 127. A failed `exec` writes one byte, and a successful one closes the socket.
         let never_ran = matches!((&self.socket).read(&mut [0]), Ok(1));
-        Some(if never_ran { Ended::NeverRan(code) } else { Ended::Exited(code) })
+        Some(if never_ran { CommandExit::NeverRan(code) } else { CommandExit::Exited(code) })
     }
 }
 
-/// Waits until the lock is held, and becomes the command. Returns only if there is no lock, or if
-/// that fails.
+/// Waits until the lock is held, then executes the command. Returns only if the lock was not
+/// acquired or `exec` failed.
 pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
-    let keeper = args.next().and_then(|id| id.to_str()?.parse().ok());
-    // Outlives exec, but not that of a setuid program.
+    let supervisor = args.next().and_then(|id| id.to_str()?.parse().ok());
+    // This setting survives `exec`, unless the program is setuid.
     #[cfg(linux)]
     let _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    if getppid().map(|parent| parent.as_raw_pid()) != keeper {
-        // The keeper has died before that line.
+    if getppid().map(|parent| parent.as_raw_pid()) != supervisor {
+        // The supervisor died before the parent death signal was set.
         return Code::Misuse;
     }
-    // The keeper has said why there is no lock.
-    let Ok(((mut variables, front, log_format), mut keeper)) = take_over() else {
+    // If this fails, the supervisor has already reported why it did not get the lock.
+    let Ok(((mut variables, launcher, log_format), mut supervisor)) = receive_setup() else {
         return Code::Misuse;
     };
     set_format(log_format);
     signals::unblock();
-    let names = NAMES_OF_PROCESS.into_iter();
-    for name in names.filter(|name| env::var(name) == Ok(front.to_string())) {
+    let names = SYSTEMD_PID_VARIABLES.into_iter();
+    for name in names.filter(|name| env::var(name) == Ok(launcher.to_string())) {
         variables.insert(name.to_owned(), Some(std::process::id().to_string()));
-        variables.insert(OTHER_NAME_OF_PROCESS.to_owned(), None);
+        variables.insert(SYSTEMD_PIDFD_VARIABLE.to_owned(), None);
     }
     let program = args.next().unwrap_or_default();
     let args: Vec<_> = args.collect();
@@ -163,10 +168,10 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     };
     let error = execute(&mut Command::new(&program));
     if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) {
-        // A script without `#!`. Not every C library leaves it to the shell.
-        let _ = execute(Command::new("/bin/sh").arg(path_of(&program)));
+        // This is a script without a `#!` line. Not every C library falls back to the shell.
+        let _ = execute(Command::new("/bin/sh").arg(find_in_path(&program)));
     }
-    let _ = keeper.write(&[0]);
+    let _ = supervisor.write(&[0]);
     say(format_args!("{}: {error}", program.display()));
     match error.kind() {
         io::ErrorKind::NotFound => Code::NotFound,
@@ -174,20 +179,22 @@ pub(crate) fn become_command(mut args: impl Iterator<Item = OsString>) -> Code {
     }
 }
 
-/// Where a program is found that was started by its name.
-fn path_of(program: &OsStr) -> PathBuf {
+/// Looks up a bare program name in `PATH`. Returns `program` unchanged if it contains a slash or is
+/// not found.
+fn find_in_path(program: &OsStr) -> PathBuf {
     let paths = env::var_os("PATH").unwrap_or_default();
     let is_name = !program.as_encoded_bytes().contains(&b'/');
-    let mut files = env::split_paths(&paths).map(|folder| folder.join(program));
+    let mut files = env::split_paths(&paths).map(|directory| directory.join(program));
     let file =
         files.find(|file| is_name && file.is_file() && access(file, Access::EXEC_OK).is_ok());
     file.unwrap_or_else(|| program.into())
 }
 
-/// Takes the standard input of the command. The socket is closed when the command begins.
-fn take_over() -> io::Result<(Told, UnixStream)> {
+/// Receives the setup message and installs the command's standard input. The returned socket is
+/// closed on `exec`.
+fn receive_setup() -> io::Result<(Setup, UnixStream)> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let [stdin] = receive(&socket)?;
+    let [stdin] = receive_descriptors(&socket)?;
     let mut line = String::new();
     BufReader::new(&socket).read_line(&mut line)?;
     dup2_stdin(stdin)?;
@@ -199,11 +206,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shell_gets_a_script_by_its_path_also_if_the_caller_has_named_it_only() {
-        let shell = path_of(OsStr::new("sh"));
+    fn only_bare_program_names_are_looked_up_in_path() {
+        let shell = find_in_path(OsStr::new("sh"));
         assert!(shell.is_absolute() && shell.is_file(), "{}", shell.display());
         for name in ["./sh", "/bin/sh", "no-such-program"] {
-            assert_eq!(path_of(OsStr::new(name)), PathBuf::from(name));
+            assert_eq!(find_in_path(OsStr::new(name)), PathBuf::from(name));
         }
     }
 }

@@ -1,10 +1,12 @@
-//! How the processes of `quorlock run` talk to each other, over sockets.
+//! Communication between the processes of `quorlock run`.
 //!
-//! Without `unsafe`, a process gets descriptors only as its first three, or over a socket. So the
-//! keeper, and the process that becomes the command, begin with a socket as their standard input.
-//! It hands over the standard input for the command, and settings, which may contain passwords: no
-//! other process sees them, as it would see arguments. Then the front and the keeper exchange
-//! messages.
+//! Without `unsafe`, a process can receive file descriptors only as its standard streams or over a
+//! socket. The supervisor and `ql-exec` therefore start with a socket as their standard input, and
+//! receive the command's real standard input through it.
+//!
+//! Settings are sent over the same socket, because they may contain passwords and command-line
+//! arguments are visible to other processes. After this setup, the launcher and the supervisor use
+//! their socket to exchange messages.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
@@ -22,44 +24,43 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 
 use crate::unix::signals::Received;
 
-/// What the front tells the keeper.
+/// A message from the launcher to the supervisor.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum Notice {
-    /// The front got a signal.
+    /// The launcher received a signal.
     Signal(Received),
-    /// The front was stopped by [`Report::Stopped`], and goes on.
-    GoesOn,
+    /// The launcher has resumed after stopping for [`Report::Stopped`].
+    Resumed,
 }
 
-/// What the keeper reports to the front.
+/// A message from the supervisor to the launcher.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) enum Report {
-    /// The lock is held, and the command is started. From now on the front watches the end of the
-    /// lock.
-    Begun { command: i32 },
-    /// The command was stopped, as by Ctrl-Z. The front stops now, and not before: the shell takes
-    /// the terminal back then.
+    /// The lock is held and the command is starting. The launcher begins to watch the deadline.
+    Started { command: i32 },
+    /// The command was stopped, for example by Ctrl-Z. The launcher must not stop before this
+    /// message, because the shell takes back the terminal as soon as it does.
     Stopped,
-    /// Nothing runs under the lock any more. It may take a while to release it.
-    Ended,
-    /// The last one.
+    /// Nothing is running under the lock anymore. Releasing it may still take some time.
+    Finished,
+    /// The final message.
     Done(Outcome),
 }
 
-/// How `quorlock run` ends.
+/// How `quorlock run` exits.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) enum Outcome {
     Exit(u8),
-    /// By this signal, as the command did.
+    /// Die from this signal, as the command did.
     Killed(i32),
-    /// The command was ended, whatever it had done to the terminal.
-    Ended(u8),
+    /// quorlock terminated the command. Restore the terminal, then exit with this status.
+    Terminated(u8),
 }
 
-/// One end of the socket between the front and the keeper: one message in JSON a line.
+/// One end of the socket between the launcher and the supervisor. Each message is one line of JSON.
 pub(crate) struct Link {
     lines: Lines<BufReader<tokio::net::UnixStream>>,
-    /// Written past the runtime, which refuses a write until it has polled the socket once.
+    /// Writes bypass the runtime, which rejects them until it has polled the socket once.
     out: UnixStream,
 }
 
@@ -70,18 +71,18 @@ impl Link {
         Ok(Self { lines: BufReader::new(read).lines(), out: socket })
     }
 
-    /// The next message. `None` if the other process is gone.
+    /// Returns the next message, or `None` if the other process has exited.
     ///
     /// # Cancel safety
     ///
-    /// Safe: no message is lost.
+    /// This method is cancel safe. No message is lost if the future is dropped.
     pub(crate) async fn next<M: DeserializeOwned>(&mut self) -> Option<M> {
         let line = self.lines.next_line().await.ok()??;
         serde_json::from_str(&line).ok()
     }
 
-    /// Sends a message and never waits: a process that is stopped reads nothing, and has room for
-    /// thousands of them.
+    /// Sends a message without blocking. The other process reads nothing while it is stopped, but
+    /// the socket's buffer has room for thousands of messages.
     pub(crate) fn send(&self, message: &impl Serialize) {
         if let Ok(mut line) = serde_json::to_vec(message) {
             line.push(b'\n');
@@ -90,8 +91,8 @@ impl Link {
     }
 }
 
-/// Sends up to two descriptors, then `settings` as a line of JSON.
-pub(crate) fn hand_over<const N: usize>(
+/// Sends up to two file descriptors, followed by `settings` as a line of JSON.
+pub(crate) fn send_setup<const N: usize>(
     to: &mut UnixStream,
     descriptors: [BorrowedFd<'_>; N],
     settings: &impl Serialize,
@@ -99,19 +100,20 @@ pub(crate) fn hand_over<const N: usize>(
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    // Descriptors need a byte to go with.
+    // Ancillary data must accompany at least one byte of ordinary data.
     sendmsg(&to, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
     let mut line = serde_json::to_vec(settings)?;
     line.push(b'\n');
     to.write_all(&line)
 }
 
-/// Waits for the descriptors. The line comes after them.
+/// Waits for the file descriptors from [`send_setup`]. The caller reads the line of JSON
+/// afterwards.
 ///
 /// # Errors
 ///
-/// Among others, the sender has closed the socket.
-pub(crate) fn receive<const N: usize>(from: &UnixStream) -> io::Result<[OwnedFd; N]> {
+/// Fails if an I/O error occurs or the sender has closed the socket.
+pub(crate) fn receive_descriptors<const N: usize>(from: &UnixStream) -> io::Result<[OwnedFd; N]> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
@@ -130,7 +132,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_message_that_is_sent_at_once_arrives() {
+    async fn a_message_sent_before_the_first_poll_arrives() {
         let (ours, theirs) = UnixStream::pair().unwrap();
         Link::new(ours).unwrap().send(&7);
         assert_eq!(Link::new(theirs).unwrap().next().await, Some(7));

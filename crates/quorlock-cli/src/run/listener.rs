@@ -1,5 +1,5 @@
-//! Passes signals on: to the command, which gets each of them once, and to the front, which stops
-//! when the command does.
+//! Signal forwarding: the command receives each signal once, and the launcher stops whenever the
+//! command stops.
 
 use std::mem;
 use std::time::Duration;
@@ -11,63 +11,69 @@ use crate::unix::signals::Received;
 use crate::unix::system::Signals;
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Heard {
-    /// The keeper got it, and so did all others in its process group.
-    Witnessed(Received),
-    /// `None` if the front is gone.
-    Front(Option<Notice>),
+pub(crate) enum SignalEvent {
+    /// The supervisor received a signal, which suggests that its whole process group did.
+    Observed(Received),
+    /// A message from the launcher, or `None` if the launcher has died.
+    Launcher(Option<Notice>),
 }
 
 pub(crate) struct Listener {
     pub(crate) signals: Signals,
-    front: Link,
-    is_front_gone: bool,
+    launcher: Link,
+    is_launcher_gone: bool,
     pub(crate) stops: Stops,
-    /// The signal by which the user has stopped the wait for the lock, as long as it is stopped.
+    /// The signal that suspended the wait for the lock, or `None` if the wait is not suspended.
     pub(crate) stopped_by: Option<Signal>,
 }
 
 impl Listener {
-    pub(crate) fn new(signals: Signals, front: Link) -> Self {
-        Self { signals, front, is_front_gone: false, stops: Stops::default(), stopped_by: None }
+    pub(crate) fn new(signals: Signals, launcher: Link) -> Self {
+        Self {
+            signals,
+            launcher,
+            is_launcher_gone: false,
+            stops: Stops::default(),
+            stopped_by: None,
+        }
     }
 
-    /// Waits for something new. The end of the front comes once.
+    /// Waits for the next event. The launcher's death is reported only once.
     ///
     /// # Cancel safety
     ///
-    /// Safe: nothing is lost.
-    pub(crate) async fn next(&mut self) -> Heard {
-        let heard = tokio::select! {
+    /// This method is cancel safe. No event is lost if the future is dropped.
+    pub(crate) async fn next(&mut self) -> SignalEvent {
+        let event = tokio::select! {
             biased;
-            received = self.signals.next() => Heard::Witnessed(received),
-            notice = self.front.next(), if !self.is_front_gone => Heard::Front(notice),
+            received = self.signals.next() => SignalEvent::Observed(received),
+            notice = self.launcher.next(), if !self.is_launcher_gone => SignalEvent::Launcher(notice),
         };
-        match heard {
-            Heard::Front(None) => self.is_front_gone = true,
-            Heard::Front(Some(Notice::GoesOn)) => self.stopped_by = None,
-            Heard::Witnessed(received) | Heard::Front(Some(Notice::Signal(received))) => {
+        match event {
+            SignalEvent::Launcher(None) => self.is_launcher_gone = true,
+            SignalEvent::Launcher(Some(Notice::Resumed)) => self.stopped_by = None,
+            SignalEvent::Observed(received)
+            | SignalEvent::Launcher(Some(Notice::Signal(received))) => {
                 self.stopped_by.take_if(|_| received.signal() == Some(Signal::CONT));
             }
         }
-        heard
+        event
     }
 
-    /// Waits until the user gives up: by a signal, or by killing the front.
+    /// Waits until the user cancels the run by sending a signal or by killing the launcher.
     pub(crate) async fn cancelled(&mut self) -> Outcome {
         loop {
             let received = match self.next().await {
-                Heard::Witnessed(received) | Heard::Front(Some(Notice::Signal(received))) => {
-                    received
-                }
-                Heard::Front(Some(Notice::GoesOn)) => {
-                    self.front_goes_on();
+                SignalEvent::Observed(received)
+                | SignalEvent::Launcher(Some(Notice::Signal(received))) => received,
+                SignalEvent::Launcher(Some(Notice::Resumed)) => {
+                    self.launcher_resumed();
                     continue;
                 }
-                Heard::Front(None) => return Outcome::Killed(Signal::KILL.as_raw()),
+                SignalEvent::Launcher(None) => return Outcome::Killed(Signal::KILL.as_raw()),
             };
             match received.signal() {
-                // What these mean to a program that does not ask for them: nothing.
+                // These signals do not terminate a process by default.
                 Some(Signal::CONT | Signal::WINCH | Signal::URG) | None => {}
                 Some(stop @ (Signal::TSTP | Signal::TTIN | Signal::TTOU)) => {
                     self.stopped_by = Some(stop);
@@ -80,16 +86,17 @@ impl Listener {
         }
     }
 
-    /// The command was stopped: so is the front.
+    /// Tells the launcher to stop because the command has stopped.
     pub(crate) fn stopped(&mut self) {
         if self.stops.stopped() {
             self.report(Report::Stopped);
         }
     }
 
-    /// The front goes on, unless the command was stopped again meanwhile. Returns whether it does.
-    pub(crate) fn front_goes_on(&mut self) -> bool {
-        let stops = self.stops.front_goes_on();
+    /// Handles the launcher resuming. Returns `true` if it may keep running. If the command has
+    /// stopped again in the meantime, tells the launcher to stop and returns `false`.
+    pub(crate) fn launcher_resumed(&mut self) -> bool {
+        let stops = self.stops.launcher_resumed();
         if stops {
             self.report(Report::Stopped);
         }
@@ -97,100 +104,102 @@ impl Listener {
     }
 
     pub(crate) fn report(&self, report: Report) {
-        self.front.send(&report);
+        self.launcher.send(&report);
     }
 }
 
-/// Stops the front once for each time that the command was stopped. The kernel reports two stops as
-/// one if the command went on only for a moment in between, so the front says itself when it goes
-/// on.
+/// Ensures that the launcher stops once each time the command stops.
+///
+/// The kernel reports two stops as one if the command ran only briefly between them, so the
+/// launcher itself reports when it resumes.
 #[derive(Debug, Default)]
 pub(crate) struct Stops {
-    /// The front was told to stop, and has not said that it goes on.
-    is_told: bool,
-    /// The command was stopped since then, and has not gone on.
-    is_due: bool,
+    /// The launcher was asked to stop and has not yet reported that it resumed.
+    is_requested: bool,
+    /// The command stopped again after that request and is still stopped.
+    is_pending: bool,
 }
 
 impl Stops {
-    /// The command was stopped. Returns whether the front has to stop now.
+    /// Records that the command stopped. Returns whether the launcher must stop now.
     pub(crate) fn stopped(&mut self) -> bool {
-        self.is_due = self.is_told;
+        self.is_pending = self.is_requested;
         self.wait_stopped()
     }
 
-    /// The wait for the lock was stopped, by a signal that may be heard twice. Returns whether the
-    /// front has to stop now.
+    /// Records that a signal suspended the wait for the lock. The same signal may be seen twice.
+    /// Returns whether the launcher must stop now.
     pub(crate) fn wait_stopped(&mut self) -> bool {
-        !mem::replace(&mut self.is_told, true)
+        !mem::replace(&mut self.is_requested, true)
     }
 
-    /// The command goes on.
+    /// Records that the command resumed.
     pub(crate) fn continued(&mut self) {
-        self.is_due = false;
+        self.is_pending = false;
     }
 
-    /// The front goes on. Returns whether it has to stop again.
-    pub(crate) fn front_goes_on(&mut self) -> bool {
-        self.is_told = mem::take(&mut self.is_due);
-        self.is_told
+    /// Records that the launcher resumed. Returns whether it must stop again.
+    pub(crate) fn launcher_resumed(&mut self) -> bool {
+        self.is_requested = mem::take(&mut self.is_pending);
+        self.is_requested
     }
 }
 
-/// How much later the second of two processes may get a signal that was sent to both.
-const TOGETHER: Duration = Duration::from_millis(20);
-/// How long the front may take to report a signal on a busy machine.
-const REPORTED: Duration = Duration::from_millis(500);
+/// How long a signal from the launcher is held back, in case the supervisor receives it too.
+const FORWARD_DELAY: Duration = Duration::from_millis(20);
+/// How long the launcher may take to report a signal on a busy host.
+const REPORT_WINDOW: Duration = Duration::from_millis(500);
 
-/// Passes on the signals that the command has not got yet.
+/// Forwards only the signals that the command has not already received.
 ///
-/// A terminal, a shell or systemd often sends one to all processes at once, and then the command
-/// has it already. The keeper, on Linux in the same group, is the witness. All times are those of
-/// one clock.
+/// A terminal, a shell or systemd often signals all processes together. On Linux, the supervisor is
+/// in the command's process group, so a signal that reaches both the launcher and the supervisor is
+/// assumed to have reached the command too. All times must come from the same clock.
 #[derive(Debug, Default)]
 pub(crate) struct Relay {
-    witnessed: Vec<(Received, Duration)>,
-    /// With the time at which each is passed on.
+    /// Signals that only the supervisor has received so far, with their arrival times.
+    observed: Vec<(Received, Duration)>,
+    /// Signals that only the launcher has received so far, with the times to forward them.
     reported: Vec<(Received, Duration)>,
 }
 
 impl Relay {
-    /// The keeper got a signal.
-    pub(crate) fn witness(&mut self, received: Received, now: Duration) {
+    /// Records a signal that the supervisor received.
+    pub(crate) fn observe(&mut self, received: Received, now: Duration) {
         self.discard(received);
         if !take(&mut self.reported, received) {
-            self.witnessed.push((received, now));
+            self.observed.push((received, now));
         }
     }
 
-    /// The front got a signal.
+    /// Records a signal that the launcher received.
     pub(crate) fn report(&mut self, received: Received, now: Duration) {
         self.discard(received);
-        self.witnessed.retain(|(_, at)| now.saturating_sub(*at) < REPORTED);
-        if !take(&mut self.witnessed, received) {
-            self.reported.push((received, now + TOGETHER));
+        self.observed.retain(|(_, at)| now.saturating_sub(*at) < REPORT_WINDOW);
+        if !take(&mut self.observed, received) {
+            self.reported.push((received, now + FORWARD_DELAY));
         }
     }
 
-    /// As in the kernel, a signal that stops discards those that continue, and the other way round:
-    /// the command must not go on after a Ctrl-Z since it was continued a moment before.
+    /// Discards queued signals that `received` cancels. As in the kernel, a stop signal cancels
+    /// SIGCONT and vice versa. Otherwise, a delayed SIGCONT could undo a later Ctrl-Z.
     fn discard(&mut self, received: Received) {
         self.reported.retain(|(earlier, _)| !received.undoes(*earlier));
     }
 
-    /// When the next signal is passed on.
+    /// Returns when the next signal is due to be forwarded.
     pub(crate) fn next(&self) -> Option<Duration> {
         self.reported.first().map(|(_, at)| *at)
     }
 
-    /// The signal that has to be passed on now.
+    /// Removes and returns the next signal if it is due.
     pub(crate) fn due(&mut self, now: Duration) -> Option<Signal> {
         self.next().filter(|at| *at <= now)?;
         self.reported.remove(0).0.signal()
     }
 }
 
-/// Removes one that is equal, if there is one.
+/// Removes the first entry for `received`, and returns whether there was one.
 fn take(list: &mut Vec<(Received, Duration)>, received: Received) -> bool {
     let found = list.iter().position(|(other, _)| *other == received);
     found.map(|at| list.remove(at)).is_some()
@@ -201,33 +210,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_front_stops_each_time_that_the_command_was_stopped() {
+    fn the_launcher_stops_each_time_the_command_stops() {
         let mut stops = Stops::default();
         for _ in 0..2 {
             assert!(stops.stopped());
             stops.continued();
-            assert!(!stops.front_goes_on());
+            assert!(!stops.launcher_resumed());
         }
     }
 
     #[test]
-    fn a_stop_right_after_the_command_went_on_is_not_lost() {
+    fn a_stop_right_after_the_command_resumes_is_not_lost() {
         let mut stops = Stops::default();
         assert!(stops.stopped());
         assert!(!stops.stopped());
-        assert!(stops.front_goes_on());
+        assert!(stops.launcher_resumed());
         stops.continued();
-        assert!(!stops.front_goes_on());
+        assert!(!stops.launcher_resumed());
     }
 
     #[test]
-    fn a_command_that_starts_while_the_wait_is_stopped_stops_the_front_once() {
+    fn a_command_that_starts_during_a_suspended_wait_stops_the_launcher_once() {
         let mut stops = Stops::default();
         assert!(stops.wait_stopped());
         assert!(!stops.wait_stopped());
         assert!(!stops.stopped());
         stops.continued();
-        assert!(!stops.front_goes_on());
+        assert!(!stops.launcher_resumed());
     }
 
     const TERM: Received = Received { number: 15, sender: 1 };
@@ -237,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_to_the_front_alone_is_passed_on_each_time() {
+    fn a_signal_sent_only_to_the_launcher_is_always_forwarded() {
         let mut relay = Relay::default();
         relay.report(TERM, ms(0));
         relay.report(TERM, ms(5));
@@ -248,17 +257,17 @@ mod tests {
     }
 
     #[test]
-    fn a_signal_to_all_processes_is_not_passed_on_in_whatever_order_it_is_seen() {
+    fn a_group_signal_is_not_forwarded_regardless_of_arrival_order() {
         let mut relay = Relay::default();
-        relay.witness(TERM, ms(0));
+        relay.observe(TERM, ms(0));
         relay.report(TERM, ms(400));
         relay.report(TERM, ms(1_000));
-        relay.witness(TERM, ms(1_019));
+        relay.observe(TERM, ms(1_019));
         assert_eq!((relay.due(ms(9_000)), relay.next()), (None, None));
     }
 
     #[test]
-    fn a_stop_discards_an_earlier_continue_and_the_other_way_round() {
+    fn stop_and_continue_signals_cancel_each_other() {
         let signal =
             |signal: Signal| Received { number: signal.as_raw().cast_unsigned(), sender: 1 };
         for (first, second) in [(Signal::CONT, Signal::TSTP), (Signal::TTIN, Signal::CONT)] {
@@ -267,18 +276,18 @@ mod tests {
             relay.report(signal(second), ms(1));
             assert_eq!((relay.due(ms(99)), relay.due(ms(99))), (Some(second), None));
             relay.report(signal(first), ms(100));
-            relay.witness(signal(second), ms(101));
+            relay.observe(signal(second), ms(101));
             assert_eq!(relay.due(ms(199)), None);
         }
     }
 
     #[test]
-    fn a_signal_of_another_sender_or_from_long_ago_is_another_one() {
-        for (witnessed, now) in [(Received { sender: 2, ..TERM }, ms(1)), (TERM, ms(500))] {
+    fn an_old_signal_or_one_from_another_sender_is_not_a_duplicate() {
+        for (observed, now) in [(Received { sender: 2, ..TERM }, ms(1)), (TERM, ms(500))] {
             let mut relay = Relay::default();
-            relay.witness(witnessed, ms(0));
+            relay.observe(observed, ms(0));
             relay.report(TERM, now);
-            assert_eq!(relay.due(now + TOGETHER), Some(Signal::TERM));
+            assert_eq!(relay.due(now + FORWARD_DELAY), Some(Signal::TERM));
         }
     }
 }

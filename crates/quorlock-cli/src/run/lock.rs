@@ -1,4 +1,4 @@
-//! The lock as the keeper has it: how it is acquired, and the end that it publishes.
+//! Acquires the supervisor's lock and publishes its deadline.
 
 use std::time::{Duration, Instant};
 
@@ -10,112 +10,117 @@ use crate::config::{Cluster, set_some};
 use crate::failure::{Code, Failure};
 use crate::run::RunArgs;
 use crate::run::once::{done, program_of};
-use crate::unix::lock_info::Published;
+use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
-/// How long nodes have at least to say whether a job has succeeded before, and how long to wait
-/// before they are asked again.
-const LOOK: Duration = Duration::from_millis(500);
+/// The delay between attempts to read a job's completion record. It is also the minimum timeout of
+/// the first read.
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A held lock, released when it is dropped.
+/// A held lock, which is released on drop.
 pub(crate) struct Lock {
     pub(crate) guard: Guard,
     pub(crate) fencing_token: Option<u64>,
-    pub(crate) valid_until: Published,
-    pub(crate) news: News,
-    /// The end that was published last.
-    end: Option<Instant>,
-    /// Why it could not be kept.
-    pub(crate) why: Option<String>,
+    pub(crate) valid_until: DeadlinePublisher,
+    pub(crate) events: EventWatcher,
+    /// The most recently published deadline.
+    deadline: Option<Instant>,
+    /// Why the lock could not be renewed, for the error message.
+    pub(crate) loss_reason: Option<String>,
 }
 
 impl Lock {
-    /// Waits for the lock as `args` say.
+    /// Waits for the lock, using the timeouts in `args`.
     ///
     /// # Errors
     ///
-    /// Those of the library, and the success of a job that has to succeed once.
+    /// Fails if the library cannot acquire the lock, or if this is a run-once job that has already
+    /// succeeded.
     ///
     /// # Cancel safety
     ///
-    /// Safe: dropping the future leaves no key behind.
+    /// This method is cancel safe. Dropping the future leaves no keys on the nodes.
     pub(crate) async fn acquire(
         redlock: &Redlock,
         args: &RunArgs,
-        news: News,
-        valid_until: Published,
+        events: EventWatcher,
+        valid_until: DeadlinePublisher,
     ) -> Result<Self, Failure> {
-        let (guard, fencing_token) = acquire_in_time(redlock, args, &news).await?;
-        Ok(Self { guard, fencing_token, valid_until, news, end: None, why: None })
+        let (guard, fencing_token) = acquire_in_time(redlock, args, &events).await?;
+        Ok(Self { guard, fencing_token, valid_until, events, deadline: None, loss_reason: None })
     }
 
-    /// If the end of the lock has moved, writes it where the front and the command read it, and
-    /// returns it.
+    /// Publishes the deadline to the launcher and the command, and returns it on the boot clock.
+    /// Returns `None` if there is no new deadline.
     pub(crate) fn publish(&mut self) -> Option<Duration> {
-        let end = self.guard.valid_until().filter(|end| Some(*end) != self.end)?;
-        self.end = Some(end);
-        let end = boot_time() + end.saturating_duration_since(Instant::now());
-        // Into memory that is there already.
-        let _ = self.valid_until.write(end);
-        Some(end)
+        let deadline =
+            self.guard.valid_until().filter(|deadline| Some(*deadline) != self.deadline)?;
+        self.deadline = Some(deadline);
+        let deadline = boot_time() + deadline.saturating_duration_since(Instant::now());
+        // This overwrites storage that is already allocated, so it is not expected to fail.
+        let _ = self.valid_until.write(deadline);
+        Some(deadline)
     }
 }
 
-/// Waits for enough nodes as long as `--wait-for-nodes` says, and for another client as long as
-/// `--wait` and `--no-wait` say.
+/// Acquires the lock with two separate timeouts. `--wait-for-nodes` applies while there is no
+/// quorum, and `--wait` or `--no-wait` applies while another client holds the lock.
 async fn acquire_in_time(
     redlock: &Redlock,
     args: &RunArgs,
-    news: &News,
+    events: &EventWatcher,
 ) -> Result<(Guard, Option<u64>), Failure> {
-    let (for_nodes, mut for_lock) = (args.wait_for_nodes(), args.wait.limit());
-    if for_nodes.is_none() && !args.wait.no_wait {
-        return acquire_unless_done(redlock, args, for_lock).await;
+    let (node_timeout, mut lock_timeout) = (args.wait_for_nodes(), args.wait.limit());
+    if node_timeout.is_none() && !args.wait.no_wait {
+        return acquire_unless_done(redlock, args, lock_timeout).await;
     }
     loop {
-        // Before enough nodes have answered, it is not known whether another client holds the lock.
+        // Until a quorum has replied, we do not know whether another client holds the lock.
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, for_nodes) => return acquired,
-            () = news.wait_for(|heard| matches!(heard, Heard::Denied)) => {}
+            acquired = acquire_unless_done(redlock, args, node_timeout) => return acquired,
+            () = events.wait_for(|last| matches!(last, LockEvent::Denied)) => {}
         }
-        let begun = Instant::now();
+        let start = Instant::now();
         tokio::select! {
             biased;
-            acquired = acquire_unless_done(redlock, args, for_lock) => match acquired {
+            acquired = acquire_unless_done(redlock, args, lock_timeout) => match acquired {
                 Err(failure) if failure.is(Code::NoQuorum) => {}
                 acquired => return acquired,
             },
-            () = news.wait_for(|heard| matches!(heard, Heard::Failed(_))) => {}
+            () = events.wait_for(|last| matches!(last, LockEvent::Failed(_))) => {}
         }
-        for_lock = for_lock.map(|limit| limit.saturating_sub(begun.elapsed()));
+        lock_timeout = lock_timeout.map(|limit| limit.saturating_sub(start.elapsed()));
     }
 }
 
-/// Looks for the success before the lock, so that a late start needs none, and again under it:
-/// another machine may have succeeded meanwhile.
+/// Acquires the lock unless the job has already succeeded.
+///
+/// The completion record is checked first, so that a host that starts late does not need the lock.
+/// It is checked again under the lock, because another host may have succeeded in the meantime.
 async fn acquire_unless_done(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
 ) -> Result<(Guard, Option<u64>), Failure> {
-    let begun = Instant::now();
-    let look = || args.once.success(redlock, &args.names);
-    match timeout(wait_for.unwrap_or(Duration::MAX).max(LOOK), look()).await {
+    let start = Instant::now();
+    let find_record = || args.once.success(redlock, &args.names);
+    match timeout(wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL), find_record()).await
+    {
         Ok(Ok(Some(success))) => return Err(done(&success, args)),
         Ok(Err(error)) if !error.is_worth_retrying() => return Err(error.into()),
-        // The lock waits for nodes that do not answer yet.
+        // If the nodes are unavailable, `acquire` waits for them.
         _ => {}
     }
-    let left = wait_for.map(|limit| limit.saturating_sub(begun.elapsed()));
+    let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
     let granted = acquire(redlock, args, left).await?;
     loop {
-        match look().await {
+        match find_record().await {
             Ok(Some(success)) => return Err(done(&success, args)),
             Ok(None) => return Ok(granted),
-            // The lock is kept as long as enough nodes answer now and then.
+            // The lock stays valid as long as a quorum replies occasionally, so keep trying.
             Err(error) if error.is_worth_retrying() && granted.0.is_valid() => {
-                sleep(LOOK).await;
+                sleep(RECORD_POLL_INTERVAL).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -142,65 +147,68 @@ async fn acquire(
     }
 }
 
-/// What the library has reported last.
+/// An observer that tracks the library's most recent lock event.
 #[derive(Clone, Default)]
-pub(crate) struct News(watch::Sender<Heard>);
+pub(crate) struct EventWatcher(watch::Sender<LockEvent>);
 
 #[derive(Default)]
-pub(crate) enum Heard {
+pub(crate) enum LockEvent {
     #[default]
     Nothing,
-    /// Another client has the lock.
+    /// Another client holds the lock.
     Denied,
-    /// The lock was acquired or extended.
+    /// The lock was acquired or renewed.
     Granted,
-    /// Too few nodes have granted or extended the lock, for these reasons. Without any, they were
-    /// too slow.
+    /// Too few nodes granted or renewed the lock. An empty list means that they replied too late.
     Failed(Vec<NodeError>),
 }
 
-impl News {
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Heard> {
+impl EventWatcher {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<LockEvent> {
         self.0.subscribe()
     }
 
-    /// Resolves when the last report is of this kind.
-    async fn wait_for(&self, kind: fn(&Heard) -> bool) {
+    /// Waits until the most recent event matches `kind`.
+    async fn wait_for(&self, kind: fn(&LockEvent) -> bool) {
         let _ = self.subscribe().wait_for(kind).await;
     }
 
-    /// Why the last extend has failed, as the last sentence of a message. `None` if it has not.
-    pub(crate) fn why(&self) -> Option<String> {
+    /// Describes why the most recent renewal failed. Returns `None` if it did not fail.
+    pub(crate) fn failure_reason(&self) -> Option<String> {
         match &*self.0.borrow() {
-            Heard::Failed(failures) if failures.is_empty() => {
-                Some("The nodes answered too late".to_owned())
+            LockEvent::Failed(failures) if failures.is_empty() => {
+                Some("the nodes replied too late".to_owned())
             }
-            Heard::Failed(failures) => {
+            LockEvent::Failed(failures) => {
                 let failures: Vec<_> = failures.iter().map(ToString::to_string).collect();
-                Some(format!("Failures: {}", failures.join("; ")))
+                Some(format!("node errors: {}", failures.join("; ")))
             }
             _ => None,
         }
     }
 }
 
-impl Observer for News {
+impl Observer for EventWatcher {
     fn observe(&self, event: &Event) {
-        let heard = match event {
-            Event::Denied { .. } => Heard::Denied,
-            Event::Acquired { .. } | Event::Extended { .. } => Heard::Granted,
+        let event = match event {
+            Event::Denied { .. } => LockEvent::Denied,
+            Event::Acquired { .. } | Event::Extended { .. } => LockEvent::Granted,
             Event::AcquireFailed { failures, .. } | Event::ExtendFailed { failures, .. } => {
-                Heard::Failed(failures.clone())
+                LockEvent::Failed(failures.clone())
             }
             _ => return,
         };
-        self.0.send_replace(heard);
+        self.0.send_replace(event);
     }
 }
 
-/// The handle for a lock as `args` say.
-pub(crate) fn handle(cluster: &Cluster, args: &RunArgs, news: News) -> Result<Redlock, Error> {
+/// Builds a handle that is configured from `args` and reports to `events`.
+pub(crate) fn handle(
+    cluster: &Cluster,
+    args: &RunArgs,
+    events: EventWatcher,
+) -> Result<Redlock, Error> {
     let builder =
-        cluster.builder().program(program_of(&args.command)).observer((cluster.observer(), news));
+        cluster.builder().program(program_of(&args.command)).observer((cluster.observer(), events));
     set_some(builder, args.ttl, Builder::ttl).build()
 }

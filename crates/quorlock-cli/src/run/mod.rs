@@ -1,21 +1,25 @@
-//! `quorlock run`: runs a command while a lock is held, in three processes.
+//! `quorlock run`: runs a command while holding a lock.
+//!
+//! A run consists of three processes:
 //!
 //! ```text
-//! quorlock      front.rs    what the shell, cron or systemd has started: passes signals on, stops and ends as the command does
-//! └─ ql-keeper  keeper.rs   has the lock, also while Ctrl-Z stops the front; ends everything below it before the lock ends
-//!    └─ COMMAND command.rs  and whatever it starts, daemons too; `ql-exec` until the lock is held
+//! quorlock         launcher.rs
+//! └─ ql-keeper     supervisor.rs
+//!    └─ COMMAND    command.rs
 //! ```
 //!
-//! When something has to end is decided in `course.rs`.
+//! - The launcher is the process that the shell, cron or systemd started. It forwards signals, and
+//!   it stops or exits when the command does.
+//! - The supervisor holds the lock, and keeps renewing it while Ctrl-Z has stopped the launcher. If
+//!   the lock is about to expire, it terminates the command and its descendants, including daemons.
+//! - The command's process is started early. It is named `ql-exec` until the lock is acquired.
+//!
+//! `shutdown.rs` decides when processes must be terminated.
 
 #[cfg(unix)]
 mod command;
 #[cfg(unix)]
-mod course;
-#[cfg(unix)]
-mod front;
-#[cfg(unix)]
-mod keeper;
+mod launcher;
 #[cfg(unix)]
 mod link;
 #[cfg(unix)]
@@ -23,6 +27,10 @@ mod listener;
 #[cfg(unix)]
 mod lock;
 mod once;
+#[cfg(unix)]
+mod shutdown;
+#[cfg(unix)]
+mod supervisor;
 #[cfg(unix)]
 mod watch;
 
@@ -41,14 +49,15 @@ use crate::help;
 use crate::nodes::WaitArgs;
 use crate::print::say;
 
-/// How long a job that has to succeed once waits for nodes: a late start does no harm.
-const PATIENCE_OF_ONCE: Duration = Duration::from_secs(10 * 60);
+/// The default `--wait-for-nodes` of a run-once job. It is long because such a job can safely start
+/// late.
+const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Run a command while a lock is held
+/// Run a command while holding a lock
 ///
-/// Waits for the lock, runs COMMAND, and releases the lock. The lock is extended as long as the
-/// command runs. If that is not possible any more, the command and everything that it has started
-/// are ended before another client can get the lock.
+/// Waits for the lock, runs COMMAND, and then releases the lock. The lock is renewed for as long as
+/// the command runs. If it cannot be renewed in time, the command and every process it started are
+/// terminated before another client can acquire the lock.
 #[derive(Args, Debug, Deserialize, Serialize)]
 #[command(after_long_help = help::text(&help::sections_of_run()))]
 pub(crate) struct RunArgs {
@@ -56,66 +65,73 @@ pub(crate) struct RunArgs {
     pub(crate) once: OnceArgs,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
-    /// Wait for at most this time until enough nodes grant locks, also with --no-wait [default: 10m
-    /// with --once and --once-since]
+    /// Wait up to DURATION for a quorum of nodes, even with --no-wait [default: 10m with --once or
+    /// --once-since]
     ///
-    /// Nodes that have restarted refuse locks for a minute. Without this option, a job that starts
-    /// in that minute does not run. A machine that reaches the nodes only when the lock of another
-    /// one is over runs the job again, unless it has to succeed --once.
+    /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
+    /// job fails if it starts while too many nodes are in this quarantine.
+    ///
+    /// If this host connects after another host has finished and released the lock, the job runs a
+    /// second time. Use --once to prevent this.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait_for_nodes: Option<Duration>,
-    /// Let N machines run the command at the same time, and no more
+    /// Allow up to N hosts to run the command at the same time
     ///
-    /// There are N locks, and one of them is enough: NAME, NAME#2, .. NAME#N. `quorlock status` and
-    /// `quorlock release --force` take these names, and QUORLOCK_NAME tells the command which one
-    /// it has. With 1 it is the plain lock. Give the same number everywhere: if machines differ,
-    /// the largest one counts, and those with a smaller one only take the first locks. Fencing
-    /// tokens can be compared for the same lock only.
+    /// The command runs under any one of N locks, named NAME, NAME#2, ..., NAME#N. QUORLOCK_NAME
+    /// tells the command which lock it holds. You can pass these names to `quorlock status` and
+    /// `quorlock release --force`. With N = 1, this is an ordinary lock.
+    ///
+    /// Use the same N on every host. If the values differ, the largest one is the effective limit,
+    /// and each host competes only for its first N locks. Fencing tokens of different locks cannot
+    /// be compared.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u8).range(1..))]
     at_most: u8,
-    /// The exit code if another client holds the lock
+    /// Exit with status N if another client holds the lock
     #[arg(short = 'E', long, value_name = "N", default_value_t = Code::Held as u8)]
     pub(crate) busy_code: u8,
-    /// For how long the lock blocks others if this machine crashes [default: 10s]
+    /// Set how long the lock blocks other clients if this host crashes [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) ttl: Option<Duration>,
-    /// End the command when it has held the lock for this time
+    /// Terminate the command after it has held the lock for DURATION
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub(crate) max_hold: Option<Duration>,
-    /// Keep others from the lock for this time, even if the command ends earlier
+    /// Hold the lock for at least DURATION, even if the command exits sooner
     ///
-    /// For a short job that several machines start, each a second after the other: the first one
-    /// runs it. What has failed has not been done, so if the command ends with another exit code
-    /// than zero, the others are kept out for 3 seconds only: the next one that is started tries it
-    /// again. If the command could not be started at all, they may do so at once.
+    /// Use this for a short job that several hosts start at slightly different times, so that only
+    /// the first host runs it.
+    ///
+    /// If the command fails, DURATION is capped at 3 seconds so that a host that starts later can
+    /// retry. If the command cannot be started at all, the lock is released immediately.
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["once", "once_since"])]
     pub(crate) hold_at_least: Option<Duration>,
-    /// Also obtain a fencing token, for a store that refuses writes with an older one
+    /// Pass a fencing token to the command in QUORLOCK_FENCING_TOKEN
+    ///
+    /// A data store can use the token to reject writes from earlier holders of the lock.
     #[arg(long)]
     pub(crate) fenced: bool,
-    /// Keep the lock until everything that the command has started has ended, daemons too
+    /// Hold the lock until every process that the command started has exited, including daemons
     #[arg(long)]
     pub(crate) wait_for_group: bool,
-    /// The names to lock, together or not at all
+    /// The lock names, which are acquired either all together or not at all
     #[arg(required = true, value_name = "NAME")]
     pub(crate) names: Vec<String>,
-    /// The command and its arguments
+    /// The command to run, and its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     #[serde(skip)]
     pub(crate) command: Vec<OsString>,
 }
 
 impl RunArgs {
-    /// Refuses what cannot be had together.
+    /// Rejects conflicting options that clap cannot check.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.at_most > 1 && self.once.label().is_some() {
-            return Err("--at-most lets several machines run the command, and a job that has to succeed once needs one: leave out either"
-                .to_owned());
+            let message = "--at-most greater than 1 cannot be used with --once or --once-since";
+            return Err(message.to_owned());
         }
         Ok(())
     }
 
-    /// The locks of which one is enough, each with all of its names.
+    /// Returns the alternative locks that `--at-most` allows, each as a list of names.
     pub(crate) fn locks(&self) -> Vec<Vec<String>> {
         let name = |name: &String, number| match number {
             1 => name.clone(),
@@ -125,20 +141,20 @@ impl RunArgs {
         (1..=self.at_most).map(lock).collect()
     }
 
-    /// Notes which of the locks is held: from now on, its names are meant.
-    pub(crate) fn note_held(&mut self, held: &Resources) {
+    /// Replaces `names` with the names of the alternative that was acquired.
+    pub(crate) fn set_held_lock(&mut self, held: &Resources) {
         let is_held = |names: &Vec<String>| Resources::from(names.as_slice()) == *held;
         if let Some(names) = self.locks().into_iter().find(is_held) {
             self.names = names;
         }
     }
 
-    /// How long to wait for enough nodes, if that was set.
+    /// Returns how long to wait for a quorum of nodes, or `None` if no separate timeout applies.
     pub(crate) fn wait_for_nodes(&self) -> Option<Duration> {
-        self.wait_for_nodes.or_else(|| self.once.label().map(|_| PATIENCE_OF_ONCE))
+        self.wait_for_nodes.or_else(|| self.once.label().map(|_| ONCE_NODE_TIMEOUT))
     }
 
-    /// The names in the middle of a message.
+    /// Formats the lock names for use in a message.
     pub(crate) fn quoted_names(&self) -> String {
         format!("`{}`", self.names.join("`, `"))
     }
@@ -148,7 +164,7 @@ impl RunArgs {
 pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
     crate::config::warn_about_names(&args.names);
     match args.check().and_then(|()| cluster.resolve()) {
-        Ok(resolved) => front::run(&resolved, args, &resolved.withheld()),
+        Ok(resolved) => launcher::run(&resolved, args, &resolved.withheld()),
         Err(error) => {
             say(error);
             Code::Misuse.into()
@@ -159,24 +175,24 @@ pub(crate) fn run(cluster: &ClusterArgs, args: &RunArgs) -> ExitCode {
 #[cfg(not(unix))]
 pub(crate) fn run(_: &ClusterArgs, _: &RunArgs) -> ExitCode {
     say(
-        "`quorlock run` needs Linux or macOS, whose signals end a command before its lock ends: use it in WSL, or lock with `quorlock hold` and `quorlock release`",
+        "`quorlock run` requires Linux or macOS because it uses signals to terminate the command before the lock expires; run it in WSL, or use `quorlock hold` and `quorlock release`",
     );
     Code::Misuse.into()
 }
 
-/// Does the work of the keeper, or becomes the command, if this process was started for that: by
-/// the name in the place of the program's own.
+/// Acts as the supervisor or as `ql-exec` if `argv[0]` names one of those roles. Returns `None`
+/// otherwise.
 #[cfg(unix)]
 pub(crate) fn run_internal_role() -> Option<ExitCode> {
     let mut args = std::env::args_os();
     match args.next()?.to_str()? {
-        keeper::NAME => Some(keeper::run(args.collect()).into()),
+        supervisor::NAME => Some(supervisor::run(args.collect()).into()),
         command::NAME => Some(command::become_command(args).into()),
         _ => None,
     }
 }
 
-/// Windows has no such processes.
+/// Returns `None` because Windows does not support `quorlock run`.
 #[cfg(not(unix))]
 pub(crate) fn run_internal_role() -> Option<ExitCode> {
     None

@@ -24,23 +24,25 @@ const NOT_REPLACED: [char; 3] = ['$', '`', '%'];
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct OnceArgs {
-    /// The run of a job that has to succeed once, on whichever machine. LABEL names it: a date, a
-    /// month, a version
+    /// Skip the command if it has already succeeded for LABEL on any host
     ///
-    /// `quorlock run` does nothing and ends with 0 if it has succeeded, and `quorlock status` ends
-    /// with 1 if it has not.
+    /// LABEL is the run ID, such as a date, a month or a version. If that run has succeeded,
+    /// `quorlock run` does nothing and exits with status 0. If it has not, `quorlock status` exits
+    /// with status 1.
     ///
-    /// It has succeeded if the command ends with 0, was not told to end, and the lock was held all
-    /// the time. Otherwise the next machine tries it. The nodes remember a success for 35 days:
-    /// never use a label again.
+    /// A run succeeds if the command exits with status 0, was not interrupted by a signal, and held
+    /// the lock throughout. Otherwise, the next host retries it. The nodes keep the completion
+    /// record for 35 days. Never reuse a LABEL.
     #[arg(long, value_name = "LABEL", value_parser = label, requires = "names")]
     once: Option<String>,
-    /// The same for a job that is planned for this time: it has to succeed once from then on
+    /// Use the date of the most recent scheduled run as the --once LABEL
     ///
-    /// The label is the date on which the clock last showed HH:MM, on one of DAYS if there are any:
-    /// "02:00", "Mon-Fri 02:00", "Sun 02:00", or "1 02:00" for the first of each month (1 to 28).
-    /// Time and time zone are those of the schedule that starts it. `quorlock run` waits for the
-    /// lock until five minutes before the next run.
+    /// The date is the last day on which the local time reached HH:MM, counting only DAYS if given.
+    /// Examples are "02:00", "Mon-Fri 02:00", "Sun 02:00", and "1 02:00" for the first of each
+    /// month. A day of the month must be between 1 and 28.
+    ///
+    /// Use the same time and time zone as the scheduler that starts the job. `quorlock run` waits
+    /// for the lock until five minutes before the next scheduled run.
     #[arg(long, value_name = "[DAYS ]HH:MM", value_parser = run_now, conflicts_with = "once", requires = "names")]
     once_since: Option<Run>,
 }
@@ -81,9 +83,11 @@ impl OnceArgs {
 /// Checks that a label has its values. The library checks the rest.
 fn label(text: &str) -> Result<String, String> {
     match text.find(NOT_REPLACED) {
-        _ if text.is_empty() => Err("it is empty: is the variable set?".to_owned()),
+        _ if text.is_empty() => {
+            Err("the run ID is empty; if it comes from a variable, check that it is set".to_owned())
+        }
         Some(_) => {
-            Err("no shell has replaced `$`, a backquote or `%`: the job would run once in 35 days"
+            Err("the run ID contains an unexpanded `$`, backquote or `%`, so the job would run only once every 35 days"
                 .to_owned())
         }
         None => Ok(text.to_owned()),
@@ -105,13 +109,13 @@ pub(crate) fn program_of(command: &[OsString]) -> String {
 /// The end of a job that has succeeded before. Says so if somebody reads it: `cron` would send it
 /// by mail. It is a failure if another program has succeeded.
 pub(crate) fn done(success: &Success, args: &RunArgs) -> Failure {
-    let text = format!("{} has succeeded for `{}`", args.quoted_names(), success.label);
+    let text = format!("{} already succeeded for `{}`", args.quoted_names(), success.label);
     let own = program_of(&args.command);
     match &success.program {
         Some(program) if !own.is_empty() && *program != own => Failure::new(
             Code::Misuse,
             format!(
-                "{text}, but as a job of another program, `{program}`. Give each job a name of its own"
+                "{text}, but with a different program, `{program}`; give each job its own lock name"
             ),
         ),
         _ if is_read() => Failure::new(Code::Success, text + &when_and_where(success)),
@@ -180,7 +184,7 @@ fn time_zone() -> Result<TimeZone, String> {
             return Ok(TimeZone::UTC);
         }
         Err(format!(
-            "there are no data for the time zone {:?}: install `tzdata`, or set TZ=UTC if the schedule has UTC",
+            "no data found for time zone {:?}; install `tzdata`, or set TZ=UTC if the schedule uses UTC",
             zone.as_deref().unwrap_or("/etc/localtime")
         ))
     })
@@ -189,7 +193,7 @@ fn time_zone() -> Result<TimeZone, String> {
 fn run_at(text: &str, now: &Zoned) -> Result<Run, String> {
     let wrong = || {
         format!(
-            "{text:?} is no time: write 02:00, \"Mon-Fri 02:00\", \"Sun 02:00\", or \"1 02:00\" for the first of each month (1 to {LAST_DAY})"
+            "invalid schedule {text:?}: expected a time such as 02:00, \"Mon-Fri 02:00\", \"Sun 02:00\", or \"1 02:00\" for the first of each month (days 1 to {LAST_DAY})"
         )
     };
     let text = text.trim();
@@ -362,7 +366,7 @@ mod tests {
             "Mon-Tue-Wed 02:00",
         ] {
             let now = "2026-12-23T02:00[UTC]".parse().unwrap();
-            assert!(run_at(text, &now).unwrap_err().contains("write 02:00"), "{text}");
+            assert!(run_at(text, &now).unwrap_err().contains("such as 02:00"), "{text}");
         }
     }
 }

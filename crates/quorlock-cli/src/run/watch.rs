@@ -1,4 +1,5 @@
-//! The time in which the command runs: does what `course.rs` decides, and passes signals on.
+//! The supervisor's event loop, which forwards signals to the running command and carries out the
+//! decisions of `shutdown.rs`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -12,98 +13,101 @@ use tokio::time::sleep;
 use crate::print::say;
 use crate::run::RunArgs;
 use crate::run::command::Children;
-use crate::run::course::{Cause, Course, SHORTEST_VALIDITY, Step};
 use crate::run::link::{Notice, Report};
-use crate::run::listener::{Heard, Listener, Relay};
+use crate::run::listener::{Listener, Relay, SignalEvent};
 use crate::run::lock::Lock;
-use crate::unix::close_pipes;
+use crate::run::shutdown::{Cause, MIN_VALIDITY, ShutdownState, Step};
+use crate::unix::close_stdin_and_stdout;
 use crate::unix::signals::boot_time;
 use crate::unix::system::Alarm;
 
-/// How often to look for processes that have lost their parent. Only Linux reports their end.
-const ORPHANS: Duration = Duration::from_millis(20);
+/// How often to poll for orphaned processes. Only Linux notifies us when they exit.
+const ORPHAN_POLL: Duration = Duration::from_millis(20);
 
 struct Watch<'a> {
     lock: &'a mut Lock,
     listener: &'a mut Listener,
     children: Children,
-    course: Course,
+    shutdown: ShutdownState,
     relay: Relay,
 }
 
-/// Runs the command, and returns when the lock can be released: the command has ended, or was
-/// ended.
+/// Runs the command, and returns once it has exited or been terminated and the lock can be
+/// released.
 ///
 /// # Errors
 ///
-/// The operating system refuses a process or a descriptor, or the lock is too short. Nothing runs.
+/// Fails if the lock's validity is too short, or if the operating system cannot provide a process
+/// or file descriptor. The command is not left running.
 pub(crate) async fn run(
     children: Children,
     stdin: OwnedFd,
     args: &RunArgs,
     lock: &mut Lock,
     listener: &mut Listener,
-) -> io::Result<Course> {
+) -> io::Result<ShutdownState> {
     let validity = lock.guard.valid_for();
-    if validity < SHORTEST_VALIDITY {
-        let why = "the TTL is too short to end it in time: use one second or more";
+    if validity < MIN_VALIDITY {
+        let why = "the TTL is too short to terminate the command in time; use at least 1s";
         return Err(io::Error::other(why));
     }
     let alarm = Alarm::new()?;
-    // Before the command begins: the caller may have had this signal ignored, and then no exit code
-    // would come.
+    // Install the handler before the command starts. The caller may have ignored SIGCHLD, in which
+    // case the kernel would discard the exit status.
     let mut child = signal(SignalKind::child())?;
-    let mut course = Course::new(boot_time(), validity, args.max_hold);
+    let mut shutdown = ShutdownState::new(boot_time(), validity, args.max_hold);
     lock.publish();
-    listener.report(Report::Begun { command: children.tree.command.as_raw_pid() });
-    course.waits_for_all = args.wait_for_group;
-    course.is_once = args.once.label().is_some();
-    let mut watch = Watch { lock, listener, children, course, relay: Relay::default() };
+    listener.report(Report::Started { command: children.tree.command.as_raw_pid() });
+    shutdown.waits_for_all = args.wait_for_group;
+    shutdown.is_once = args.once.label().is_some();
+    let mut watch = Watch { lock, listener, children, shutdown, relay: Relay::default() };
     watch.catch_up();
     watch.children.start(stdin, args, watch.lock)?;
-    close_pipes()?;
+    close_stdin_and_stdout()?;
     let mut lost = watch.lock.guard.lost();
-    let mut news = watch.lock.news.subscribe();
+    let mut events = watch.lock.events.subscribe();
     while let Some(time) = watch.act() {
         tokio::select! {
             biased;
             _ = child.recv() => {
                 watch.reap();
             }
-            heard = watch.listener.next() => watch.hear(heard),
-            reason = &mut lost => watch.course.lost(reason),
-            _ = news.changed() => {}
+            event = watch.listener.next() => watch.handle(event),
+            reason = &mut lost => watch.shutdown.lost(reason),
+            _ = events.changed() => {}
             () = alarm.at(time) => {}
-            () = sleep(ORPHANS), if cfg!(not(linux)) && watch.children.ended.is_some() => {
+            () = sleep(ORPHAN_POLL), if cfg!(not(linux)) && watch.children.exit.is_some() => {
                 watch.reap();
             }
         }
     }
-    // A signal to the whole group may have ended the command before this process has read its own.
+    // A signal sent to the whole group may have made the command exit before this process read its
+    // own copy.
     while let Some(received) = watch.listener.signals.pending() {
-        watch.note(received.signal());
+        watch.record_signal(received.signal());
     }
-    Ok(watch.course)
+    Ok(watch.shutdown)
 }
 
 impl Watch<'_> {
-    /// Does what is due. Returns when to look again, or `None` at the end.
+    /// Performs all actions that are due. Returns when to check again, or `None` if the run is
+    /// over.
     fn act(&mut self) -> Option<Duration> {
-        if let Some(end) = self.lock.publish() {
-            self.course.extended(end);
+        if let Some(deadline) = self.lock.publish() {
+            self.shutdown.extended(deadline);
         }
         while let Some(signal) = self.relay.due(boot_time()) {
             self.send(signal);
         }
         loop {
-            match self.course.step(boot_time()) {
+            match self.shutdown.step(boot_time()) {
                 Step::Wait(time) => {
                     return Some(self.relay.next().map_or(time, |next| next.min(time)));
                 }
                 Step::Terminate(cause) => {
-                    self.note_loss();
-                    self.course.end(cause);
-                    self.course.asked(self.children.tree.terminate());
+                    self.record_loss();
+                    self.shutdown.begin(cause);
+                    self.shutdown.allow_time_to_kill(self.children.tree.terminate());
                 }
                 Step::Kill => {
                     self.kill();
@@ -114,76 +118,80 @@ impl Watch<'_> {
         }
     }
 
-    /// Sends the command the signals to all processes that came before it was started. It has them
-    /// blocked still, so that a second one makes no difference.
+    /// Forwards group signals that arrived before the command was started. `ql-exec` still has
+    /// signals blocked at this point, so sending a duplicate is harmless.
     fn catch_up(&mut self) {
         if let Some(signal) = self.listener.stopped_by {
             self.send(signal);
         }
         while let Some(received) = self.listener.signals.pending() {
-            self.relay.witness(received, boot_time());
+            self.relay.observe(received, boot_time());
             received.signal().into_iter().for_each(|signal| self.send(signal));
         }
     }
 
-    fn hear(&mut self, heard: Heard) {
-        match heard {
-            Heard::Witnessed(received) => {
-                // Elsewhere the keeper has a group of its own, and `pkill quorlock` finds it too.
+    fn handle(&mut self, event: SignalEvent) {
+        match event {
+            SignalEvent::Observed(received) => {
+                // On other systems, the supervisor has its own process group and also matches
+                // `pkill quorlock`, so it can receive signals that the command did not.
                 if cfg!(linux) {
-                    self.relay.witness(received, boot_time());
+                    self.relay.observe(received, boot_time());
                 }
-                self.note(received.signal());
+                self.record_signal(received.signal());
             }
-            Heard::Front(Some(Notice::Signal(received))) => {
+            SignalEvent::Launcher(Some(Notice::Signal(received))) => {
                 self.relay.report(received, boot_time());
             }
-            Heard::Front(Some(Notice::GoesOn)) => {
-                // Whether the command goes on as well.
+            SignalEvent::Launcher(Some(Notice::Resumed)) => {
+                // Find out whether the command has resumed too.
                 self.reap();
-                if self.listener.front_goes_on() {
+                if self.listener.launcher_resumed() {
                     #[cfg(not(linux))]
-                    self.children.terminal.front_goes_on();
+                    self.children.terminal.launcher_resumed();
                 }
             }
-            Heard::Front(None) => self.course.is_front_gone = true,
+            SignalEvent::Launcher(None) => self.shutdown.is_launcher_gone = true,
         }
     }
 
     fn send(&mut self, signal: Signal) {
         self.children.signal(signal);
-        self.note(Some(signal));
+        self.record_signal(Some(signal));
     }
 
-    /// The command got this signal.
-    fn note(&mut self, signal: Option<Signal>) {
-        self.course.is_asked_to_end |= signal == Some(Signal::TERM);
-        let ends = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
-        if let Some(signal) = signal.filter(|signal| ends.contains(signal)) {
-            self.course.interrupted_by = Some(signal.as_raw());
+    /// Records that the command received `signal`.
+    fn record_signal(&mut self, signal: Option<Signal>) {
+        self.shutdown.got_sigterm |= signal == Some(Signal::TERM);
+        let interrupts = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM];
+        if let Some(signal) = signal.filter(|signal| interrupts.contains(signal)) {
+            self.shutdown.interrupted_by = Some(signal.as_raw());
         }
     }
 
     fn reap(&mut self) -> bool {
-        self.course.is_empty = self.children.reap(self.listener);
-        self.course.command = self.children.ended;
-        self.course.is_empty
+        self.shutdown.is_empty = self.children.reap(self.listener);
+        self.shutdown.command = self.children.exit;
+        self.shutdown.is_empty
     }
 
-    /// Takes note of why the lock ends: the nodes may be back before that is said.
-    fn note_loss(&mut self) {
-        let stood_still = self.course.stood_still(boot_time());
-        self.lock.why.get_or_insert_with(|| self.lock.news.why().unwrap_or(stood_still));
+    /// Saves the reason why the lock is expiring, because the nodes may recover before it is
+    /// printed.
+    fn record_loss(&mut self) {
+        let paused = self.shutdown.pause_message(boot_time());
+        self.lock
+            .loss_reason
+            .get_or_insert_with(|| self.lock.events.failure_reason().unwrap_or(paused));
     }
 
     fn kill(&mut self) {
-        self.note_loss();
-        self.course.end(Cause::Lost(LostReason::Expired));
-        let denied = self.children.tree.destroy(|| self.reap());
+        self.record_loss();
+        self.shutdown.begin(Cause::Lost(LostReason::Expired));
+        let denied = self.children.tree.kill_all(|| self.reap());
         if !denied.is_empty() {
             let ids: Vec<_> = denied.into_iter().map(Pid::as_raw_pid).collect();
             say(format_args!(
-                "processes {ids:?} belong to another user and run on without the lock: write `sudo quorlock run ..`, not `quorlock run .. sudo`"
+                "failed to kill processes {ids:?} because they belong to another user, so they are still running without the lock; use `sudo quorlock run ...` instead of `quorlock run ... sudo`"
             ));
         }
     }

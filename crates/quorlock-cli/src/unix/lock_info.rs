@@ -1,10 +1,10 @@
-//! What other processes learn about the lock of a `quorlock run`.
+//! Shares information about the lock of a `quorlock run` with other processes.
 //!
-//! The front and the command read when it ends, at any time. A message would not do: a process that
-//! was stopped would read old ones when it goes on.
+//! The launcher and the command can read the lock's deadline from a file at any time. Messages
+//! would not work, because a stopped process would read stale ones when it resumes.
 //!
-//! A `quorlock` below the command asks the keeper which client holds the lock, and for the settings
-//! with a password, which the command does not inherit.
+//! A nested `quorlock` queries the supervisor for the ID of the client that holds the lock. The
+//! reply also has the settings, including the passwords that the command does not inherit.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,31 +21,31 @@ use tokio::time::timeout;
 
 use crate::config::Withheld;
 use crate::failure::{Code, Failure};
-use crate::unix::system::{Contact, keepers_above, unnamed_file};
+use crate::unix::system::{Contact, ancestor_supervisors, unnamed_file};
 
-/// How long an answer may take. Only a process that is stopped takes longer.
-const LIMIT: Duration = Duration::from_secs(1);
+/// The timeout for a supervisor's reply. Only a stopped process takes longer.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Deserialize, Serialize)]
-struct Answer {
-    /// The id of the client that holds the lock.
+struct SupervisorInfo {
+    /// The ID of the client that holds the lock.
     client: String,
-    /// The ids of the clients that this keeper itself runs under. A process that cannot see the
-    /// keeper in `/proc` cannot find the keeper's ancestors either.
+    /// The IDs of the clients that this supervisor itself runs under. A process that cannot see the
+    /// supervisor in `/proc` cannot find the supervisor's ancestors either.
     #[serde(default)]
     callers: Vec<String>,
-    /// Without passwords for other users.
+    /// The supervisor's settings. Passwords are removed unless the peer is root or the same user.
     withheld: Withheld,
 }
 
-/// What the nearest `quorlock run` above this process has withheld from it.
+/// Returns the settings that the nearest enclosing `quorlock run` withheld from this process.
 pub(crate) fn withheld() -> Option<Withheld> {
-    answers().next().map(|answer| answer.withheld)
+    query_supervisors().next().map(|info| info.withheld)
 }
 
-/// Returns the client id of every `quorlock run` that this process runs under.
+/// Returns the client ID of every `quorlock run` that this process runs under.
 pub(crate) fn callers() -> Vec<String> {
-    let ids = answers().flat_map(|answer| answer.callers.into_iter().chain([answer.client]));
+    let ids = query_supervisors().flat_map(|info| info.callers.into_iter().chain([info.client]));
     ids.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn callers() -> Vec<String> {
 ///
 /// # Errors
 ///
-/// A caller holds one of the names.
+/// Fails if a caller holds one of the names.
 pub(crate) async fn check_not_nested(
     redlock: &Redlock,
     names: &[String],
@@ -63,19 +63,21 @@ pub(crate) async fn check_not_nested(
     if callers.is_empty() {
         return Ok(());
     }
-    // Without a quorum, there is no lock to wait for.
+    // Without a quorum, the holders are unknown, so skip the check.
     let Ok(holders) = redlock.holders(names.to_vec()).await else { return Ok(()) };
-    let is_above =
+    let is_caller =
         |holder: &&Holder| holder.client.as_ref().is_some_and(|client| callers.contains(client));
-    let Some(holder) = holders.by_quorum.iter().chain(&holders.by_fewer).find(is_above) else {
+    let Some(holder) = holders.by_quorum.iter().chain(&holders.by_fewer).find(is_caller) else {
         return Ok(());
     };
-    let why = format!("this command already runs under `{}`", holder.resource);
+    let why =
+        format!("cannot lock `{}`: an enclosing `quorlock run` already holds it", holder.resource);
     Err(Failure::new(Code::Nested, why))
 }
 
-/// Answers the processes below this one as long as it lives. Needs a runtime.
-pub(crate) fn answer(
+/// Spawns a task that replies to nested `quorlock` processes for as long as this process runs. Must
+/// be called inside a runtime.
+pub(crate) fn serve_info(
     contact: &Contact,
     redlock: &Redlock,
     callers: &[String],
@@ -84,57 +86,65 @@ pub(crate) fn answer(
     let listener = contact.listen()?;
     listener.set_nonblocking(true)?;
     let listener = tokio::net::UnixListener::from_std(listener)?;
-    let answer = |withheld| {
-        serde_json::to_string(&Answer { client: redlock.id(), callers: callers.to_vec(), withheld })
+    let serialize = |withheld| {
+        serde_json::to_string(&SupervisorInfo {
+            client: redlock.id(),
+            callers: callers.to_vec(),
+            withheld,
+        })
     };
-    let (all, for_others) = (answer(withheld.clone())?, answer(withheld.clone().without_logins())?);
+    let (all, for_others) =
+        (serialize(withheld.clone())?, serialize(withheld.clone().without_logins())?);
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             let uid = socket.peer_cred().map(|peer| peer.uid());
-            let is_own = uid.is_ok_and(|uid| [0, getuid().as_raw()].contains(&uid));
-            let line = format!("{}\n", if is_own { &all } else { &for_others });
-            // An answer with certificates can exceed the socket's buffer, and a slow reader must
-            // not delay the others.
-            tokio::spawn(async move { timeout(LIMIT, socket.write_all(line.as_bytes())).await });
+            let is_trusted = uid.is_ok_and(|uid| [0, getuid().as_raw()].contains(&uid));
+            let line = format!("{}\n", if is_trusted { &all } else { &for_others });
+            // A reply with certificates can exceed the socket's buffer, and a slow reader must not
+            // delay the others.
+            tokio::spawn(
+                async move { timeout(REPLY_TIMEOUT, socket.write_all(line.as_bytes())).await },
+            );
         }
     });
     Ok(())
 }
 
-/// The answers of the keepers above this process, the nearest one first.
-fn answers() -> impl Iterator<Item = Answer> {
-    keepers_above().filter_map(|socket| {
-        // macOS refuses this if the keeper has answered and closed already.
-        let _ = socket.set_read_timeout(Some(LIMIT));
+/// Queries the enclosing supervisors, nearest first.
+fn query_supervisors() -> impl Iterator<Item = SupervisorInfo> {
+    ancestor_supervisors().filter_map(|socket| {
+        // On macOS, this fails if the supervisor has already replied and closed the socket.
+        let _ = socket.set_read_timeout(Some(REPLY_TIMEOUT));
         let mut line = String::new();
         BufReader::new(socket).read_line(&mut line).ok()?;
         serde_json::from_str(&line).ok()
     })
 }
 
-/// With the line end. The name of a thread has no room for more.
-const BYTES: usize = 16;
+/// The length of a published deadline, including the newline. A thread name cannot hold more.
+const LINE_LEN: usize = 16;
 
-/// The end of the lock, written for the front and for the command.
-pub(crate) struct Published {
-    front: ValidUntil,
+/// Publishes the lock's deadline to the launcher and the command.
+pub(crate) struct DeadlinePublisher {
+    launcher: ValidUntil,
     pub(crate) command: Contact,
 }
 
-impl Published {
-    /// Has to come before this process is closed to others of its user, itself included.
-    pub(crate) fn new(front: OwnedFd) -> io::Result<Self> {
-        Ok(Self { front: ValidUntil(front.into()), command: Contact::new()? })
+impl DeadlinePublisher {
+    /// Must be called before this process becomes non-dumpable. After that, it cannot open its own
+    /// files in `/proc` for writing.
+    pub(crate) fn new(launcher: OwnedFd) -> io::Result<Self> {
+        Ok(Self { launcher: ValidUntil(launcher.into()), command: Contact::new()? })
     }
 
-    pub(crate) fn write(&self, end: Duration) -> io::Result<()> {
-        self.front.write(end)?;
-        self.command.publish(&line(end))
+    pub(crate) fn write(&self, deadline: Duration) -> io::Result<()> {
+        self.launcher.write(deadline)?;
+        self.command.publish(&line(deadline))
     }
 }
 
-/// The end of the lock for the front, also when the keeper is gone: a file that goes with the last
-/// process that has it open.
+/// The launcher's copy of the deadline. It is an unnamed file, so it outlives the supervisor and is
+/// deleted when the last process closes it.
 pub(crate) struct ValidUntil(File);
 
 impl ValidUntil {
@@ -146,24 +156,25 @@ impl ValidUntil {
         &self.0
     }
 
-    fn write(&self, end: Duration) -> io::Result<()> {
-        self.0.write_all_at(&line(end), 0)
+    fn write(&self, deadline: Duration) -> io::Result<()> {
+        self.0.write_all_at(&line(deadline), 0)
     }
 
-    /// `None` before the lock is held.
+    /// Returns the deadline, or `None` if the lock has not been acquired yet.
     pub(crate) fn read(&self) -> Option<Duration> {
-        let mut text = [0; BYTES];
+        let mut text = [0; LINE_LEN];
         self.0.read_exact_at(&mut text, 0).ok()?;
         let (seconds, ms) = std::str::from_utf8(&text).ok()?.trim().split_once('.')?;
         Some(Duration::from_secs(seconds.parse().ok()?) + Duration::from_millis(ms.parse().ok()?))
     }
 }
 
-/// Seconds on the [clock](crate::unix::signals::boot_time), as `/proc/uptime` has them: a shell
-/// script can compare the two. Always of one length, so that nothing of a longer text stays behind.
-fn line(end: Duration) -> Vec<u8> {
-    let text = format!("{}.{:03}", end.as_secs(), end.subsec_millis());
-    format!("{text:<width$}\n", width = BYTES - 1).into_bytes()
+/// Formats a deadline as seconds on the [boot clock](crate::unix::signals::boot_time), so that a
+/// shell script can compare it with `/proc/uptime`. The line is padded to a fixed length so that it
+/// completely overwrites the previous one.
+fn line(deadline: Duration) -> Vec<u8> {
+    let text = format!("{}.{:03}", deadline.as_secs(), deadline.subsec_millis());
+    format!("{text:<width$}\n", width = LINE_LEN - 1).into_bytes()
 }
 
 #[cfg(test)]
@@ -171,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_is_read_as_it_was_written_last() {
+    fn the_most_recently_written_deadline_is_read_back() {
         let until = ValidUntil::new().unwrap();
         assert_eq!(until.read(), None);
         for ms in [123_456_789_012, 1_500] {
@@ -182,15 +193,15 @@ mod tests {
 
     #[test]
     #[cfg(linux)]
-    fn the_command_reads_what_the_front_reads() {
-        let front = ValidUntil::new().unwrap();
-        let file = front.file().try_clone().unwrap().into();
-        let published = Published::new(file).unwrap();
+    fn the_command_and_the_launcher_read_the_same_deadline() {
+        let launcher = ValidUntil::new().unwrap();
+        let file = launcher.file().try_clone().unwrap().into();
+        let published = DeadlinePublisher::new(file).unwrap();
         for ms in [123_456_789_012, 1_500, 0] {
             published.write(Duration::from_millis(ms)).unwrap();
             let command = ValidUntil(File::open(&published.command.variables()[0].1).unwrap());
-            assert_eq!(command.read(), front.read());
-            assert_eq!(front.read(), Some(Duration::from_millis(ms)));
+            assert_eq!(command.read(), launcher.read());
+            assert_eq!(launcher.read(), Some(Duration::from_millis(ms)));
         }
     }
 }

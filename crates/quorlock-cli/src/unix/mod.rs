@@ -1,7 +1,7 @@
-//! What the processes of `quorlock run` need of the operating system.
+//! Operating system support for the processes of `quorlock run`.
 //!
-//! `system` has what differs, under the same names: `linux/` finds every process below the command,
-//! and `posix.rs`, for macOS, works with a process group.
+//! `system` is an alias for one of two modules with the same interface. `linux/` tracks every
+//! descendant of the command. `posix.rs`, which is used on macOS, relies on a process group.
 
 #[cfg(linux)]
 pub(crate) mod linux;
@@ -23,10 +23,10 @@ pub(crate) use self::linux as system;
 #[cfg(not(linux))]
 pub(crate) use self::posix as system;
 
-/// The environment variable through which a nested `quorlock` finds the keepers above it.
-const KEEPERS: &str = "QUORLOCK_KEEPERS";
+/// The environment variable that a nested `quorlock` uses to find the enclosing supervisors.
+const SUPERVISORS_VARIABLE: &str = "QUORLOCK_KEEPERS";
 
-/// Sets environment variables of a process, or removes those without a value.
+/// Sets environment variables for `command`, and removes the ones whose value is `None`.
 pub(crate) fn set_variables<'a>(
     command: &mut Command,
     variables: impl IntoIterator<Item = (&'a String, &'a Option<String>)>,
@@ -39,14 +39,14 @@ pub(crate) fn set_variables<'a>(
     }
 }
 
-/// Prepares this process to watch those below it, and starts its runtime.
+/// Sets up this process to supervise its descendants, and builds its runtime.
 pub(crate) fn prepare() -> io::Result<Runtime> {
     #[cfg(linux)]
     system::supervise()?;
     Builder::new_current_thread().enable_all().build()
 }
 
-/// Reaps children whose exit codes do not matter. Returns whether there are none left.
+/// Reaps exited children and discards their statuses. Returns `true` if no children remain.
 pub(crate) fn reap_all() -> bool {
     loop {
         match wait(WaitOptions::NOHANG) {
@@ -57,16 +57,16 @@ pub(crate) fn reap_all() -> bool {
     }
 }
 
-/// Closes the standard input and output: a pipe ends when the command closes it, not when this
-/// process ends.
-pub(crate) fn close_pipes() -> io::Result<()> {
+/// Redirects standard input and output to `/dev/null`, so that a pipe closes as soon as the command
+/// closes it instead of when this process exits.
+pub(crate) fn close_stdin_and_stdout() -> io::Result<()> {
     let null = null()?;
     dup2_stdin(&null)?;
     Ok(dup2_stdout(&null)?)
 }
 
-/// Closes standard error, when there is nothing more to say.
-pub(crate) fn close_errors() -> io::Result<()> {
+/// Redirects standard error to `/dev/null`. Call this after printing the last message.
+pub(crate) fn close_stderr() -> io::Result<()> {
     Ok(dup2_stderr(null()?)?)
 }
 

@@ -1,8 +1,10 @@
-//! What `quorlock run` does with POSIX alone, as on macOS.
+//! Process supervision for `quorlock run` using only POSIX features, as on macOS.
 //!
-//! The command has a process group of its own, so that one signal ends all that it has started. So
-//! has the keeper, which then outlives a `kill -9` of the caller's group. The keys of a terminal
-//! reach the front, and are passed on; the command gets the terminal when it first needs it.
+//! The command has its own process group, so that one signal reaches the processes it starts. The
+//! supervisor also has its own group, so that it survives a `kill -9` of the caller's group.
+//!
+//! Signals from the keyboard go to the launcher, which forwards them. The command is given the
+//! terminal when it first needs it.
 
 use std::fs::{File, Permissions};
 use std::io::IsTerminal;
@@ -26,13 +28,13 @@ pub(crate) use tempfile::tempfile as unnamed_file;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::unix::KEEPERS;
-use crate::unix::signals::{DEATH, Received, boot_time};
+use crate::unix::SUPERVISORS_VARIABLE;
+use crate::unix::signals::{KILL_TIMEOUT, Received, boot_time};
 
-/// How long after a suspended machine has woken up an alarm may ring.
-const WAKING: Duration = Duration::from_millis(100);
-/// What terminals and shells send to all processes of a job.
-const FOR_THE_JOB: [Signal; 8] = [
+/// The longest that an overdue alarm can be delayed after a suspended host wakes up.
+const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The signals that terminals and shells send to every process in a job.
+const JOB_SIGNALS: [Signal; 8] = [
     Signal::HUP,
     Signal::INT,
     Signal::QUIT,
@@ -43,33 +45,34 @@ const FOR_THE_JOB: [Signal; 8] = [
     Signal::WINCH,
 ];
 
-/// Starts this program once more, in a process group of its own.
-pub(crate) fn another(name: &str) -> io::Result<Command> {
+/// Returns a command that runs this program again in a new process group, with `name` as `argv[0]`.
+pub(crate) fn reexec(name: &str) -> io::Result<Command> {
     let mut command = Command::new(env::current_exe()?);
     command.arg0(name).process_group(0);
     Ok(command)
 }
 
-/// The command and its process group, whose id no other process gets while it has a member.
+/// The command and its process group. The group's ID cannot be reused while it has members.
 #[derive(Clone, Copy)]
 pub(crate) struct Tree {
     pub(crate) command: Pid,
 }
 
 impl Tree {
-    /// Passes a signal on to the command, which must not have been reaped.
+    /// Forwards a signal to the command, which must not have been reaped yet.
     pub(crate) fn signal(self, signal: Signal) {
-        let send = if FOR_THE_JOB.contains(&signal) { kill_process_group } else { kill_process };
+        let send = if JOB_SIGNALS.contains(&signal) { kill_process_group } else { kill_process };
         let _ = send(self.command, signal);
     }
 
-    /// Whether a process runs that is not below this one any more. For a process without children.
+    /// Returns whether the command's group still has members. When this process has no children
+    /// left, any members are orphans.
     pub(crate) fn has_orphans(self) -> bool {
         test_kill_process_group(self.command).is_ok()
     }
 
-    /// Asks all to end, also those that are stopped. Returns how many signals it takes to kill
-    /// them.
+    /// Sends SIGTERM to the group, followed by SIGCONT to wake any stopped processes. Returns the
+    /// number of signals needed to kill them all, which is always 1.
     pub(crate) fn terminate(self) -> usize {
         for signal in [Signal::TERM, Signal::CONT] {
             let _ = kill_process_group(self.command, signal);
@@ -77,11 +80,13 @@ impl Tree {
         1
     }
 
-    /// Kills all, and calls `reap` until the command is gone: the others are for the system to
-    /// reap. Returns the command if this process may not end it, since it belongs to another user.
-    pub(crate) fn destroy(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
-        let end = Instant::now() + DEATH;
-        while !reap() && Instant::now() < end {
+    /// Kills the group and calls `reap` until the command is gone. The system reaps the other
+    /// members.
+    ///
+    /// Returns the command's PID if it could not be killed because it belongs to another user.
+    pub(crate) fn kill_all(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        while !reap() && Instant::now() < deadline {
             let _ = kill_process_group(self.command, Signal::KILL);
             match test_kill_process(self.command) {
                 Ok(()) => thread::sleep(Duration::from_millis(1)),
@@ -93,13 +98,14 @@ impl Tree {
     }
 }
 
-/// The terminal, which the keeper lends to the command. It goes back when this is dropped.
+/// The controlling terminal, which the supervisor lends to the command. Dropping this value returns
+/// the terminal to the launcher.
 pub(crate) struct Terminal {
     tree: Tree,
-    /// With the process group of the front. `None` without a terminal.
+    /// The terminal and the launcher's process group, or `None` if there is no terminal.
     device: Option<(File, Pid)>,
     stopped_by: Option<Signal>,
-    /// Whether no script or pipeline needs the terminal beside the command.
+    /// Whether the command is the only user of the terminal, with no enclosing script or pipeline.
     is_alone: bool,
 }
 
@@ -110,26 +116,29 @@ impl Terminal {
         Self { tree, device, stopped_by: None, is_alone: false }
     }
 
-    /// The command begins. If it was typed at a prompt it gets the terminal at once, since macOS
-    /// fails a call that lacked it (`EINTR`) instead of repeating it.
+    /// Prepares for the command to start. A command that was typed at a prompt gets the terminal
+    /// immediately, because on macOS a call that was stopped for lack of the terminal fails with
+    /// `EINTR` instead of being restarted.
     pub(crate) fn begin(&mut self) {
-        let leads_job = self.device.as_ref().is_some_and(|(_, front)| Some(*front) == getppid());
+        let leads_job =
+            self.device.as_ref().is_some_and(|(_, launcher)| Some(*launcher) == getppid());
         self.is_alone = leads_job && io::stdout().is_terminal();
         self.lend_if_alone();
     }
 
     fn lend_if_alone(&self) {
-        if let Some((device, front)) = self.device.as_ref().filter(|_| self.is_alone) {
-            pass(device, *front, self.tree.command);
+        if let Some((device, launcher)) = self.device.as_ref().filter(|_| self.is_alone) {
+            pass(device, *launcher, self.tree.command);
         }
     }
 
-    /// The command was stopped. Returns whether it goes on, since it only lacked the terminal.
+    /// Handles a stop of the command. If the command only needed the terminal and the launcher has
+    /// it, hands it over, continues the command and returns `true`.
     pub(crate) fn lend(&mut self, stopped_by: Option<i32>) -> bool {
         self.stopped_by = stopped_by.and_then(Signal::from_named_raw);
-        let Some((device, front)) = &self.device else { return false };
+        let Some((device, launcher)) = &self.device else { return false };
         let needs_it = matches!(self.stopped_by, Some(Signal::TTIN | Signal::TTOU));
-        let is_lent = needs_it && pass(device, *front, self.tree.command);
+        let is_lent = needs_it && pass(device, *launcher, self.tree.command);
         if is_lent {
             self.tree.signal(Signal::CONT);
         } else {
@@ -138,8 +147,9 @@ impl Terminal {
         is_lent
     }
 
-    /// The front goes on. Where no shell could continue it, Ctrl-Z has stopped the command alone.
-    pub(crate) fn front_goes_on(&mut self) {
+    /// Handles the launcher resuming. If no shell could continue the launcher, Ctrl-Z stopped only
+    /// the command, so the command is continued here.
+    pub(crate) fn launcher_resumed(&mut self) {
         self.lend_if_alone();
         if self.stopped_by.take() == Some(Signal::TSTP) {
             self.tree.signal(Signal::CONT);
@@ -147,8 +157,8 @@ impl Terminal {
     }
 
     fn take_back(&self) {
-        if let Some((device, front)) = &self.device {
-            pass(device, self.tree.command, *front);
+        if let Some((device, launcher)) = &self.device {
+            pass(device, self.tree.command, *launcher);
         }
     }
 }
@@ -159,12 +169,13 @@ impl Drop for Terminal {
     }
 }
 
-/// Passes a terminal from one process group to another. Returns whether the first one had it.
+/// Makes `to` the foreground process group if `from` currently is. Returns whether that succeeded.
 fn pass(device: &File, from: Pid, to: Pid) -> bool {
     tcgetpgrp(device) == Ok(from) && tcsetpgrp(device, to).is_ok()
 }
 
-/// How the processes below a keeper reach it: by a socket in a folder that only its user can enter.
+/// The channel from a supervisor to its descendants: a socket in a directory that only the
+/// supervisor's user can access.
 pub(crate) struct Contact(TempDir);
 
 impl Contact {
@@ -173,15 +184,15 @@ impl Contact {
         tempfile::Builder::new().prefix("quorlock").permissions(private).tempdir().map(Self)
     }
 
-    /// Returns the environment variables for the command: the sockets of all keepers above it, in
-    /// the format of `PATH`.
+    /// Returns the environment variable that lists the sockets of all enclosing supervisors for the
+    /// command, in the format of `PATH`.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let sockets = env::join_paths([self.socket()].into_iter().chain(sockets_above()));
-        vec![(KEEPERS, sockets.unwrap_or_default().display().to_string())]
+        vec![(SUPERVISORS_VARIABLE, sockets.unwrap_or_default().display().to_string())]
     }
 
-    /// Does nothing: a script has no clock here with which to compare the end of the lock.
-    pub(crate) fn publish(&self, _end: &[u8]) -> io::Result<()> {
+    /// Does nothing, because on these systems a script has no clock to compare the deadline with.
+    pub(crate) fn publish(&self, _deadline: &[u8]) -> io::Result<()> {
         Ok(())
     }
 
@@ -194,40 +205,41 @@ impl Contact {
     }
 }
 
-/// Connects to the keepers that this process runs under, the nearest one first.
-pub(crate) fn keepers_above() -> impl Iterator<Item = UnixStream> {
-    // A daemon may outlive its keeper, and then any user may take the name.
+/// Connects to the supervisors that this process runs under, nearest first.
+pub(crate) fn ancestor_supervisors() -> impl Iterator<Item = UnixStream> {
+    // A daemon can outlive its supervisor, after which any user could create the same path.
     let is_own = |path: &PathBuf| path.metadata().is_ok_and(|it| it.uid() == getuid().as_raw());
     sockets_above().into_iter().filter(is_own).filter_map(|path| UnixStream::connect(path).ok())
 }
 
 fn sockets_above() -> Vec<PathBuf> {
-    env::var_os(KEEPERS).iter().flat_map(env::split_paths).collect()
+    env::var_os(SUPERVISORS_VARIABLE).iter().flat_map(env::split_paths).collect()
 }
 
-/// The blocked signals of this process as they come, from a thread that waits for them.
+/// A stream of the signals that this process has blocked, fed by a thread that waits for them.
 pub(crate) struct Signals(UnboundedReceiver<Received>);
 
 impl Signals {
     pub(crate) fn new() -> io::Result<Self> {
-        // A write to a pipe that is closed sends SIGPIPE to whoever writes.
+        // Exclude SIGPIPE, which this process causes itself by writing to a closed pipe.
         let mut blocked: SigSet =
             SigSet::thread_get_mask()?.iter().filter(|it| *it != SIGPIPE).collect();
         let (send, signals) = unbounded_channel();
-        // macOS discards a blocked SIGWINCH, and takes a process for stopped that has waited for
-        // its SIGCONT. So these two get handlers.
+        // These two signals need handlers. macOS discards a blocked SIGWINCH, and it still
+        // considers a process stopped after the process has received SIGCONT through `sigwait`.
         for handled in [SIGCONT, SIGWINCH] {
-            let (mut heard, send) = (signal(SignalKind::from_raw(handled as i32))?, send.clone());
+            let (mut stream, send) = (signal(SignalKind::from_raw(handled as i32))?, send.clone());
             blocked.remove(handled);
             SigSet::from(handled).thread_unblock()?;
             tokio::spawn(async move {
-                while heard.recv().await.is_some() {
+                while stream.recv().await.is_some() {
                     let _ = send.send(Received { number: handled as u32, sender: 0 });
                 }
             });
         }
         thread::Builder::new().spawn(move || {
-            // On macOS, a handler that runs in this thread would end the wait without a signal.
+            // On macOS, a handler running on this thread would make the wait return without a
+            // signal.
             let _ = SigSet::all().thread_block();
             while !send.is_closed() {
                 if let Ok(signal) = blocked.wait() {
@@ -238,9 +250,11 @@ impl Signals {
         Ok(Self(signals))
     }
 
+    /// Waits for the next signal.
+    ///
     /// # Cancel safety
     ///
-    /// Safe: no signal is lost.
+    /// This method is cancel safe. No signal is lost if the future is dropped.
     pub(crate) async fn next(&mut self) -> Received {
         match self.0.recv().await {
             Some(received) => received,
@@ -248,13 +262,14 @@ impl Signals {
         }
     }
 
-    /// The next one that has come already.
+    /// Returns the next signal that has already arrived, if any.
     pub(crate) fn pending(&mut self) -> Option<Received> {
         self.0.try_recv().ok()
     }
 }
 
-/// A timer on the boot clock. Those of the runtime stand still while the machine is suspended.
+/// A timer on the boot clock. It polls, because the runtime's timers pause while the host is
+/// suspended.
 pub(crate) struct Alarm;
 
 impl Alarm {
@@ -262,10 +277,10 @@ impl Alarm {
         Ok(Self)
     }
 
-    /// Resolves at `time`, or at once if it has passed.
+    /// Waits until `time`. Returns immediately if it has already passed.
     pub(crate) async fn at(&self, time: Duration) {
         while let Some(left) = time.checked_sub(boot_time()) {
-            tokio::time::sleep(left.min(WAKING)).await;
+            tokio::time::sleep(left.min(ALARM_POLL_INTERVAL)).await;
         }
     }
 }

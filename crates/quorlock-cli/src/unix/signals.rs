@@ -1,9 +1,9 @@
-//! The signals that a process of `quorlock run` gets, and its clock.
+//! Signal handling and the clock for the processes of `quorlock run`.
 //!
-//! The signals are those for the command: all that a process can catch, since an image or a unit
-//! may name any of them to stop a program. The front and the keeper have them blocked, without
-//! handlers: what the caller had ignored (`nohup`) stays ignored for the command, and the default
-//! action is still there to end by.
+//! Every catchable signal is meant for the command, because a container image or a systemd unit can
+//! choose any of them as its stop signal. The launcher and the supervisor block these signals
+//! instead of installing handlers. That way, a signal that the caller ignored (as `nohup` does)
+//! stays ignored in the command, and the launcher can still die from a signal's default action.
 
 use std::io;
 use std::process::ExitCode;
@@ -15,18 +15,18 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// How long the next process may take to end after SIGKILL. One that waits for a disk or a file
-/// server ends later.
-pub(crate) const DEATH: Duration = Duration::from_secs(1);
+/// How long to wait for another process to exit after SIGKILL. A process that is blocked on a disk
+/// or a file server can take longer.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Blocks the signals for the command, also for the processes that this one starts. Those that were
-/// ignored when it began are left alone. Has to be called before there is a second thread.
+/// Blocks the signals that are meant for the command, except those that were ignored at startup.
+/// Child processes inherit the mask. Must be called while there is only one thread.
 pub(crate) fn block() -> io::Result<()> {
     let mut set = SigSet::all();
-    // Rust's runtime ignores it, not the caller.
+    // SIGPIPE was ignored by Rust's runtime, not by the caller.
     let ignored = ignored(&status()).into_iter().filter(|it| *it != Signal::SIGPIPE);
-    // Without the one for ended children, the keeper would not notice the end of the command. A
-    // caller may have blocked it.
+    // The supervisor needs SIGCHLD to notice that the command has exited, so unblock it even if the
+    // caller blocked it.
     ignored.chain([Signal::SIGCHLD]).for_each(|signal| set.remove(signal));
     Ok(set.thread_set_mask()?)
 }
@@ -36,19 +36,19 @@ pub(crate) fn unblock() {
     let _ = SigSet::all().thread_unblock();
 }
 
-/// Stops this process as a terminal does, until it is continued. Does nothing where no shell could
-/// continue it.
+/// Stops this process with SIGTSTP, as Ctrl-Z does, and returns when it is continued. Has no effect
+/// in an orphaned process group, where no shell could continue it.
 pub(crate) fn stop() {
     let stop = SigSet::from(Signal::SIGTSTP);
-    // It is pending first, so that a SIGCONT that comes just now cancels it.
+    // Raise the signal while it is still blocked, so that a concurrent SIGCONT cancels it.
     let _ = raise(Signal::SIGTSTP);
     let _ = stop.thread_unblock();
     let _ = stop.thread_block();
 }
 
-/// Ends this process by a signal. The first process of a container goes on, and gets the exit code
-/// that a shell reports for it.
-pub(crate) fn die_of(number: i32) -> ExitCode {
+/// Kills this process with the given signal. If the process survives, as PID 1 does, returns the
+/// exit status that a shell reports for that signal.
+pub(crate) fn exit_by_signal(number: i32) -> ExitCode {
     if let Ok(signal) = Signal::try_from(number) {
         let _ = SigSet::from(signal).thread_unblock();
         let _ = raise(signal);
@@ -56,8 +56,8 @@ pub(crate) fn die_of(number: i32) -> ExitCode {
     u8::try_from(128 + number).unwrap_or(u8::MAX).into()
 }
 
-/// Gives termination signals their usual effect on PID 1 until it is dropped. The kernel discards
-/// the signals that PID 1 neither handles nor blocks.
+/// Makes termination signals work on PID 1 for as long as this value exists. The kernel discards
+/// signals that PID 1 neither handles nor blocks.
 #[cfg(target_os = "linux")]
 pub(crate) struct InitSignals {
     pending: SignalFd,
@@ -94,7 +94,8 @@ impl Drop for InitSignals {
     }
 }
 
-/// macOS has no such file, and needs none: it discards an ignored signal, blocked or not.
+/// Reads `/proc/self/status`. macOS has no such file and does not need it, because it discards an
+/// ignored signal even when the signal is blocked.
 fn status() -> String {
     std::fs::read_to_string("/proc/self/status").unwrap_or_default()
 }
@@ -105,26 +106,26 @@ fn ignored(status: &str) -> Vec<Signal> {
     Signal::iterator().filter(|signal| mask >> (*signal as i32 - 1) & 1 == 1).collect()
 }
 
-/// A signal that this process got. Two processes that got an equal one were sent it together, as
-/// members of a group.
+/// A signal that this process received. If two processes receive equal values, the signal is
+/// assumed to have been sent to their whole group.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) struct Received {
     pub(crate) number: u32,
-    /// The process id, or 0 for the keys of a terminal, and where the system does not say.
+    /// The sender's PID, or 0 if the signal came from the terminal or the sender is unknown.
     pub(crate) sender: u32,
 }
 
 impl Received {
     pub(crate) fn signal(self) -> Option<rustix::process::Signal> {
         let number = self.number.try_into().ok()?;
-        // Real-time signals have no names.
+        // `from_named_raw` would reject real-time signals.
         #[cfg(linux)]
         return rustix_libc_wrappers::process::SignalExt::from_raw(number);
         #[cfg(not(linux))]
         rustix::process::Signal::from_named_raw(number)
     }
 
-    /// Whether one of the two stops a process, and the other one lets it go on.
+    /// Returns whether one of the two is a stop signal and the other is SIGCONT.
     pub(crate) fn undoes(self, other: Self) -> bool {
         use rustix::process::Signal;
         let stops =
@@ -134,8 +135,8 @@ impl Received {
     }
 }
 
-/// The time since the machine was started: the clock by which a lock ends. It goes on while the
-/// machine is suspended, as the clocks of the nodes do.
+/// Returns the time since boot, which is the clock used for lock deadlines. It keeps running while
+/// this host is suspended, just as the nodes' clocks do.
 pub(crate) fn boot_time() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = ClockId::Boottime;
@@ -151,20 +152,20 @@ mod tests {
 
     #[test]
     fn ignored_signals_are_read_from_the_status_of_the_process() {
-        // `nohup` ignores SIGHUP, and a shell SIGINT and SIGQUIT for `&`.
+        // `nohup` ignores SIGHUP, and a shell ignores SIGINT and SIGQUIT in background jobs.
         let ignored = ignored("Name:\tx\nSigBlk:\t00000000000000ff\nSigIgn:\t0000000000000007\n");
         assert_eq!(ignored, [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT]);
     }
 
     #[tokio::test]
-    async fn an_alarm_rings_at_its_time_and_at_once_if_that_has_passed() {
+    async fn an_alarm_fires_on_time_or_immediately_if_overdue() {
         let alarm = Alarm::new().unwrap();
         let time = boot_time() + Duration::from_millis(20);
         alarm.at(time).await;
         assert!(boot_time() >= time);
         alarm.at(Duration::ZERO).await;
         tokio::select! {
-            () = alarm.at(Duration::MAX) => panic!("it rang"),
+            () = alarm.at(Duration::MAX) => panic!("the alarm fired early"),
             () = tokio::time::sleep(Duration::from_millis(20)) => {}
         }
     }

@@ -1,5 +1,5 @@
-//! Three machines whose cron starts the same short job within two seconds: each round, exactly one
-//! of them runs it.
+//! Simulates three hosts whose cron daemons start the same short job within two seconds. Exactly
+//! one of them must run it each time.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use crate::support::{Nodes, Started, rounds};
 
-/// When the machines start the job, in milliseconds.
+/// The start times of the three hosts, in milliseconds.
 const STARTS: [[u64; 3]; 4] = [[0, 0, 0], [0, 2, 700], [0, 30, 1_900], [0, 1_000, 1_000]];
 
 #[test]
-fn of_three_machines_one_runs_the_job_while_nodes_freeze() {
+fn exactly_one_of_three_hosts_runs_the_job_while_nodes_freeze() {
     let nodes = &Nodes::start();
-    let mut ends = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
     let rounds: Vec<_> = (0..rounds(STARTS.len())).collect();
     for at_once in rounds.chunks(STARTS.len()) {
         std::thread::scope(|scope| {
@@ -24,32 +24,32 @@ fn of_three_machines_one_runs_the_job_while_nodes_freeze() {
                 })
             };
             let running: Vec<_> = at_once.iter().map(begin).collect();
-            // Two of the five nodes are frozen at any time, and others a moment later.
+            // Two of the five nodes are frozen at any time, and the pair keeps changing.
             for first in (0..5).cycle().take_while(|_| !running.iter().all(|it| it.is_finished())) {
                 nodes.freeze_only(&[first, (first + 2) % 5]);
                 sleep(Duration::from_millis(150));
             }
             for round in running {
-                *ends.entry(round.join().unwrap()).or_insert(0) += 1;
+                *outcomes.entry(round.join().unwrap()).or_insert(0) += 1;
             }
         });
     }
-    println!("exit codes of the three, and in how many rounds: {ends:?}");
-    assert!(ends.keys().all(|codes| *codes == [0, 75, 75]), "{ends:?}");
+    println!("number of rounds for each combination of exit codes: {outcomes:?}");
+    assert!(outcomes.keys().all(|codes| *codes == [0, 75, 75]), "{outcomes:?}");
 }
 
-/// Returns the exit codes, sorted.
+/// Starts the job on three hosts and returns their sorted exit codes.
 fn run_round(nodes: &Nodes, round: usize) -> [i32; 3] {
     let name = format!("-n --hold-at-least 5s job-{round}");
     let mut begun = 0;
-    let machines = STARTS[round % STARTS.len()].map(|start| {
+    let hosts = STARTS[round % STARTS.len()].map(|start| {
         sleep(Duration::from_millis(start - begun));
         begun = start;
         Started::new(&mut nodes.script(&name, "echo ran"))
     });
-    let mut codes = machines.map(|mut machine| {
-        let code = machine.wait().code().unwrap();
-        assert_eq!(machine.line() == "ran", code == 0);
+    let mut codes = hosts.map(|mut host| {
+        let code = host.wait().code().unwrap();
+        assert_eq!(host.line() == "ran", code == 0);
         code
     });
     codes.sort_unstable();

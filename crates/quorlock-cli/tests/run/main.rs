@@ -1,7 +1,7 @@
-//! `quorlock run`, as a user sees it: one file for each kind of promise in its help.
+//! End-to-end tests of `quorlock run`, with one module for each area of its documented behavior.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "everything here is a part of tests")]
+#![expect(clippy::unwrap_used, reason = "this crate contains only test code")]
 
 mod at_most;
 mod cron;

@@ -1,4 +1,4 @@
-//! What somebody reads who waits for a lock, or looks the next morning why it has ended.
+//! The messages that `run` prints while it waits for a lock and after it loses one.
 
 use std::time::{Duration, Instant};
 
@@ -7,13 +7,13 @@ use rustix::process::Signal;
 use crate::screen::Screen;
 use crate::support::{Nodes, Process, Started, text, until};
 
-/// Holds a lock with a short TTL until `end` has ended it. Returns the message.
-fn end(nodes: &Nodes, name: &str, end: impl FnOnce(&mut Started)) -> String {
+/// Runs a command under a lock with a short TTL, calls `cause_loss`, and returns the error message.
+fn loss_message(nodes: &Nodes, name: &str, cause_loss: impl FnOnce(&mut Started)) -> String {
     let script =
         format!("exec \"$QUORLOCK\" run --ttl 1s {name} -- sh -c 'echo ready; sleep 60' 2>&1");
     let mut run = Started::new(&mut nodes.shell(&script));
     assert_eq!(run.line(), "ready");
-    end(&mut run);
+    cause_loss(&mut run);
     assert_eq!(run.wait().code(), Some(124));
     let message = run.line();
     assert!(message.starts_with(&format!("quorlock: `{name}`: ")), "{message}");
@@ -21,41 +21,40 @@ fn end(nodes: &Nodes, name: &str, end: impl FnOnce(&mut Started)) -> String {
 }
 
 #[test]
-fn the_end_of_a_lock_names_the_nodes_with_their_reasons() {
+fn the_loss_message_lists_the_error_of_each_node() {
     let nodes = Nodes::start();
-    let deleted = end(&nodes, "deleted", |run| {
-        until("the loss is noticed", || {
+    let deleted = loss_message(&nodes, "deleted", |run| {
+        until("the loss is detected", || {
             nodes.delete("deleted");
             run.ended()
         });
     });
     assert_eq!(deleted.matches(": the key is gone").count(), 3, "{deleted}");
-    let frozen = end(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
+    let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
     assert_eq!(frozen.matches("no answer within the time limit").count(), 3, "{frozen}");
 }
 
 #[test]
-fn the_end_of_a_lock_that_no_node_is_to_blame_for_says_what_has_happened() {
+fn the_loss_message_explains_a_local_cause() {
     let nodes = Nodes::shared();
-    let killed = end(nodes, "killed-keeper", |run| run.process().child().signal(Signal::KILL));
-    assert!(
-        killed.ends_with("`ql-keeper`, the process that keeps the lock, was killed"),
-        "{killed}"
-    );
-    let stopped = end(nodes, "stopped-keeper", |run| run.process().child().signal(Signal::STOP));
-    assert!(stopped.ends_with("does not answer"), "{stopped}");
-    let stood_still = end(nodes, "stood-still", |run| {
+    let killed =
+        loss_message(nodes, "killed-supervisor", |run| run.process().child().signal(Signal::KILL));
+    assert!(killed.ends_with("the process that renews it (`ql-keeper`) was killed"), "{killed}");
+    let stopped =
+        loss_message(nodes, "stopped-supervisor", |run| run.process().child().signal(Signal::STOP));
+    assert!(stopped.ends_with("is not responding"), "{stopped}");
+    let paused = loss_message(nodes, "paused", |run| {
         let all = [run.process(), run.process().child(), run.process().child().child()];
         all.iter().for_each(|process: &Process| process.signal(Signal::STOP));
         std::thread::sleep(Duration::from_secs(2));
-        // The front ends the others.
+        // Resume the launcher last, because it kills the others.
         all.iter().rev().for_each(|process| process.signal(Signal::CONT));
     });
-    assert!(stood_still.contains("stood still for at least"), "{stood_still}");
+    assert!(paused.contains("was paused for at least"), "{paused}");
 }
 
 #[test]
-fn who_waits_on_a_terminal_is_told_for_whom_and_cron_is_not() {
+fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
     let nodes = Nodes::start();
     let mut holder = nodes.script("deploy", "echo held; sleep 60");
     let mut holder = Started::new(holder.env("QUORLOCK_LABEL", "web-2"));
@@ -80,13 +79,13 @@ fn who_waits_on_a_terminal_is_told_for_whom_and_cron_is_not() {
 }
 
 #[test]
-fn no_wait_is_longer_than_asked_for() {
+fn wait_for_nodes_limits_the_wait_for_a_quorum_in_every_mode() {
     let nodes = Nodes::start();
     let held = Started::new(&mut nodes.script("held", "echo held; sleep 60"));
     assert_eq!(held.line(), "held");
     let mut waits = nodes.script("--wait-for-nodes 1s held", "echo ran");
     let mut waits = Started::new(waits.stderr(std::process::Stdio::null()));
-    // It is denied meanwhile.
+    // Give the waiter time to find that the lock is held.
     std::thread::sleep(Duration::from_secs(1));
     nodes.freeze_only(&[0, 2, 4]);
     for options in ["", "-n ", "--once 1 ", "-w 1m "] {
@@ -99,14 +98,14 @@ fn no_wait_is_longer_than_asked_for() {
             (Some(69), 3),
             "{message}"
         );
-        // Without a limit, it is ten seconds.
+        // The default timeout would be ten seconds.
         assert!(begun.elapsed() < Duration::from_secs(8), "{options}: {:?}", begun.elapsed());
     }
     assert_eq!(waits.wait().code(), Some(69));
 }
 
 #[test]
-fn what_waiting_cannot_mend_is_said_at_once() {
+fn a_wrong_password_fails_without_waiting_for_nodes() {
     let nodes = Nodes::shared();
     for options in ["", "--once 1 "] {
         let mut run = nodes.script(&format!("{options}--wait-for-nodes 10m password"), "echo ran");

@@ -23,7 +23,7 @@ fn a_failed_job_holds_its_lock_for_three_seconds_even_if_its_container_exits() {
 }
 
 /// Runs a script as an unprivileged user under `quorlock run outer`, with the given `hidepid` mode.
-/// Returns its output, or `None` if this machine does not allow the setup.
+/// Returns its output, or `None` if this host does not allow the setup.
 #[cfg(linux)]
 fn with_hidepid(mode: &str, outer: &str, script: &str) -> Option<String> {
     use std::os::unix::fs::PermissionsExt;
@@ -72,6 +72,6 @@ fn nested_runs_are_detected_when_proc_hides_processes() {
         dir=$(mktemp -d) && install -m 111 /bin/sh $dir/sh
         $dir/sh -c '"$QUORLOCK" run hidden -- true; echo $?'; rm -rf $dir"#;
     let Some(output) = with_hidepid("2", "hidden", script) else { return };
-    let message = "quorlock: this command already runs under `hidden`\n";
+    let message = "quorlock: cannot lock `hidden`: an enclosing `quorlock run` already holds it\n";
     assert_eq!(output, "123\n".repeat(5) + &message.repeat(5));
 }

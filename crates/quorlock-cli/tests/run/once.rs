@@ -1,5 +1,4 @@
-//! A job that has to succeed once, on machines that start it together, late, or again after a
-//! failure.
+//! Run-once jobs on hosts that start at the same time, start late, or retry after a failure.
 
 use std::process::Stdio;
 use std::thread::sleep;
@@ -9,8 +8,8 @@ use rustix::process::Signal;
 
 use crate::support::{Nodes, Started, text, with_default_signals};
 
-/// The exit code of `quorlock run OPTIONS -- sh -c SCRIPT`, and all that was printed.
-fn end(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, String) {
+/// Runs `quorlock run OPTIONS -- sh -c SCRIPT` and returns its exit code and output.
+fn run_script(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, String) {
     let output = nodes.script(options, script).output().unwrap();
     (output.status.code(), text(&output))
 }
@@ -19,32 +18,32 @@ fn ran(text: &str) -> (Option<i32>, String) {
     (Some(0), format!("{text}\n"))
 }
 
-/// Nothing was printed, as `cron` likes it.
-fn done() -> (Option<i32>, String) {
+/// Returns the result of a skipped job. It prints nothing, so that cron sends no email.
+fn skipped() -> (Option<i32>, String) {
     (Some(0), String::new())
 }
 
 #[test]
-fn of_three_machines_one_succeeds_and_a_late_one_needs_no_lock() {
+fn one_of_three_hosts_runs_the_job_and_a_late_host_needs_no_lock() {
     let nodes = Nodes::shared();
     let script = "echo $QUORLOCK_ONCE; sleep 0.3";
     let start = |_| Started::new(&mut nodes.script("--once 1 thrice", script));
-    let mut lines = [0; 3].map(start).map(|mut machine| {
-        assert_eq!(machine.wait().code(), Some(0));
-        machine.line()
+    let mut lines = [0; 3].map(start).map(|mut host| {
+        assert_eq!(host.wait().code(), Some(0));
+        host.line()
     });
     lines.sort_unstable();
     assert_eq!(lines, ["", "", "1"]);
     let mut holder = Started::new(&mut nodes.script("thrice", "echo held; sleep 30"));
     assert_eq!(holder.line(), "held");
-    assert_eq!(end(nodes, "--once 1 thrice", "echo ran"), done());
+    assert_eq!(run_script(nodes, "--once 1 thrice", "echo ran"), skipped());
     holder.process().signal(Signal::TERM);
     holder.wait();
-    assert_eq!(end(nodes, "--once 2 thrice", "echo ran"), ran("ran"));
+    assert_eq!(run_script(nodes, "--once 2 thrice", "echo ran"), ran("ran"));
 }
 
 #[test]
-fn after_a_failure_the_next_machine_takes_over() {
+fn the_next_host_takes_over_after_a_failure() {
     let nodes = Nodes::shared();
     for (name, script, options) in [
         ("fails", "echo begun; sleep 0.3; exit 3", ""),
@@ -58,23 +57,24 @@ fn after_a_failure_the_next_machine_takes_over() {
         let options = format!("{options}--once 1 {name}");
         let mut first = Started::new(nodes.script(&options, script).stderr(Stdio::null()));
         assert_eq!(first.line(), "begun");
-        assert_eq!(end(nodes, &options, "echo ran"), ran("ran"), "{name}");
+        assert_eq!(run_script(nodes, &options, "echo ran"), ran("ran"), "{name}");
         assert_ne!(first.wait().code(), Some(0), "{name}");
-        assert_eq!(end(nodes, &options, "echo ran"), done(), "{name}");
+        assert_eq!(run_script(nodes, &options, "echo ran"), skipped(), "{name}");
     }
 }
 
 #[test]
-fn a_job_that_was_told_to_end_has_not_succeeded_although_it_ends_with_zero() {
+fn an_interrupted_job_fails_even_if_it_exits_with_status_0() {
     let nodes = Nodes::shared();
     for signal in [Signal::TERM, Signal::INT] {
         let options = format!("--once 1 told-{}", signal.as_raw());
         let script = "trap 'exit 0' TERM INT; echo begun; while :; do sleep 0.01; done";
-        let mut told = Started::new(&mut with_default_signals(&nodes.script(&options, script)));
-        assert_eq!(told.line(), "begun");
-        told.process().signal(signal);
-        assert!(!told.wait().success());
-        assert_eq!(end(nodes, &options, "echo ran"), ran("ran"));
+        let mut interrupted =
+            Started::new(&mut with_default_signals(&nodes.script(&options, script)));
+        assert_eq!(interrupted.line(), "begun");
+        interrupted.process().signal(signal);
+        assert!(!interrupted.wait().success());
+        assert_eq!(run_script(nodes, &options, "echo ran"), ran("ran"));
     }
 }
 
@@ -88,27 +88,27 @@ fn a_lost_lock_leaves_no_record() {
     nodes.freeze_only(&[0, 2, 4]);
     assert_eq!(lost.wait().code(), Some(124));
     nodes.freeze_only(&[]);
-    assert_eq!(end(&nodes, "--once 1 a", "echo ran"), ran("ran"));
+    assert_eq!(run_script(&nodes, "--once 1 a", "echo ran"), ran("ran"));
 }
 
 #[test]
-fn a_success_is_recorded_when_the_nodes_are_back() {
+fn a_success_is_recorded_once_the_nodes_recover() {
     let nodes = Nodes::start();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let script = "echo begun; until [ -e frozen ]; do sleep 0.01; done";
-    let mut job = Started::new(nodes.script("--once 1 a", script).current_dir(&folder));
+    let mut job = Started::new(nodes.script("--once 1 a", script).current_dir(&directory));
     assert_eq!(job.line(), "begun");
     nodes.freeze_only(&[0, 2, 4]);
-    std::fs::write(folder.path().join("frozen"), "").unwrap();
+    std::fs::write(directory.path().join("frozen"), "").unwrap();
     sleep(Duration::from_secs(2));
     assert_eq!(job.ended(), None);
     nodes.freeze_only(&[]);
     assert_eq!(job.wait().code(), Some(0));
-    assert_eq!(end(&nodes, "--once 1 a", "echo ran"), done());
+    assert_eq!(run_script(&nodes, "--once 1 a", "echo ran"), skipped());
 }
 
 #[test]
-fn a_second_job_of_the_same_name_is_told() {
+fn a_different_program_with_the_same_lock_name_is_rejected() {
     let nodes = Nodes::shared();
     let run = |program| {
         let output = nodes.run(["--once", "1", "backup", "--", program]).output().unwrap();
@@ -117,13 +117,13 @@ fn a_second_job_of_the_same_name_is_told() {
     assert_eq!(run("pwd").0, Some(0));
     let (code, printed) = run("id");
     assert_eq!(code, Some(125));
-    assert!(printed.contains("another program, `pwd`"), "{printed}");
-    // By hand.
-    assert_eq!(run("true"), done());
+    assert!(printed.contains("a different program, `pwd`"), "{printed}");
+    // `true` matches any program, because operators use it to mark a run as done manually.
+    assert_eq!(run("true"), skipped());
 }
 
 #[test]
-fn a_planned_job_has_the_date_of_its_run_in_the_local_time_zone() {
+fn a_scheduled_job_uses_the_local_date_as_its_run_id() {
     let nodes = Nodes::shared();
     let run = |zone: &str| {
         let mut command =
@@ -131,12 +131,12 @@ fn a_planned_job_has_the_date_of_its_run_in_the_local_time_zone() {
         let output = command.env("TZ", zone).output().unwrap();
         (output.status.code(), text(&output))
     };
-    // At any time, these two have different dates.
+    // These two time zones never have the same date.
     for zone in ["Etc/GMT+12", "Etc/GMT-14"] {
         let (code, printed) = run(zone);
         let lines: Vec<_> = printed.lines().collect();
         assert!(code == Some(0) && lines.len() == 2 && lines[0] == lines[1], "{printed}");
-        assert_eq!(run(zone), done());
+        assert_eq!(run(zone), skipped());
     }
     let (code, printed) = run("No/Such_Zone");
     assert_eq!(code, Some(125));
@@ -144,12 +144,12 @@ fn a_planned_job_has_the_date_of_its_run_in_the_local_time_zone() {
 }
 
 #[test]
-fn a_job_that_hangs_is_waited_for_until_five_minutes_before_the_next_run() {
+fn the_wait_for_a_stuck_job_ends_five_minutes_before_the_next_run() {
     let nodes = Nodes::shared();
     let mut hangs = nodes.script("hangs", "echo held; sleep 60");
     let hangs = Started::new(hangs.stderr(Stdio::null()));
     assert_eq!(hangs.line(), "held");
-    // A time zone in which it is eight seconds earlier than that.
+    // Construct a time zone in which it is now eight seconds before 01:55.
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 86_400;
     let west = (now + 86_400 - (2 * 3_600 - 308)) % 86_400;
     let zone = format!("XXX{}:{:02}:{:02}", west / 3_600, west / 60 % 60, west % 60);
@@ -157,23 +157,23 @@ fn a_job_that_hangs_is_waited_for_until_five_minutes_before_the_next_run() {
     let output = output.unwrap();
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(75), "{printed}");
-    assert!(printed.contains("does its job hang?"), "{printed}");
+    assert!(printed.contains("the holder may be stuck"), "{printed}");
 }
 
 #[test]
-fn what_could_not_work_is_refused_before_any_work() {
+fn invalid_options_are_rejected_before_the_command_runs() {
     let nodes = Nodes::shared();
     for (options, hint) in [
-        ("--once $VERSION a", "no shell has replaced"),
+        ("--once $VERSION a", "contains an unexpanded"),
         ("--once-since 02:00 --hold-at-least 5s a", "cannot be used with"),
         ("--once-since 02:00 --once 1 a", "cannot be used with"),
-        ("--once-since 25:00 a", "write 02:00"),
-        ("--once  a", "is the variable set?"),
+        ("--once-since 25:00 a", "such as 02:00"),
+        ("--once  a", "the run ID is empty"),
         ("--once 1 --hold-at-least 5s a", "cannot be used with"),
         ("--once 1 a b", "one name"),
         ("--once a\tb a", "blanks"),
     ] {
-        let (code, printed) = end(nodes, options, "echo ran");
+        let (code, printed) = run_script(nodes, options, "echo ran");
         assert_eq!(code, Some(125), "{options}: {printed}");
         assert!(printed.contains(hint) && !printed.contains("ran\n"), "{options}: {printed}");
     }

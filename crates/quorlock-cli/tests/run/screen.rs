@@ -1,4 +1,4 @@
-//! A terminal with a program on it: keys go in, and what the screen shows comes out.
+//! Runs a program on a pseudoterminal, so that tests can type keys and read the output.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -15,18 +15,18 @@ pub(crate) struct Screen {
     program: Child,
     keys: File,
     shown: Arc<Mutex<Vec<u8>>>,
-    /// How much of the text earlier calls of `wait_for` have seen.
+    /// The offset in the text just after the last match of `wait_for`.
     seen: usize,
 }
 
 impl Screen {
-    /// Starts a program as the first one of a new session, as a terminal window does.
+    /// Starts a program as the leader of a new session, as a terminal emulator does.
     pub(crate) fn start(program: &[&str], set: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
         let terminal = openpty(&size, None).unwrap();
         let side = || terminal.slave.try_clone().unwrap();
         let mut command = Command::new("setsid");
-        // SIGINT is ignored where these tests run in the background.
+        // Reset signal actions, because SIGINT is ignored when these tests run in the background.
         command.args(["--ctty", "env", "--default-signal"]).args(program);
         command.stdin(side()).stdout(side()).stderr(side());
         let program = set(command.env("TERM", "xterm")).spawn().unwrap();
@@ -36,15 +36,15 @@ impl Screen {
         Self { program, keys: keys.into(), shown, seen: 0 }
     }
 
-    /// Presses keys once the program in the foreground waits for them, as people do: `less` loses a
-    /// Ctrl-Z that comes between its output and its next read.
+    /// Types `keys` once the foreground program is waiting for input, as a person would. `less`
+    /// loses a Ctrl-Z that arrives between its output and its next read.
     #[track_caller]
     pub(crate) fn press(&mut self, keys: &str) {
-        until("the program waits for a key", || self.is_quiet().then_some(()));
+        until("the program is waiting for input", || self.is_quiet().then_some(()));
         self.keys.write_all(keys.as_bytes()).unwrap();
     }
 
-    /// Whether all processes in the foreground sleep.
+    /// Returns whether all foreground processes are sleeping.
     fn is_quiet(&self) -> bool {
         let Ok(group) = tcgetpgrp(&self.keys) else { return false };
         let group = group.as_raw_pid().to_string();
@@ -52,7 +52,7 @@ impl Screen {
         let states: String = processes
             .filter_map(|process| {
                 let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
-                // The state, the parent and the group stand behind the name.
+                // The name is followed by the state, the parent PID and the process group.
                 let mut fields = stat.rsplit_once(") ")?.1.split(' ');
                 let state = fields.next()?.chars().next()?;
                 (fields.nth(1)? == group).then_some(state)
@@ -61,21 +61,20 @@ impl Screen {
         !states.is_empty() && !states.contains(['R', 'D'])
     }
 
-    /// Waits until this text appears after the one that was waited for last.
+    /// Waits until `text` appears after the previous match.
     #[track_caller]
     pub(crate) fn wait_for(&mut self, text: &str) {
         let found = in_time(|| {
             let shown = self.text();
             shown[self.seen..].find(text).map(|at| self.seen + at + text.len())
         });
-        self.seen =
-            found.unwrap_or_else(|| panic!("{text:?} does not follow in {:?}", self.text()));
+        self.seen = found.unwrap_or_else(|| panic!("{text:?} did not appear in {:?}", self.text()));
     }
 
-    /// All that was shown, without what only moves the cursor or sets colours.
+    /// Returns all output so far, without the escape sequences for cursor movement and color.
     pub(crate) fn text(&self) -> String {
         let shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        plain(&String::from_utf8_lossy(&shown))
+        strip_escapes(&String::from_utf8_lossy(&shown))
     }
 }
 
@@ -86,7 +85,8 @@ impl Drop for Screen {
     }
 }
 
-/// Ends with an error when the last program has closed the terminal.
+/// Appends the terminal's output to `output` until a read fails, which happens when the last
+/// program closes the terminal.
 fn read_all(terminal: OwnedFd, output: &Mutex<Vec<u8>>) {
     let (mut terminal, mut bytes) = (File::from(terminal), [0; 4096]);
     while let Ok(read @ 1..) = terminal.read(&mut bytes) {
@@ -94,7 +94,7 @@ fn read_all(terminal: OwnedFd, output: &Mutex<Vec<u8>>) {
     }
 }
 
-fn plain(text: &str) -> String {
+fn strip_escapes(text: &str) -> String {
     let mut plain = String::new();
     let mut rest = text.chars();
     while let Some(next) = rest.next() {

@@ -1,4 +1,4 @@
-//! Signals to `quorlock run`: who gets them, and what they leave behind.
+//! How `quorlock run` forwards signals, and which processes and keys remain afterwards.
 
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Command;
@@ -8,8 +8,8 @@ use rustix::process::Signal;
 
 use crate::support::{DETACH, Nodes, Process, Started, until, with_default_signals};
 
-/// Prints each signal that it gets, and ends at SIGUSR2. SIGINT may be ignored where these tests
-/// run in the background.
+/// A script that prints each signal it receives and exits on SIGUSR2. It avoids SIGINT, which may
+/// be ignored when these tests run in the background.
 const PRINTS_SIGNALS: &str = "\
 trap 'echo TERM' TERM; trap 'echo USR1' USR1; trap 'exit 5' USR2
 echo ready
@@ -29,9 +29,10 @@ fn a_signal_to_run_reaches_the_command_each_time() {
 
 #[test]
 fn every_signal_that_can_be_caught_reaches_the_command() {
-    // Ended children, and those that no process can catch.
+    // Skip SIGCHLD and the signals that a program cannot catch.
     let numbers = (1..=64).filter(|number| ![9, 17, 19, 32, 33].contains(number));
-    // Without Linux: nor real-time signals, SIGPIPE, and those that go to the children as well.
+    // The POSIX build also skips real-time signals, SIGPIPE, and signals that are forwarded to the
+    // command's whole group.
     let others = [1, 2, 3, 13, 20, 21, 22];
     let numbers = numbers.filter(|it| cfg!(linux) || *it < 32 && !others.contains(it));
     let numbers: Vec<_> = numbers.map(|number: i32| number.to_string()).collect();
@@ -42,19 +43,19 @@ fn every_signal_that_can_be_caught_reaches_the_command() {
     let run = Nodes::shared().run(["every", "--", "bash", "-c", &script]);
     let run = Started::new(&mut with_default_signals(&run));
     assert_eq!(run.line(), "ready");
-    let front = run.process().id();
+    let launcher = run.process().id();
     for number in numbers {
-        let kill = Command::new("kill").args([&format!("-{number}"), &front]).status().unwrap();
+        let kill = Command::new("kill").args([&format!("-{number}"), &launcher]).status().unwrap();
         assert!(kill.success());
         assert_eq!(run.line(), number);
     }
 }
 
 #[test]
-fn the_first_process_of_a_container_reaps_what_others_leave_behind() {
+fn run_reaps_orphans_as_pid_1() {
     let container = ["--pid", "--fork", "--mount-proc"];
     if !Command::new("unshare").args(container).arg("true").status().is_ok_and(|it| it.success()) {
-        eprintln!("skipped: no right to make a process namespace");
+        eprintln!("skipped: no permission to create a PID namespace");
         return;
     }
     let run = Nodes::shared().script("container", "echo ready; exec sleep 30");
@@ -66,7 +67,7 @@ fn the_first_process_of_a_container_reaps_what_others_leave_behind() {
     let check = ["--pid", "--mount", "sh", "-c", "sleep 0.1 & echo $!"];
     let check = Command::new("nsenter").args(["--target", &first.id()]).args(check).output();
     assert!(check.unwrap().status.success());
-    until("the command alone is left", || (first.children().len() == 1).then_some(()));
+    until("only one child remains", || (first.children().len() == 1).then_some(()));
     first.signal(Signal::TERM);
 }
 
@@ -77,7 +78,7 @@ fn a_signal_to_the_whole_group_reaches_the_command_once() {
     assert_eq!(run.line(), "ready");
     run.process().signal_group(Signal::TERM);
     assert_eq!(run.line(), "TERM");
-    // A second SIGTERM would come before this one.
+    // A duplicate SIGTERM would arrive before this signal.
     run.process().signal(Signal::USR1);
     assert_eq!(run.line(), "USR1");
     run.process().signal(Signal::USR2);
@@ -85,32 +86,32 @@ fn a_signal_to_the_whole_group_reaches_the_command_once() {
 }
 
 #[test]
-fn run_is_stopped_each_time_that_the_command_is() {
+fn run_stops_each_time_the_command_stops() {
     let mut run = Nodes::shared().script("stops", "echo ready; while :; do sleep 0.01; done");
-    // Nobody could continue it in a group that has no parent in the session.
+    // Use a new process group, because SIGTSTP has no effect in an orphaned one.
     let run = Started::new(run.process_group(0));
     assert_eq!(run.line(), "ready");
-    let front = run.process();
-    let (keeper, command) = (front.child(), front.child().child());
+    let launcher = run.process();
+    let (supervisor, command) = (launcher.child(), launcher.child().child());
     let stop = |process: Process, signal| {
         process.signal(signal);
-        until("it is stopped", || process.is_stopped().then_some(()));
+        until("the process is stopped", || process.is_stopped().then_some(()));
     };
     stop(command, Signal::TSTP);
-    until("`run` is stopped as well", || front.is_stopped().then_some(()));
-    // On a busy machine, the keeper sees one stop where there were two.
-    stop(keeper, Signal::STOP);
-    for process in [front, command] {
+    until("`run` is stopped as well", || launcher.is_stopped().then_some(()));
+    // Simulate a busy host, on which the supervisor sees two stops as one.
+    stop(supervisor, Signal::STOP);
+    for process in [launcher, command] {
         process.signal(Signal::CONT);
-        until("it goes on", || (!process.is_stopped()).then_some(()));
+        until("the process has resumed", || (!process.is_stopped()).then_some(()));
     }
     stop(command, Signal::TSTP);
-    keeper.signal(Signal::CONT);
-    until("`run` is stopped again", || front.is_stopped().then_some(()));
+    supervisor.signal(Signal::CONT);
+    until("`run` is stopped again", || launcher.is_stopped().then_some(()));
 }
 
 #[test]
-fn nothing_is_left_of_a_command_that_a_signal_has_ended() {
+fn no_descendant_survives_a_command_that_exits_on_a_signal() {
     let nodes = Nodes::shared();
     let dies = "sleep 30 & echo $!; wait";
     let traps = "trap 'exit 3' TERM; sleep 30 & echo $!; wait";
@@ -119,8 +120,8 @@ fn nothing_is_left_of_a_command_that_a_signal_has_ended() {
     {
         let mut run = Started::new(&mut nodes.script("left-behind", script));
         let sleep = Process::sleeping(&run.line());
-        let (front, command) = (run.process(), run.process().child().child());
-        if signal == Signal::KILL { command } else { front }.signal(signal);
+        let (launcher, command) = (run.process(), run.process().child().child());
+        if signal == Signal::KILL { command } else { launcher }.signal(signal);
         let status = run.wait();
         let expected = (code, code.is_none().then_some(signal.as_raw()));
         assert_eq!((status.code(), status.signal()), expected);
@@ -129,7 +130,7 @@ fn nothing_is_left_of_a_command_that_a_signal_has_ended() {
 }
 
 #[test]
-fn a_daemon_lives_on_after_a_normal_end_without_the_lock() {
+fn a_daemon_keeps_running_without_the_lock_after_a_normal_exit() {
     let nodes = Nodes::shared();
     let mut run = Started::new(
         &mut nodes.script("--ttl 60s daemon", "setsid sleep 30 >/dev/null 2>&1 & echo $!"),
@@ -142,26 +143,26 @@ fn a_daemon_lives_on_after_a_normal_end_without_the_lock() {
 }
 
 #[test]
-fn with_wait_for_group_the_lock_is_held_until_the_last_daemon_has_ended() {
-    let (nodes, folder) = (Nodes::shared(), tempfile::tempdir().unwrap());
+fn wait_for_group_holds_the_lock_until_the_last_daemon_exits() {
+    let (nodes, directory) = (Nodes::shared(), tempfile::tempdir().unwrap());
     let script =
         &format!("({DETACH} sh -c 'until [ -e end ]; do sleep 0.01; done; echo end' &); echo main");
     let mut run = nodes.script("--wait-for-group group", script);
-    let mut run = Started::new(run.current_dir(&folder));
+    let mut run = Started::new(run.current_dir(&directory));
     assert_eq!(run.line(), "main");
     std::thread::sleep(Duration::from_millis(200));
     assert!(nodes.keys("group") > 2);
-    std::fs::write(folder.path().join("end"), "").unwrap();
+    std::fs::write(directory.path().join("end"), "").unwrap();
     assert_eq!(run.line(), "end");
     assert!(run.wait().success());
 }
 
 #[test]
-fn whoever_is_stopped_while_it_waits_or_starts_leaves_no_key() {
+fn a_run_interrupted_while_waiting_or_starting_leaves_no_key() {
     let nodes = Nodes::shared();
     let signals = [Signal::USR1, Signal::TERM, Signal::USR2];
     for round in 0..12 {
-        // No key expires during this test.
+        // The TTL is long enough that no key expires during this test.
         let options = "--ttl 60s cancelled";
         let mut holder = (round % 2 == 1).then(|| {
             let holder = Started::new(&mut nodes.script(options, "echo held; sleep 30"));
@@ -190,14 +191,14 @@ fn an_ignored_signal_stays_ignored() {
 }
 
 #[test]
-fn nothing_is_started_when_the_wait_for_the_lock_is_killed() {
+fn the_command_never_starts_if_the_supervisor_is_killed_while_waiting() {
     let nodes = Nodes::shared();
     let holder = Started::new(&mut nodes.script("killed-wait", "echo held; sleep 30"));
     assert_eq!(holder.line(), "held");
     let mut run = Started::new(&mut nodes.script("killed-wait", "echo ran"));
-    let keeper = run.process().child();
-    let waiting = keeper.child();
-    keeper.signal(Signal::KILL);
+    let supervisor = run.process().child();
+    let waiting = supervisor.child();
+    supervisor.signal(Signal::KILL);
     assert_eq!((run.wait().code(), run.line().as_str()), (Some(125), ""));
     until("no process is left", || (!waiting.is_running()).then_some(()));
 }

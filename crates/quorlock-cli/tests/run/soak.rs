@@ -1,5 +1,5 @@
-//! Repeated runs of the CLI do not grow the memory of the nodes. Set `QUORLOCK_ROUNDS` for a longer
-//! soak.
+//! Checks that repeated runs of the CLI do not increase the nodes' memory usage. Set
+//! `QUORLOCK_ROUNDS` for a longer soak test.
 
 use std::process::Stdio;
 
@@ -10,8 +10,8 @@ use crate::support::{Nodes, Started, in_time, rounds, text, until};
 /// The `INFO` fields that must not grow at all.
 const COUNTS: [&str; 3] =
     ["tracking_total_items", "tracking_total_keys", "number_of_cached_scripts"];
-/// How many bytes `used_memory` may grow by, however many rounds there are. A round that leaks its
-/// tracking entries costs about 2,000.
+/// The allowed growth of `used_memory` in bytes, regardless of the number of rounds. A round that
+/// leaks its tracking entries adds about 2,000 bytes.
 const NOISE: u64 = 8192;
 /// The number of plain runs in a round.
 const PLAIN_RUNS: usize = 30;
@@ -36,7 +36,7 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
     assert!(settled.is_some(), "from {memory:?} to {:?}", used_memory(&nodes));
 }
 
-/// The memory of each node, without Lua's garbage, statistics and closed connections.
+/// Returns each node's memory usage, excluding Lua garbage, statistics and closed connections.
 fn used_memory(nodes: &Nodes) -> Vec<u64> {
     // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
     // collections. This command resets that heap.

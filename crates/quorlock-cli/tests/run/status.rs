@@ -1,5 +1,4 @@
-//! What `quorlock status` says about jobs that have to succeed once, and about nodes that grant no
-//! lock.
+//! The output of `quorlock status` for run-once jobs and for nodes that cannot grant locks.
 
 use std::process::Command;
 
@@ -8,21 +7,22 @@ use serde_json::Value;
 
 use crate::support::{Nodes, Started, text};
 
-/// The exit code and all that was printed.
-fn end(command: &mut Command) -> (Option<i32>, String) {
+/// Runs `command` and returns its exit code and output.
+fn exit_code_and_output(command: &mut Command) -> (Option<i32>, String) {
     let output = command.output().unwrap();
     (output.status.code(), text(&output))
 }
 
 #[test]
-fn the_last_planned_run_that_has_succeeded_is_shown_and_all_of_them_in_json() {
+fn status_shows_the_latest_success_as_text_and_all_successes_as_json() {
     let nodes = Nodes::shared();
-    let status = |args: &[&str]| end(&mut nodes.quorlock([&["status"], args].concat()));
+    let status =
+        |args: &[&str]| exit_code_and_output(&mut nodes.quorlock([&["status"], args].concat()));
     assert_eq!(status(&["report"]), (Some(0), "`report`: held by nobody\n".to_owned()));
     let [first, last] = [5, 2].map(|days| (&Zoned::now() - days.days()).date().to_string());
     for date in [&last, &first] {
         let options = format!("--once {date} report");
-        assert_eq!(end(&mut nodes.script(&options, "true")).0, Some(0));
+        assert_eq!(exit_code_and_output(&mut nodes.script(&options, "true")).0, Some(0));
     }
     let (code, printed) = status(&["report"]);
     let shown = format!("`report`: held by nobody\n`report`: succeeded for {last}, at ");
@@ -35,57 +35,64 @@ fn the_last_planned_run_that_has_succeeded_is_shown_and_all_of_them_in_json() {
 }
 
 #[test]
-fn a_run_that_has_not_succeeded_ends_status_with_one_and_a_message() {
+fn status_exits_with_1_and_a_message_if_the_run_has_not_succeeded() {
     let nodes = Nodes::shared();
     for (option, value) in [("--once", "v7"), ("--once-since", "00:00")] {
         let name = &format!("job{option}");
-        let status = || end(&mut nodes.quorlock(["status", option, value, name]));
+        let status = || exit_code_and_output(&mut nodes.quorlock(["status", option, value, name]));
         let (code, printed) = status();
         let missing = format!("\nquorlock: `{name}` has not succeeded for `");
         assert!(code == Some(1) && printed.contains(&missing), "{printed}");
-        assert_eq!(end(&mut nodes.run([option, value, name, "--", "true"])).0, Some(0));
+        assert_eq!(
+            exit_code_and_output(&mut nodes.run([option, value, name, "--", "true"])).0,
+            Some(0)
+        );
         let (code, printed) = status();
         assert!(code == Some(0) && printed.contains("`: succeeded for "), "{printed}");
     }
     let mut working = nodes.script("--once v8 busy", "echo works; exec sleep 60");
     let working = Started::new(working.env("QUORLOCK_LABEL", "web-1"));
     assert_eq!(working.line(), "works");
-    let printed = end(&mut nodes.quorlock(["status", "--once", "v8", "busy"])).1;
+    let printed = exit_code_and_output(&mut nodes.quorlock(["status", "--once", "v8", "busy"])).1;
     assert!(printed.contains("has not succeeded for `v8` yet: `web-1` works on it"), "{printed}");
     for args in [&["--once", "1"][..], &["--once", "$X", "a"], &["--watch", "--once", "1", "a"]] {
-        assert_eq!(end(&mut nodes.quorlock([&["status"], args].concat())).0, Some(125), "{args:?}");
+        assert_eq!(
+            exit_code_and_output(&mut nodes.quorlock([&["status"], args].concat())).0,
+            Some(125),
+            "{args:?}"
+        );
     }
 }
 
 #[test]
-fn nodes_that_would_refuse_a_lock_are_shown_with_the_reason_and_fail_as_the_lock_does() {
+fn status_shows_why_nodes_would_refuse_a_lock_and_exits_like_run() {
     let nodes = Nodes::start();
     if nodes.are_embedded() {
-        eprintln!("skipped: no server is installed");
+        eprintln!("skipped: this test needs real servers");
         return;
     }
-    let status = || end(&mut nodes.quorlock(["status"]));
+    let status = || exit_code_and_output(&mut nodes.quorlock(["status"]));
     assert_eq!(status().1.matches(": voting\n").count(), 5);
-    for (plant, undo, reason) in [
+    for (inject, undo, reason) in [
         ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0", "NOREPLICAS"),
         ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "OOM "),
         ("ACL SETUSER default -set", "ACL SETUSER default +set", "NOPERM"),
         ("ACL SETUSER default -pexpire", "ACL SETUSER default +pexpire", "NOPERM"),
     ] {
-        let [plant, undo] = [plant, undo].map(|line| line.split(' ').collect::<Vec<_>>());
+        let [inject, undo] = [inject, undo].map(|line| line.split(' ').collect::<Vec<_>>());
         for (count, code) in [(2, 0), (3, 69)] {
-            nodes.type_into(count, &plant);
+            nodes.type_into(count, &inject);
             let (ended, printed) = status();
             assert_eq!((ended, printed.matches(reason).count()), (Some(code), count), "{printed}");
             if reason != "NOPERM" {
-                let lock = end(&mut nodes.run(["-w", "100ms", "a", "--", "true"]));
+                let lock = exit_code_and_output(&mut nodes.run(["-w", "100ms", "a", "--", "true"]));
                 assert_eq!(lock.0, Some(code), "{}", lock.1);
             }
         }
         nodes.type_into(3, &undo);
     }
-    // A user who may lock a few names can do so.
+    // A user whose ACL allows only some lock names can still lock those names.
     nodes.type_into(5, &["ACL", "SETUSER", "default", "resetkeys", "~a", "~quorlock:*"]);
     assert_eq!(status().1.matches(": voting\n").count(), 5);
-    assert_eq!(end(&mut nodes.run(["a", "--", "true"])).0, Some(0));
+    assert_eq!(exit_code_and_output(&mut nodes.run(["a", "--", "true"])).0, Some(0));
 }

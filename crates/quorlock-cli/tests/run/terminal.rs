@@ -1,5 +1,5 @@
-//! On a terminal, a command under `run` behaves as without it: the same keys bring the same text to
-//! the screen.
+//! Checks that a command behaves the same on a terminal with and without `run`: the same keystrokes
+//! must produce the same output.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,35 +14,37 @@ const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
 const CTRL_BACKSLASH: &str = "\x1c";
 
-/// What is pressed, and the text that has to come before the next step.
+/// The keys to type, and the output to wait for before the next step.
 type Step = (&'static str, &'static str);
 
-/// Types the steps into two shells: `$RUN` is empty in the first one, and `quorlock run ..` in the
-/// second one.
+/// Types the steps into two shells and asserts that their output is equal. `$RUN` is empty in the
+/// first shell and `quorlock run ...` in the second.
 #[track_caller]
-fn same_on_the_screen(programs: &[&str], steps: &[Step]) {
-    if let Some(missing) = programs.iter().chain(&["bash", "setsid"]).find(|name| !is_there(name)) {
-        eprintln!("skipped: there is no {missing}");
+fn assert_same_output(programs: &[&str], steps: &[Step]) {
+    if let Some(missing) =
+        programs.iter().chain(&["bash", "setsid"]).find(|name| !is_installed(name))
+    {
+        eprintln!("skipped: {missing} is not installed");
         return;
     }
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let lines: String = (0..200).map(|number| format!("line {number}\n")).collect();
-    std::fs::write(folder.path().join("lines"), lines).unwrap();
-    let name = folder.path().file_name().unwrap().to_str().unwrap();
+    std::fs::write(directory.path().join("lines"), lines).unwrap();
+    let name = directory.path().file_name().unwrap().to_str().unwrap();
     let run = format!("{} run --ttl 1s {name} --", env!("CARGO_BIN_EXE_quorlock"));
-    assert_eq!(shown("", folder.path(), steps), shown(&run, folder.path(), steps));
+    assert_eq!(shown("", directory.path(), steps), shown(&run, directory.path(), steps));
 }
 
-fn is_there(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     let paths = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&paths).any(|folder| folder.join(program).exists())
+    std::env::split_paths(&paths).any(|directory| directory.join(program).exists())
 }
 
-fn shown(run: &str, folder: &Path, steps: &[Step]) -> String {
+fn shown(run: &str, directory: &Path, steps: &[Step]) -> String {
     let bash = ["bash", "--norc", "--noprofile", "-i"];
     let nodes = Nodes::shared().urls();
     let mut screen = Screen::start(&bash, |command| {
-        let command = command.current_dir(folder).env("RUN", run).env("PS1", PROMPT);
+        let command = command.current_dir(directory).env("RUN", run).env("PS1", PROMPT);
         command.env("QUORLOCK_NODES", nodes).env("HISTFILE", "").env("LESS", "")
     });
     screen.wait_for(PROMPT);
@@ -53,7 +55,7 @@ fn shown(run: &str, folder: &Path, steps: &[Step]) -> String {
     without_process_ids(&screen.text())
 }
 
-/// `[1] 4711` is what a shell says of a background job.
+/// Removes the PID from lines such as `[1] 4711`, which a shell prints for a background job.
 fn without_process_ids(text: &str) -> String {
     let lines = text.lines().map(|line| match line.strip_prefix("[1] ") {
         Some(rest) if rest.parse::<u32>().is_ok() => "[1]",
@@ -63,9 +65,9 @@ fn without_process_ids(text: &str) -> String {
 }
 
 #[test]
-fn ctrl_c_and_ctrl_backslash_end_the_command() {
+fn ctrl_c_and_ctrl_backslash_terminate_the_command() {
     for key in [CTRL_C, CTRL_BACKSLASH] {
-        same_on_the_screen(
+        assert_same_output(
             &[],
             &[
                 ("ulimit -c 0; $RUN sh -c 'echo go; exec sleep 30'\n", "\ngo"),
@@ -77,17 +79,17 @@ fn ctrl_c_and_ctrl_backslash_end_the_command() {
 }
 
 #[test]
-fn ctrl_c_reaches_a_command_once_that_goes_on() {
+fn a_command_that_traps_ctrl_c_receives_it_once() {
     let script = "$RUN sh -c 'trap \"echo INT\" INT; echo go; for i in 1 2 3 4 5 6; do sleep 0.1; done; exit 4'; echo $?\n";
-    same_on_the_screen(&[], &[(script, "\ngo"), (CTRL_C, PROMPT)]);
+    assert_same_output(&[], &[(script, "\ngo"), (CTRL_C, PROMPT)]);
 }
 
 #[test]
-fn ctrl_c_ends_a_script_with_its_loop() {
+fn ctrl_c_aborts_the_loop_of_a_calling_script() {
     for shell in ["bash", "dash"] {
         let script = "printf '%s\\n' 'for i in 1 2; do $RUN sh -c \"echo go; exec sleep 30\"; done; echo went on' >loop\n";
         let start = if shell == "bash" { "bash loop\n" } else { "dash loop\n" };
-        same_on_the_screen(
+        assert_same_output(
             &[shell],
             &[(script, PROMPT), (start, "\ngo"), (CTRL_C, PROMPT), ("echo code $?\n", PROMPT)],
         );
@@ -96,7 +98,7 @@ fn ctrl_c_ends_a_script_with_its_loop() {
 
 #[test]
 fn ctrl_z_stops_the_command_and_fg_continues_it_after_more_than_a_ttl() {
-    same_on_the_screen(
+    assert_same_output(
         &[],
         &[
             ("$RUN sh -c 'echo go; read word; echo got $word'\n", "\ngo"),
@@ -119,7 +121,7 @@ fn ctrl_z_also_stops_the_wait_for_the_lock() {
     });
     screen.wait_for(PROMPT);
     screen.press("\"$QUORLOCK\" run stopped-wait -- echo it ran\n");
-    // Nothing shows that it waits.
+    // There is no output yet to show that the wait has started.
     std::thread::sleep(Duration::from_millis(300));
     screen.press(CTRL_Z);
     screen.wait_for(PROMPT);
@@ -133,7 +135,7 @@ fn ctrl_z_also_stops_the_wait_for_the_lock() {
 
 #[test]
 fn a_background_command_that_reads_is_stopped_until_fg() {
-    same_on_the_screen(
+    assert_same_output(
         &[],
         &[
             (
@@ -147,12 +149,13 @@ fn a_background_command_that_reads_is_stopped_until_fg() {
 }
 
 #[test]
-fn kill_ends_a_background_command() {
-    same_on_the_screen(
+fn kill_terminates_a_background_command() {
+    assert_same_output(
         &[],
         &[
             ("$RUN sleep 30 &\n", PROMPT),
-            // The shell tells of the end when it next looks, so that has come by then.
+            // The shell reports a job's exit only when it next checks, so sleep until the job is
+            // gone.
             ("kill %1; sleep 2; wait %1; echo code $?\n", PROMPT),
         ],
     );
@@ -161,7 +164,7 @@ fn kill_ends_a_background_command() {
 #[test]
 fn a_pager_works_alone_and_in_a_pipeline() {
     for start in ["$RUN less lines\n", "$RUN cat lines | less\n"] {
-        same_on_the_screen(
+        assert_same_output(
             &["less"],
             &[
                 (start, "line 22\n"),
@@ -175,8 +178,8 @@ fn a_pager_works_alone_and_in_a_pipeline() {
 }
 
 #[test]
-fn a_shell_in_the_shell_has_jobs_of_its_own() {
-    same_on_the_screen(
+fn job_control_works_in_a_nested_shell() {
+    assert_same_output(
         &[],
         &[
             ("$RUN bash --norc --noprofile -i\n", PROMPT),
@@ -191,14 +194,14 @@ fn a_shell_in_the_shell_has_jobs_of_its_own() {
 
 #[test]
 fn a_password_is_not_shown() {
-    same_on_the_screen(
+    assert_same_output(
         &[],
         &[("$RUN bash -c 'read -sp word: x; echo; echo $x'\n", "\nword:"), ("secret\n", PROMPT)],
     );
 }
 
 #[test]
-fn without_a_shell_ctrl_z_stops_nothing_for_good() {
+fn ctrl_z_does_not_leave_the_command_stopped_without_a_shell() {
     let nodes = Nodes::shared();
     let run = [env!("CARGO_BIN_EXE_quorlock"), "run", "no-shell", "--"];
     let program = ["sh", "-c", "echo go; read word; echo got $word"];
@@ -207,20 +210,20 @@ fn without_a_shell_ctrl_z_stops_nothing_for_good() {
     });
     screen.wait_for("go");
     screen.press(CTRL_Z);
-    // Longer than the front waits before it stops itself.
+    // Give the launcher time to try to stop itself.
     std::thread::sleep(Duration::from_millis(100));
     screen.press("something\n");
     screen.wait_for("got something");
 }
 
 #[test]
-fn the_terminal_is_as_before_when_the_command_had_to_be_killed() {
+fn the_terminal_is_restored_after_the_command_is_killed() {
     let nodes = Nodes::shared();
     let script = "\"$QUORLOCK\" run --ttl 1s --max-hold 100ms raw -- sh -c 'trap \"\" TERM; stty raw -echo; while :; do sleep 0.1; done'; stty -a";
     let mut screen = Screen::start(&["sh", "-c", script], |command| {
         command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock")).env("QUORLOCK_NODES", nodes.urls())
     });
-    until("the modes are shown", || screen.text().contains("echok").then_some(()));
+    until("`stty` has printed the modes", || screen.text().contains("echok").then_some(()));
     screen.wait_for(" icanon ");
     screen.wait_for(" echo ");
 }

@@ -1,9 +1,9 @@
-//! How the descendants of a keeper reach it: through a socket, and through a file that holds the
+//! The two channels from a supervisor to its descendants: a socket, and a file that holds the
 //! lock's deadline.
 //!
-//! The front and the keeper are not dumpable, which protects their passwords. If `/proc` is mounted
-//! with `hidepid` (systemd's `ProtectProc=`), that also hides them from their own user, so both
-//! channels have a fallback that does not use the keeper's directory in `/proc`.
+//! The launcher and the supervisor are not dumpable, which protects their passwords. If `/proc` is
+//! mounted with `hidepid` (systemd's `ProtectProc=`), that also hides them from their own user, so
+//! both channels have a fallback that does not use the supervisor's directory in `/proc`.
 
 use std::fs::{File, Permissions, read, read_link};
 use std::io::{self, Write};
@@ -19,15 +19,15 @@ use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Pid, getpid, getuid};
 use tempfile::NamedTempFile;
 
-use crate::unix::KEEPERS;
+use crate::unix::SUPERVISORS_VARIABLE;
 use crate::unix::linux::tree;
 
-/// The keeper's end of both channels. The variants differ in where they store the deadline.
+/// The supervisor's end of both channels. The variants differ in where they store the deadline.
 pub(crate) enum Contact {
-    /// In the name of one of the keeper's threads. That needs no writable directory and no disk
-    /// space, and it disappears with the keeper.
+    /// The deadline is the name of one of the supervisor's threads. This needs no writable
+    /// directory or disk space, and it disappears with the supervisor.
     ThreadName { file: File, path: PathBuf, is_hidden: bool },
-    /// In a temporary file, because `/proc` hides the keeper.
+    /// The deadline is in a temporary file, because `/proc` hides the supervisor.
     File(NamedTempFile),
 }
 
@@ -66,14 +66,14 @@ impl Contact {
         };
         vec![
             ("QUORLOCK_VALID_UNTIL", path.display().to_string()),
-            (KEEPERS, std::process::id().to_string()),
+            (SUPERVISORS_VARIABLE, std::process::id().to_string()),
         ]
     }
 
-    pub(crate) fn publish(&self, end: &[u8]) -> io::Result<()> {
+    pub(crate) fn publish(&self, deadline: &[u8]) -> io::Result<()> {
         match self {
-            Self::ThreadName { file, .. } => (&*file).write_all(end),
-            Self::File(file) => file.as_file().write_all_at(end, 0),
+            Self::ThreadName { file, .. } => (&*file).write_all(deadline),
+            Self::File(file) => file.as_file().write_all_at(deadline, 0),
         }
     }
 
@@ -82,33 +82,35 @@ impl Contact {
     }
 }
 
-/// Connects to the keepers among the ancestors of this process, nearest first.
+/// Connects to the supervisors among the ancestors of this process, nearest first.
 ///
 /// Following parent PIDs works even if `sudo` or `env -i` has cleared the environment. That search
-/// stops at the first hidden ancestor, so the keeper named in the environment is tried afterwards.
-pub(crate) fn keepers_above() -> impl Iterator<Item = UnixStream> {
-    tree::parents().filter_map(connect).chain(once_with(keeper_in_environment).flatten())
+/// stops at the first hidden ancestor, so the supervisor named in the environment is tried
+/// afterwards.
+pub(crate) fn ancestor_supervisors() -> impl Iterator<Item = UnixStream> {
+    tree::parents().filter_map(connect).chain(once_with(supervisor_in_environment).flatten())
 }
 
-fn keeper_in_environment() -> Option<UnixStream> {
-    let keeper = tree::id_of(&env::var(KEEPERS).ok()?).filter(|_| proc_hides_processes())?;
-    let socket = connect(keeper)?;
-    // A daemon can outlive its keeper, whose PID may then be reused by another user.
+fn supervisor_in_environment() -> Option<UnixStream> {
+    let supervisor = tree::parse_pid(&env::var(SUPERVISORS_VARIABLE).ok()?)
+        .filter(|_| proc_hides_processes())?;
+    let socket = connect(supervisor)?;
+    // A daemon can outlive its supervisor, whose PID may then be reused by another user.
     let owner = socket_peercred(&socket).ok()?.uid;
     (owner.is_root() || owner == getuid()).then_some(socket)
 }
 
-fn connect(keeper: Pid) -> Option<UnixStream> {
-    let socket = UnixStream::connect_addr(&address(keeper).ok()?).ok()?;
+fn connect(supervisor: Pid) -> Option<UnixStream> {
+    let socket = UnixStream::connect_addr(&address(supervisor).ok()?).ok()?;
     // Any process can bind an abstract address.
-    (socket_peercred(&socket).ok()?.pid == keeper).then_some(socket)
+    (socket_peercred(&socket).ok()?.pid == supervisor).then_some(socket)
 }
 
-/// Returns the keeper's abstract socket address. It includes the PID namespace because containers
-/// that share a network namespace can have the same PIDs.
-fn address(keeper: Pid) -> io::Result<SocketAddr> {
+/// Returns the supervisor's abstract socket address. It includes the PID namespace because
+/// containers that share a network namespace can have the same PIDs.
+fn address(supervisor: Pid) -> io::Result<SocketAddr> {
     let container = read_link("/proc/self/ns/pid")?;
-    let name = format!("quorlock {} {}", container.display(), keeper.as_raw_pid());
+    let name = format!("quorlock {} {}", container.display(), supervisor.as_raw_pid());
     SocketAddr::from_abstract_name(name)
 }
 

@@ -1,7 +1,7 @@
-//! What Linux gives `quorlock run` beyond POSIX.
+//! Linux-specific process supervision for `quorlock run`.
 //!
-//! All processes stay in the process group of the caller, so that a terminal works as it does for
-//! the command alone.
+//! All processes stay in the caller's process group, so the terminal behaves as if the command had
+//! been started directly.
 
 mod contact;
 mod tree;
@@ -24,50 +24,55 @@ use rustix::time::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-pub(crate) use self::contact::{Contact, keepers_above};
+pub(crate) use self::contact::{Contact, ancestor_supervisors};
 pub(crate) use self::tree::Tree;
 use crate::unix::signals::Received;
 
-/// Starts this program once more, also if its file has been replaced.
-pub(crate) fn another(name: &str) -> io::Result<Command> {
+/// Returns a command that runs this program again with `name` as `argv[0]`. It works even if the
+/// executable has been replaced on disk.
+pub(crate) fn reexec(name: &str) -> io::Result<Command> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(name);
     Ok(command)
 }
 
-/// Makes daemons stay below this process, and keeps its passwords from other processes of its user.
+/// Makes this process a subreaper, so that daemons remain its descendants. Also makes it
+/// non-dumpable, so that other processes of the same user cannot read its passwords.
 pub(crate) fn supervise() -> io::Result<()> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     Ok(set_child_subreaper(Some(getpid()))?)
 }
 
-/// A file in memory.
+/// Creates an in-memory file.
 pub(crate) fn unnamed_file() -> io::Result<File> {
     Ok(memfd_create("quorlock-valid-until", MemfdFlags::CLOEXEC)?.into())
 }
 
-/// The blocked signals of this process as they come.
+/// A stream of the signals that this process has blocked.
 pub(crate) struct Signals(AsyncFd<SignalFd>);
 
 impl Signals {
-    /// Needs a runtime, and signals that are blocked.
+    /// Must be called inside a runtime, after the signals have been blocked.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
         Ok(Self(register(SignalFd::with_flags(&SigSet::thread_get_mask()?, flags)?)?))
     }
 
+    /// Waits for the next signal.
+    ///
     /// # Cancel safety
     ///
-    /// Safe: no signal is lost.
+    /// This method is cancel safe. No signal is lost if the future is dropped.
     pub(crate) async fn next(&mut self) -> Received {
         match self.0.async_io(Interest::READABLE, read).await {
             Ok(received) => received,
-            // None will come. What else the caller waits for is not affected.
+            // No more signals can be read. Wait forever so that the caller's other events still
+            // work.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// The next one that has come already.
+    /// Returns the next signal that has already arrived, if any.
     pub(crate) fn pending(&mut self) -> Option<Received> {
         read(self.0.get_ref()).ok()
     }
@@ -76,44 +81,44 @@ impl Signals {
 fn read(signals: &SignalFd) -> io::Result<Received> {
     loop {
         let info = signals.read_signal()?.ok_or(io::ErrorKind::WouldBlock)?;
-        // A write to a pipe that is closed sends a signal to whoever writes.
+        // Skip signals that this process caused itself, such as SIGPIPE after a failed write.
         if info.ssi_pid != std::process::id() {
             return Ok(Received { number: info.ssi_signo, sender: info.ssi_pid });
         }
     }
 }
 
-/// A timer on the boot clock: it is due when a suspended machine wakes up, where a timer of the
-/// runtime would begin to count again.
+/// A timer on the boot clock. Unlike the runtime's timers, it counts time spent suspended, so an
+/// overdue alarm fires as soon as the host wakes up.
 pub(crate) struct Alarm(AsyncFd<OwnedFd>);
 
 impl Alarm {
-    /// Needs a runtime.
+    /// Must be called inside a runtime.
     pub(crate) fn new() -> io::Result<Self> {
         let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
         Ok(Self(register(timerfd_create(TimerfdClockId::Boottime, flags)?)?))
     }
 
-    /// Resolves at `time`, or at once if it has passed.
+    /// Waits until `time`. Returns immediately if it has already passed.
     ///
     /// # Cancel safety
     ///
-    /// Safe: each call sets the timer anew.
+    /// This method is cancel safe, because each call resets the timer.
     pub(crate) async fn at(&self, time: Duration) {
-        let rung = async {
+        let expired = async {
             self.set(time)?;
-            let ring = |timer: &OwnedFd| Ok(rustix::io::read(timer, &mut [0; 8])?);
-            self.0.async_io(Interest::READABLE, ring).await
+            let read_timer = |timer: &OwnedFd| Ok(rustix::io::read(timer, &mut [0; 8])?);
+            self.0.async_io(Interest::READABLE, read_timer).await
         };
-        if rung.await.is_err() {
-            // The caller looks at the clock again, and not in a busy loop.
+        if expired.await.is_err() {
+            // The caller will check the clock and retry. Sleep so that this is not a busy loop.
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     fn set(&self, time: Duration) -> rustix::io::Result<()> {
         let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
-        // Zero would stop the timer.
+        // A value of zero would disarm the timer.
         let it_value = time
             .max(Duration::from_nanos(1))
             .try_into()
@@ -123,10 +128,10 @@ impl Alarm {
     }
 }
 
-/// Needs a runtime. `object` has to be non-blocking.
+/// Registers `object` with the current runtime. It must be in non-blocking mode.
 #[allow(
     deprecated,
-    reason = "the successor is `unsafe`, for types that may close their descriptor early: ours own it"
+    reason = "the replacement is `unsafe` because some types close their descriptor early, but ours own it"
 )]
 fn register<T: AsFd + AsRawFd>(object: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::new(object)

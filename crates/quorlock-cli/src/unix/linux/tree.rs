@@ -1,6 +1,6 @@
-//! The processes below this one, which can be ended, and those above it.
+//! Walks the process tree to signal this process's descendants and to list its ancestors.
 //!
-//! This process is a subreaper, so daemons, whose parents have ended, stay below it.
+//! This process is a subreaper, so a daemon remains its descendant after the daemon's parent exits.
 
 use std::collections::HashSet;
 use std::fs;
@@ -16,31 +16,33 @@ use rustix::process::{
     Pid, PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidfd_send_signal,
 };
 
-use crate::unix::signals::DEATH;
+use crate::unix::signals::KILL_TIMEOUT;
 
-/// Fewer than the files that a process may have open.
-const HELD_AT_ONCE: usize = 500;
+/// The batch size for opening pidfds, chosen to stay below the limit on open files.
+const MAX_OPEN_PIDFDS: usize = 500;
 
-/// The command and everything that it has started.
+/// The command and its descendants.
 #[derive(Clone, Copy)]
 pub(crate) struct Tree {
     pub(crate) command: Pid,
 }
 
 impl Tree {
-    /// Passes a signal on to the command, which must not have been reaped.
+    /// Forwards a signal to the command, which must not have been reaped yet.
     pub(crate) fn signal(self, signal: Signal) {
         let _ = kill_process(self.command, signal);
     }
 
-    /// Whether a process runs that is not below this one any more: never.
+    /// Returns `false`, because a subreaper adopts all orphans as its own children.
     pub(crate) fn has_orphans(self) -> bool {
         false
     }
 
-    /// Asks all to end, also those that are stopped. Returns how many there are.
+    /// Sends SIGTERM to all descendants, followed by SIGCONT to wake any that are stopped. Returns
+    /// the number of descendants.
     pub(crate) fn terminate(self) -> usize {
-        // All are found first: what has lost its parent meanwhile would get SIGKILL alone.
+        // Find them all before signaling any. Otherwise, a process whose parent exits during the
+        // walk would be missed and get SIGKILL without a prior SIGTERM.
         let mut families = vec![Family::of(getpid())];
         let mut known = 0;
         while known < families.len() {
@@ -52,26 +54,29 @@ impl Tree {
         families.iter().map(|family| family.children.len()).sum()
     }
 
-    /// Ends all, also those that are started meanwhile, until `reap` returns that the kernel knows
-    /// of no child. Returns those that this process may not end, since they belong to another user.
-    pub(crate) fn destroy(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
-        let mut end = Instant::now() + DEATH;
+    /// Kills all descendants, including newly started ones, until `reap` reports that no children
+    /// remain. Gives up after [`KILL_TIMEOUT`] without progress.
+    ///
+    /// Returns the processes that could not be killed because they belong to another user.
+    pub(crate) fn kill_all(self, mut reap: impl FnMut() -> bool) -> Vec<Pid> {
+        let mut deadline = Instant::now() + KILL_TIMEOUT;
         let mut killed = HashSet::new();
         let mut denied = HashSet::new();
-        while !reap() && Instant::now() < end {
+        while !reap() && Instant::now() < deadline {
             let Family { parent, mut children } = Family::of(getpid());
             if !children.is_empty() && children.iter().all(|pid| denied.contains(pid)) {
                 break;
             }
             let all: HashSet<_> = children.iter().copied().collect();
-            // What has got SIGKILL starts nothing any more. Those below one that ends slowly got
-            // it, too, or are found here later.
+            // A process cannot fork after SIGKILL, so skip the ones that are already dying. Their
+            // descendants have been killed too, or will show up here once they are reparented.
             children.retain(|pid| !killed.contains(pid));
             if !children.is_empty() || all.len() < killed.len() {
-                end = Instant::now() + DEATH;
+                deadline = Instant::now() + KILL_TIMEOUT;
             }
             killed = all;
-            // A look takes longer than a signal, and the processes work on meanwhile.
+            // Kill each generation before listing the next. Listing is slower than signaling, and
+            // the processes keep running in the meantime.
             let mut generation = vec![Family { parent, children }];
             while !generation.is_empty() {
                 denied.extend(generation.iter().flat_map(|family| family.send(&[Signal::KILL])));
@@ -80,17 +85,17 @@ impl Tree {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        denied.into_iter().filter(|pid| is_below(*pid, getpid())).collect()
+        denied.into_iter().filter(|pid| is_descendant(*pid, getpid())).collect()
     }
 }
 
-/// The children of one process, as they were seen. Their ids may belong to other processes by now.
+/// A snapshot of one process's children. The PIDs may have been reused since it was taken.
 struct Family {
     parent: Pid,
     children: Vec<Pid>,
 }
 
-/// The children of the children.
+/// Lists the children of every child in `families`.
 fn next_generation(families: &[Family]) -> Vec<Family> {
     let parents = families.iter().flat_map(|family| &family.children);
     parents.map(|pid| Family::of(*pid)).filter(|family| !family.children.is_empty()).collect()
@@ -101,43 +106,46 @@ impl Family {
         Self { parent, children: children(parent) }
     }
 
-    /// Sends signals to all children. Returns those that belong to another user.
+    /// Sends `signals` to all children. Returns the children that belong to another user.
     fn send(&self, signals: &[Signal]) -> Vec<Pid> {
-        self.children.chunks(HELD_AT_ONCE).flat_map(|some| self.send_to(some, signals)).collect()
+        self.children
+            .chunks(MAX_OPEN_PIDFDS)
+            .flat_map(|batch| self.send_to(batch, signals))
+            .collect()
     }
 
-    fn send_to(&self, some: &[Pid], signals: &[Signal]) -> Vec<Pid> {
+    fn send_to(&self, batch: &[Pid], signals: &[Signal]) -> Vec<Pid> {
         let kill = |pid| signals.iter().try_for_each(|signal| kill_process(pid, *signal));
         let is_denied = |sent| sent == Err(Errno::PERM);
         if self.parent == getpid() {
-            // Only this process can free the ids of its own children.
-            return some.iter().copied().filter(|pid| is_denied(kill(*pid))).collect();
+            // The PIDs of direct children cannot be reused until we reap them.
+            return batch.iter().copied().filter(|pid| is_denied(kill(*pid))).collect();
         }
-        // All others are held first, then looked for once more. This process has those that have
-        // lost their parent meanwhile.
-        let held: Vec<_> =
-            some.iter().map(|pid| (*pid, pidfd_open(*pid, PidfdFlags::empty()))).collect();
-        let mut still: HashSet<_> = children(self.parent).into_iter().collect();
-        if !is_below(self.parent, getpid()) {
-            still.clear();
+        // Other PIDs can be reused at any time, so open pidfds first and then check that the
+        // processes are still descendants. Any that were orphaned in between are now our children.
+        let pidfds: Vec<_> =
+            batch.iter().map(|pid| (*pid, pidfd_open(*pid, PidfdFlags::empty()))).collect();
+        let mut current: HashSet<_> = children(self.parent).into_iter().collect();
+        if !is_descendant(self.parent, getpid()) {
+            current.clear();
         }
-        still.extend(children(getpid()));
-        let send = |(pid, held): (Pid, Result<OwnedFd, Errno>)| {
-            let sent = match held {
+        current.extend(children(getpid()));
+        let send = |(pid, pidfd): (Pid, Result<OwnedFd, Errno>)| {
+            let sent = match pidfd {
                 Ok(process) => {
                     signals.iter().try_for_each(|signal| pidfd_send_signal(&process, *signal))
                 }
                 Err(Errno::SRCH) => Err(Errno::SRCH),
-                // Linux before 5.3, or a container that forbids it.
+                // pidfds are unavailable before Linux 5.3 and in some containers.
                 Err(_) => kill(pid),
             };
             is_denied(sent).then_some(pid)
         };
-        held.into_iter().filter(|(pid, _)| still.contains(pid)).filter_map(send).collect()
+        pidfds.into_iter().filter(|(pid, _)| current.contains(pid)).filter_map(send).collect()
     }
 }
 
-fn is_below(pid: Pid, ancestor: Pid) -> bool {
+fn is_descendant(pid: Pid, ancestor: Pid) -> bool {
     successors(Some(pid), |pid| parent(*pid)).skip(1).any(|pid| pid == ancestor)
 }
 
@@ -150,7 +158,8 @@ fn children(pid: Pid) -> Vec<Pid> {
     let id = pid.as_raw_pid();
     let threads = PathBuf::from(format!("/proc/{id}/task"));
     let list = |thread: PathBuf| fs::read_to_string(thread.join("children")).unwrap_or_default();
-    // A folder has a link for each one in it, and two more.
+    // A directory's link count is two plus its number of subdirectories, so a count of three means
+    // that the process has a single thread.
     let lists = match fs::metadata(&threads).map(|threads| threads.nlink()) {
         Ok(..=3) => list(threads.join(id.to_string())),
         _ => fs::read_dir(&threads)
@@ -160,29 +169,30 @@ fn children(pid: Pid) -> Vec<Pid> {
             .map(|it| list(it.path()))
             .collect(),
     };
-    lists.split_whitespace().filter_map(id_of).collect()
+    lists.split_whitespace().filter_map(parse_pid).collect()
 }
 
-/// For kernels that list no children (`CONFIG_PROC_CHILDREN`): slower.
+/// Finds children by scanning all of `/proc`. This is the slower fallback for kernels without
+/// `CONFIG_PROC_CHILDREN`.
 fn children_by_parent(pid: Pid) -> Vec<Pid> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let all = all.filter_map(|entry| id_of(entry.file_name().to_str()?));
+    let all = all.filter_map(|entry| parse_pid(entry.file_name().to_str()?));
     all.filter(|child| parent(*child) == Some(pid)).collect()
 }
 
-pub(super) fn id_of(text: &str) -> Option<Pid> {
+pub(super) fn parse_pid(text: &str) -> Option<Pid> {
     text.parse().ok().and_then(Pid::from_raw)
 }
 
-/// The parent, its parent, and so on.
+/// Returns the ancestors of this process, nearest first.
 pub(crate) fn parents() -> impl Iterator<Item = Pid> {
     successors(Some(getpid()), |pid| parent(*pid)).skip(1)
 }
 
-/// `None` if there is no such process, or no parent that this one can see.
+/// Returns the parent of `pid`, or `None` if the process does not exist or has no visible parent.
 fn parent(pid: Pid) -> Option<Pid> {
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
-    // The name, in brackets, may have spaces and brackets in it.
+    // The process name is in parentheses and may itself contain spaces and parentheses.
     let (_, after_name) = stat.rsplit_once(')')?;
     Pid::from_raw(after_name.split_whitespace().nth(1)?.parse().ok()?)
 }
@@ -196,19 +206,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ways_find_the_same_children() {
+    fn both_lookup_methods_find_a_child() {
         let mut child = Command::new("sleep").arg("5").spawn().unwrap();
         let pid = Pid::from_child(&child);
         assert!(children(getpid()).contains(&pid));
         assert!(children_by_parent(getpid()).contains(&pid));
-        assert!(is_below(pid, getpid()));
+        assert!(is_descendant(pid, getpid()));
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     #[test]
-    fn a_process_that_is_not_below_this_one_gets_no_signal() {
-        assert!(!is_below(getpid(), getpid()));
+    fn only_descendants_are_signaled() {
+        assert!(!is_descendant(getpid(), getpid()));
         let family = Family { parent: getppid().unwrap(), children: vec![getpid()] };
         assert_eq!(family.send(&[Signal::KILL]), []);
     }

@@ -1,0 +1,194 @@
+//! The launcher: the process that the shell, cron or systemd started.
+//!
+//! The launcher forwards signals, stops when the command stops, and exits with the command's
+//! status. If the supervisor dies or hangs, the launcher terminates the command and its
+//! descendants.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process};
+use rustix::termios::{OptionalActions, tcgetattr, tcgetpgrp, tcsetattr, tcsetpgrp};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::config::{Cluster, Withheld};
+use crate::failure::Code;
+use crate::nodes::LAST_RELEASES;
+use crate::print::{format, say};
+use crate::run::link::{Link, Notice, Outcome, Report, send_setup};
+use crate::run::shutdown::{LAUNCHER_MARGIN, pause_message, time_to_kill};
+use crate::run::{RunArgs, supervisor};
+use crate::unix::lock_info::{ValidUntil, callers};
+use crate::unix::signals::{self, boot_time};
+use crate::unix::system::{Alarm, Signals, Tree, reexec};
+use crate::unix::{close_stdin_and_stdout, prepare, reap_all, set_variables};
+
+/// How long the launcher waits for the supervisor to exit. If the launcher exits first, PID 1 has
+/// to reap the supervisor, and in some containers it does not. The supervisor takes this long only
+/// if a node is unresponsive.
+const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_millis(100);
+/// How messages refer to the supervisor.
+const SUPERVISOR: &str = "the process that renews it (`ql-keeper`)";
+/// If the launcher's alarm is more than this late, the launcher was paused too, so the supervisor
+/// is not at fault.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(100);
+
+/// Runs the command under the lock and exits the same way as the command.
+pub(crate) fn run(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> ExitCode {
+    let restore_terminal = save_terminal();
+    let outcome = start(cluster, args, withheld).unwrap_or_else(|error| {
+        say(format_args!("failed to start: {error}"));
+        Outcome::Exit(Code::Misuse as u8)
+    });
+    match outcome {
+        Outcome::Exit(code) => code.into(),
+        // A shell that also received Ctrl-C aborts its loop only if its child dies from the signal.
+        Outcome::Killed(signal) => signals::exit_by_signal(signal),
+        Outcome::Terminated(code) => {
+            if let Some(restore) = restore_terminal {
+                restore();
+            }
+            code.into()
+        }
+    }
+}
+
+fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<Outcome> {
+    // The supervisor cannot look these up itself, because `/proc` may hide this process from it.
+    let callers = callers();
+    signals::block()?;
+    let valid_until = ValidUntil::new()?;
+    let (mut ours, theirs) = UnixStream::pair()?;
+    let mut command = reexec(supervisor::NAME)?;
+    set_variables(&mut command, &withheld.variables);
+    let mut supervisor = command.args(&args.command).stdin(OwnedFd::from(theirs)).spawn()?;
+    // `command` holds a copy of the supervisor's end of the socket. While that copy is open, we
+    // would not notice the supervisor's death.
+    drop(command);
+    let (stdin, settings) = (io::stdin(), (cluster, args, format(), callers, withheld));
+    send_setup(&mut ours, [stdin.as_fd(), valid_until.file().as_fd()], &settings)?;
+    let runtime = prepare()?;
+    close_stdin_and_stdout()?;
+    let process = Pid::from_child(&supervisor);
+    let outcome = runtime.block_on(async {
+        let (names, supervisor, signals) = (args.quoted_names(), Link::new(ours)?, Signals::new()?);
+        Launcher { names, supervisor, signals, valid_until }.run(process).await
+    });
+    // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
+    let limit =
+        SUPERVISOR_EXIT_TIMEOUT + if getpid().is_init() { LAST_RELEASES } else { Duration::ZERO };
+    let waiting_since = Instant::now();
+    while waiting_since.elapsed() < limit && matches!(supervisor.try_wait(), Ok(None)) {
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    outcome
+}
+
+struct Launcher {
+    names: String,
+    supervisor: Link,
+    signals: Signals,
+    valid_until: ValidUntil,
+}
+
+impl Launcher {
+    async fn run(mut self, supervisor: Pid) -> io::Result<Outcome> {
+        let alarm = Alarm::new()?;
+        // As PID 1 of a container, this process inherits orphans and must reap them.
+        let mut child = signal(SignalKind::child())?;
+        let (mut under_lock, mut validity) = (None, Duration::ZERO);
+        loop {
+            let limit = self.kill_at();
+            tokio::select! {
+                biased;
+                report = self.supervisor.next() => match report {
+                    Some(Report::Started { command }) => {
+                        under_lock = Pid::from_raw(command).map(|command| Tree { command });
+                        validity = self.kill_at().saturating_sub(boot_time());
+                    }
+                    Some(Report::Stopped) => {
+                        signals::stop();
+                        self.supervisor.send(&Notice::Resumed);
+                    }
+                    Some(Report::Finished) => under_lock = None,
+                    Some(Report::Done(outcome)) => return Ok(outcome),
+                    None => {
+                        if let Some(tree) = under_lock {
+                            return Ok(self.shut_down_without_supervisor(tree, &alarm).await);
+                        }
+                        say(format_args!(
+                            "{}: failed to acquire the lock: `ql-keeper` was killed",
+                            self.names
+                        ));
+                        return Ok(Outcome::Exit(Code::Misuse as u8));
+                    }
+                },
+                _ = child.recv() => {
+                    reap_all();
+                }
+                received = self.signals.next() => self.supervisor.send(&Notice::Signal(received)),
+                // Unless the supervisor hangs, a renewal has moved the deadline by now.
+                () = alarm.at(limit), if under_lock.is_some() => {
+                    let (now, limit) = (boot_time(), self.kill_at());
+                    let Some(tree) = under_lock.filter(|_| now >= limit) else { continue };
+                    // The supervisor's socket is still open, so its PID has not been reused.
+                    let _ = kill_process(supervisor, Signal::KILL);
+                    let why = if now > limit + PAUSE_THRESHOLD {
+                        pause_message(now, limit, validity)
+                    } else {
+                        format!("{SUPERVISOR} is not responding")
+                    };
+                    return Ok(self.kill_and_report(tree, &why));
+                }
+            }
+        }
+    }
+
+    /// Returns the time at which the launcher kills any processes that are still running.
+    fn kill_at(&self) -> Duration {
+        self.valid_until.read().unwrap_or_default().saturating_sub(LAUNCHER_MARGIN)
+    }
+
+    /// Terminates the command after the supervisor has died. The lock is not being renewed, but it
+    /// is valid until its deadline, so the processes get time to exit before SIGKILL.
+    async fn shut_down_without_supervisor(&self, tree: Tree, alarm: &Alarm) -> Outcome {
+        let processes = tree.terminate();
+        let limit = self.kill_at().saturating_sub(time_to_kill(processes));
+        while !all_exited(tree) && boot_time() < limit {
+            alarm.at(limit.min(boot_time() + Duration::from_millis(2))).await;
+        }
+        self.kill_and_report(tree, &format!("{SUPERVISOR} was killed"))
+    }
+
+    fn kill_and_report(&self, tree: Tree, why: &str) -> Outcome {
+        tree.kill_all(|| all_exited(tree));
+        let names = &self.names;
+        say(format_args!("{names}: terminated the command because the lock was lost: {why}"));
+        Outcome::Terminated(Code::Lost as u8)
+    }
+}
+
+/// Reaps exited children and returns whether no processes remain.
+fn all_exited(tree: Tree) -> bool {
+    reap_all() && !tree.has_orphans()
+}
+
+/// Saves the terminal's state and returns a function that restores it. A command such as an editor
+/// may be terminated before it can undo its changes.
+///
+/// Returns `None` if there is no terminal, or if this process is in the background, where the state
+/// belongs to another program.
+fn save_terminal() -> Option<impl FnOnce()> {
+    let device = File::options().read(true).write(true).open("/dev/tty").ok()?;
+    let (modes, group) = (tcgetattr(&device).ok()?, tcgetpgrp(&device).ok()?);
+    (group == getpgrp()).then_some(move || {
+        // The command may have moved another process group to the foreground. This call would then
+        // stop the launcher with SIGTTOU if that signal were not blocked.
+        let _ = tcsetpgrp(&device, group);
+        let _ = tcsetattr(&device, OptionalActions::Now, &modes);
+    })
+}

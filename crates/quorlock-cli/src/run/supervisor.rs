@@ -1,0 +1,254 @@
+//! The supervisor: holds the lock, starts the command, and terminates it before the lock expires.
+//!
+//! Signals from the terminal reach this process but do not stop or kill it.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+
+use quorlock::{Guard, Redlock};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use crate::config::{Cluster, Withheld};
+use crate::failure::{Code, Failure, in_own_words};
+use crate::nodes::{LAST_RELEASES, told};
+use crate::print::{say, set_format};
+use crate::run::command::Children;
+use crate::run::link::{Link, Outcome, Report, receive_descriptors};
+use crate::run::listener::Listener;
+use crate::run::lock::{EventWatcher, Lock, handle};
+use crate::run::shutdown::{Cause, CommandExit};
+use crate::run::{RunArgs, watch};
+use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
+use crate::unix::system::Signals;
+use crate::unix::{close_stderr, prepare};
+
+/// The maximum `--hold-at-least` time for a command that failed.
+///
+/// Hosts with synchronized clocks start a scheduled job within this time of each other, so they do
+/// not repeat the failed run. A host that starts later retries it.
+const HOLD_AFTER_FAILURE: Duration = Duration::from_secs(3);
+
+/// The supervisor's process name on Linux. It does not contain `quorlock`, so that a search for
+/// that name with `ps`, `top` or `pkill` finds only the launcher.
+pub(crate) const NAME: &str = "ql-keeper";
+
+pub(crate) fn run(command: Vec<OsString>) -> Code {
+    match try_run(command) {
+        Ok(()) => Code::Success,
+        Err(error) => {
+            say(format_args!("failed to start: {error}"));
+            Code::Misuse
+        }
+    }
+}
+
+fn try_run(command: Vec<OsString>) -> io::Result<()> {
+    #[cfg(linux)]
+    std::fs::write("/proc/self/comm", NAME)?;
+    let launcher = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let [stdin, valid_until] = receive_descriptors(&launcher)?;
+    let valid_until = DeadlinePublisher::new(valid_until)?;
+    let runtime = prepare()?;
+    let done = runtime.block_on(async {
+        let mut launcher = Link::new(launcher)?;
+        let settings = launcher.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (cluster, args, log_format, callers, withheld): (_, RunArgs, _, _, _) = settings;
+        let args = RunArgs { command, ..args };
+        set_format(log_format);
+        #[cfg(linux)]
+        valid_until.command.warning().into_iter().for_each(say);
+        let listener = Listener::new(Signals::new()?, launcher);
+        let supervisor = Supervisor { args, callers, withheld, listener };
+        supervisor.run(&cluster, stdin, valid_until).await
+    });
+    // Do not let a hanging DNS lookup delay the exit.
+    runtime.shutdown_background();
+    done
+}
+
+struct Supervisor {
+    args: RunArgs,
+    /// The client ID of every enclosing `quorlock run`.
+    callers: Vec<String>,
+    withheld: Withheld,
+    listener: Listener,
+}
+
+impl Supervisor {
+    async fn run(
+        mut self,
+        cluster: &Cluster,
+        stdin: OwnedFd,
+        valid_until: DeadlinePublisher,
+    ) -> io::Result<()> {
+        let events = EventWatcher::default();
+        let redlock = match handle(cluster, &self.args, events.clone()) {
+            Ok(redlock) => redlock,
+            Err(error) => {
+                self.listener.report(Report::Done(report_failure(error)));
+                return Ok(());
+            }
+        };
+        // Failure is not fatal. It only prevents a nested `quorlock` from querying this process.
+        let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
+        let prepared = async {
+            // Let the connections to the nodes start first, so that they overlap with the spawn.
+            yield_now().await;
+            Children::prepare(&self.args.command)
+        };
+        let acquired = async {
+            check_not_nested(&redlock, &self.args.locks().concat(), &self.callers).await?;
+            let lock = Lock::acquire(&redlock, &self.args, events, valid_until);
+            told(&redlock, &self.args.names, lock).await
+        };
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.listener.cancelled() => {
+                // Release any keys that were already granted before the shell shows its prompt.
+                let _ = redlock.close(LAST_RELEASES).await;
+                outcome
+            }
+            (lock, children) = async { tokio::join!(acquired, prepared) } => match lock {
+                Ok(lock) => self.run_under(&redlock, lock, children, stdin).await,
+                // Print nothing, because cron would email the output.
+                Err(failure) if failure.is(Code::Held) => Outcome::Exit(self.args.busy_code),
+                Err(failure) => report_failure(failure),
+            },
+            () = self.args.once.is_late() => report_too_late(&self.args),
+        };
+        self.listener.report(Report::Done(outcome));
+        // The launcher exits now, but the slowest nodes may still need to receive the release.
+        close_stderr()?;
+        let _ = redlock.close(LAST_RELEASES).await;
+        Ok(())
+    }
+
+    /// Runs the command and then releases the lock.
+    async fn run_under(
+        &mut self,
+        redlock: &Redlock,
+        mut lock: Lock,
+        children: io::Result<Children>,
+        stdin: OwnedFd,
+    ) -> Outcome {
+        self.args.set_held_lock(lock.guard.resources());
+        // If the command fails, other hosts are kept out until this time.
+        let until =
+            Instant::now() + self.args.hold_at_least.unwrap_or_default().min(HOLD_AFTER_FAILURE);
+        let run = match children {
+            Ok(children) => {
+                watch::run(children, stdin, &self.args, &mut lock, &mut self.listener).await
+            }
+            Err(error) => Err(error),
+        };
+        self.listener.report(Report::Finished);
+        // Show any surviving daemons that the lock is not held anymore.
+        let _ = lock.valid_until.write(Duration::ZERO);
+        match run.map(|shutdown| shutdown.outcome()) {
+            Ok(Ok(exit @ (CommandExit::Exited(1..) | CommandExit::Killed(_))))
+                if Instant::now() < until && lock.guard.is_valid() =>
+            {
+                expire_at(redlock, lock.guard, until).await;
+                exit.into()
+            }
+            Ok(Ok(CommandExit::Exited(0)))
+                if self.args.once.label().is_some() && lock.guard.is_valid() =>
+            {
+                self.record(&lock.guard).await;
+                // The job has succeeded even if the lock has expired in the meantime.
+                let _ = lock.guard.release().await;
+                Outcome::Exit(Code::Success as u8)
+            }
+            Ok(Ok(exit)) => release(lock.guard, exit).await,
+            Ok(Err(cause)) => {
+                let why = lock.loss_reason.filter(|_| matches!(cause, Cause::Lost(_)));
+                let why = why.map(|why| format!("; {}", in_own_words(&why))).unwrap_or_default();
+                say(format_args!(
+                    "{}: terminated the command because {cause}{why}",
+                    self.args.quoted_names()
+                ));
+                Outcome::Terminated(Code::Lost as u8)
+            }
+            Err(error) => {
+                say(format_args!("failed to start the command: {error}"));
+                let _ = lock.guard.release_now().await;
+                Outcome::Exit(Code::Misuse as u8)
+            }
+        }
+    }
+
+    /// Writes the completion record of a run-once job. A failure to write it does not change the
+    /// exit status, because a scheduler would then repeat the job.
+    async fn record(&mut self, guard: &Guard) {
+        let Some(label) = self.args.once.label() else { return };
+        let why = tokio::select! {
+            biased;
+            // Polled first, so that the record is sent even if a signal is already pending.
+            recorded = guard.record_success(label) => match recorded {
+                Ok(()) => return,
+                Err(error) => in_own_words(&error.to_string()),
+            },
+            _ = self.listener.cancelled() => "quorlock was interrupted".to_owned(),
+        };
+        let names = self.args.quoted_names();
+        say(format_args!(
+            "{names} succeeded for `{label}`, but may run again because too few nodes recorded the success: {why}"
+        ));
+    }
+}
+
+/// Makes the lock expire at `until` instead of at the end of `--hold-at-least`.
+///
+/// The lock is left to expire on the nodes. This process cannot wait and release it later, because
+/// all processes in a container are killed when PID 1 exits.
+async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
+    // A lock that was lost in the meantime is released when its guard is dropped.
+    if let Ok(lease) = guard.into_lease() {
+        let lease = lease.cap_hold_at_least(until.saturating_duration_since(Instant::now()));
+        let _ = redlock.release_lease(&lease).await;
+    }
+}
+
+/// Releases the lock after the command has exited on its own.
+async fn release(guard: Guard, exit: CommandExit) -> Outcome {
+    let released = match exit {
+        CommandExit::Exited(0) => guard.release().await,
+        // Ignore `--hold-at-least` after a failure, so that another host can retry.
+        _ => guard.release_now().await,
+    };
+    match (released, exit) {
+        // The lock was lost just before the command exited.
+        (Err(error), CommandExit::Exited(_)) => {
+            say(in_own_words(&error.to_string()));
+            Outcome::Exit(Code::Lost as u8)
+        }
+        _ => exit.into(),
+    }
+}
+
+impl From<CommandExit> for Outcome {
+    fn from(exit: CommandExit) -> Self {
+        match exit {
+            CommandExit::Exited(code) | CommandExit::NeverRan(code) => Self::Exit(code),
+            CommandExit::Killed(signal) => Self::Killed(signal),
+        }
+    }
+}
+
+/// Reports that the lock was not acquired before the next scheduled run is due.
+fn report_too_late(args: &RunArgs) -> Outcome {
+    let names = args.quoted_names();
+    say(format_args!(
+        "{names}: gave up waiting for the lock because the next scheduled run is almost due; the holder may be stuck, so check `quorlock status`"
+    ));
+    Outcome::Exit(args.busy_code)
+}
+
+/// Reports why the command will not run.
+fn report_failure(why: impl Into<Failure>) -> Outcome {
+    Outcome::Exit(why.into().report())
+}
