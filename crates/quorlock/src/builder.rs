@@ -1,4 +1,4 @@
-//! The settings that callers can change, and how they become a handle.
+//! The [`Builder`], which collects a handle's settings and creates the handle.
 
 #[cfg(feature = "redis-1")]
 use std::borrow::Borrow;
@@ -35,14 +35,22 @@ use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::settings::{Quarantine, Settings};
 
 impl Redlock {
-    /// Starts to build a handle for the nodes at `urls`:
-    /// `redis://[user:password@]host[:port][/db]`, `rediss://` for TLS (feature `tls`), or
-    /// `unix:///path`. Use three or five independent servers, no replicas of one another.
+    /// Returns a builder for a handle that uses the nodes at `urls`.
     ///
-    /// One string may hold several URLs, separated by commas, blanks or line ends, as in an
-    /// environment variable: `Redlock::builder([std::env::var("QUORLOCK_NODES")?])`.
-    /// [`build`](Builder::build) refuses what it cannot honour in a URL; `docs/reference.md` in the
-    /// repository lists all forms.
+    /// Use three or five independent Redis or Valkey servers. They must not be replicas of one
+    /// another. Each URL has one of these forms:
+    ///
+    /// - `redis://[user:password@]host[:port][/db]` connects over TCP. The port defaults to 6379
+    ///   and the database to 0.
+    /// - `rediss://...` connects over TLS, and requires the `tls` feature.
+    /// - `unix:///path` connects to a Unix socket.
+    ///
+    /// A single string can contain several URLs separated by commas, whitespace or newlines, so you
+    /// can pass an environment variable directly:
+    /// `Redlock::builder([std::env::var("QUORLOCK_NODES")?])`.
+    ///
+    /// [`build`](Builder::build) returns an error if a URL is malformed or uses an unsupported
+    /// option. The reference page of the manual lists all supported schemes and query parameters.
     ///
     /// # Examples
     ///
@@ -60,22 +68,24 @@ impl Redlock {
         Builder::new(parse_addresses(&urls))
     }
 
-    /// Starts to build a handle for the nodes that these clients of redis-rs lead to, for programs
-    /// that have their settings there.
+    /// Returns a builder for a handle that uses the same servers as the given redis-rs clients.
     ///
-    /// Address, database, user and password are taken over. The connections are quorlock's own,
-    /// since one that is shared cannot be closed to stop a late command; TCP settings and library
-    /// names of the client do not apply to them, and they use RESP3 where the server speaks it.
-    /// What else a client says is refused by [`build`](Builder::build): `insecure`, and
-    /// certificates, which [`tls_roots`](Builder::tls_roots) and
-    /// [`tls_identity`](Builder::tls_identity) set.
+    /// This is convenient if your program already keeps its connection settings in `redis::Client`
+    /// values. `redis::Client::open` accepts a URL, a host and port, or a `ConnectionInfo` without
+    /// connecting, so you can also use it to combine those forms in one list.
     ///
-    /// `redis::Client::open` makes a client of a URL, of host and port, or of a `ConnectionInfo`,
-    /// and connects to nothing. So a list can have all of them.
+    /// Only the address, database, username and password are copied from each client. quorlock
+    /// opens its own connections, because it must be able to close a connection to keep a delayed
+    /// command from taking effect. These connections use RESP3 if the server supports it, and
+    /// ignore the client's TCP settings and library name.
     ///
-    /// `Client` is that of redis-rs 1. A program with another major version has another type, and
-    /// uses URLs. For a later redis-rs there would be a feature of its own, and this one would
-    /// stay.
+    /// [`build`](Builder::build) rejects clients that use `insecure` or carry their own
+    /// certificates. Configure certificates with [`tls_roots`](Builder::tls_roots) and
+    /// [`tls_identity`](Builder::tls_identity) instead.
+    ///
+    /// This method takes the `Client` type of redis-rs 1.x. If you use another major version, pass
+    /// URLs to [`builder`](Self::builder). Support for a later major version would be added as a
+    /// separate Cargo feature, alongside `redis-1`.
     ///
     /// # Examples
     ///
@@ -97,8 +107,19 @@ impl Redlock {
     }
 }
 
-/// Builder of a [`Redlock`]. Each method sets one setting; [`build`](Self::build) checks them all.
-#[must_use = "a builder does nothing until `build`"]
+/// A builder for configuring a [`Redlock`].
+///
+/// Create one with [`Redlock::builder`]. The setters never fail, because all settings are validated
+/// together by [`build`](Self::build).
+///
+/// # Settings that must match
+///
+/// All clients that share locks must use the same nodes and the same values for
+/// [`prefix`](Self::prefix), [`max_ttl`](Self::max_ttl), [`node_names`](Self::node_names),
+/// [`durable_nodes`](Self::durable_nodes), [`without_quarantine`](Self::without_quarantine) and
+/// [`certify_on`](Self::certify_on). quorlock detects a mismatch only in the list of node names and
+/// in `max_ttl`.
+#[must_use = "a builder does nothing until `build` is called"]
 pub struct Builder {
     nodes: Result<Vec<Address>, InvalidInput>,
     label: String,
@@ -107,12 +128,12 @@ pub struct Builder {
     credentials: Option<AskCredentials>,
     #[cfg(feature = "tls")]
     certificates: Certificates,
-    // What the test kit puts in the place of the operating system:
+    // The test kit replaces the remaining fields to run without the operating system.
     clock: Arc<dyn Clock>,
     spawner: Arc<dyn Spawner>,
     connector: Option<Arc<dyn Connector>>,
     seed: Option<u64>,
-    own_nodes: Option<Vec<Box<dyn Node>>>,
+    custom_nodes: Option<Vec<Box<dyn Node>>>,
 }
 
 impl Builder {
@@ -129,83 +150,112 @@ impl Builder {
             spawner: Arc::new(TokioSpawner::default()),
             connector: None,
             seed: None,
-            own_nodes: None,
+            custom_nodes: None,
         }
     }
 
-    /// Sets the time to live of a lock on the nodes, and so for how long a holder that crashes
-    /// blocks other clients. Default: 10 s.
+    /// Sets the time to live (TTL) of a lock's keys on the nodes.
     ///
-    /// While a guard exists, its lock is extended at a third of the TTL. Fractions of a millisecond
-    /// are cut.
+    /// The TTL determines how long a crashed holder blocks other clients. It does not limit how
+    /// long you can hold a lock, because the lock is renewed every third of the TTL for as long as
+    /// its guard exists.
+    ///
+    /// Defaults to 10 seconds. The value is rounded down to whole milliseconds. It is rejected if
+    /// it exceeds [`max_ttl`](Self::max_ttl), or if it is no longer than the [drift
+    /// allowance](Self::drift_factor), which makes the minimum 3 ms by default.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.ttl = ttl;
         self
     }
 
-    /// Sets how long one node may take to answer a request. Default: a twentieth of the lock's TTL,
-    /// from 5 ms to 500 ms.
+    /// Sets the request timeout, which is how long to wait for a node to reply to one request.
     ///
-    /// Keep it below a third of the TTL: the time until the replies arrive is lost for the lock,
-    /// and with longer limits two clients could hold a lock if nodes restart at that moment. Zero
-    /// is refused.
+    /// To limit how long `lock` waits for a held lock, use [`wait_for`](Self::wait_for) instead.
+    ///
+    /// The timeout is capped at a third of the lock's TTL. Time spent waiting for replies reduces
+    /// the lock's validity, and a longer timeout could let two clients hold the lock if nodes
+    /// restart during the request.
+    ///
+    /// Defaults to one twentieth of the lock's TTL, but no less than 5 ms and no more than 500 ms.
+    /// Zero is rejected.
+    #[doc(alias = "timeout")]
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.settings.time_limit = Some(limit);
         self
     }
 
-    /// Sets the part of the TTL by which the nodes' clocks may run faster than this process's.
-    /// Default: 0.01.
+    /// Sets the allowance for clock drift, as a fraction of the TTL.
     ///
-    /// The validity of a lock is shorter than its TTL by this part and 2 ms. A clock that chrony
-    /// corrects can run 8.3% fast (`maxslewrate`): set 0.1 if you cannot rule that out. Must be in
-    /// `0.0..1.0`.
+    /// If a node's clock runs faster than this process's clock, its keys expire early. To stay
+    /// safe, a client relies on a lock only for the TTL minus a drift allowance of
+    /// `ttl * factor + 2 ms`. While chrony is correcting a clock, that clock can run up to 8.3%
+    /// fast (see its `maxslewrate` setting). Use 0.1 if you cannot rule that out.
+    ///
+    /// Defaults to 0.01. Values outside `0.0..1.0` are rejected.
     pub fn drift_factor(mut self, factor: f64) -> Self {
         self.settings.drift_factor = factor;
         self
     }
 
-    /// Sets the delays between attempts where no node notifies of a release, and without a quorum.
-    /// Default: [`Retry::DEFAULT`].
+    /// Sets the backoff between attempts to acquire a lock.
+    ///
+    /// The backoff applies when the nodes cannot send release notifications, and while no quorum is
+    /// available. See [`Retry`] for details.
+    ///
+    /// Defaults to [`Retry::DEFAULT`]. A delay of zero is rejected.
     pub fn retry(mut self, retry: Retry) -> Self {
         self.settings.retry = retry;
         self
     }
 
-    /// Sets how long each `lock` waits, unless the request sets its own
-    /// [`wait_for`](crate::LockRequest::wait_for).
+    /// Sets the default wait timeout, which is how long a call such as `lock` waits for a lock.
     ///
-    /// Default: no limit while another client holds the lock, and ten seconds without a quorum.
+    /// A request can override it with its own [`wait_for`](crate::LockRequest::wait_for).
+    ///
+    /// By default, a call waits indefinitely while another client holds the lock, but gives up
+    /// after 10 seconds without a quorum.
     pub fn wait_for(mut self, limit: Duration) -> Self {
         self.settings.wait_for = Some(limit);
         self
     }
 
-    /// Sets the longest time for which each lock is held, extends included, unless the request sets
-    /// its own [`max_hold`](crate::LockRequest::max_hold). It ends locks of work that hangs.
-    /// Default: no limit.
+    /// Sets the default maximum time for which a lock can be held, including all renewals.
     ///
-    /// A lock that is [resumed](Redlock::take_up) keeps the limit with which it was acquired. Zero
-    /// is refused.
+    /// When the time is up, the lock is lost. This keeps work that hangs from holding a lock
+    /// forever. A request can override the limit with its own
+    /// [`max_hold`](crate::LockRequest::max_hold), and a [resumed](Redlock::resume_lease) lock
+    /// keeps the limit that it was acquired with.
+    ///
+    /// Defaults to no limit. Values below 1 ms are rejected.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.settings.max_hold = Some(max_hold);
         self
     }
 
-    /// Sets the text that is put before each name to form its key. Default: none, so that other
-    /// Redlock libraries that lock the same name are excluded as well.
+    /// Sets a prefix that is prepended to each lock name to form its Redis key.
+    ///
+    /// For example, with the prefix `lock:`, the lock `invoice:42` is stored under
+    /// `lock:invoice:42`. Clients with different prefixes do not exclude each other.
+    ///
+    /// Defaults to no prefix, so that quorlock and other Redlock libraries exclude each other when
+    /// they lock the same name. A prefix is rejected if it starts with `quorlock:` or leaves no
+    /// room for a name within the key limit of 1,024 bytes.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.prefix = prefix.into();
         self
     }
 
-    /// Sets a name for this client, such as `worker-7`, by which people find it when it holds a
-    /// lock: in [`Redlock::holders`], and in the [`Error::Held`] of other clients. Default: none,
-    /// as with an empty one.
+    /// Sets a human-readable label for this client, such as `worker-7`.
     ///
-    /// It stands in the value of each lock key, so **every client of the nodes can read it: it must
-    /// not be a secret**. At most 64 bytes, without control characters. Several clients may have
-    /// the same label, and [`Redlock::id`] tells them apart.
+    /// The label identifies the holder of a lock in [`Redlock::holders`] and in the [`Error::Held`]
+    /// errors of other clients. It does not have to be unique, since [`Redlock::id`] distinguishes
+    /// clients with the same label.
+    ///
+    /// **Do not put secrets in the label.** It is stored in the value of each lock key, where every
+    /// client of the nodes can read it.
+    ///
+    /// Defaults to no label, which is the same as an empty string. Labels that are longer than 64
+    /// bytes or contain control characters are rejected.
     ///
     /// # Examples
     ///
@@ -221,101 +271,140 @@ impl Builder {
         self
     }
 
-    /// Sets the name of this program, which stands in the record of each job that succeeds
-    /// [once](crate::LockRequest::run_once). Default: none, as with an empty one.
+    /// Sets the program name that [`run_once`](crate::LockRequest::run_once) stores in its
+    /// completion records.
     ///
-    /// If another program uses the name of a job as well, its calls fail with
-    /// [`Error::OtherProgram`]: without a name they would do nothing, silently. Give the same name to
-    /// the program on all machines. The rules are those of a [label](Self::label).
+    /// This detects two programs that accidentally use the same job name. If one of them finds a
+    /// record that the other wrote, it fails with [`Error::OtherProgram`] instead of silently
+    /// skipping its job. Use the same program name on every host.
+    ///
+    /// Defaults to no name, which is the same as an empty string and disables the check. The name
+    /// has the same limits as a [`label`](Self::label).
     pub fn program(mut self, program: impl Into<String>) -> Self {
         self.settings.program = program.into();
         self
     }
 
-    /// Sets the longest TTL of any lock on these nodes, and so for how long a node that has
-    /// restarted or was flushed refuses new locks. Default: 60 s.
+    /// Sets the longest TTL that any client may use on these nodes.
     ///
-    /// All clients of the nodes need the same value. Longer TTLs are refused. At most 365 days.
+    /// This is also the length of the quarantine. A node that has restarted or been flushed may
+    /// have forgotten locks that are still held, so it refuses new locks until all of those must
+    /// have expired. The Redis documentation calls this a delayed restart.
+    ///
+    /// All clients of the nodes must use the same value, and locks with a longer TTL are rejected.
+    ///
+    /// Defaults to 60 seconds. Values below the handle's [`ttl`](Self::ttl) or above 365 days are
+    /// rejected.
     pub fn max_ttl(mut self, max_ttl: Duration) -> Self {
         self.settings.max_ttl = max_ttl;
         self
     }
 
-    /// Sets the names of the nodes in errors and events, in the order of the URLs. Default:
-    /// `host:port/db`.
+    /// Sets the names that identify the nodes in errors and events, in the order of the URLs.
     ///
-    /// All clients of the nodes need the same names, since they compare them to find out whether
-    /// they use the same nodes. So set them where clients reach the nodes by different addresses.
+    /// Clients compare these names to verify that they use the same set of nodes, so all clients
+    /// must use the same names. Set them explicitly if different clients reach the nodes at
+    /// different addresses.
+    ///
+    /// Defaults to `host:port/db` for each node. There must be exactly one name per URL, and names
+    /// must be unique and 1 to 255 bytes long.
     pub fn node_names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.settings.node_names = Some(names.into_iter().map(Into::into).collect());
         self
     }
 
-    /// States that no node ever forgets a part of what it has confirmed, so that a node that
-    /// restarts with its data grants locks at once. Default: off.
+    /// Declares that the nodes never lose an acknowledged write, so that a node that restarts with
+    /// its data can skip quarantine.
     ///
-    /// This needs `appendonly yes`, `appendfsync always`, `no-appendfsync-on-rewrite no`, and disks
-    /// that do not lose confirmed writes. All clients of the nodes need the same setting: the first
-    /// one to connect after a restart decides. It does not hold for data from elsewhere, such as a
-    /// backup or a promoted replica: delete the key `quorlock:marker:...` there first.
+    /// This is only true if the servers use `appendonly yes`, `appendfsync always` and
+    /// `no-appendfsync-on-rewrite no`, on disks that do not lose acknowledged writes. It is not
+    /// true of data that comes from elsewhere, such as a backup or a promoted replica. Delete the
+    /// `quorlock:marker:...` key from such data before you use it.
     ///
-    /// On a server that already holds data, run `CONFIG SET appendonly yes` and wait for the
-    /// rewrite to finish before you change its configuration file. A server that starts with
-    /// `appendonly yes` and no append-only file ignores its snapshot and starts empty.
+    /// All clients of the nodes must use the same setting, because the first client to connect
+    /// after a restart decides whether the node is quarantined.
+    ///
+    /// To enable the append-only file on a server that already has data, run
+    /// `CONFIG SET appendonly yes` and wait for the rewrite to finish before you edit the
+    /// configuration file. A server that starts with `appendonly yes` but has no append-only file
+    /// ignores its snapshot and starts empty.
+    ///
+    /// Disabled by default.
     pub fn durable_nodes(mut self) -> Self {
         self.settings.durability = Durability::AllOrNothing;
         self
     }
 
-    /// Refuses nodes whose server may evict locks to make room for other keys (`maxmemory` without
-    /// `noeviction`). Default: an [event](crate::Event::NodeMayEvict).
+    /// Refuses to use nodes that may evict lock keys under memory pressure.
     ///
-    /// The setting is read when a node is connected, not when its configuration changes later.
+    /// A server may evict keys if it has a `maxmemory` limit and a policy other than `noeviction`.
+    /// This is checked when the handle connects to a node, so later changes to the server's
+    /// configuration are not noticed.
+    ///
+    /// By default, such nodes are used, and are reported with
+    /// [`Event::NodeMayEvict`](crate::Event::NodeMayEvict).
     pub fn refuse_evicting_nodes(mut self) -> Self {
         self.settings.eviction = Eviction::Refuse;
         self
     }
 
-    /// Lets nodes grant locks whatever they may have forgotten. For tests, and for nodes that
-    /// cannot forget. Default: off.
+    /// Disables quarantine, so that nodes grant locks even if they may have lost data.
     ///
-    /// **One node that restarts empty can then grant a second client a lock that is held.** All
-    /// clients of the nodes need the same setting.
+    /// **With this setting, a single node that restarts without its data can allow two clients to
+    /// hold the same lock.** Use it only in tests, or with nodes that cannot lose data. All clients
+    /// of the nodes must use the same setting.
     ///
-    /// Nothing is checked on connect: not whether a node is a replica or a part of a cluster,
-    /// whether two URLs lead to one server, nor whether other clients use other nodes.
+    /// It also disables the checks that run when the handle connects. quorlock will not detect a
+    /// node that is a replica or part of a cluster, two URLs that point to the same server, or
+    /// other clients that use a different set of nodes.
     /// [`refuse_evicting_nodes`](Self::refuse_evicting_nodes),
     /// [`durable_nodes`](Self::durable_nodes) and [`bootstrap`](Redlock::bootstrap) have no effect.
+    ///
+    /// Quarantine is enabled by default. See [`max_ttl`](Self::max_ttl) for how it works. Without
+    /// it, `max_ttl` does not limit the TTL of a lock.
     pub fn without_quarantine(mut self) -> Self {
         self.settings.quarantine = Quarantine::Off;
         self
     }
 
-    /// Sets how many nodes have to confirm a fencing token. Default: a quorum, which is also the
-    /// least.
+    /// Sets the fencing quorum, which is the number of nodes that must confirm each [fencing
+    /// token](crate::FencingToken).
     ///
-    /// With `a` of `n` nodes, tokens still grow if up to `2 * a - n - 1` nodes forget their
-    /// counters between two holders. A fenced lock can only be acquired while that many nodes are
-    /// reachable. All clients of a lock need the same value.
+    /// A higher number tolerates more data loss at the cost of availability. If `a` out of `n`
+    /// nodes confirm each token, tokens keep increasing even if up to `2 * a - n - 1` nodes lose
+    /// their counters between one holder and the next. However, a fenced lock can only be acquired
+    /// while `a` nodes are reachable. All clients of a lock must use the same value.
+    ///
+    /// Defaults to a majority of the nodes. Values below a majority or above the number of nodes
+    /// are rejected.
+    #[doc(alias = "fencing_quorum")]
     pub fn certify_on(mut self, nodes: usize) -> Self {
         self.settings.certify_on = Some(nodes);
         self
     }
 
-    /// Sets the observer that receives every [`Event`](crate::Event). A second call replaces the
-    /// first; pass `(a, b)` for two. Default: none.
+    /// Sets an observer that receives every [`Event`](crate::Event), for logging or metrics.
+    ///
+    /// Calling this method again replaces the observer. To use two observers, pass them as a tuple,
+    /// `(a, b)`.
+    ///
+    /// Defaults to no observer.
     pub fn observer(mut self, observer: impl Observer) -> Self {
         self.events = EventSink::new(Arc::new(observer));
         self
     }
 
-    /// Sets a function that returns user and password for each new connection, for passwords that
-    /// change while the process runs.
+    /// Sets a callback that provides the username and password for each new connection.
     ///
-    /// It receives the name of the node, and takes precedence over the URL. An empty user is the
-    /// default user. If it fails, or takes longer than two seconds with the rest of the login, the
-    /// node is down for that reason and tried again. Open connections stay logged in. What it
-    /// returns is never shown.
+    /// Use this for credentials that are rotated while the process is running. The callback
+    /// receives the node's name and returns `(username, password)`, where an empty username means
+    /// the default user. quorlock never includes these values in its output. Connections that are
+    /// already open stay authenticated.
+    ///
+    /// If the callback fails, or if it and the rest of the login take more than two seconds, the
+    /// node is reported as down with that error and the connection is retried.
+    ///
+    /// Defaults to the credentials in each URL. The callback takes precedence over them.
     ///
     /// # Examples
     ///
@@ -340,20 +429,25 @@ impl Builder {
         self
     }
 
-    /// Sets a PEM file with the certificates that may have signed those of `rediss://` nodes.
-    /// Default: the system's.
+    /// Sets a PEM file containing the root certificates used to verify `rediss://` nodes.
     ///
-    /// It is read for every new connection. If that fails, the node is down for that reason.
+    /// The file is read for every new connection. If it cannot be read, the node is reported as
+    /// down with that error.
+    ///
+    /// Defaults to the system's root certificates.
     #[cfg(feature = "tls")]
     pub fn tls_roots(mut self, file: impl Into<PathBuf>) -> Self {
         self.certificates.roots = Some(file.into());
         self
     }
 
-    /// Sets PEM files with the certificate chain and the key that this client shows to `rediss://`
-    /// nodes that ask for a certificate.
+    /// Sets the PEM files containing the client's certificate chain and private key, for mutual
+    /// TLS.
     ///
-    /// They are read for every new connection, so both can be renewed while the process runs.
+    /// The certificate is presented to `rediss://` nodes that request one. Both files are read for
+    /// every new connection, so you can rotate them while the process is running.
+    ///
+    /// Defaults to no client certificate.
     #[cfg(feature = "tls")]
     pub fn tls_identity(
         mut self,
@@ -364,7 +458,7 @@ impl Builder {
         self
     }
 
-    /// Uses `contents` instead of reading the TLS file `file`. This is for the `quorlock` command,
+    /// Uses `contents` instead of reading the TLS file `file`. This is for the `quorlock` CLI,
     /// which accepts pipes, and is not part of the stable API.
     #[cfg(feature = "tls")]
     #[doc(hidden)]
@@ -373,8 +467,10 @@ impl Builder {
         self
     }
 
-    /// Replaces the clock, and the methods below the start of tasks, the connections, the
-    /// randomness and the nodes: for quorlock's own test kit, without any promise of stability.
+    /// Replaces the clock.
+    ///
+    /// This method, `spawner`, `connector` and `seed` exist for quorlock's own test kit and are not
+    /// part of the stable API.
     #[doc(hidden)]
     pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
         self.clock = clock;
@@ -400,17 +496,19 @@ impl Builder {
     }
 
     pub(crate) fn nodes(mut self, nodes: Vec<Box<dyn Node>>) -> Self {
-        self.own_nodes = Some(nodes);
+        self.custom_nodes = Some(nodes);
         self
     }
 
-    /// Checks every setting and creates the handle. Connects to nothing: the first lock does, or
-    /// [`Redlock::connect`].
+    /// Validates the settings and creates the handle.
+    ///
+    /// This does not connect to the nodes. The handle connects on the first lock request, or when
+    /// you call [`Redlock::connect`].
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidInput`] with what is wrong; [`Error::NoRandomness`] if the operating system
-    /// provides none.
+    /// - [`Error::InvalidInput`] if a URL or setting is invalid.
+    /// - [`Error::NoRandomness`] if the operating system's random number generator is unavailable.
     pub fn build(self) -> Result<Redlock, Error> {
         self.settings.check()?;
         let label = Label::parse(&self.label)?;
@@ -420,7 +518,7 @@ impl Builder {
             ..Sockets::default()
         };
         let Self { nodes: addresses, settings, events, credentials, .. } = self;
-        let Self { clock, spawner, connector, seed, own_nodes: nodes, .. } = self;
+        let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
         let connector = connector.unwrap_or_else(|| Arc::new(sockets));
         let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {
@@ -478,7 +576,7 @@ impl fmt::Debug for Builder {
     }
 }
 
-/// The names of the nodes: those that the caller gave, else their addresses.
+/// Returns the node names that the caller configured, or derives them from the addresses.
 fn names(addresses: &[Address], given: Option<&[String]>) -> Result<Vec<String>, InvalidInput> {
     match given {
         None => Ok(addresses.iter().map(Address::name).collect()),
@@ -487,8 +585,8 @@ fn names(addresses: &[Address], given: Option<&[String]>) -> Result<Vec<String>,
     }
 }
 
-/// The name of the connections in `CLIENT LIST`. The values of this client's locks begin with the
-/// same UUID.
+/// Returns the name under which the client's connections appear in `CLIENT LIST`. The client's lock
+/// values start with the same UUID.
 fn client_name(client: Uuid) -> String {
     format!("quorlock:{client}")
 }

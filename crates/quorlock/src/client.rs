@@ -1,8 +1,8 @@
-//! What the clones of a handle share: nodes, settings, the calls that wait, and the lease of its
-//! readers.
+//! The state that all clones of a handle share.
 //!
-//! Tasks that read the same names share a lease, an attempt to get one, and the wait for the next
-//! attempt, so the nodes see one reader, however many tasks read.
+//! This includes the nodes, the settings, the wait queues and the shared read locks. Tasks that
+//! read the same names share a lease, the attempt to acquire it, and the wait between attempts. The
+//! nodes therefore see a single reader, no matter how many tasks are reading.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -31,17 +31,17 @@ use crate::wait::handle_queue::Queues;
 use crate::wait::timing::AverageRoundTrip;
 use crate::wait::waiter_keys::WaiterKeys;
 
-/// Two clients may bootstrap the same nodes at the same moment. The slower one finds the nodes in
-/// use, and looks again after this.
-const BOOTSTRAP_AGAIN: Duration = Duration::from_secs(1);
+/// The delay before `bootstrap` retries. If two clients bootstrap the same nodes concurrently, the
+/// slower one finds them in use on its first try.
+const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// From this many sets of names on, those that nobody reads are removed.
-const TIDY_FROM: usize = 64;
+/// The minimum number of entries in [`Reads`] at which unused ones are pruned.
+const PRUNE_THRESHOLD: usize = 64;
 
 /// The state behind a [`Redlock`](crate::Redlock).
 #[derive(Debug)]
 pub(crate) struct Client {
-    /// The first part of every lock's value, and the name of the connections.
+    /// The client ID, which appears in every lock value and in the name of each connection.
     pub(crate) id: Uuid,
     pub(crate) label: Option<Label>,
     pub(crate) nodes: Arc<Nodes>,
@@ -82,8 +82,7 @@ impl Client {
         }
     }
 
-    /// Refuses every call on a handle that is closed, or that belongs to the parent of a forked
-    /// process.
+    /// Returns an error if the handle is closed or was inherited from a parent process by a fork.
     pub(crate) fn check_open(&self) -> Result<(), Error> {
         if self.closing.is_closed() {
             return Err(Error::Closed);
@@ -91,15 +90,15 @@ impl Client {
         if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
     }
 
-    /// Connects every node that can be reached, and lets those grant locks that can prove that they
-    /// have forgotten none.
+    /// Connects to every reachable node, and lifts the quarantine of nodes that provably have not
+    /// forgotten any locks.
     pub(crate) async fn connect_all(&self) -> Result<(), Error> {
         self.check_open()?;
         self.connect_eligible(self.nodes.len()).await;
         Ok(())
     }
 
-    /// Who holds locks, as the nodes report it within the time limit of a lock.
+    /// Queries the holders of `resources`, waiting up to the default request timeout for replies.
     pub(crate) async fn holders(&self, resources: Resources) -> Result<Holders, Error> {
         let spec = self.settings.spec(resources, None)?;
         self.check_open()?;
@@ -107,14 +106,14 @@ impl Client {
         self.holders_by(&spec, saturating_add(self.nodes.clock.now(), spec.time_limit)).await
     }
 
-    /// Who holds the lock with these terms, as the nodes report it by `end`.
+    /// Queries the holders of the keys in `spec`, waiting for replies until `end`.
     pub(crate) async fn holders_by(&self, spec: &LockSpec, end: Instant) -> Result<Holders, Error> {
         let nodes = &self.nodes;
         let reports = nodes.holders(spec.keys.as_slice(), end).await;
         let mut reports = reports.map_err(|failures| no_quorum(nodes, spec, failures))?;
         let id = self.id.to_string();
         for holder in &mut reports.holders {
-            // The nodes know the keys, and callers the names.
+            // The nodes report keys, but callers expect lock names without the prefix.
             holder.resource.drain(..self.settings.prefix.len());
             holder.is_this_handle = holder.client.as_ref() == Some(&id);
         }
@@ -122,7 +121,7 @@ impl Client {
         Ok(Holders::count(resources, reports, nodes.quorum(), nodes.len()))
     }
 
-    /// The success of a job for `label`, whose record has this key.
+    /// Looks up the completion record for the run ID `label`, which is stored under `key`.
     pub(crate) async fn success(
         &self,
         spec: &LockSpec,
@@ -136,21 +135,21 @@ impl Client {
         Ok(found.map(|record| Success::read(label.to_owned(), &record)))
     }
 
-    /// Ends the quarantine of new nodes: of all of them, or of none.
+    /// Ends the quarantine of the nodes, provided that all of them are new.
     pub(crate) async fn bootstrap(&self) -> Result<(), Error> {
         let is_in_use = |error: &NodeError| error.kind() == NodeErrorKind::InUse;
         self.connect_all().await?;
         match self.try_bootstrap().await {
             Err(Error::NotNew { failures }) if failures.iter().all(is_in_use) => {
                 let clock = &self.nodes.clock;
-                clock.sleep_until(saturating_add(clock.now(), BOOTSTRAP_AGAIN)).await;
+                clock.sleep_until(saturating_add(clock.now(), BOOTSTRAP_RETRY_DELAY)).await;
                 self.try_bootstrap().await
             }
             outcome => outcome,
         }
     }
 
-    /// Whether all nodes are in quarantine, and can be bootstrapped.
+    /// Returns `true` if all nodes are quarantined and pass a dry run of `bootstrap`.
     pub(crate) async fn can_bootstrap(&self) -> bool {
         let mut statuses = self.nodes.list.iter().map(|node| node.status());
         let may_be_new = statuses.all(|status| matches!(status, NodeStatus::Quarantined { .. }));
@@ -182,7 +181,7 @@ impl Client {
         Ok(())
     }
 
-    /// The outcome on each node that can be bootstrapped, and the errors of the others.
+    /// Runs the bootstrap step on every node, and returns the successes and failures separately.
     async fn bootstrap_each(&self, mode: Mode) -> (Vec<Acted>, Vec<NodeError>) {
         let nodes = &self.nodes.list;
         let outcomes = join_all(nodes.iter().map(|node| node.bootstrap(mode))).await;
@@ -200,30 +199,30 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         if self.nodes.coalescer.home().is_forked_child() {
-            // A thread that only the parent has may have locked any mutex of these, and never
-            // unlocks the copy of it.
+            // Leak the shared state instead of dropping it. Another thread may have held one of its
+            // mutexes at the time of the fork, and that mutex is never unlocked in the child.
             std::mem::forget(Arc::clone(&self.nodes));
             self.renewer.forget();
         }
     }
 }
 
-/// What tasks have in common that share a lease, beside the names.
+/// The settings that must match, in addition to the names, for tasks to share a read lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Common {
     pub(crate) ttl: Duration,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) auto_extend: AutoExtend,
-    /// The lease is kept, and an attempt is made, as long as this runtime runs.
+    /// The runtime that drives the attempt and renews the lease. Both stop if it shuts down.
     pub(crate) runtime: Option<Id>,
 }
 
-/// An attempt that several tasks wait for. It is given up when all of them are.
-pub(crate) type Attempt = Shared<Attempting>;
+/// An attempt that several tasks can await. It is canceled when the last of them drops it.
+pub(crate) type Attempt = Shared<AttemptFuture>;
 
-type Attempting = BoxFuture<'static, Result<Arc<Won>, Failed>>;
+type AttemptFuture = BoxFuture<'static, Result<Arc<Won>, Failed>>;
 
-/// The lease that an attempt has won, until all tasks that wait for it have a guard.
+/// Keeps the lease from a successful shared attempt alive until every waiting task has its guard.
 pub(crate) struct Won(Mutex<Option<Guard>>);
 
 impl Won {
@@ -231,7 +230,7 @@ impl Won {
         Self(Mutex::new(Some(guard)))
     }
 
-    /// The guard, for the last task that waits.
+    /// Returns the original guard, which goes to the last waiting task.
     pub(crate) fn into_guard(self) -> Option<Guard> {
         self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
@@ -240,14 +239,15 @@ impl Won {
         lock(&self.0).as_ref().and_then(|guard| guard.lease().upgrade())
     }
 
-    /// Releases the lease for tasks that have not asked for theirs by now.
+    /// Drops the original guard, so that tasks that are not being polled cannot keep the lease
+    /// alive.
     pub(crate) fn release(&self) {
         let guard = lock(&self.0).take();
         drop(guard);
     }
 }
 
-/// Why an attempt has failed, for each task that has waited for it.
+/// The reason that a shared attempt failed, in a form that can be cloned for each waiting task.
 #[derive(Clone, Debug)]
 pub(crate) enum Failed {
     Denied { held_back: Option<Duration>, by: Option<usize> },
@@ -256,38 +256,38 @@ pub(crate) enum Failed {
     TooLate { took: Duration },
 }
 
-/// What tasks with the same names and settings share.
+/// The state shared by tasks that read the same names with the same settings.
 pub(crate) struct SharedRead {
     common: Common,
-    /// The last lease, and until when others may join it.
+    /// The most recent lease, and the deadline for other tasks to join it.
     pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
-    /// The attempt that is under way, when it began, and when its time limit is over.
-    pub(crate) attempt: Option<(WeakShared<Attempting>, Instant, Instant)>,
-    /// The wait for the next attempt.
+    /// The attempt in progress, with its start time and the time at which it times out.
+    pub(crate) attempt: Option<(WeakShared<AttemptFuture>, Instant, Instant)>,
+    /// The shared wait before the next attempt.
     pub(crate) wait: Option<WeakShared<BoxFuture<'static, ()>>>,
 }
 
 impl SharedRead {
-    fn is_over(&self) -> bool {
+    fn is_unused(&self) -> bool {
         let has_lease = self.lease.as_ref().is_some_and(|(lease, _)| lease.strong_count() > 0);
         let has_attempt = self.attempt.as_ref().is_some_and(|(it, ..)| it.upgrade().is_some());
         !has_lease && !has_attempt && self.wait.as_ref().is_none_or(|it| it.upgrade().is_none())
     }
 }
 
-/// What the tasks of a handle read.
+/// All of a handle's shared reads, indexed by their keys.
 #[derive(Default)]
 pub(crate) struct Reads(Mutex<ReadsByKeys>);
 
 #[derive(Default)]
 struct ReadsByKeys {
     reads: BTreeMap<Arc<[Name]>, Vec<SharedRead>>,
-    /// How many were left when they were tidied last.
-    tidied: usize,
+    /// The number of entries that remained after the last pruning.
+    len_after_pruning: usize,
 }
 
 impl Reads {
-    /// Uses what is shared by those that read these keys with this in common.
+    /// Calls `f` with the shared state for these keys and settings, creating it if necessary.
     pub(crate) fn with<T>(
         &self,
         keys: &Keys,
@@ -295,17 +295,17 @@ impl Reads {
         f: impl FnOnce(&mut SharedRead) -> T,
     ) -> T {
         let mut all = lock(&self.0);
-        if all.reads.len() >= TIDY_FROM.max(2 * all.tidied) {
+        if all.reads.len() >= PRUNE_THRESHOLD.max(2 * all.len_after_pruning) {
             all.reads.retain(|_, of_keys| {
-                of_keys.retain(|reading| !reading.is_over());
+                of_keys.retain(|reading| !reading.is_unused());
                 !of_keys.is_empty()
             });
-            all.tidied = all.reads.len();
+            all.len_after_pruning = all.reads.len();
         }
         let of_keys = all.reads.entry(keys.shared()).or_default();
         let index = of_keys.iter().position(|reading| reading.common == common);
         let index = index.unwrap_or_else(|| {
-            of_keys.retain(|reading| !reading.is_over());
+            of_keys.retain(|reading| !reading.is_unused());
             of_keys.push(SharedRead { common, lease: None, attempt: None, wait: None });
             of_keys.len() - 1
         });

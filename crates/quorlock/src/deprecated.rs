@@ -1,5 +1,5 @@
-//! The former names of renamed methods, which keep programs written against earlier releases
-//! compiling.
+//! Deprecated aliases for renamed methods, so that code written for earlier releases still
+//! compiles.
 
 #[cfg(feature = "blocking")]
 use crate::blocking;

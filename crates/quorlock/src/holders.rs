@@ -1,35 +1,36 @@
-//! Who holds locks, for people: the types, and how the reports of the nodes are counted.
+//! The result of `Redlock::holders`, and how the nodes' reports are combined into it.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::resources::Resources;
 
-/// A client that has the key of a lock on some nodes; see
-/// [`Redlock::holders`](crate::Redlock::holders).
+/// A client that has a lock's key on at least one node.
 ///
-/// Its text is for people: who it is, and for how long.
+/// This type is returned as part of [`Holders`]. Its `Display` output names the client and shows
+/// the time left on its lock. That output is meant for people to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The name that is locked.
+    /// The lock name.
     pub resource: String,
-    /// The [id](crate::Redlock::id) of the client. `None` if another program has set the key:
-    /// another lock library, or one that keeps data under this name.
+    /// The client's [ID](crate::Redlock::id), or `None` if the key was not set by quorlock. Such a
+    /// key belongs to another lock library, or to a program that stores data under this name.
     pub client: Option<String>,
-    /// The [label](crate::Builder::label) of the client, if it has one.
+    /// The client's [label](crate::Builder::label), if it has one.
     pub label: Option<String>,
-    /// Whether the client is the handle that has asked, or a clone of it. Then another task has the
-    /// lock, or the one that waits for it, or a process that has [taken it
-    /// up](crate::Redlock::take_up).
+    /// Whether the client is the handle that made the query, or one of its clones.
+    ///
+    /// If so, the lock is held by another task, by the calling task itself, or by a process that
+    /// has [resumed](crate::Redlock::resume_lease) a lease from this handle.
     pub is_this_handle: bool,
-    /// Whether the client shares the lock with other readers; see
-    /// [`Redlock::read`](crate::Redlock::read).
+    /// Whether the client holds a shared [read lock](crate::Redlock::read).
     pub is_reader: bool,
-    /// How long until the lock expires unless its holder extends it, as most do. `None` if the key
-    /// has no expiry.
+    /// The time until the lock expires, or `None` if the key has no expiry.
+    ///
+    /// Most holders renew their locks, so this does not predict when the lock will be free.
     pub left: Option<Duration>,
-    /// How many nodes have reported this client.
+    /// The number of nodes that reported this client.
     pub nodes: usize,
 }
 
@@ -60,60 +61,66 @@ impl fmt::Display for Holder {
     }
 }
 
-/// The one that will hold its lock for longest: other clients wait for that one.
+/// Returns the holder whose lock expires last, which is the one that other clients have to wait
+/// for.
 pub(crate) fn last(holders: &[Holder]) -> Option<&Holder> {
     holders.iter().max_by_key(|holder| holder.left_or_max())
 }
 
-/// Who holds locks, as the nodes reported it; see [`Redlock::holders`](crate::Redlock::holders).
+/// A snapshot of the holders of one or more locks, returned by
+/// [`Redlock::holders`](crate::Redlock::holders).
 ///
-/// Its text has a line for each name.
+/// The `Display` output has one line per lock name.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Holders {
-    /// The names that were asked about.
+    /// The lock names that were queried.
     pub resources: Resources,
-    /// The clients that hold the locks: a quorum of nodes has reported each. Nobody holds a name
-    /// that is not among them.
+    /// The clients that hold the locks, each reported by a majority of the nodes.
+    ///
+    /// A name that does not appear here has no confirmed holder.
     pub by_quorum: Vec<Holder>,
-    /// Clients that fewer nodes have reported. **They do not hold the lock**, unless nodes that did
-    /// not answer make up a quorum with these: they compete for it, have just released it, or their
-    /// lock is running out.
+    /// The clients that were reported by only a minority of the nodes.
+    ///
+    /// **These clients do not hold the lock**, unless they also have it on enough of the nodes that
+    /// did not reply. Usually they are competing for the lock, have just released it, or have a
+    /// lock that is expiring.
     pub by_fewer: Vec<Holder>,
-    /// How many nodes have answered.
+    /// The number of nodes that replied.
     pub answered: usize,
-    /// How many nodes make up a quorum.
+    /// The number of nodes required for a quorum.
     pub needed: usize,
-    /// How many nodes are configured.
+    /// The total number of nodes.
     pub total: usize,
 }
 
-/// What the nodes have reported.
+/// The nodes' individual reports, before they are combined.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    /// One for each key on each node that has it.
+    /// One entry per holder, key and node.
     pub(crate) holders: Vec<Holder>,
-    /// How many nodes have answered.
+    /// The number of nodes that replied.
     pub(crate) answered: usize,
 }
 
 impl Holders {
-    /// Counts the reports of all nodes that have `answered`. A quorum is `needed` of `total` nodes.
+    /// Groups the reports by client, and separates the clients that were reported by a quorum
+    /// (`needed` out of `total` nodes) from the rest.
     pub(crate) fn count(
         resources: Resources,
         Reports { mut holders, answered }: Reports,
         needed: usize,
         total: usize,
     ) -> Self {
-        // Reports of the same client stand together, the longest time first.
+        // Sort so that each client's reports are adjacent, with the longest remaining time first.
         holders.sort_by(|one, other| {
             let order = one.identity().cmp(&other.identity());
             order.then_with(|| other.left_or_max().cmp(&one.left_or_max()))
         });
         let same = holders.chunk_by(|one, other| one.identity() == other.identity());
         let holders = same.map(|same| {
-            // A lock ends when fewer than a quorum have it; what is less than that, with its last
-            // key.
+            // A held lock expires as soon as fewer than a quorum of its keys remain. For a client
+            // without a quorum, report when its last key expires.
             let last = if same.len() >= needed { needed - 1 } else { 0 };
             Holder { nodes: same.len(), ..same[last].clone() }
         });
@@ -124,7 +131,7 @@ impl Holders {
 
 impl fmt::Display for Holders {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let silent = self.total.saturating_sub(self.answered);
+        let no_reply = self.total.saturating_sub(self.answered);
         for (index, name) in self.resources.names().enumerate() {
             let is_this = |holder: &&Holder| holder.resource == name;
             let by_fewer = || self.by_fewer.iter().filter(is_this);
@@ -143,9 +150,9 @@ impl fmt::Display for Holders {
                     }
                     ", too few"
                 }
-                // Those that did not answer may have the keys that are missing for a quorum.
-                None if by_fewer().any(|holder| holder.nodes + silent >= self.needed) => {
-                    write!(f, "unknown, since {silent} of {} nodes did not answer", self.total)?;
+                // The nodes that did not reply could complete a quorum for one of these clients.
+                None if by_fewer().any(|holder| holder.nodes + no_reply >= self.needed) => {
+                    write!(f, "unknown, because {no_reply} of {} nodes did not reply", self.total)?;
                     ""
                 }
                 None => {
@@ -186,18 +193,18 @@ mod tests {
     }
 
     #[test]
-    fn who_is_reported_by_a_quorum_holds_the_lock_and_by_fewer_nobody_does() {
+    fn only_a_client_reported_by_a_quorum_holds_the_lock() {
         let counted = count(&[("a", "1:x", 9), ("a", "2", 5), ("a", "1:x", 7), ("a", "1:x", 8)]);
         let held = Holder { nodes: 3, ..report("a", "1:x", 7) };
         assert_eq!((counted.by_quorum, counted.by_fewer), (vec![held], vec![report("a", "2", 5)]));
-        // Neither another label nor another name adds to a quorum.
+        // Reports with a different label or lock name do not count toward the same quorum.
         let counted = count(&[("a", "1:x", 9), ("a", "1:y", 9), ("a", "1:x", 8), ("b", "1:x", 9)]);
         assert!(counted.by_quorum.is_empty());
         assert_eq!(counted.by_fewer[0], Holder { nodes: 2, ..report("a", "1:x", 9) });
     }
 
     #[test]
-    fn a_lock_ends_when_its_quorum_does() {
+    fn a_lock_expires_when_fewer_than_a_quorum_of_keys_remain() {
         let left = |secs: &[u64]| {
             let reports: Vec<_> = secs.iter().map(|secs| ("a", "1", *secs)).collect();
             let counted = count(&reports);
@@ -205,13 +212,13 @@ mod tests {
             holder.left.map(|left| left.as_secs())
         };
         assert_eq!(left(&[1, 5, 3, 4, 2]), Some(3));
-        assert_eq!(left(&[0, 5, 0, 4, 2]), Some(5), "zero stands for no expiry");
+        assert_eq!(left(&[0, 5, 0, 4, 2]), Some(5), "zero means no expiry");
         assert_eq!(left(&[0, 5, 0, 0]), None);
-        assert_eq!(left(&[1, 5]), Some(5), "the last key");
+        assert_eq!(left(&[1, 5]), Some(5), "without a quorum, the last key to expire counts");
     }
 
     #[test]
-    fn the_text_has_a_line_for_each_name_and_shows_no_control_characters() {
+    fn display_prints_one_line_per_name_and_escapes_control_characters() {
         let text = count(&[("a", "1:x\u{1b}", 7), ("b", "", 0), ("b", "", 0), ("b", "", 0)]);
         assert_eq!(
             text.to_string(),
@@ -236,7 +243,7 @@ mod tests {
         assert!(answered(4).starts_with("`a`: held by nobody; on 1 of 5 nodes, too few: client 1"));
         assert_eq!(
             answered(3),
-            "`a`: unknown, since 2 of 5 nodes did not answer; on 1 of 5 nodes: client 1, for 7.0s unless extended\n\
+            "`a`: unknown, because 2 of 5 nodes did not reply; on 1 of 5 nodes: client 1, for 7.0s unless extended\n\
              `b`: held by nobody"
         );
     }

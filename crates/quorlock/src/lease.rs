@@ -1,4 +1,4 @@
-//! A held lock as data, and its serialized form.
+//! The [`Lease`] that transfers a held lock between processes, and its serialized form.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -7,59 +7,64 @@ use crate::quorum::fencing::FencingToken;
 use crate::quorum::lock_value::LockValue;
 use crate::resources::Resources;
 
-/// A held lock as data, on its way from one process to another.
+/// A held lock in a form that can be passed to another process.
 ///
-/// Made by [`Guard::into_lease`](crate::Guard::into_lease), resumed by
-/// [`Redlock::resume_lease`](crate::Redlock::resume_lease), or released by
-/// [`Redlock::release_lease`](crate::Redlock::release_lease). With the feature `serde` it can be
-/// serialized.
+/// Create a lease with [`Guard::into_lease`](crate::Guard::into_lease). The receiving process can
+/// take over the lock with [`Redlock::resume_lease`](crate::Redlock::resume_lease), or release it
+/// with [`Redlock::release_lease`](crate::Redlock::release_lease). The lock is not renewed in the
+/// meantime. With the `serde` feature, a lease can be serialized and deserialized.
 ///
-/// It contains the secret of the lock: who reads it can hold the lock or release it. Resume it
-/// once. With a second copy another process would hold the same lock as well, which nothing can
-/// detect.
+/// **Treat a lease as a secret, and resume it only once.** It contains the lock value, so anyone
+/// who can read it can take over or release the lock. If two processes resume copies of the same
+/// lease, both hold the lock, and quorlock cannot detect it.
 ///
-/// Its deadline is a time of day, so the clocks of both machines should agree. Whether the lock is
-/// still held is decided by the nodes. A request that the first process had sent may still set a
-/// key after the second one has released the lock; such a key expires after one TTL.
-#[must_use = "the lock is not extended any more: resume the lease with `take_up`, release it with `give_back`, or let it expire"]
+/// The deadline is stored as wall-clock time, so the clocks of the two hosts should agree. The
+/// nodes still have the final say on whether the lock is held.
+///
+/// A request that the first process sent before the transfer can set a key after the second process
+/// has released the lock. Such a key expires after one TTL.
+#[must_use = "a lease is not renewed: pass it to `resume_lease` or `release_lease`, or the lock will expire"]
 pub struct Lease {
     pub(crate) resources: Resources,
     pub(crate) lock_value: LockValue,
     pub(crate) ttl: Duration,
     pub(crate) until: SystemTime,
-    /// The longest TTL that any of its keys was set to: a release is sent again for as long as a
-    /// key may exist.
+    /// The longest TTL ever set on any of the lock's keys. A release is retried for as long as a
+    /// key may still exist.
     pub(crate) lasts: Duration,
-    /// The end of its maximum hold time.
+    /// When `max_hold` runs out.
     pub(crate) hold_until: Option<SystemTime>,
-    /// Before this moment a release leaves the keys to expire.
+    /// When `hold_at_least` runs out. A release before then lets the keys expire instead of
+    /// deleting them.
     pub(crate) free_at: Option<SystemTime>,
-    /// How long that was from when the lease was made. It counts anew for whoever resumes the
-    /// lease: no clock tells how much has passed, and the lock must not be free too early.
+    /// How much of `hold_at_least` remained when the lease was created. The countdown restarts from
+    /// this value when the lease is resumed, because the transfer time cannot be measured reliably
+    /// and the lock must not be freed early.
     pub(crate) free_in: Option<Duration>,
-    /// Whether the lock is extended in the background.
+    /// Whether the lock is renewed automatically.
     pub(crate) is_kept: bool,
     pub(crate) fencing: Option<FencingToken>,
 }
 
 impl Lease {
-    /// The locked names.
+    /// Returns the names that the lock covers.
     pub fn resources(&self) -> &Resources {
         &self.resources
     }
 
-    /// The TTL with which the lock is resumed.
+    /// Returns the TTL that the lock will have when it is resumed.
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// The deadline if no process resumes the lease, by the clock of the machine that made it.
+    /// Returns the deadline for resuming the lease, according to the wall clock of the host that
+    /// created it.
     pub fn valid_until(&self) -> SystemTime {
         self.until
     }
 
-    /// Caps what is left of the lease's `hold_at_least` time at `limit`. This is for the `quorlock`
-    /// command and is not part of the stable API.
+    /// Caps the lease's remaining `hold_at_least` time at `limit`. This is for the `quorlock` CLI
+    /// and is not part of the stable API.
     #[doc(hidden)]
     pub fn cap_hold_at_least(self, limit: Duration) -> Self {
         Self { free_in: self.free_in.map(|left| left.min(limit)), free_at: None, ..self }
@@ -77,9 +82,9 @@ impl fmt::Debug for Lease {
     }
 }
 
-/// The serialized form.
+/// The serialized form of a lease. Its field names are a stored format and must not change.
 #[cfg(feature = "serde")]
-mod written {
+mod serialized {
     use std::time::{Duration, SystemTime};
 
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -90,31 +95,34 @@ mod written {
     use crate::resources::Resources;
     use crate::runtime::clock::millis;
 
-    /// Grows with every change that an older reader would misread.
-    const VERSION: u32 = 1;
-    /// The version of a lease with names that are no text: each character of `resources` stands for
-    /// one byte.
-    const BYTES: u32 = 2;
+    /// The format version. Use a new number for any change that older versions would misinterpret.
+    const TEXT_VERSION: u32 = 1;
+    /// The format version for leases with a name that is not valid UTF-8. In this version, each
+    /// character of a name in `resources` encodes one byte.
+    const BINARY_VERSION: u32 = 2;
 
     #[derive(Deserialize, Serialize)]
-    struct Written {
+    // Some formats store the name of the struct.
+    #[serde(rename = "Written")]
+    struct SerializedLease {
         version: u32,
         resources: Vec<String>,
+        /// The lock value, not the fencing token.
         token: String,
         ttl_ms: u64,
         lasts_ms: u64,
-        /// Since 1970, as `hold_until_ms`.
+        /// Milliseconds since the Unix epoch, like `hold_until_ms` and `free_at_ms`.
         until_ms: u64,
         hold_until_ms: Option<u64>,
-        /// A version that does not know it releases the lock earlier.
+        /// Versions that predate this field ignore it and free the lock early.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         free_at_ms: Option<u64>,
-        /// A version that does not know it goes by the time of day.
+        /// Versions that predate this field use the wall-clock time in `free_at_ms` instead.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         free_in_ms: Option<u64>,
-        /// A version that does not know it extends the lock.
+        /// Set by `without_auto_renew`. Versions that predate this field renew the lock anyway.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        without_auto_renew: bool,
+        without_keeper: bool,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         fencing: Option<u64>,
     }
@@ -122,82 +130,86 @@ mod written {
     impl Serialize for Lease {
         fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
             let (version, resources) = write_names(&self.resources);
-            let written = Written {
+            let serialized = SerializedLease {
                 version,
                 resources,
                 token: self.lock_value.text(),
                 ttl_ms: millis(self.ttl),
                 lasts_ms: millis(self.lasts),
-                until_ms: since_1970(self.until),
-                hold_until_ms: self.hold_until.map(since_1970),
-                free_at_ms: self.free_at.map(since_1970),
+                until_ms: to_unix_millis(self.until),
+                hold_until_ms: self.hold_until.map(to_unix_millis),
+                free_at_ms: self.free_at.map(to_unix_millis),
                 free_in_ms: self.free_in.map(millis),
-                without_auto_renew: !self.is_kept,
+                without_keeper: !self.is_kept,
                 fencing: self.fencing.map(FencingToken::get),
             };
-            written.serialize(serializer)
+            serialized.serialize(serializer)
         }
     }
 
     impl<'de> Deserialize<'de> for Lease {
         fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-            let written = Written::deserialize(deserializer)?;
-            let resources = read_names(written.version, written.resources)?;
-            let token = LockValue::parse(&written.token);
+            let serialized = SerializedLease::deserialize(deserializer)?;
+            let resources = read_names(serialized.version, serialized.resources)?;
+            let lock_value = LockValue::parse(&serialized.token)
+                .ok_or_else(|| de::Error::custom("invalid lease: `token` is not a lock value"))?;
             Ok(Self {
                 resources,
-                lock_value: token.ok_or_else(|| de::Error::custom("a lease without a token"))?,
-                ttl: Duration::from_millis(written.ttl_ms),
-                lasts: Duration::from_millis(written.lasts_ms),
-                until: time_of_day(written.until_ms)?,
-                hold_until: written.hold_until_ms.map(time_of_day).transpose()?,
-                free_at: written.free_at_ms.map(time_of_day).transpose()?,
-                free_in: written.free_in_ms.map(Duration::from_millis),
-                is_kept: !written.without_auto_renew,
-                fencing: written.fencing.map(fencing).transpose()?,
+                lock_value,
+                ttl: Duration::from_millis(serialized.ttl_ms),
+                lasts: Duration::from_millis(serialized.lasts_ms),
+                until: from_unix_millis(serialized.until_ms)?,
+                hold_until: serialized.hold_until_ms.map(from_unix_millis).transpose()?,
+                free_at: serialized.free_at_ms.map(from_unix_millis).transpose()?,
+                free_in: serialized.free_in_ms.map(Duration::from_millis),
+                is_kept: !serialized.without_keeper,
+                fencing: serialized.fencing.map(fencing).transpose()?,
             })
         }
     }
 
     fn write_names(resources: &Resources) -> (u32, Vec<String>) {
-        if resources.are_text() {
-            return (VERSION, resources.names().map(str::to_owned).collect());
+        if resources.are_utf8() {
+            return (TEXT_VERSION, resources.names().map(str::to_owned).collect());
         }
         let characters = |name: &[u8]| name.iter().copied().map(char::from).collect();
-        (BYTES, resources.names_as_bytes().map(characters).collect())
+        (BINARY_VERSION, resources.names_as_bytes().map(characters).collect())
     }
 
     fn read_names<E: de::Error>(version: u32, names: Vec<String>) -> Result<Resources, E> {
         match version {
-            VERSION => Ok(names.into()),
-            BYTES => {
+            TEXT_VERSION => Ok(names.into()),
+            BINARY_VERSION => {
                 let bytes = |name: String| name.chars().map(u8::try_from).collect();
                 let names: Result<Vec<Vec<u8>>, _> = names.into_iter().map(bytes).collect();
-                let names = names.map_err(|_| E::custom("a lease with a name that is no bytes"))?;
+                let names = names.map_err(|_| {
+                    E::custom("invalid lease: a binary name contains a character above U+00FF")
+                })?;
                 Ok(Resources::from_bytes(names))
             }
-            _ => Err(E::custom(format_args!("a lease of version {version}"))),
+            _ => Err(E::custom(format_args!("unsupported lease version {version}"))),
         }
     }
 
     fn fencing<E: de::Error>(number: u64) -> Result<FencingToken, E> {
-        FencingToken::new(number).ok_or_else(|| E::custom("a lease with no fencing token's number"))
+        FencingToken::new(number)
+            .ok_or_else(|| E::custom("invalid lease: the fencing token is out of range"))
     }
 
-    fn since_1970(instant: SystemTime) -> u64 {
+    fn to_unix_millis(instant: SystemTime) -> u64 {
         millis(instant.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
     }
 
-    fn time_of_day<E: de::Error>(since_1970_ms: u64) -> Result<SystemTime, E> {
-        let instant = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(since_1970_ms));
-        instant.ok_or_else(|| E::custom("a lease without an end"))
+    fn from_unix_millis<E: de::Error>(unix_millis: u64) -> Result<SystemTime, E> {
+        let instant = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(unix_millis));
+        instant.ok_or_else(|| E::custom("invalid lease: a timestamp is out of range"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     #[cfg(feature = "serde")]
-    mod written {
+    mod serialized {
 
         use uuid::Uuid;
 
@@ -225,7 +237,7 @@ mod tests {
         }
 
         #[test]
-        fn a_lease_is_read_as_it_was_written_and_shows_no_token() {
+        fn a_lease_round_trips_and_debug_hides_the_lock_value() {
             let (lease, json) = (lease(), serde_json::to_string(&lease()).unwrap());
             let read: Lease = serde_json::from_str(&json).unwrap();
             assert_eq!(read.resources(), lease.resources());
@@ -235,9 +247,9 @@ mod tests {
             assert!(!format!("{read:?}").contains("0707"), "{read:?}");
         }
 
-        /// What another version has written.
+        /// Other versions of quorlock read and write this exact format.
         #[test]
-        fn a_lease_is_written_as_ever() {
+        fn the_serialized_format_is_stable() {
             let token = format!("00000000-0000-0000-0000-000000000000:{}", "07".repeat(16));
             let plain = format!(
                 r#"{{"version":1,"resources":["a","b"],"token":"{token}","ttl_ms":5000,"lasts_ms":9000,"until_ms":1234,"hold_until_ms":1234}}"#
@@ -249,10 +261,17 @@ mod tests {
             assert_eq!(serde_json::to_string(&read).unwrap(), fenced);
         }
 
-        /// An older version refuses it by its number, and does not take the characters for the
-        /// name.
         #[test]
-        fn a_lease_with_names_that_are_no_text_has_a_version_of_its_own() {
+        fn disabled_renewal_is_stored_under_its_original_key() {
+            let json = serde_json::to_string(&Lease { is_kept: false, ..lease() }).unwrap();
+            assert!(json.ends_with(r#","without_keeper":true}"#), "{json}");
+            assert!(!serde_json::from_str::<Lease>(&json).unwrap().is_kept);
+        }
+
+        /// Older versions reject the version number, instead of mistaking the encoded bytes for a
+        /// UTF-8 name.
+        #[test]
+        fn binary_names_use_format_version_2() {
             let resources = Resources::from_bytes([&b"\xff\0"[..], b"a"]);
             let json = serde_json::to_string(&Lease { resources, ..lease() }).unwrap();
             assert!(json.starts_with(r#"{"version":2,"resources":["a","ÿ\u0000"],"#), "{json}");
@@ -262,7 +281,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_no_lease_is_not_read_as_one() {
+        fn malformed_leases_are_rejected() {
             let json = serde_json::to_string(&lease()).unwrap();
             let broken = [
                 json.replace("\"version\":1", "\"version\":3"),

@@ -1,35 +1,47 @@
-//! The status of a node: whether it grants new locks, and what follows for a quorum.
+//! The status of a node, and what the nodes' statuses imply for reaching a quorum.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::error::NodeError;
 
-/// The status of a node, as a handle knows it at this moment; see
-/// [`Redlock::nodes`](crate::Redlock::nodes).
+/// The last known status of a node.
+///
+/// This type is returned by [`Redlock::nodes`](crate::Redlock::nodes) and
+/// [`Redlock::connect`](crate::Redlock::connect).
+#[doc(alias = "Standing")]
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum NodeStatus {
-    /// Not connected yet. [`Redlock::connect`](crate::Redlock::connect), the first lock, `resume_lease`,
-    /// `release_lease` and `bootstrap` connect the nodes.
+    /// The handle has not connected to the node yet.
+    ///
+    /// A handle starts connecting on the first call that needs the nodes, such as
+    /// [`connect`](crate::Redlock::connect), a lock request, `resume_lease`, `release_lease` or
+    /// `bootstrap`.
     Connecting,
-    /// Not connected, for this reason. The library keeps trying in the background.
+    /// The node is disconnected for the given reason. The handle keeps trying to reconnect in the
+    /// background.
     Down(NodeError),
-    /// The node grants new locks.
+    /// The node is healthy. It grants new locks and counts toward a quorum.
     Voting,
-    /// The node may have forgotten locks that are still held, so it refuses new locks for a while.
-    /// It still extends, repairs and releases locks.
+    /// The node temporarily refuses new locks, because it may have forgotten locks that are still
+    /// held.
+    ///
+    /// It continues to renew, repair and release existing locks. See
+    /// [`Builder::max_ttl`](crate::Builder::max_ttl).
     #[non_exhaustive]
     Quarantined {
-        /// How long until the node grants new locks.
+        /// The time until the node grants new locks again.
         ends_in: Duration,
     },
-    /// The node refuses new locks until a setting is changed, its own or one of this client, or
-    /// until a replica is a primary. The error says why.
+    /// The node cannot be used for new locks, for the given reason.
+    ///
+    /// This lasts until the configuration of the server or of this client is fixed or, if the node
+    /// is a replica, until it becomes a primary.
     Refused(NodeError),
 }
 
-/// In a few words, for logs and operators; the node's name is not among them.
+/// Formats a short description for logs and operators. It does not include the node's name.
 impl fmt::Display for NodeStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -42,7 +54,7 @@ impl fmt::Display for NodeStatus {
 }
 
 impl NodeStatus {
-    /// How long until the node grants new locks; `None` where it is not a matter of time.
+    /// Returns the time until the node grants new locks, or `None` if that cannot be predicted.
     fn votes_in(&self) -> Option<Duration> {
         match self {
             Self::Voting => Some(Duration::ZERO),
@@ -52,29 +64,32 @@ impl NodeStatus {
     }
 }
 
-/// Whether so many nodes are in quarantine that the others are no quorum: then no client can get a
-/// lock, and none has got one since the quarantines began.
+/// Returns `true` if so many nodes are quarantined that the rest cannot form a quorum. In that case
+/// no client can acquire a lock, and none has been able to since the quarantines began.
 ///
-/// Only then may a quarantine be counted from the start of the server process. The process may have
-/// run for long under another address: if the other nodes can still grant locks, the server that
-/// had this address before may have granted one of them.
+/// Only then is it safe to measure a quarantine from the start of the server process. That process
+/// may have been running for a long time at a different address. If the other nodes can still grant
+/// locks, the server that last had this address may have helped to grant one that is still held.
 pub(crate) fn nobody_can_lock(nodes: &[NodeStatus], quorum: usize) -> bool {
     let quarantined = nodes.iter().filter(|node| matches!(node, NodeStatus::Quarantined { .. }));
     quarantined.count() + quorum > nodes.len()
 }
 
-/// Whether `needed` nodes may grant new locks before any quarantine ends: those that grant them
-/// now, and those that may come back.
+/// Returns `true` if `needed` nodes could become available without waiting for a quarantine to end.
+/// This counts the nodes that grant locks already and the nodes that may connect or recover.
 pub(crate) fn may_vote_sooner(nodes: &[NodeStatus], needed: usize) -> bool {
-    let is_away = |node: &&NodeStatus| match node {
+    let may_be_available = |node: &&NodeStatus| match node {
         NodeStatus::Voting | NodeStatus::Connecting => true,
         NodeStatus::Down(error) | NodeStatus::Refused(error) => !error.failure().is_final(),
         NodeStatus::Quarantined { .. } => false,
     };
-    nodes.iter().filter(is_away).count() >= needed
+    nodes.iter().filter(may_be_available).count() >= needed
 }
 
-/// How long until `needed` nodes grant new locks, if nothing but quarantines stands in the way.
+/// Returns the time until enough quarantines have ended for `needed` nodes to grant new locks.
+///
+/// Returns `None` if enough nodes grant locks already, or if waiting for the quarantines would not
+/// be sufficient.
 pub(crate) fn quarantine_left(nodes: &[NodeStatus], needed: usize) -> Option<Duration> {
     let mut times: Vec<_> = nodes.iter().filter_map(NodeStatus::votes_in).collect();
     times.sort_unstable();
@@ -92,18 +107,19 @@ mod tests {
     }
 
     #[test]
-    fn enough_nodes_grant_locks_when_the_quarantine_of_the_last_one_needed_ends() {
+    fn quarantine_left_is_the_time_until_enough_nodes_grant_locks() {
         use NodeStatus::{Connecting, Voting};
         let left = |nodes: &[NodeStatus]| quarantine_left(nodes, 2).map(|left| left.as_secs());
         assert_eq!(left(&[for_secs(9), for_secs(5), for_secs(7)]), Some(7));
         assert_eq!(left(&[for_secs(9), Voting, for_secs(7)]), Some(7));
         assert_eq!(left(&[for_secs(9), Voting, Voting]), None, "enough nodes grant locks");
-        assert_eq!(left(&[for_secs(9), Connecting, Connecting]), None, "no quarantine helps");
+        let too_few = [for_secs(9), Connecting, Connecting];
+        assert_eq!(left(&too_few), None, "ending the quarantine would not give a quorum");
         assert_eq!(quarantine_left(&[], 0), None);
     }
 
     #[test]
-    fn a_standing_says_what_it_is_and_not_of_whom() {
+    fn display_describes_the_status_without_the_node_name() {
         let of = |kind: NodeErrorKind| NodeError::new(&"a:1/0".into(), kind.into());
         let shown = [
             NodeStatus::Connecting,
@@ -112,7 +128,7 @@ mod tests {
             NodeStatus::Down(of(NodeErrorKind::Down)),
             NodeStatus::Refused(of(NodeErrorKind::Replica)),
         ];
-        let said = shown.map(|status| status.to_string());
+        let displayed = shown.map(|status| status.to_string());
         let expected = [
             "connecting",
             "voting",
@@ -120,6 +136,6 @@ mod tests {
             "not connected",
             "a replica: each node must be an independent server",
         ];
-        assert_eq!(said, expected);
+        assert_eq!(displayed, expected);
     }
 }

@@ -1,33 +1,69 @@
-//! The handle that callers lock with, and its calls.
+//! The [`Redlock`] handle and its methods for acquiring locks.
+//!
+//! The methods that inspect and set up the nodes are in `redlock/admin.rs`.
+
+mod admin;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::client::Client;
-use crate::error::{Error, Failure, NodeError, NodeErrorKind};
+use crate::error::Error;
 use crate::guard::Guard;
 use crate::guard::kinds::{Fenceable, Fenced};
-use crate::holders::Holders;
 use crate::lease::Lease;
-use crate::node_status::NodeStatus;
 use crate::release_report::ReleaseReport;
 use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
 };
 use crate::resources::Resources;
 
-/// A distributed lock client: acquires locks on a majority of independent Redis or Valkey nodes.
+/// A handle for acquiring distributed locks on a set of independent Redis or Valkey servers.
 ///
-/// Build one for the whole program and clone it: clones share the connections. These are opened by
-/// the first lock or by [`connect`](Self::connect), and stay open as long as a handle or a guard
-/// exists and until every release has been sent.
+/// Each server is called a node. A client holds a lock once a majority of the nodes (a quorum) has
+/// granted it, so locking keeps working while a minority of them is down. See
+/// [`concepts`](crate::concepts) for an introduction, and [`guarantees`](crate::guarantees) for
+/// what you can rely on.
 ///
-/// Needs a tokio runtime with time and I/O. The connections run on the runtime that used the handle
-/// first, and move to another one when that has ended. While that runtime is blocked, nodes seem
-/// not to answer.
+/// Create one handle with [`Redlock::builder`] and clone it wherever you need it. Clones are cheap
+/// and share the same connections. The connections are opened by the first lock request or by
+/// [`connect`](Self::connect). They stay open until every handle and guard has been dropped and
+/// every release has been sent.
 ///
-/// A process that forks has to build its handles after the fork, or use them for the first time
-/// after it ([`Error::Forked`]).
+/// # Choosing a kind of lock
+///
+/// | Kind | Waits for the lock | Does not wait |
+/// |---|---|---|
+/// | Exclusive lock (mutex) | [`lock`](Self::lock) | [`try_lock`](Self::try_lock) |
+/// | Read side of a read-write lock | [`read`](Self::read) | [`try_read`](Self::try_read) |
+/// | Semaphore | [`any_of`](Self::any_of) | [`try_any_of`](Self::try_any_of) |
+/// | Leader election | [`lead`](Self::lead) | |
+///
+/// # Runtime
+///
+/// A handle needs a tokio runtime with the time and I/O drivers enabled. Its connections run on the
+/// runtime that first uses the handle, and move to another runtime if that one shuts down. While
+/// the runtime that drives the connections is blocked, the nodes appear unresponsive.
+///
+/// # Forking
+///
+/// A handle that was used before a `fork` returns [`Error::Forked`] in the child process. Build the
+/// handle after forking, or do not use it until then.
+///
+/// # Examples
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), quorlock::Error> {
+/// // An in-memory handle needs no servers. In production, use `Redlock::builder`.
+/// let redlock = quorlock::Redlock::in_memory();
+///
+/// let guard = redlock.lock("invoice:42").await?;
+/// assert!(redlock.try_lock("invoice:42").await?.is_none());
+///
+/// guard.release().await?;
+/// assert!(redlock.try_lock("invoice:42").await?.is_some());
+/// # Ok(()) }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Redlock {
     pub(crate) client: Arc<Client>,
@@ -38,49 +74,64 @@ impl Redlock {
         Self { client: Arc::new(client) }
     }
 
-    /// The identity of this handle and its clones, a UUID as text.
+    /// Returns the client ID, a random UUID that this handle shares with its clones.
     ///
-    /// The value of each lock key begins with it, and the connections are named `quorlock:` and it.
-    /// So a log line with this identity tells which process holds the lock that `redis-cli GET`
-    /// shows. It is no secret. A lease that was transferred keeps the identity of the handle that
+    /// Every lock value that the handle writes starts with this ID, and its connections appear in
+    /// `CLIENT LIST` as `quorlock:<ID>`. If you log the ID at startup, you can trace a key that you
+    /// see with `redis-cli GET` back to the process that holds it. The ID is not a secret.
+    ///
+    /// A lock that is transferred to another process as a [`Lease`] keeps the ID of the handle that
     /// acquired it.
     pub fn id(&self) -> String {
         self.client.id.to_string()
     }
 
-    /// Acquires a lock on one or several names, and waits while another client holds it. Configure
-    /// the request by chaining, then await it.
+    /// Acquires an exclusive lock on one or more names, waiting until it is available.
     ///
-    /// - The lock is valid from before the first byte was sent. A guard whose validity is over is
-    ///   never returned.
-    /// - Several names are locked together or not at all.
-    /// - The lock is not reentrant: a second `lock` of the same name waits for the first guard.
-    /// - Calls on one handle and its clones that wait for the same names form a queue. A request
-    ///   that was polled once and is then not polled any more delays the calls behind it by a
-    ///   second or so: drop it instead.
+    /// This returns a [`LockRequest`], which does nothing until it is awaited. Call its methods
+    /// first to override the handle's settings for this lock, or use [`run`](LockRequest::run) to
+    /// hold the lock for the duration of a future. Awaiting the request yields a [`Guard`]. The
+    /// lock is renewed in the background until the guard is released or dropped.
+    ///
+    /// By default, the call waits for as long as another client holds the lock. Set a timeout with
+    /// [`wait_for`](LockRequest::wait_for).
+    ///
+    /// If you pass several names, they are locked atomically: the call acquires either all of them
+    /// or none. The lock's validity is measured from just before the request is sent, and the call
+    /// never returns a guard that has already expired.
+    ///
+    /// Locks are **not reentrant**. If a task locks a name that it already holds, it waits for its
+    /// own guard, which deadlocks unless there is a timeout.
+    ///
+    /// Calls that wait for the same names on the same handle (including its clones) form a queue.
+    /// If you poll a request and then stop polling it without dropping it, it delays the calls
+    /// behind it by about a second.
     ///
     /// # Errors
     ///
-    /// Nothing is held after an error; what some nodes had granted is deleted in the background.
+    /// No lock is held after an error. Keys that were set on some of the nodes are deleted in the
+    /// background.
     ///
-    /// - [`Error::InvalidInput`]: before anything is sent.
-    /// - [`Error::Held`]: another client held the lock until [`wait_for`](LockRequest::wait_for)
-    ///   was over.
-    /// - [`Error::NoQuorum`]: too few nodes granted the lock until the limit. Returned at once if
-    ///   so many refuse this handle, and have never accepted it, that the others are no quorum: for
-    ///   a wrong password, for example. A password or a right that is changed later is waited for,
-    ///   and so is a replica.
-    /// - [`Error::TooLate`]: the nodes answered too slowly for the TTL.
-    /// - [`Error::Quarantined`]: at once, if too many nodes have restarted and refuse new locks for
-    ///   longer than this call may wait.
-    /// - [`Error::ForeignKey`]: at once, if a key of that name without expiry exists, which another
-    ///   program has set.
-    /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
+    /// - [`Error::InvalidInput`] if a name or a setting of the request is invalid. Nothing is sent.
+    /// - [`Error::Held`] if another client still holds the lock when the wait timeout expires.
+    /// - [`Error::NoQuorum`] if too few nodes have granted the lock when the wait timeout expires,
+    ///   or after 10 seconds without a quorum if there is no timeout. The call fails immediately if
+    ///   a quorum is impossible because of nodes that have rejected this handle from the start, as
+    ///   they do if the password is wrong. It keeps retrying if a password or ACL permission
+    ///   changes later, or if a node is a replica.
+    /// - [`Error::TooLate`] if the nodes reply too slowly for the lock's TTL.
+    /// - [`Error::Quarantined`], immediately, if too many nodes have restarted recently and will
+    ///   refuse new locks for longer than this call may wait. See
+    ///   [`max_ttl`](crate::Builder::max_ttl).
+    /// - [`Error::ForeignKey`], immediately, if another program has stored a key with this name and
+    ///   no expiry.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
+    ///   fork.
     ///
     /// # Cancel safety
     ///
-    /// Dropped at any point, the future leaves no key behind: keys that were set, or are being set,
-    /// are deleted in the background.
+    /// This method is cancel safe. If the future is dropped, any keys that it has set or is still
+    /// setting are deleted in the background.
     ///
     /// # Examples
     ///
@@ -89,7 +140,7 @@ impl Redlock {
     /// use std::time::Duration;
     ///
     /// let guard = redlock.lock(["stock:a", "stock:b"]).wait_for(Duration::from_secs(2)).await?;
-    /// // Both are locked here.
+    /// // Both names are locked here.
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```
@@ -97,26 +148,30 @@ impl Redlock {
         Request::new(RequestOptions::new(&self.client, resources.into()))
     }
 
-    /// Acquires a lock if it is free; `None` if another client holds it.
+    /// Attempts to acquire an exclusive lock without waiting for it.
     ///
-    /// A free lock takes one round trip, and one that is held two. Of several clients that try at
-    /// the same moment, one gets the lock, which may take some more. The first calls on a handle
-    /// also wait for its connections, for up to two and a half seconds.
+    /// Awaiting the request yields a guard if the lock is free, and `None` if another client holds
+    /// it.
+    ///
+    /// The call takes one round trip if the lock is free and two if it is held. If several clients
+    /// try at the same moment, one of them gets the lock, although deciding which one can take a
+    /// few more round trips. The first calls on a new handle also wait up to 2.5 seconds for its
+    /// connections.
     ///
     /// # Errors
     ///
-    /// The errors of [`lock`](Self::lock) except [`Error::Held`].
+    /// Returns the same errors as [`lock`](Self::lock), except for [`Error::Held`].
     ///
     /// # Cancel safety
     ///
-    /// Dropped at any point, the future leaves no key behind.
+    /// This method is cancel safe. Dropping the future leaves no keys on the nodes.
     ///
     /// # Examples
     ///
     /// ```no_run
     /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
     /// let Some(guard) = redlock.try_lock("cache:refill").await? else {
-    ///     return Ok(()); // another client does it
+    ///     return Ok(()); // Another client is refilling the cache.
     /// };
     /// # drop(guard); Ok(()) }
     /// ```
@@ -124,25 +179,149 @@ impl Redlock {
         Request::new(RequestOptions::new(&self.client, resources.into()))
     }
 
-    /// Resumes a lock that another process has transferred with
-    /// [`Guard::into_lease`](crate::Guard::into_lease).
+    /// Acquires any one of several locks, like a permit of a semaphore.
     ///
-    /// The lock is held once a quorum of nodes has extended it before its deadline. This handle
-    /// needs the same nodes and the same prefix.
+    /// The call waits until one of the locks is free, so at most as many clients can proceed at a
+    /// time as there are locks. Every client must pass the same list. Each entry is an ordinary
+    /// lock with the usual guarantees, and an entry with several names is a single lock on all of
+    /// those names.
+    ///
+    /// [`Guard::resources`] returns the lock that was acquired, which you can use as a worker or
+    /// slot number. A handle always tries the same lock first. If that lock is held, the handle
+    /// finds a free one without sending a separate request for each.
+    ///
+    /// The list may contain up to 64 names in total. A name whose key was set by [another
+    /// program](Error::ForeignKey) is treated as a held lock.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lease has expired, or a majority of the nodes does not hold it any
-    ///   more. What is left of it is deleted.
-    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lease
-    ///   is unchanged and can be resumed until its deadline.
-    /// - [`Error::InvalidInput`]: its names or its TTL cannot be used with this handle.
-    /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
+    /// Returns the same errors as [`lock`](Self::lock), except for [`Error::ForeignKey`].
+    /// [`Error::Held`] means that all of the locks were still held when the wait timeout expired.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for
-    /// one TTL longer.
+    /// This method is cancel safe. Dropping the future leaves no keys on the nodes.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn import() -> Result<(), std::io::Error> { Ok(()) }
+    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), Box<dyn std::error::Error>> {
+    /// // Run at most four imports at a time across all hosts.
+    /// let slots = (0..4).map(|number| format!("import#{number}"));
+    /// redlock.any_of(slots).run(import()).await??;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "semaphore")]
+    pub fn any_of(&self, locks: impl IntoIterator<Item = impl Into<Resources>>) -> LockRequest {
+        Request::new(RequestOptions::any_of(&self.client, locks))
+    }
+
+    /// Attempts to acquire any one of several locks without waiting.
+    ///
+    /// Awaiting the request yields `None` if all of the locks are held. See
+    /// [`any_of`](Self::any_of) for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`try_lock`](Self::try_lock), except for [`Error::ForeignKey`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future leaves no keys on the nodes.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
+    /// let Some(guard) = redlock.try_any_of(["gpu:0", "gpu:1"]).await? else {
+    ///     return Ok(()); // Both GPUs are in use.
+    /// };
+    /// println!("working on {}", guard.resources());
+    /// # Ok(()) }
+    /// ```
+    pub fn try_any_of(
+        &self,
+        locks: impl IntoIterator<Item = impl Into<Resources>>,
+    ) -> TryLockRequest {
+        Request::new(RequestOptions::any_of(&self.client, locks))
+    }
+
+    /// Acquires a shared read lock, waiting while a writer holds the lock.
+    ///
+    /// Together, `read` and [`lock`](Self::lock) form a read-write lock: a name can be held either
+    /// by any number of readers or by one writer. Clients that do not support read locks, such as
+    /// other Redlock libraries and older versions of quorlock, act as writers and are excluded by
+    /// readers too.
+    ///
+    /// A waiting writer blocks new readers so that it is not starved. Existing readers keep their
+    /// locks. To go from writing to reading without releasing the lock in between, use
+    /// [`Guard::downgrade`].
+    ///
+    /// It is cheap to call this method from many tasks. Tasks that use the same handle, names and
+    /// settings share a single lock on the nodes, which produces a single pair of `Acquired` and
+    /// `Released` [events](crate::Event). Each task gets its own guard, and the lock is released
+    /// with the last guard.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`lock`](Self::lock).
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future leaves nothing on the nodes.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
+    /// let reading = redlock.read("catalog").await?;
+    /// // Other readers can hold the lock here, but writers cannot.
+    /// reading.release().await?;
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias = "rwlock")]
+    pub fn read(&self, resources: impl Into<Resources>) -> ReadRequest {
+        Request::new(RequestOptions::for_reading(&self.client, resources.into()))
+    }
+
+    /// Attempts to acquire a shared read lock without waiting.
+    ///
+    /// Awaiting the request yields `None` if a writer holds the lock, or if a waiting writer is
+    /// blocking new readers. See [`read`](Self::read) for details.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`try_lock`](Self::try_lock).
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe. Dropping the future leaves nothing on the nodes.
+    pub fn try_read(&self, resources: impl Into<Resources>) -> TryReadRequest {
+        Request::new(RequestOptions::for_reading(&self.client, resources.into()))
+    }
+
+    /// Takes over a lock that another process has transferred with [`Guard::into_lease`].
+    ///
+    /// The call succeeds once a quorum of nodes has renewed the lock, which must happen before the
+    /// lease's deadline. This handle must use the same nodes and [`prefix`](crate::Builder::prefix)
+    /// as the handle that acquired the lock.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Lost`] if the lease has expired or a majority of the nodes has lost the lock. Any
+    ///   remaining keys are deleted.
+    /// - [`Error::NoQuorum`] or [`Error::TooLate`] if too few nodes replied in time. The lease is
+    ///   unaffected, and you can try again until its deadline.
+    /// - [`Error::InvalidInput`] if the lease's names or TTL are not valid with this handle's
+    ///   settings.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
+    ///   fork.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lease can still be resumed. The nodes may already have renewed
+    /// its keys, in which case the keys last up to one TTL longer.
     ///
     /// # Examples
     ///
@@ -153,34 +332,41 @@ impl Redlock {
     /// guard.release().await?;
     /// # Ok(()) }
     /// ```
+    #[doc(alias = "take_up")]
     pub async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
         self.client.resume_lease(lease).await
     }
 
-    /// Releases a lock that another process has transferred with
-    /// [`Guard::into_lease`](crate::Guard::into_lease), also if it has expired.
+    /// Releases a lock that another process has transferred with [`Guard::into_lease`].
     ///
-    /// Nodes that cannot be reached are sent the release when they are back, as with
-    /// [`Guard::release`](crate::Guard::release).
+    /// You do not need to resume the lease first, and releasing an expired lease is not an error.
+    /// As with [`Guard::release`], unreachable nodes receive the release when they reconnect.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidInput`] if its names or its TTL cannot be used with this handle;
-    /// [`Error::Closed`] and [`Error::Forked`].
+    /// - [`Error::InvalidInput`] if the lease's names or TTL are not valid with this handle's
+    ///   settings.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
+    ///   fork.
     ///
     /// # Cancel safety
     ///
-    /// Once the nodes are connected, the release goes on in the background if the future is
-    /// dropped.
+    /// If the future is dropped after the handle has connected, the release continues in the
+    /// background.
+    #[doc(alias = "give_back")]
     pub async fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         self.client.release_lease(lease).await
     }
 
-    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token, for
-    /// services whose store checks one with every write.
+    /// Converts this handle into one whose `lock` and `try_lock` always provide a [fencing
+    /// token](crate::FencingToken).
     ///
-    /// All other calls are those of the plain handle: [`any_of`](Self::any_of) gives a token if the
-    /// request asks for it, with `any_of(..).fenced()`, and [`read`](Self::read) gives none.
+    /// Use this if your data store checks a token on every write, so that no call site can forget
+    /// to request one.
+    ///
+    /// All other methods behave as they do on a plain handle. In particular,
+    /// [`any_of`](Self::any_of) provides a token only if you call `any_of(..).fenced()`, and
+    /// [`read`](Self::read) never provides one.
     ///
     /// # Examples
     ///
@@ -197,320 +383,6 @@ impl Redlock {
     pub fn fenced(self) -> Fenced<Self> {
         Fenced { plain: self, token: () }
     }
-
-    /// Connects to the nodes and returns the status of each, as [`nodes`](Self::nodes) does.
-    ///
-    /// Call it when a program starts: a wrong password, a missing right or clients with other nodes
-    /// show at once, and not at the first lock. It waits until the first attempt to connect to each
-    /// node has ended, for up to two and a half seconds. Nodes that were not reached are tried
-    /// again in the background. Later calls return at once, so a loop that waits for a quorum needs
-    /// a pause.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Closed`] and [`Error::Forked`]. Too few nodes are no error: see
-    /// [`has_quorum`](Self::has_quorum).
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, connecting goes on in the background.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), quorlock::Error> {
-    /// let redlock = quorlock::Redlock::builder(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).build()?;
-    /// for (node, status) in redlock.connect().await? {
-    ///     println!("{node}: {status}");
-    /// }
-    /// // For a readiness probe, from then on:
-    /// let is_ready = redlock.has_quorum();
-    /// # let _ = is_ready; Ok(()) }
-    /// ```
-    pub fn connect(
-        &self,
-    ) -> impl Future<Output = Result<Vec<(String, NodeStatus)>, Error>> + use<> {
-        let this = self.clone();
-        async move {
-            this.client.connect_all().await?;
-            Ok(this.nodes())
-        }
-    }
-
-    /// The name and status of each node as this handle knows them, in the order of the URLs. Sends
-    /// nothing.
-    ///
-    /// Before the nodes are [connected](Self::connect) all of them are [`NodeStatus::Connecting`].
-    pub fn nodes(&self) -> Vec<(String, NodeStatus)> {
-        let nodes = self.client.nodes.list.iter();
-        nodes.map(|node| (node.name().to_string(), node.status())).collect()
-    }
-
-    /// Whether a quorum of nodes grants new locks, as far as this handle knows. Sends nothing, so a
-    /// node that has just died still counts.
-    ///
-    /// `false` before the nodes are [connected](Self::connect) and after [`close`](Self::close). A
-    /// fenced lock may need more nodes: [`certify_on`](crate::Builder::certify_on).
-    pub fn has_quorum(&self) -> bool {
-        if self.client.check_open().is_err() {
-            return false;
-        }
-        let nodes = &self.client.nodes;
-        let voting = nodes.list.iter().filter(|node| matches!(node.status(), NodeStatus::Voting));
-        voting.count() >= nodes.quorum()
-    }
-
-    /// Asks the nodes who holds one or several locks: for people and dashboards.
-    ///
-    /// **A hint, never a guard**: it may be outdated when it is returned. To decide, acquire the
-    /// lock: [`try_lock`](Self::try_lock).
-    ///
-    /// It reports each holder's [id](Self::id) and [label](crate::Builder::label), never the secret
-    /// of a lock, nor what another program has written. Each node is sent one command, also in
-    /// quarantine. It returns when all nodes have answered or the [time
-    /// limit](crate::Builder::time_limit) is over; on a new handle, the nodes are connected first,
-    /// as by [`connect`](Self::connect).
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::InvalidInput`]: names that cannot be locked.
-    /// - [`Error::NoQuorum`]: fewer than a quorum of nodes answered.
-    /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
-    ///
-    /// # Cancel safety
-    ///
-    /// Nothing is changed on the nodes, so the future can be dropped at any point.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
-    /// let holders = redlock.holders("invoice:42").await?;
-    /// println!("{holders}"); // `invoice:42`: held by `worker-7`, for 8.2s unless extended, on 5 of 5 nodes
-    /// for holder in holders.by_quorum {
-    ///     println!("{:?} {:?} {:?}", holder.client, holder.label, holder.left);
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub fn holders(
-        &self,
-        resources: impl Into<Resources>,
-    ) -> impl Future<Output = Result<Holders, Error>> + 'static {
-        let (client, resources) = (Arc::clone(&self.client), resources.into());
-        async move { client.holders(resources).await }
-    }
-
-    /// Lets servers that you have just started grant locks at once: in a test, or when new servers
-    /// are installed.
-    ///
-    /// A server that has just started may have forgotten locks, so it refuses new ones for one
-    /// [`max_ttl`](crate::Builder::max_ttl). By this call you state that there were none. **Do not
-    /// call it at every start of a program**: after a power failure that would be wrong.
-    ///
-    /// It needs every node, and waits until each server has run for four seconds, since earlier
-    /// clients would be back by then. Several clients may call it at the same time. If a quorum
-    /// grants locks already, it does nothing.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::NotNew`] with the nodes that could not be reached or are in use: one holds a key
-    ///   with an expiry in its database, another client that may hold a lock is connected, or its
-    ///   data shows that it was a node before it restarted. Without nodes, if some, but no quorum,
-    ///   grant locks already. Nothing was changed, unless a node was lost half way.
-    /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, some nodes may grant locks and others not. Call it again.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example() -> Result<(), quorlock::Error> {
-    /// let redlock = quorlock::Redlock::builder(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).build()?;
-    /// redlock.bootstrap().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn bootstrap(&self) -> impl Future<Output = Result<(), Error>> + use<> {
-        let client = Arc::clone(&self.client);
-        async move { client.bootstrap().await }
-    }
-
-    /// Whether all nodes are new, so that [`bootstrap`](Self::bootstrap) would let them grant
-    /// locks. Changes nothing.
-    ///
-    /// They are if each is in quarantine, and nothing shows that one may have held a lock. `false`
-    /// before the nodes are [connected](Self::connect). It may take as long as `bootstrap`.
-    ///
-    /// # Cancel safety
-    ///
-    /// The future can be dropped at any point.
-    pub fn can_bootstrap(&self) -> impl Future<Output = bool> + use<> {
-        let client = Arc::clone(&self.client);
-        async move { client.can_bootstrap().await }
-    }
-
-    /// How long a request with the TTL of this handle waits for the replies of the nodes:
-    /// [`Builder::time_limit`](crate::Builder::time_limit), within what the TTL allows.
-    pub fn time_limit(&self) -> Duration {
-        let settings = &self.client.settings;
-        // `build` has refused a TTL that cannot be used.
-        let validity = settings.validity(settings.ttl);
-        validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
-    }
-
-    /// Sends a command to one node and returns the texts of its reply: for operators' tools.
-    ///
-    /// `node` is the name of a [connected](Self::connect) node, as [`nodes`](Self::nodes) returns
-    /// it; the node may be one that grants no locks. The texts stand in the order of the reply: one
-    /// for a text or a number, two for each pair of a map, none for "nothing".
-    ///
-    /// Locks travel on the same connection. So send no command that takes long or waits, and none
-    /// that changes the connection, such as `SELECT`, `MULTI` or `SUBSCRIBE`.
-    ///
-    /// # Errors
-    ///
-    /// What the server says if it refuses; [`NodeErrorKind::Down`] if the node is not connected, if
-    /// this handle has no node of that name, or if it is closed. There is no time limit, but a node
-    /// that falls silent is disconnected after a while, and then the call fails.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the command may still be carried out.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), Box<dyn std::error::Error>> {
-    /// for (node, _) in redlock.connect().await? {
-    ///     println!("{node}: {} keys", redlock.raw_command(&node, &["DBSIZE"]).await?.concat());
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub async fn raw_command(
-        &self,
-        node: &str,
-        command: &[&str],
-    ) -> Result<Vec<String>, NodeError> {
-        let found = self.client.nodes.list.iter().find(|found| **found.name() == *node);
-        let down = |why: String| Err(Failure::with_source(NodeErrorKind::Down, why));
-        let reply = match (self.client.check_open(), found) {
-            (Err(error), _) => down(error.to_string()),
-            (Ok(()), None) => down("this handle has no node of that name".to_owned()),
-            (Ok(()), Some(node)) => node.raw_command(command).await,
-        };
-        reply.map_err(|failure| NodeError::new(&node.into(), failure))
-    }
-
-    /// Acquires one of several locks, and waits while all of them are held: for at most as many
-    /// clients at a time as there are locks.
-    ///
-    /// Each is an ordinary lock, with all its guarantees; so every client has to name the same
-    /// ones. [`Guard::resources`](crate::Guard::resources) says which one it is, which is useful as
-    /// the number of a worker. A free one is found without a request for each, and a handle asks
-    /// for the same one first every time. An element with several names stands for one lock on all
-    /// of these.
-    ///
-    /// A call may name up to 64 keys. A key that [another program](crate::Error::ForeignKey) has
-    /// set counts as a lock that is held.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`lock`](Self::lock) except [`Error::ForeignKey`];
-    /// [`Error::Held`] if all of them were held until the limit.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped at any point, the future leaves no key behind.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn import() -> Result<(), std::io::Error> { Ok(()) }
-    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), Box<dyn std::error::Error>> {
-    /// // On all machines together, no more than four imports run at a time.
-    /// let slots = (0..4).map(|number| format!("import#{number}"));
-    /// redlock.any_of(slots).run(import()).await??;
-    /// # Ok(()) }
-    /// ```
-    pub fn any_of(&self, locks: impl IntoIterator<Item = impl Into<Resources>>) -> LockRequest {
-        Request::new(RequestOptions::any_of(&self.client, locks))
-    }
-
-    /// Acquires one of several locks if one is free; `None` if all are held. See
-    /// [`any_of`](Self::any_of).
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`try_lock`](Self::try_lock) except [`Error::ForeignKey`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped at any point, the future leaves no key behind.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
-    /// let Some(guard) = redlock.try_any_of(["gpu:0", "gpu:1"]).await? else {
-    ///     return Ok(()); // both are in use
-    /// };
-    /// println!("working on {}", guard.resources());
-    /// # Ok(()) }
-    /// ```
-    pub fn try_any_of(
-        &self,
-        locks: impl IntoIterator<Item = impl Into<Resources>>,
-    ) -> TryLockRequest {
-        Request::new(RequestOptions::any_of(&self.client, locks))
-    }
-
-    /// Acquires a lock for reading, and waits while another client holds it alone: many clients can
-    /// read at the same time, and none while another has the [`lock`](Self::lock) of the same name.
-    ///
-    /// Clients that do not know of readers, older versions and other libraries, are excluded as
-    /// writers. A writer that waits keeps new readers out, so that it gets its turn; readers that
-    /// are in go on.
-    ///
-    /// Call it wherever something is read: tasks of one handle that read the same names with the
-    /// same settings share one lock on the nodes, and one `Acquired` and `Released`
-    /// [event](crate::Event). Each has a guard of its own, and the last one releases the lock. To
-    /// read what this process writes, [`downgrade`](crate::Guard::downgrade) the lock.
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`lock`](Self::lock).
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped at any point, the future leaves nothing behind.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
-    /// let reading = redlock.read("catalogue").await?;
-    /// // Nobody changes the catalogue here, and others read it as well.
-    /// reading.release().await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn read(&self, resources: impl Into<Resources>) -> ReadRequest {
-        Request::new(RequestOptions::to_read(&self.client, resources.into()))
-    }
-
-    /// Acquires a lock for reading if no other client holds it alone; else `None`, also if a writer
-    /// waits that is let in first. See [`read`](Self::read).
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`try_lock`](Self::try_lock).
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropped at any point, the future leaves nothing behind.
-    pub fn try_read(&self, resources: impl Into<Resources>) -> TryReadRequest {
-        Request::new(RequestOptions::to_read(&self.client, resources.into()))
-    }
 }
 
 impl Fenceable for Redlock {
@@ -518,26 +390,31 @@ impl Fenceable for Redlock {
 }
 
 impl Fenced<Redlock> {
-    /// Acquires a lock with a fencing token. See [`Redlock::lock`].
+    /// Acquires an exclusive lock with a fencing token, waiting until it is available.
+    ///
+    /// See [`Redlock::lock`] for details.
     pub fn lock(&self, resources: impl Into<Resources>) -> Fenced<LockRequest> {
         self.plain.lock(resources).fenced()
     }
 
-    /// Acquires a lock with a fencing token if it is free. See [`Redlock::try_lock`].
+    /// Attempts to acquire an exclusive lock with a fencing token, without waiting for it.
+    ///
+    /// See [`Redlock::try_lock`] for details.
     pub fn try_lock(&self, resources: impl Into<Resources>) -> Fenced<TryLockRequest> {
         self.plain.try_lock(resources).fenced()
     }
 
-    /// Resumes a lock of another process. Its fencing token stays the same.
+    /// Takes over a lock that another process has transferred, keeping its fencing token.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::resume_lease`].
+    /// Returns the same errors as [`Redlock::resume_lease`].
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the lease can still be resumed. The nodes may keep its keys for
-    /// one TTL longer.
+    /// If the future is dropped, the lease can still be resumed. The nodes may already have renewed
+    /// its keys, in which case the keys last up to one TTL longer.
+    #[doc(alias = "take_up")]
     pub async fn resume_lease(&self, lease: &Fenced<Lease>) -> Result<Fenced<Guard>, Error> {
         let plain = self.plain.resume_lease(&lease.plain).await?;
         Ok(Fenced { plain, token: lease.token })

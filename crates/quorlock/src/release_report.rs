@@ -1,4 +1,4 @@
-//! The outcome of a release on each node.
+//! The per-node results of releasing a lock.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,65 +6,70 @@ use std::sync::Arc;
 use crate::error::NodeError;
 use crate::quorum::verdict::quorum;
 
-/// The outcome of a release on one node.
+/// The result of releasing a lock on one node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum NodeRelease {
-    /// It held the lock, and has deleted all of its keys.
+    /// The node held the lock and deleted all of its keys.
     Deleted,
-    /// It held the lock, and keeps it until the end of
-    /// [`hold_at_least`](crate::LockRequest::hold_at_least).
+    /// The node held the lock, and will let it expire when the
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least) time is up.
     Expires,
-    /// At least one key did not exist any more: it had expired, was lost in a restart, or was never
-    /// set. The others are released.
+    /// At least one key was missing, because it had expired, was lost in a restart, or was never
+    /// set. Any remaining keys were released.
     AlreadyGone,
-    /// At least one key belongs to another client, and was not touched.
+    /// At least one key belongs to another client and was left unchanged.
     HeldByAnother,
-    /// It never held the lock, so no release was sent.
+    /// The node never held the lock, so no release was sent to it.
     NotHeld,
-    /// Other tasks of this handle still [read](crate::Redlock::read) with the same lock. The last
-    /// of them releases it.
+    /// The lock was not released, because other tasks on this handle share the same [read
+    /// lock](crate::Redlock::read). It is released with the last of their guards.
     Shared,
-    /// It could not be reached, did not answer in time, or refused; the error says which. The
-    /// release is sent again when it is back, or the keys expire.
+    /// The node was unreachable, timed out or rejected the release, as described by the error.
+    ///
+    /// The release is retried when the node reconnects. Otherwise, the keys expire on their own.
     Unreachable(NodeError),
-    /// It had not answered when a quorum had. The release is on its way.
+    /// The node had not replied when the report was created. The release is still in progress.
     Pending,
 }
 
-/// The outcome of a release on each node, when a quorum had answered or could not. Releases to the
-/// other nodes continue in the background.
+/// The result of releasing a lock, for each node.
+///
+/// The report is created as soon as a majority of the nodes has replied, or once that has become
+/// impossible. Releases on the remaining nodes continue in the background.
 #[derive(Clone, Debug)]
 pub struct ReleaseReport {
-    /// Shared by all reports of a handle.
+    /// The node names, shared by all of a handle's reports.
     names: Arc<[Arc<str>]>,
     releases: Vec<NodeRelease>,
 }
 
 impl ReleaseReport {
-    /// Both lists are in the order of the nodes.
+    /// Creates a report. `names` and `releases` must both be in node order.
     pub(crate) fn new(names: &Arc<[Arc<str>]>, releases: Vec<NodeRelease>) -> Self {
         Self { names: Arc::clone(names), releases }
     }
 
-    /// The name of each node, in the order of the URLs, with its outcome.
+    /// Returns an iterator over each node's name and result, in the order of the URLs.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (&str, &NodeRelease)> {
         self.names.iter().map(|name| &**name).zip(&self.releases)
     }
 
-    /// Whether a quorum has confirmed the release: it does not hold the lock any more, or only
-    /// until the end of [`hold_at_least`](crate::LockRequest::hold_at_least), or for other tasks of
-    /// this handle.
+    /// Returns `true` if a majority of the nodes has confirmed the release.
     ///
-    /// If not, other clients may have to wait until the nodes are back and have received the
-    /// release, or the keys have expired.
+    /// A node also counts if it keeps the lock only until the
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least) time is up, or only for other readers
+    /// on this handle.
+    ///
+    /// If this returns `false`, other clients may have to wait until the nodes reconnect and
+    /// receive the release, or until the keys expire.
     pub fn is_confirmed(&self) -> bool {
         use NodeRelease::{Pending, Unreachable};
         let confirmed = self.releases.iter().filter(|it| !matches!(it, Unreachable(_) | Pending));
         confirmed.count() >= quorum(self.releases.len())
     }
 
-    /// How many nodes have deleted all keys.
+    /// Returns the number of nodes that deleted all of the lock's keys.
     pub fn deleted(&self) -> usize {
         self.releases.iter().filter(|release| matches!(release, NodeRelease::Deleted)).count()
     }
@@ -80,9 +85,11 @@ impl fmt::Display for ReleaseReport {
                 NodeRelease::AlreadyGone => write!(f, "{node}: already gone"),
                 NodeRelease::HeldByAnother => write!(f, "{node}: held by another client"),
                 NodeRelease::NotHeld => write!(f, "{node}: not held"),
-                NodeRelease::Shared => write!(f, "{node}: other tasks of this handle still read"),
+                NodeRelease::Shared => {
+                    write!(f, "{node}: still held by other readers on this handle")
+                }
                 NodeRelease::Unreachable(error) => write!(f, "{error}"),
-                NodeRelease::Pending => write!(f, "{node}: not answered yet"),
+                NodeRelease::Pending => write!(f, "{node}: no reply yet"),
             }?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! What is locked: a sorted set of unique names, and the keys that stand for them on the nodes.
+//! Lock names, and the Redis keys that are derived from them.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -8,34 +8,58 @@ use std::sync::Arc;
 
 use crate::error::invalid_input::{InvalidInput, MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
 
-/// The prefix of the counters of fencing tokens.
+/// The key prefix for fencing counters.
 pub(crate) const COUNTERS: &str = "quorlock:fence:";
-/// The prefix of the keys that keep new readers out while a writer waits.
+/// The key prefix for writer-intent keys, which block new readers while a writer is waiting.
 pub(crate) const BARS: &str = "quorlock:bar:";
-/// The prefix of the queues of those that wait for a lock.
-pub(crate) const QUEUES: &str = "quorlock:queue:";
-/// The prefix of the records of successes.
+/// The key prefix for wait queues.
+pub(crate) const QUEUE_PREFIX: &str = "quorlock:queue:";
+/// The key prefix for completion records.
 pub(crate) const RECORDS: &str = "quorlock:done:";
-/// The text with which the key of each membership record begins. The
-/// [prefix](crate::Builder::prefix) of its clients follows. A stored format, so it stays as it is.
+/// The start of the key under which a node stores its membership record.
+///
+/// The record lets clients verify that they agree on the list of nodes, and detect that a node has
+/// lost data. The full key is this string followed by the clients'
+/// [`prefix`](crate::Builder::prefix). It is part of the stored format and will not change.
+#[doc(alias = "MARKERS")]
 pub const MEMBERSHIP_KEY_PREFIX: &str = "quorlock:marker:";
 
-/// The names that one lock covers: one or several, sorted and unique.
+/// The set of names that a lock covers.
 ///
-/// It is made from a name or a list of names; every method that takes resources takes
-/// `impl Into<Resources>`. A node locks all of the resources or none, and two locks that share a
-/// resource exclude each other.
+/// You rarely need to construct this type, because methods such as
+/// [`Redlock::lock`](crate::Redlock::lock) accept `impl Into<Resources>`. Pass a string to lock one
+/// name, or an array, slice or `Vec` of strings to lock several. For names that are not UTF-8, use
+/// [`from_bytes`](Self::from_bytes). Names are sorted and deduplicated.
 ///
-/// Names are text, or with [`from_bytes`](Self::from_bytes) any bytes.
+/// Each node locks either all of the names or none of them. Two locks exclude each other if they
+/// have any name in common.
+///
+/// # Limits
+///
+/// A lock must have 1 to 64 names. A name must not be empty, and must be at most 1,024 bytes long
+/// including the handle's [`prefix`](crate::Builder::prefix). Names that start with `quorlock:` are
+/// reserved. These limits are checked when the lock is requested.
+///
+/// # Examples
+///
+/// ```
+/// use quorlock::Resources;
+///
+/// let resources = Resources::from(["stock:b", "stock:a", "stock:b"]);
+/// assert!(resources.names().eq(["stock:a", "stock:b"]));
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Resources(Arc<[Name]>);
 
 impl Resources {
-    /// Names that need not be text: a hash, a binary id, or a key that another program locks as
-    /// well.
+    /// Creates a set of names from arbitrary bytes.
     ///
-    /// The nodes store exactly these bytes, behind the [`prefix`](crate::Builder::prefix) if there
-    /// is one. Bytes that are UTF-8 name the same lock as that text.
+    /// Use this for hashes, binary IDs, or binary keys that another program also locks. The key on
+    /// the nodes consists of exactly these bytes, after the handle's
+    /// [`prefix`](crate::Builder::prefix) if there is one. Bytes that are valid UTF-8 refer to the
+    /// same lock as the equivalent string.
+    ///
+    /// # Examples
     ///
     /// ```
     /// use quorlock::Resources;
@@ -49,24 +73,25 @@ impl Resources {
         Self::collect(names.into_iter().map(|name| Name::from_bytes(name.as_ref())))
     }
 
-    /// The names in alphabetical order. One that is no text is escaped as in a Rust literal:
-    /// `\xff`.
+    /// Returns an iterator over the names, sorted by their bytes.
+    ///
+    /// Names that are not valid UTF-8 are escaped as in a Rust byte string literal, such as `\xff`.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.0.iter().map(Name::as_str)
     }
 
-    /// The names as bytes, in the same order as [`names`](Self::names).
+    /// Returns an iterator over the names as bytes, in the same order as [`names`](Self::names).
     pub fn names_as_bytes(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.0.iter().map(Name::as_bytes)
     }
 
-    /// Whether every name is text.
+    /// Returns `true` if every name is valid UTF-8.
     #[cfg(feature = "serde")]
-    pub(crate) fn are_text(&self) -> bool {
+    pub(crate) fn are_utf8(&self) -> bool {
         self.0.iter().all(Name::is_text)
     }
 
-    /// The names of all of these.
+    /// Returns the union of the given sets.
     pub(crate) fn union(all: &[Self]) -> Self {
         Self::collect(all.iter().flat_map(|names| names.0.iter().cloned()))
     }
@@ -130,22 +155,23 @@ impl<T: AsRef<str>> From<&[T]> for Resources {
     }
 }
 
-/// The lock keys of a set of resources. There is at least one, and number and lengths are within
-/// the limits.
+/// The validated Redis keys for a set of resources. There is at least one key, and the number and
+/// length of the keys are within the limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Keys {
     resources: Resources,
     keys: Arc<[Name]>,
+    /// A 64-bit Bloom filter of the keys.
     waiter_keys: u64,
 }
 
 impl Keys {
-    /// Puts `prefix` before every name.
+    /// Prepends `prefix` to every name and validates the resulting keys.
     ///
     /// # Errors
     ///
-    /// No resource, too many, an empty name, a key that is too long or begins with the reserved
-    /// prefix.
+    /// Returns an error if there are no names or too many, if a name is empty, or if a key is too
+    /// long or starts with the reserved prefix.
     pub(crate) fn parse(resources: Resources, prefix: &str) -> Result<Self, InvalidInput> {
         match resources.0.len() {
             0 => return Err(InvalidInput::NoResources),
@@ -160,13 +186,17 @@ impl Keys {
         for (name, key) in resources.0.iter().zip(keys.iter()) {
             check(name, key)?;
         }
-        let waiter_keys = keys.iter().fold(0, |waiter_keys, key| waiter_keys | mark(key));
+        let waiter_keys = keys.iter().fold(0, |waiter_keys, key| waiter_keys | key_bit(key));
         Ok(Self { resources, keys, waiter_keys })
     }
 
-    /// A key that is kept for the same resources.
+    /// Returns a set that contains only `key`, an auxiliary key that belongs to the same resources.
     pub(crate) fn beside(&self, key: Name) -> Self {
-        Self { resources: self.resources.clone(), waiter_keys: mark(&key), keys: Arc::new([key]) }
+        Self {
+            resources: self.resources.clone(),
+            waiter_keys: key_bit(&key),
+            keys: Arc::new([key]),
+        }
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -181,32 +211,34 @@ impl Keys {
         &self.keys
     }
 
-    /// The key of the queue of those that wait for these; see `enqueue.lua`.
+    /// Returns the key of the wait queue for these keys. See `enqueue.lua` for the layout.
     pub(crate) fn queue(&self) -> Self {
         let names: Vec<_> = self.keys.iter().map(Name::as_bytes).collect();
-        let key = Name::from_bytes(&[QUEUES.as_bytes(), &names.join(&b'\0'), b":"].concat());
+        let key = Name::from_bytes(&[QUEUE_PREFIX.as_bytes(), &names.join(&b'\0'), b":"].concat());
         self.beside(key)
     }
 
-    /// The key of one place in that queue.
+    /// Returns the key of the queue entry with the given number. `self` must be the result of
+    /// [`queue`](Self::queue).
     pub(crate) fn place(&self, number: u64) -> Name {
         let queue = self.keys.first().map_or(&[][..], Name::as_bytes);
         Name::from_bytes(&[queue, number.to_string().as_bytes()].concat())
     }
 
-    /// A bit for each key: two sets that share no bit share no key.
+    /// Returns a mask with one hashed bit set per key. If two masks have no bit in common, the sets
+    /// have no key in common.
     pub(crate) fn waiter_keys(&self) -> u64 {
         self.waiter_keys
     }
 
-    /// Whether they share a key.
+    /// Returns `true` if the two sets have a key in common.
     pub(crate) fn meet(&self, others: &Self) -> bool {
         self.waiter_keys & others.waiter_keys != 0
             && self.keys.iter().any(|key| others.keys.contains(key))
     }
 }
 
-fn mark(key: &Name) -> u64 {
+fn key_bit(key: &Name) -> u64 {
     let mut hasher = DefaultHasher::new();
     hasher.write(key.as_bytes());
     1 << (hasher.finish() % u64::from(u64::BITS))
@@ -220,31 +252,32 @@ fn check(name: &Name, key: &Name) -> Result<(), InvalidInput> {
     if key_bytes.len() > MAX_KEY_BYTES {
         return Err(InvalidInput::KeyTooLong { bytes: key_bytes.len() });
     }
-    // The name is checked too: otherwise it would become reserved when the configured key prefix is
-    // removed.
+    // Check the name as well as the key. Otherwise, a name that is valid with a configured prefix
+    // could become reserved when that prefix is removed.
     if [name_bytes, key_bytes].iter().any(|bytes| bytes.starts_with(RESERVED_PREFIX.as_bytes())) {
         return Err(InvalidInput::ReservedPrefix { resource: name.as_str().to_owned() });
     }
     Ok(())
 }
 
-/// A lock name or a lock key. It is the bytes that count: names with equal bytes are equal, however
-/// they were given.
+/// A lock name or Redis key. Names are compared by their bytes, regardless of whether they were
+/// created from a string or from bytes.
 #[derive(Clone)]
 pub struct Name(Repr);
 
-/// As large as a `String`: nearly every name is text, and costs nothing more.
+/// Nearly all names are UTF-8, so the binary variant is boxed to keep this type the size of a
+/// `String`.
 #[derive(Clone)]
 enum Repr {
     Text(String),
-    NoText(Box<NoText>),
+    Binary(Box<Binary>),
 }
 
-/// Bytes that are no UTF-8.
+/// A name that is not valid UTF-8.
 #[derive(Clone)]
-struct NoText {
+struct Binary {
     bytes: Vec<u8>,
-    /// For people: the bytes as in a Rust literal, `\xff`.
+    /// The bytes escaped for display, such as `\xff`.
     escaped: String,
 }
 
@@ -254,24 +287,24 @@ impl Name {
             Ok(text) => Repr::Text(text.to_owned()),
             Err(_) => {
                 let escaped = bytes.escape_ascii().to_string();
-                Repr::NoText(Box::new(NoText { bytes: bytes.to_owned(), escaped }))
+                Repr::Binary(Box::new(Binary { bytes: bytes.to_owned(), escaped }))
             }
         })
     }
 
-    /// The name as the nodes know it.
+    /// Returns the bytes that are sent to the nodes.
     pub fn as_bytes(&self) -> &[u8] {
         match &self.0 {
             Repr::Text(text) => text.as_bytes(),
-            Repr::NoText(name) => &name.bytes,
+            Repr::Binary(name) => &name.bytes,
         }
     }
 
-    /// The name for people. Bytes that are no text are escaped.
+    /// Returns the name for display. It is escaped if it is not valid UTF-8.
     pub fn as_str(&self) -> &str {
         match &self.0 {
             Repr::Text(text) => text,
-            Repr::NoText(name) => &name.escaped,
+            Repr::Binary(name) => &name.escaped,
         }
     }
 
@@ -280,19 +313,19 @@ impl Name {
         matches!(self.0, Repr::Text(_))
     }
 
-    /// The key that consists of `prefix` and this name.
+    /// Returns this name with `prefix` prepended.
     pub(crate) fn behind(&self, prefix: &str) -> Self {
         self.between(prefix, "")
     }
 
-    /// The key that consists of `prefix`, this name and `suffix`.
+    /// Returns this name with `prefix` prepended and `suffix` appended.
     pub(crate) fn between(&self, prefix: &str, suffix: &str) -> Self {
         let text = format!("{prefix}{}{suffix}", self.as_str());
         Self(match &self.0 {
             Repr::Text(_) => Repr::Text(text),
-            Repr::NoText(name) => {
+            Repr::Binary(name) => {
                 let bytes = [prefix.as_bytes(), &name.bytes, suffix.as_bytes()].concat();
-                Repr::NoText(Box::new(NoText { bytes, escaped: text }))
+                Repr::Binary(Box::new(Binary { bytes, escaped: text }))
             }
         })
     }
@@ -308,7 +341,7 @@ impl fmt::Debug for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Repr::Text(text) => fmt::Debug::fmt(text, f),
-            Repr::NoText(name) => write!(f, "b\"{}\"", name.escaped),
+            Repr::Binary(name) => write!(f, "b\"{}\"", name.escaped),
         }
     }
 }
@@ -317,7 +350,7 @@ impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Repr::Text(text) => fmt::Display::fmt(&text.escape_debug(), f),
-            Repr::NoText(name) => f.write_str(&name.escaped),
+            Repr::Binary(name) => f.write_str(&name.escaped),
         }
     }
 }
@@ -354,14 +387,17 @@ impl Borrow<[u8]> for Name {
     }
 }
 
-/// The patterns of all keys that clients with this [prefix](crate::Builder::prefix) use, as
-/// `ACL SETUSER` takes them. The first is that of the locks.
+/// Returns the ACL key patterns that cover every key used by clients with the given
+/// [`prefix`](crate::Builder::prefix).
+///
+/// The patterns use the syntax of `ACL SETUSER`. The first pattern matches the lock keys
+/// themselves.
 pub fn key_patterns(prefix: &str) -> Vec<String> {
     if prefix.is_empty() {
         return vec!["~*".to_owned()];
     }
-    let beside = [COUNTERS, BARS, QUEUES, RECORDS].map(|keys| format!("~{keys}{prefix}*"));
-    let all = [format!("~{prefix}*")].into_iter().chain(beside);
+    let auxiliary = [COUNTERS, BARS, QUEUE_PREFIX, RECORDS].map(|keys| format!("~{keys}{prefix}*"));
+    let all = [format!("~{prefix}*")].into_iter().chain(auxiliary);
     all.chain([format!("~{MEMBERSHIP_KEY_PREFIX}{prefix}")]).collect()
 }
 

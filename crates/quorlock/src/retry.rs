@@ -1,20 +1,28 @@
-//! Delays between attempts where no node notifies of a release. Pure.
+//! Computes the backoff between attempts to acquire a lock.
 
 use std::time::Duration;
 
 use crate::error::invalid_input::InvalidInput;
 use crate::runtime::Entropy;
 
-/// How a waiting [`lock`](crate::Redlock::lock) spaces its attempts while no node notifies it:
-/// where the servers do not support notifications (RESP3), and without a quorum.
+/// The backoff policy for retrying a [`lock`](crate::Redlock::lock) call.
 ///
-/// Where a node notifies, the first waiting call of a handle sends a request when the lock is
-/// released, and after half a second to a second in any case.
+/// Waiting clients normally do not poll. A node notifies them when the lock is released, and the
+/// first waiting call on each handle then tries again. As a fallback, that call also tries again
+/// every 0.5 to 1 seconds. This policy applies only if the servers do not support notifications
+/// (which require RESP3), or while no quorum is available.
 ///
-/// Each delay is random between a low and a growing high bound, so that clients do not collide
-/// again and again. The low bound is `shortest`, or twice the measured time of an acquire if that
-/// is longer. The high bound doubles with each attempt, up to `longest` or twice the low bound. The
-/// time of one low bound is kept before the end of `wait_for`, for a last request.
+/// The policy is exponential backoff with jitter, so that competing clients do not collide
+/// repeatedly. Each delay is chosen at random between two bounds:
+///
+/// - The lower bound is `shortest`, or twice the measured duration of an attempt if that is longer.
+/// - The upper bound doubles with each attempt until it reaches `longest`, or twice the lower bound
+///   if that is longer.
+///
+/// If the call has a wait timeout, it reserves time equal to the lower bound for one final attempt
+/// before the timeout expires.
+///
+/// Set the policy with [`Builder::retry`](crate::Builder::retry).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retry {
     shortest: Duration,
@@ -22,22 +30,25 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// [`DEFAULT_SHORTEST`](Self::DEFAULT_SHORTEST) to [`DEFAULT_LONGEST`](Self::DEFAULT_LONGEST).
+    /// The default policy, with delays from [`DEFAULT_SHORTEST`](Self::DEFAULT_SHORTEST) to
+    /// [`DEFAULT_LONGEST`](Self::DEFAULT_LONGEST).
     pub const DEFAULT: Self = Self::between(Self::DEFAULT_SHORTEST, Self::DEFAULT_LONGEST);
-    /// 1 ms, so that a busy node on the same network is not flooded.
+    /// The default minimum delay of 1 ms, which avoids flooding a busy node on the local network.
     pub const DEFAULT_SHORTEST: Duration = Duration::from_millis(1);
-    /// 100 ms: how long a lock may be free before a waiting client finds out.
+    /// The default maximum delay of 100 ms, which limits how long a free lock goes unnoticed by a
+    /// polling client.
     pub const DEFAULT_LONGEST: Duration = Duration::from_millis(100);
 
-    /// Sets the bounds of the delays, which are longer on slow nodes; see the type.
-    #[must_use = "a policy does nothing until it is given to a builder"]
+    /// Creates a policy with delays between `shortest` and `longest`.
+    ///
+    /// The delays can be longer if the nodes are slow, as described for [`Retry`].
+    /// [`Builder::build`](crate::Builder::build) rejects the policy if either bound is zero.
+    #[must_use = "a retry policy does nothing until it is passed to `Builder::retry`"]
     pub const fn between(shortest: Duration, longest: Duration) -> Self {
         Self { shortest, longest }
     }
 
-    /// # Errors
-    ///
-    /// A delay of zero, which would be a busy loop.
+    /// Rejects a delay of zero, which would cause a busy loop.
     pub(crate) fn check(self) -> Result<Self, InvalidInput> {
         if self.shortest.is_zero() || self.longest.is_zero() {
             return Err(InvalidInput::ZeroLimit { setting: "retry" });
@@ -45,7 +56,8 @@ impl Retry {
         Ok(self)
     }
 
-    /// The delays of one call. `round_trip`: what an acquire takes.
+    /// Returns the sequence of delays for one call. `round_trip` is the typical duration of an
+    /// attempt.
     pub(crate) fn delays(self, round_trip: Duration, entropy: &Entropy) -> Delays<'_> {
         let low = self.shortest.max(round_trip.saturating_mul(2));
         Delays { low, high: low, longest: self.longest.max(low.saturating_mul(2)), entropy }
@@ -58,7 +70,7 @@ impl Default for Retry {
     }
 }
 
-/// An endless iterator of delays; see [`Retry`].
+/// An infinite iterator over the delays of a [`Retry`] policy.
 #[derive(Debug)]
 pub(crate) struct Delays<'a> {
     low: Duration,
@@ -68,7 +80,7 @@ pub(crate) struct Delays<'a> {
 }
 
 impl Delays<'_> {
-    /// The low bound.
+    /// Returns the lower bound of the delays.
     pub(crate) fn shortest(&self) -> Duration {
         self.low
     }
@@ -83,7 +95,7 @@ impl Iterator for Delays<'_> {
     }
 }
 
-/// A random duration between the two.
+/// Returns a random duration between `low` and `high`.
 pub(crate) fn jittered(low: Duration, high: Duration, entropy: &Entropy) -> Duration {
     low + high.saturating_sub(low).mul_f64(entropy.unit())
 }
@@ -112,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shortest_delay_is_what_a_round_is_expected_to_take_twice() {
+    fn the_shortest_delay_is_at_least_two_round_trips() {
         let entropy = Entropy::seeded(1);
         let retry = Retry::between(2 * MS, 40 * MS);
         assert_eq!(retry.delays(Duration::ZERO, &entropy).shortest(), 2 * MS);
@@ -120,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn no_rest_is_refused() {
+    fn a_zero_delay_is_rejected() {
         assert!(Retry::between(Duration::ZERO, MS).check().is_err());
         assert!(Retry::between(MS, Duration::ZERO).check().is_err());
         assert!(Retry::DEFAULT.check().is_ok());

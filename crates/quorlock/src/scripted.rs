@@ -1,5 +1,4 @@
-//! Test doubles: nodes that reply as a test has planned, under paused time. And the terms, tokens
-//! and requests that tests share.
+//! Mock nodes with scripted replies, and fixtures for unit tests that run with paused time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -22,13 +21,15 @@ use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::runtime::lock;
 
-/// The reply to an extend of a node whose clock is not suspicious.
+/// A successful reply to a renewal, with enough TTL left that the node's clock is not suspected of
+/// running fast.
 pub(crate) const KEPT: Reply = Reply::Kept { found: Duration::from_secs(3_600) };
 
-/// A reply and its delay; `None` for no reply.
+/// A scripted delay and reply, or `None` if the node never replies.
 pub(crate) type Plan = Option<(Duration, Reply)>;
 
-/// A node that replies to each verb as planned. The last plan of a verb is repeated.
+/// A mock node with a list of scripted replies for each verb. The last reply in a list repeats
+/// indefinitely.
 #[derive(Debug)]
 pub(crate) struct Scripted {
     name: Arc<str>,
@@ -44,7 +45,7 @@ impl Scripted {
         lock(&self.requests).iter().map(|request| request.verb).collect()
     }
 
-    /// The last request.
+    /// Returns the most recent request.
     pub(crate) fn last(&self) -> Option<Arc<NodeRequest>> {
         lock(&self.requests).last().cloned()
     }
@@ -66,7 +67,7 @@ impl Scripted {
     }
 }
 
-/// The reply of a healthy node that holds no other lock, without delay.
+/// Returns the immediate reply of a healthy node that holds no other locks.
 fn default(verb: Verb) -> Plan {
     let reply = match verb {
         Verb::Acquire | Verb::Certify | Verb::Repair | Verb::HoldBack | Verb::Record => {
@@ -130,7 +131,8 @@ impl Node for Handle {
     }
 }
 
-/// `count` healthy nodes, and the handles with which a test plans other replies.
+/// Creates `count` healthy nodes, and returns them along with the mocks for scripting their
+/// replies.
 pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
     let scripted: Vec<_> = (0..count)
         .map(|i| {
@@ -147,7 +149,8 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
     (Arc::new(nodes), scripted)
 }
 
-/// A lock on `a` for a second: valid for 988 ms, with a time limit of 50 ms.
+/// Returns the spec of a lock on `a` with a TTL of 1 s, a validity of 988 ms and a request timeout
+/// of 50 ms.
 pub(crate) fn spec() -> LockSpec {
     let validity = Validity::new(Duration::from_secs(1), 0.01).unwrap();
     let keys = Keys::parse("a".into(), "").unwrap();
@@ -163,7 +166,7 @@ pub(crate) fn spec() -> LockSpec {
     }
 }
 
-/// One round to acquire, with the time limit of `spec`.
+/// Runs one acquisition round with the request timeout from `spec`.
 pub(crate) async fn acquire(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -177,7 +180,7 @@ pub(crate) fn lock_value() -> Arc<LockValue> {
     Arc::new(LockValue::new(uuid::Uuid::nil(), [7; 16]))
 }
 
-/// A request for a lock on `a` for a second.
+/// Returns a node request for a lock on `a` with a TTL of 1 s.
 pub(crate) fn request(verb: Verb) -> NodeRequest {
     NodeRequest {
         verb,

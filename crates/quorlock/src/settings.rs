@@ -1,4 +1,4 @@
-//! The settings of a handle with their defaults and checks.
+//! A handle's settings, with their defaults and validation.
 
 use std::time::Duration;
 
@@ -12,46 +12,47 @@ use crate::quorum::verdict::quorum;
 use crate::resources::{Keys, Resources};
 use crate::retry::Retry;
 
-/// The time to live of a lock on the nodes.
+/// The default for `Builder::ttl`.
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// How long `lock` tries without a quorum if no `wait_for` is set.
+/// How long `lock` keeps retrying without a quorum if there is no wait timeout.
 pub(crate) const NO_QUORUM_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long a node that may have forgotten locks refuses new ones if no `max_ttl` is set.
+/// The default for `Builder::max_ttl`, which is also the default length of a quarantine.
 pub const DEFAULT_MAX_TTL: Duration = Duration::from_secs(60);
 
-/// Longer than any lock, and short enough for nodes to count in milliseconds.
+/// The upper limit for `max_ttl`. It is longer than any realistic lock, and small enough for the
+/// nodes to represent in milliseconds.
 const LONGEST_QUARANTINE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Whether nodes that may have forgotten locks refuse new ones for a time.
+/// Whether nodes that may have forgotten locks temporarily refuse new ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quarantine {
     On,
     Off,
 }
 
-/// The settings of a handle, and their defaults.
+/// A handle's settings. The methods of `Builder` document each one.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) ttl: Duration,
     pub(crate) time_limit: Option<Duration>,
     pub(crate) drift_factor: f64,
-    /// How many nodes confirm a fencing token; `None` is a quorum.
+    /// The number of nodes that must confirm a fencing token. `None` means a majority.
     pub(crate) certify_on: Option<usize>,
     pub(crate) retry: Retry,
-    /// The default of each request.
+    /// The default wait timeout, which each request can override.
     pub(crate) wait_for: Option<Duration>,
-    /// The default of each request.
+    /// The default maximum hold time, which each request can override.
     pub(crate) max_hold: Option<Duration>,
     pub(crate) prefix: String,
-    /// The program whose successes are recorded; empty if it has no name.
+    /// The program name to store in completion records, or an empty string for none.
     pub(crate) program: String,
     pub(crate) quarantine: Quarantine,
-    /// The longest TTL of any lock.
+    /// The longest TTL that any client may use.
     pub(crate) max_ttl: Duration,
     pub(crate) durability: Durability,
     pub(crate) eviction: Eviction,
-    /// In the order of the URLs; `None` is their addresses.
+    /// The node names, in the order of the URLs. If `None`, they are derived from the addresses.
     pub(crate) node_names: Option<Vec<String>>,
 }
 
@@ -78,8 +79,8 @@ impl Default for Settings {
 
 const SHORTEST_HOLD: Duration = Duration::from_millis(1);
 
-/// A hold of less than a millisecond would be over before the guard is returned, since timers fire
-/// at whole ones.
+/// Rejects a `max_hold` below 1 ms. Timers have millisecond resolution, so such a lock would be
+/// lost before its guard was returned.
 pub(crate) fn check_max_hold(max_hold: Option<Duration>) -> Result<(), InvalidInput> {
     match max_hold {
         Some(max) if max.is_zero() => Err(InvalidInput::ZeroLimit { setting: "max_hold" }),
@@ -91,9 +92,7 @@ pub(crate) fn check_max_hold(max_hold: Option<Duration>) -> Result<(), InvalidIn
 }
 
 impl Settings {
-    /// # Errors
-    ///
-    /// Whatever could not work: see [`InvalidInput`].
+    /// Validates the settings that do not depend on the list of nodes.
     pub(crate) fn check(&self) -> Result<(), InvalidInput> {
         check_drift_factor(self.drift_factor)?;
         self.validity(self.ttl)?;
@@ -109,16 +108,17 @@ impl Settings {
         check_max_hold(self.max_hold)?;
         self.retry.check()?;
         Label::parse(&self.program)?;
-        // A name of one byte shows whether the prefix leaves room for any, and whether it is
-        // reserved.
+        // Parsing a one-byte name verifies that the prefix is not reserved and leaves room for a
+        // name.
         Keys::parse(Resources::from("x"), &self.prefix).map(|_| ())
     }
 
-    /// How long a lock with this TTL is valid.
+    /// Returns the validity of a lock with the given TTL.
     ///
     /// # Errors
     ///
-    /// A TTL that cannot be used, or is longer than `max_ttl`.
+    /// Returns an error if the TTL is out of range, or if it exceeds `max_ttl` while quarantine is
+    /// enabled.
     pub(crate) fn validity(&self, ttl: Duration) -> Result<Validity, InvalidInput> {
         let (validity, max_ttl) = (Validity::new(ttl, self.drift_factor)?, self.max_ttl);
         if self.quarantine == Quarantine::On && ttl > max_ttl {
@@ -127,12 +127,12 @@ impl Settings {
         Ok(validity)
     }
 
-    /// What a node has to confirm on connect: that all its clients use the same nodes and settings.
-    /// `None` without a quarantine.
+    /// Returns the node list and settings that each node verifies during the handshake, to ensure
+    /// that all of its clients agree on them. Returns `None` if quarantine is disabled.
     ///
     /// # Errors
     ///
-    /// Invalid or repeated names.
+    /// Returns an error if a node name is invalid or appears twice.
     pub(crate) fn assertion(
         &self,
         names: impl IntoIterator<Item = String>,
@@ -144,14 +144,12 @@ impl Settings {
         Ok((self.quarantine == Quarantine::On).then_some(assertion))
     }
 
-    /// How many nodes confirm a fencing token.
+    /// Returns the number of nodes that must confirm a fencing token.
     pub(crate) fn certify_on(&self, quorum: usize) -> usize {
         self.certify_on.unwrap_or(quorum)
     }
 
-    /// # Errors
-    ///
-    /// Fewer nodes than a quorum of `nodes` are to certify, or more than there are.
+    /// Checks that `certify_on` is at least a majority of `nodes`, and at most all of them.
     pub(crate) fn check_certify_on(&self, nodes: usize) -> Result<(), InvalidInput> {
         match self.certify_on {
             Some(certify_on) if !(quorum(nodes)..=nodes).contains(&certify_on) => {
@@ -161,17 +159,18 @@ impl Settings {
         }
     }
 
-    /// How long one round of a lock with this validity waits for answers: no longer than its
-    /// verdict would count.
+    /// Returns the request timeout for a lock with the given validity. It is capped at a third of
+    /// the TTL, because a round's verdict does not count after that.
     pub(crate) fn time_limit_for(&self, validity: Validity) -> Duration {
         self.time_limit.unwrap_or_else(|| validity.default_time_limit()).min(validity.third())
     }
 
-    /// The terms of a lock on `resources`, with the TTL of the handle if `ttl` is `None`.
+    /// Builds the spec of an exclusive lock on `resources`, using the handle's TTL if `ttl` is
+    /// `None`.
     ///
     /// # Errors
     ///
-    /// A TTL or a name that cannot be used.
+    /// Returns an error if the TTL or a name is invalid.
     pub(crate) fn spec(
         &self,
         resources: Resources,
@@ -190,32 +189,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_could_not_work_is_refused_before_anything_is_sent() {
-        let refused = |change: fn(&mut Settings)| {
+    fn invalid_settings_are_rejected() {
+        let rejected = |change: fn(&mut Settings)| {
             let mut settings = Settings::default();
             change(&mut settings);
             settings.check().unwrap_err()
         };
         assert!(Settings::default().check().is_ok());
-        let error = refused(|settings| settings.drift_factor = 1.0);
+        let error = rejected(|settings| settings.drift_factor = 1.0);
         assert!(matches!(error, InvalidInput::DriftFactor { .. }));
-        let error = refused(|settings| settings.ttl = Duration::ZERO);
+        let error = rejected(|settings| settings.ttl = Duration::ZERO);
         assert!(matches!(error, InvalidInput::TtlTooShort { .. }));
-        let error = refused(|settings| settings.max_ttl = Duration::MAX);
+        let error = rejected(|settings| settings.max_ttl = Duration::MAX);
         assert!(matches!(error, InvalidInput::MaxTtlTooLong { .. }));
-        let error = refused(|settings| settings.time_limit = Some(Duration::ZERO));
+        let error = rejected(|settings| settings.time_limit = Some(Duration::ZERO));
         assert!(matches!(error, InvalidInput::ZeroLimit { setting: "time_limit" }));
-        let error = refused(|settings| settings.max_hold = Some(Duration::from_nanos(1)));
+        let error = rejected(|settings| settings.max_hold = Some(Duration::from_nanos(1)));
         assert!(matches!(error, InvalidInput::MaxHoldTooShort { .. }));
         let error =
-            refused(|settings| settings.retry = Retry::between(Duration::ZERO, DEFAULT_TTL));
+            rejected(|settings| settings.retry = Retry::between(Duration::ZERO, DEFAULT_TTL));
         assert!(matches!(error, InvalidInput::ZeroLimit { setting: "retry" }));
-        let error = refused(|settings| settings.prefix = "x".repeat(2_000));
+        let error = rejected(|settings| settings.prefix = "x".repeat(2_000));
         assert!(matches!(error, InvalidInput::KeyTooLong { .. }));
     }
 
     #[test]
-    fn a_lock_has_its_own_ttl_or_that_of_the_handle() {
+    fn a_lock_can_override_the_default_ttl() {
         let settings = Settings { time_limit: None, ..Settings::default() };
         let spec = settings.spec("a".into(), None).unwrap();
         assert_eq!(spec.validity.ttl(), DEFAULT_TTL);
@@ -223,13 +222,13 @@ mod tests {
         let spec = settings.spec("a".into(), Some(Duration::from_secs(1))).unwrap();
         assert_eq!(spec.validity.ttl(), Duration::from_secs(1));
         assert_eq!(spec.time_limit, Duration::from_millis(50));
-        let patient = Settings { time_limit: Some(DEFAULT_TTL), ..settings };
-        let spec = patient.spec("a".into(), Some(Duration::from_secs(3))).unwrap();
-        assert_eq!(spec.time_limit, Duration::from_secs(1), "a third of the TTL at most");
+        let long_timeout = Settings { time_limit: Some(DEFAULT_TTL), ..settings };
+        let spec = long_timeout.spec("a".into(), Some(Duration::from_secs(3))).unwrap();
+        assert_eq!(spec.time_limit, Duration::from_secs(1), "capped at a third of the TTL");
     }
 
     #[test]
-    fn no_lock_outlasts_the_quarantine_where_there_is_one() {
+    fn max_ttl_limits_the_ttl_only_with_quarantine() {
         let ms = Duration::from_millis;
         let on = Settings { max_ttl: ms(2000), ttl: ms(2000), ..Settings::default() };
         assert!(on.check().is_ok());
@@ -251,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_joined_where_there_is_a_quarantine() {
+    fn membership_is_verified_only_with_quarantine() {
         let names = || ["a", "b"].map(str::to_owned);
         let on = Settings { prefix: "app/".to_owned(), ..Settings::default() };
         let assertion = on.assertion(names()).unwrap().unwrap();
@@ -259,11 +258,11 @@ mod tests {
         assert_eq!(assertion.max_ttl, DEFAULT_MAX_TTL);
         let off = Settings { quarantine: Quarantine::Off, ..Settings::default() };
         assert!(off.assertion(names()).unwrap().is_none());
-        assert!(off.assertion(["a", "a"].map(str::to_owned)).is_err(), "checked all the same");
+        assert!(off.assertion(["a", "a"].map(str::to_owned)).is_err(), "names are still validated");
     }
 
     #[test]
-    fn a_quorum_certifies_a_token_or_more_and_no_more_than_there_are() {
+    fn certify_on_must_be_between_a_majority_and_all_nodes() {
         let check = |certify_on| Settings { certify_on, ..Settings::default() }.check_certify_on(5);
         assert_eq!(check(None), Ok(()));
         for certify_on in 0..=7 {

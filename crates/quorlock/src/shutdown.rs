@@ -1,4 +1,4 @@
-//! Closing a handle: waiting for its last guards and releases, and reporting what is left.
+//! Shuts down a handle by waiting for its remaining guards and releases.
 
 use std::time::{Duration, Instant};
 
@@ -11,19 +11,20 @@ use crate::redlock::Redlock;
 use crate::resources::Resources;
 use crate::runtime::clock::saturating_add;
 
-/// How long `close` waits for guards to be dropped. It does not wait for its whole limit, because
+/// How long `close` waits for guards to be dropped. It does not wait for its full timeout, because
 /// the caller may be keeping a guard on purpose.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often `close` checks for that. Polling spares every other release a notification.
+/// How often `close` checks whether the guards are gone. Polling avoids the cost of sending a
+/// notification on every release.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Redlock {
     /// Closes the handle and its clones, and waits up to `limit` for the nodes to confirm all
     /// releases and completion records.
     ///
-    /// Call this before the runtime shuts down, so that other clients do not have to wait for a TTL.
-    /// Calls that are waiting for a lock return [`Error::Closed`].
+    /// Call this before the runtime shuts down, so that other clients do not have to wait for your
+    /// locks to expire. Calls that are waiting for a lock return [`Error::Closed`].
     ///
     /// Aborting a task does not drop its guards immediately, so `close` waits up to one second for
     /// live guards to be dropped, and then for their releases. If a task may block its thread for
@@ -35,12 +36,13 @@ impl Redlock {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Undrained`] with the nodes that have not confirmed every release. It is
-    /// enough to log this error, because the keys on those nodes expire.
+    /// Returns [`Error::Undrained`], listing the nodes that still have unconfirmed releases. It is
+    /// enough to log this error, because the keys on those nodes will expire.
     ///
     /// # Cancel safety
     ///
-    /// The handle is closed at the first poll. Dropping the future only stops the wait.
+    /// The handle is closed when the future is first polled. Dropping the future only stops the
+    /// wait.
     ///
     /// # Examples
     ///
@@ -61,10 +63,10 @@ impl Redlock {
     }
 
     /// Returns the resources of each lock that this handle and its clones currently hold, in no
-    /// particular order. Sends nothing to the nodes.
+    /// particular order.
     ///
-    /// Use it after [`close`](Self::close) to find guards that outlived the shutdown. Read guards
-    /// that share a lease are listed once.
+    /// Use this after [`close`](Self::close) to find guards that outlived the shutdown. Read guards
+    /// that share a lock are listed once. This method does not contact the nodes.
     pub fn held_locks(&self) -> Vec<Resources> {
         if self.client.nodes.coalescer.home().is_forked_child() {
             return Vec::new();
@@ -81,7 +83,7 @@ impl Client {
             return Ok(());
         }
         self.closing.close();
-        // The calls that are waiting have not noticed yet.
+        // Waiting calls have not noticed the close yet, so remove their keys for them.
         self.waiter_keys.release_all(nodes);
         let start = nodes.clock.now();
         let drained = || join_all(nodes.list.iter().map(|node| node.drained()));
@@ -111,8 +113,9 @@ impl Client {
         let mut keeps_waiting = was_in_use;
         while keeps_waiting && clock.now() < end {
             clock.sleep_until(saturating_add(clock.now(), POLL_INTERVAL)).await;
-            // On another thread, an attempt ends just before it becomes a guard or is undone. The
-            // handle therefore has to be unused twice in a row.
+            // On another thread, there is a brief gap between the end of an attempt and the
+            // creation of its guard or its rollback. The handle must therefore appear unused twice
+            // in a row.
             let is_in_use = is_in_use();
             keeps_waiting = is_in_use || was_in_use;
             was_in_use = is_in_use;

@@ -1,8 +1,8 @@
-//! Work that runs while a lock is held: a job that succeeds once for a label, and the work of a
-//! leader.
+//! Run-once jobs and leader election, both built on top of a lock.
 //!
-//! A job looks for the record of a success, takes the lock, looks again, works, and records its own
-//! success before it releases the lock. A leader waits for its lock again after each loss.
+//! `run_once` checks for a completion record, acquires the lock, checks again, runs the job, and
+//! writes the record before it releases the lock. `lead` acquires the lock in a loop, and waits for
+//! it again whenever it is lost.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::redlock::Redlock;
 use crate::request::{LockRequest, RequestOptions};
 use crate::resources::{Keys, Resources};
 
-/// One run of a job.
+/// The steps of `run_once` before and after the job itself, shared by its async and blocking
+/// variants.
 pub(crate) struct Once {
     client: Arc<Client>,
     spec: LockSpec,
@@ -30,16 +31,14 @@ pub(crate) struct Once {
 }
 
 impl Once {
-    /// # Errors
-    ///
-    /// `InvalidInput` for whatever could not work: nothing was sent.
+    /// Validates the request and the run ID (`label`) without contacting the nodes.
     pub(crate) fn new(request: &RequestOptions, label: String) -> Result<Self, Error> {
         let (client, params) = request.clone().check()?;
         let key = key_of(&params.spec.keys, &label)?;
         Ok(Self { client, spec: params.spec, label, key })
     }
 
-    /// Takes the lock. `None` if the job has succeeded before.
+    /// Acquires the lock, or returns `None` if the job has already succeeded.
     pub(crate) async fn begin<G>(
         &self,
         lock: impl Future<Output = Result<G, Error>>,
@@ -47,12 +46,13 @@ impl Once {
         match self.has_succeeded().await {
             Ok(true) => return Ok(None),
             Err(error) if !error.is_worth_retrying() => return Err(error),
-            // The lock waits for nodes that do not answer yet.
+            // A temporary error is not fatal here, because acquiring the lock waits for the nodes
+            // to become available.
             Ok(false) | Err(_) => {}
         }
         let guard = lock.await?;
-        // Another client may have succeeded meanwhile. Whoever did has released the lock after its
-        // record.
+        // Another client may have completed the job while this one was waiting. If so, it wrote its
+        // record before it released the lock.
         Ok(if self.has_succeeded().await? { None } else { Some(guard) })
     }
 
@@ -69,23 +69,26 @@ impl Once {
         }
     }
 
-    /// Records a success, then releases the lock.
+    /// Writes a completion record if the job succeeded, and then releases the lock.
     pub(crate) async fn end<T, E>(
         self,
         guard: Guard,
         output: Result<T, E>,
     ) -> Result<Option<Result<T, E>>, Error> {
         if output.is_err() {
-            // The output says what happened. Another client is to try at once.
+            // Ignore `hold_at_least` so that another client can retry immediately. The job's error
+            // matters more to the caller than a failed release.
             let _ = guard.release_now().await;
             return Ok(Some(output));
         }
-        // Another client may work already if the lock has ended while `work` blocked this thread.
+        // If the lock expired while the job blocked this thread, another client may already be
+        // running the job.
         guard.check_valid()?;
         tokio::select! {
             biased;
-            // First, so that the record is queued before this call can be dropped. An error would
-            // invite a repetition.
+            // This branch is polled first so that the record is queued before the future can be
+            // dropped. Its error is ignored, because it would prompt the caller to repeat a job
+            // that has succeeded.
             _ = guard.record_success(self.label) => {}
             _ = guard.lost() => {}
         }
@@ -95,38 +98,49 @@ impl Once {
 }
 
 impl LockRequest {
-    /// Runs `work` unless it has succeeded for `label` before, on whichever machine: a job that
-    /// succeeds once for each date, month or version. `None` if it has succeeded.
+    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
+    /// host.
     ///
-    /// It runs under the lock, so on one machine at a time. If it returns an error, or its machine
-    /// dies, the next client that waits for the lock runs it. Once a quorum of nodes has recorded
-    /// the success, no later call with this name and label starts the work for 35 days. So **never
-    /// use a label again**, and see `docs/guarantees.md` (G9, success once) in the repository for
-    /// what may make the nodes forget it: a payment also needs a record of its own, in the
-    /// transaction that makes it.
+    /// Use this for a job that should succeed once per date, month or version. The lock name
+    /// identifies the job, and `label` identifies the run. Returns the output of `work`, or `None`
+    /// if the job was skipped.
     ///
-    /// A label has 1 to 64 bytes, without blanks and control characters.
+    /// Only one host runs the job at a time. If `work` returns an error or its host dies, the next
+    /// client that is waiting for the lock runs it, so the job must be safe to retry. If `work`
+    /// returns `Ok`, a completion record is written to the nodes. Once a quorum has stored the
+    /// record, calls with the same name and run ID skip the job for the next 35 days. For that
+    /// reason, **never reuse a run ID** for a different run.
+    ///
+    /// The nodes can lose a record in some failure scenarios, which are described under G9 in
+    /// [`guarantees`](crate::guarantees). An operation such as a payment therefore also needs its
+    /// own record, written in the same transaction as the payment.
+    ///
+    /// A run ID must be 1 to 64 bytes long and must not contain whitespace or control characters.
     ///
     /// # Errors
     ///
-    /// - An error of `work` is part of the output: `.await?.transpose()?`.
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. That is a failure, even if
-    ///   `work` ended well after that: it runs again. Find out how far it came.
-    /// - [`Error::OtherProgram`]: another [program](crate::Builder::program) has succeeded under
-    ///   this name.
-    /// - [`Error::NoQuorum`]: also if too few nodes say whether it has succeeded. `work` was never
-    ///   started, as with every other error of [`Redlock::lock`](crate::Redlock::lock).
-    /// - [`Error::InvalidInput`]: also for several names, and for a label that cannot be used.
+    /// An error from `work` is nested inside the `Option`. Use `.await?.transpose()?` to propagate
+    /// it.
     ///
-    /// That too few nodes can record a success is no error, since that would invite a repetition:
-    /// the call waits for them until the lock ends, and the event
-    /// [`SuccessPending`](crate::Event::SuccessPending) names them.
+    /// - [`Error::Lost`] if the lock was lost before `work` finished. The run counts as failed even
+    ///   if `work` went on to return `Ok`, so the job will run again. Check how far it got.
+    /// - [`Error::OtherProgram`] if the completion record was written by a different
+    ///   [`program`](crate::Builder::program).
+    /// - [`Error::NoQuorum`] if too few nodes reply to determine whether the job has succeeded.
+    /// - [`Error::InvalidInput`] if the request has more than one name, or the run ID is invalid.
+    /// - Any error that [`Redlock::lock`] returns.
+    ///
+    /// Every error other than `Lost` means that `work` never started.
+    ///
+    /// If too few nodes can store the record, the call waits for them until the lock is lost, and
+    /// lists them in an [`Event::SuccessPending`](crate::Event::SuccessPending). It still returns
+    /// the output of `work`, because an error would suggest that the job should be repeated.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background: nothing is
-    /// recorded. Once `work` has returned `Ok`, its success is recorded also if the future is
-    /// dropped, and [`close`](crate::Redlock::close) waits for that.
+    /// Dropping the future while `work` is running drops `work` and releases the lock in the
+    /// background, without writing a record. Once `work` has returned `Ok`, the record is written
+    /// even if the future is dropped, and [`Redlock::close`] waits for that write.
     ///
     /// # Examples
     ///
@@ -138,7 +152,7 @@ impl LockRequest {
     /// let sent = redlock.lock("report").run_once("2026-12", send_report()).await?.transpose()?;
     /// assert_eq!(sent, Some(7));
     /// let again = redlock.lock("report").run_once("2026-12", send_report()).await?.transpose()?;
-    /// assert_eq!(again, None); // it was sent before
+    /// assert_eq!(again, None); // The report has already been sent.
     /// # Ok(()) }
     /// ```
     pub async fn run_once<T, E>(
@@ -152,20 +166,20 @@ impl LockRequest {
         once.end(guard, output).await
     }
 
-    /// Runs `work` whenever this process is the leader, until it returns: [`Redlock::lead`] with
-    /// the settings of this request.
+    /// Takes part in a leader election using this request's settings, and runs `work` whenever this
+    /// process is the leader.
     ///
-    /// [`ttl`](Self::ttl) is the longest time without a leader after one has died, and
-    /// [`max_hold`](Self::max_hold) the longest term. [`wait_for`](Self::wait_for) has no effect,
-    /// since a candidate waits without limit.
+    /// See [`Redlock::lead`] for details. The request's [`ttl`](Self::ttl) bounds how long there is
+    /// no leader after a leader dies, and [`max_hold`](Self::max_hold) bounds the length of a term.
+    /// [`wait_for`](Self::wait_for) is ignored, because candidates wait indefinitely.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lead`].
+    /// Returns the same errors as [`Redlock::lead`].
     ///
     /// # Cancel safety
     ///
-    /// That of [`Redlock::lead`].
+    /// Dropping the future drops `work` and then releases the lock in the background.
     // `AsyncFnMut` would reject boxed closures, and closures that borrow inside a spawned task.
     pub async fn lead<F: Future>(
         self,
@@ -179,16 +193,17 @@ impl LockRequest {
         }
     }
 
-    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state. See
-    /// [`Redlock::lead_with_state`].
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state.
+    ///
+    /// See [`Redlock::lead_with_state`] for details.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lead`].
+    /// Returns the same errors as [`Redlock::lead`].
     ///
     /// # Cancel safety
     ///
-    /// The same as for [`Redlock::lead`].
+    /// Dropping the future drops `work` and then releases the lock in the background.
     pub async fn lead_with_state<T>(
         self,
         mut work: impl AsyncFnMut(Term) -> T,
@@ -201,7 +216,8 @@ impl LockRequest {
         }
     }
 
-    /// Waits for the lock through any outage, with the pauses of `Builder::retry`.
+    /// Waits indefinitely for the lock. During an outage, it retries with the backoff of
+    /// `Builder::retry`.
     async fn elected(&self) -> Result<(Fenced<Guard>, Term), Error> {
         let guard = self.clone().wait_for(Duration::MAX).fenced().await?;
         let term = Term { token: guard.fencing_token() };
@@ -223,16 +239,18 @@ async fn serve_term<F: Future>(guard: Fenced<Guard>, work: F) -> Result<Option<F
 }
 
 impl Fenced<LockRequest> {
-    /// Calls `work` with the fencing token of the lock, and runs the future that it returns, unless
-    /// that has succeeded for `label` before.
+    /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
+    /// `label` on any host.
+    ///
+    /// See [`LockRequest::run_once`] for details.
     ///
     /// # Errors
     ///
-    /// The errors of [`LockRequest::run_once`].
+    /// Returns the same errors as [`LockRequest::run_once`].
     ///
     /// # Cancel safety
     ///
-    /// That of [`LockRequest::run_once`].
+    /// Cancellation has the same effect as for [`LockRequest::run_once`].
     pub async fn run_once<T, E, F>(
         self,
         label: impl Into<String>,
@@ -248,40 +266,46 @@ impl Fenced<LockRequest> {
     }
 }
 
-/// One term of a leader: from the moment at which it gets the lock until it loses or releases it.
-/// See [`Redlock::lead`].
+/// A leader's term, which lasts from acquiring the lock until losing or releasing it.
+///
+/// [`Redlock::lead`] passes a new `Term` to its closure each time the process is elected.
 #[derive(Clone, Debug)]
 pub struct Term {
     token: FencingToken,
 }
 
 impl Term {
-    /// The fencing token of this term, larger than that of every earlier one. A store that checks
-    /// it refuses the late writes of a former leader, which was paused and does not know yet that
-    /// another one has taken over.
+    /// Returns this term's fencing token, which is greater than the token of every earlier term.
+    ///
+    /// A former leader that was paused may not have noticed that it has been replaced. If your data
+    /// store checks the token on every write, it can reject that leader's late writes.
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
 }
 
 impl Redlock {
-    /// Looks up for which of `labels` the job of this name has succeeded, in their order: what
-    /// [`run_once`](LockRequest::run_once) and [`record_success`](Guard::record_success) have
-    /// recorded in the last 35 days.
+    /// Returns the completion records of the job `name` for the run IDs in `labels`.
     ///
-    /// Needs no lock. One node that has a record is enough; the others get it again.
+    /// Records are written by [`run_once`](LockRequest::run_once) and [`Guard::record_success`],
+    /// and are kept for 35 days. They are returned in the order of `labels`, and run IDs without a
+    /// record are omitted.
+    ///
+    /// This method does not acquire the lock. A record counts if any one node has it, and it is
+    /// copied to nodes that are missing it.
     ///
     /// # Errors
     ///
-    /// - [`Error::InvalidInput`]: several names, or a label that cannot be used.
-    /// - [`Error::NoQuorum`]: no node that answered has the record, and those that answered are no
-    ///   quorum.
-    /// - [`Error::Closed`], [`Error::Forked`]: the handle cannot be used any more.
+    /// - [`Error::InvalidInput`] if `name` contains more than one name, or a run ID is invalid.
+    /// - [`Error::NoQuorum`] if a record was not found and fewer than a majority of the nodes
+    ///   replied.
+    /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
+    ///   fork.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is changed but for records that some nodes lack, so the future can be dropped at any
-    /// point.
+    /// This method is cancel safe. The only change that it makes is to restore missing copies of
+    /// records.
     ///
     /// # Examples
     ///
@@ -304,38 +328,44 @@ impl Redlock {
             let with_key = |label: String| Ok((key_of(&spec.keys, &label)?, label));
             let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
             let labels = labels?;
-            let looks = labels.iter().map(|(key, label)| client.success(&spec, key, label));
-            Ok(try_join_all(looks).await?.into_iter().flatten().collect())
+            let lookups = labels.iter().map(|(key, label)| client.success(&spec, key, label));
+            Ok(try_join_all(lookups).await?.into_iter().flatten().collect())
         }
     }
 
-    /// Runs `work` on one of all processes that call this: the leader. The others wait, and one of
-    /// them takes over when the leader ends, dies or loses the lock.
+    /// Takes part in a leader election, and runs `work` whenever this process is the leader.
     ///
-    /// `work` is called at the start of each term. It is dropped before another process can lead,
-    /// and called again if this process is elected again. When it returns, also with an error of
-    /// its own, the leader resigns, and the call ends with its output. To be a candidate again
-    /// after work that failed, call this again after a pause, in which another process takes over.
+    /// Of all the processes that call this method with the same name, one becomes the leader. The
+    /// others wait, and one of them takes over when the leader resigns, dies or loses the lock. Any
+    /// process can find the current leader with [`holders`](Self::holders).
     ///
-    /// The [`ttl`](crate::Builder::ttl) of the handle is the longest time without a leader after
-    /// one has died. For another one call [`LockRequest::lead`]:
+    /// `work` is called at the start of each [`Term`]. If the lock is lost, the future that `work`
+    /// returned is dropped before another process can become the leader. This process then becomes
+    /// a candidate again, and calls `work` again if it is reelected.
+    ///
+    /// When the future completes, even with an error, the leader resigns and this method returns
+    /// the future's output. To rejoin the election after a failure, call `lead` again after a short
+    /// delay, which gives another process the chance to take over.
+    ///
+    /// If the leader dies, there is no leader for up to one [`ttl`](crate::Builder::ttl). To use a
+    /// TTL other than the handle's, call [`LockRequest::lead`]:
     /// `redlock.lock("scheduler").ttl(ttl).lead(work)`.
-    ///
-    /// [`holders`](Self::holders) tells every process who leads.
     ///
     /// # Errors
     ///
-    /// Only what this process cannot outlast: [`Error::InvalidInput`], [`Error::ForeignKey`],
-    /// [`Error::Closed`], [`Error::Forked`], and [`Error::NoQuorum`] if so many nodes refuse this
-    /// handle, and have never accepted it, that the others are no quorum.
+    /// The call keeps retrying through outages, failovers, and changes to passwords or ACL
+    /// permissions, and reports them to the handle's [`Observer`](crate::Observer). It only returns
+    /// errors that waiting cannot resolve:
     ///
-    /// Outages, failovers, and passwords or rights that are changed while the process runs are
-    /// waited out. An [`Observer`](crate::Observer) hears of them.
+    /// - [`Error::InvalidInput`], [`Error::ForeignKey`], [`Error::Closed`] or [`Error::Forked`], as
+    ///   for [`lock`](Self::lock).
+    /// - [`Error::NoQuorum`] if a quorum is impossible because of nodes that have rejected this
+    ///   handle from the start.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`, then releases the lock in the background: another process
-    /// takes over at once.
+    /// Dropping the future drops `work` and then releases the lock in the background, so that
+    /// another process can take over immediately.
     ///
     /// # Examples
     ///
@@ -361,6 +391,7 @@ impl Redlock {
     ///
     /// An `async move |term| ..` closure that owns state does not implement `FnMut`. Pass it to
     /// [`lead_with_state`](Self::lead_with_state) instead.
+    #[doc(alias = "leader_election")]
     pub fn lead<'w, F: Future + 'w>(
         &self,
         resources: impl Into<Resources>,
@@ -369,19 +400,19 @@ impl Redlock {
         self.lock(resources).lead(work)
     }
 
-    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state. The closure
-    /// can borrow and modify that state, and keeps it from one term to the next.
+    /// Like [`lead`](Self::lead), but takes an `async move` closure that owns its state.
     ///
-    /// If the compiler reports that `Send` is "not general enough", add `move` to the closure or use
-    /// `lead`.
+    /// The closure can borrow and modify that state, and keeps it from one term to the next. If the
+    /// compiler reports that the implementation of `Send` is "not general enough", add `move` to
+    /// the closure or use `lead`.
     ///
     /// # Errors
     ///
-    /// The errors of [`lead`](Self::lead).
+    /// Returns the same errors as [`lead`](Self::lead).
     ///
     /// # Cancel safety
     ///
-    /// The same as for [`lead`](Self::lead).
+    /// Dropping the future drops `work` and then releases the lock in the background.
     ///
     /// # Examples
     ///
@@ -391,11 +422,11 @@ impl Redlock {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let redlock = quorlock::Redlock::in_memory();
     /// # let pool = String::from("database");
-    /// let mut spec = 0;
+    /// let mut terms = 0;
     /// let leader = tokio::spawn(redlock.lead_with_state("relay", async move |term| {
-    ///     spec += 1;
+    ///     terms += 1;
     ///     relay(&pool, term.fencing_token().into()).await;
-    ///     spec
+    ///     terms
     /// }));
     /// assert_eq!(leader.await??, 1);
     /// # Ok(()) }

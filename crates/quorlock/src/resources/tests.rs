@@ -1,11 +1,11 @@
-//! Tests of `resources.rs`.
+//! Tests for lock names and keys.
 
 use crate::error::invalid_input::RESERVED_PREFIX;
 
 use super::*;
 
 #[test]
-fn two_sets_meet_if_and_only_if_they_share_a_key() {
+fn two_sets_overlap_if_and_only_if_they_share_a_key() {
     let names: Vec<String> = (0..200).map(|number| number.to_string()).collect();
     let sets: Vec<Keys> =
         names.windows(2).map(|two| Keys::parse(two.into(), "").unwrap()).collect();
@@ -36,13 +36,13 @@ fn a_set_is_shown_as_its_names() {
 }
 
 #[test]
-fn the_key_is_the_name_behind_the_prefix() {
+fn the_key_is_the_prefix_followed_by_the_name() {
     let keys = Keys::parse("invoice:42".into(), "shop/").unwrap();
     assert_eq!(keys.as_slice()[0].as_str(), "shop/invoice:42");
 }
 
 #[test]
-fn what_cannot_be_a_key_is_refused() {
+fn invalid_names_are_rejected() {
     assert!(matches!(keys(Vec::<String>::new()), Err(InvalidInput::NoResources)));
     assert!(matches!(keys(""), Err(InvalidInput::EmptyKey)));
     assert!(matches!(keys(["a", ""]), Err(InvalidInput::EmptyKey)));
@@ -55,7 +55,7 @@ fn what_cannot_be_a_key_is_refused() {
 }
 
 #[test]
-fn the_prefix_counts_towards_the_bounds() {
+fn key_validation_includes_the_prefix() {
     let long = Keys::parse("x".repeat(1020).into(), "12345");
     assert!(matches!(long, Err(InvalidInput::KeyTooLong { bytes: 1025 })));
     let reserved = Keys::parse("lock:x".into(), "quor");
@@ -63,7 +63,7 @@ fn the_prefix_counts_towards_the_bounds() {
 }
 
 #[test]
-fn bytes_that_are_text_are_that_text() {
+fn utf8_bytes_equal_the_same_string() {
     let [bytes, text] = [Name::from_bytes("Öl".as_bytes()), Name::from("Öl".to_owned())];
     assert_eq!(bytes, text);
     assert_eq!([&bytes, &text].map(Name::as_str), ["Öl"; 2]);
@@ -71,7 +71,7 @@ fn bytes_that_are_text_are_that_text() {
 }
 
 #[test]
-fn other_bytes_are_escaped_and_never_taken_for_the_text_that_looks_like_them() {
+fn binary_names_are_escaped_and_differ_from_their_escaped_form() {
     let [bytes, text] = [Name::from_bytes(b"a\xff\n"), Name::from(r"a\xff\n".to_owned())];
     assert_ne!(bytes, text);
     assert_eq!([&bytes, &text].map(Name::as_str), [r"a\xff\n"; 2]);
@@ -80,20 +80,20 @@ fn other_bytes_are_escaped_and_never_taken_for_the_text_that_looks_like_them() {
 }
 
 #[test]
-fn a_prefix_stands_before_the_bytes_and_before_the_text() {
+fn a_prefix_is_prepended_to_binary_and_utf8_names() {
     let key = Name::from_bytes(b"\xff").behind("Öl:");
     assert_eq!((key.as_bytes(), key.as_str()), (&b"\xc3\x96l:\xff"[..], r"Öl:\xff"));
     assert_eq!(Name::from("a".to_owned()).behind("b:").as_bytes(), b"b:a");
 }
 
 #[test]
-fn a_name_takes_no_more_room_than_its_text() {
+fn a_name_is_the_size_of_a_string() {
     assert_eq!(size_of::<Name>(), size_of::<String>());
 }
 
 #[test]
-fn no_resource_can_have_such_a_key() {
-    for keys in [COUNTERS, BARS, QUEUES, RECORDS, MEMBERSHIP_KEY_PREFIX] {
+fn internal_keys_use_the_reserved_prefix() {
+    for keys in [COUNTERS, BARS, QUEUE_PREFIX, RECORDS, MEMBERSHIP_KEY_PREFIX] {
         assert!(keys.starts_with(RESERVED_PREFIX));
     }
 }

@@ -1,6 +1,9 @@
-//! Tests of `work.rs`.
+//! Tests for run-once jobs and leader election.
 
-#![expect(clippy::disallowed_methods, reason = "a rule for the library, not for its users")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the rule applies to the library, not to its callers"
+)]
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -17,10 +20,10 @@ use crate::runtime::lock;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
-/// What the work returns.
+/// The output of a test job.
 type Done = Result<u32, &'static str>;
 
-/// Runs the job `a` for a label.
+/// Runs the job `a` with the run ID `label`. The job sleeps for `takes` and then returns `done`.
 async fn run(redlock: &Redlock, label: &str, takes: Duration, done: Done) -> Option<Done> {
     let work = async {
         sleep(takes).await;
@@ -35,7 +38,7 @@ async fn labels(redlock: &Redlock) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_succeeds_once_for_each_label_on_whichever_client() {
+async fn a_job_succeeds_once_per_run_id_across_clients() {
     let memory = InMemory::new();
     let clients = ["web-1", ""].map(|label| memory.builder().label(label).build().unwrap());
     let [one, other] = &clients;
@@ -44,7 +47,7 @@ async fn a_job_succeeds_once_for_each_label_on_whichever_client() {
     assert_eq!(
         (first, second),
         (Some(Ok(7)), None),
-        "the second has looked before, and looks again"
+        "the second client must check for a record again once it has the lock"
     );
     assert_eq!(run(other, "2", SECOND, Ok(9)).await, Some(Ok(9)));
     let found = one.successes("a", ["3", "2", "1"]).await.unwrap();
@@ -54,7 +57,7 @@ async fn a_job_succeeds_once_for_each_label_on_whichever_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_start_needs_no_lock() {
+async fn a_completed_job_is_skipped_without_acquiring_the_lock() {
     let redlock = Redlock::in_memory();
     run(&redlock, "1", SECOND, Ok(7)).await;
     let _held = redlock.lock("a").await.unwrap();
@@ -62,17 +65,17 @@ async fn a_late_start_needs_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failure_the_next_client_works_at_once() {
+async fn another_client_retries_a_failed_job_immediately() {
     let memory = InMemory::new();
     let clients = [(); 2].map(|()| memory.redlock());
-    let begun = Instant::now();
+    let start = Instant::now();
     let failing = async {
         let work = sleep(SECOND).map(|()| Done::Err("it failed"));
         clients[0].lock("a").hold_at_least(30 * SECOND).run_once("1", work).await.unwrap()
     };
     let (failed, next) = tokio::join!(failing, run(&clients[1], "1", SECOND, Ok(8)));
     assert_eq!((failed, next), (Some(Err("it failed")), Some(Ok(8))));
-    assert!(begun.elapsed() < 3 * SECOND, "{:?}", begun.elapsed());
+    assert!(start.elapsed() < 3 * SECOND, "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
@@ -88,7 +91,7 @@ async fn a_run_that_is_dropped_or_loses_its_lock_records_nothing() {
     };
     let lost = redlock.lock("a").run_once("2", work).await;
     assert!(matches!(lost, Err(Error::Lost { .. })), "{lost:?}");
-    // The work does not end before the lock, since it blocks the thread.
+    // Simulate a job that blocks its thread until after the lock has expired.
     let work = async {
         tokio::time::advance(20 * SECOND).await;
         Done::Ok(7)
@@ -111,16 +114,16 @@ impl Observer for Pending {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_success_that_no_quorum_records_is_returned_when_the_lock_ends() {
+async fn an_unrecorded_success_is_returned_when_the_lock_expires() {
     let (memory, pending) = (InMemory::new(), Pending::default());
     let redlock = memory.builder().observer(pending.clone()).build().unwrap();
     let work = async {
         memory.go_down();
         Done::Ok(7)
     };
-    let begun = Instant::now();
+    let start = Instant::now();
     assert_eq!(redlock.lock("a").run_once("1", work).await.unwrap(), Some(Ok(7)));
-    assert!(begun.elapsed() >= 9 * SECOND, "the lock keeps others from the work until then");
+    assert!(start.elapsed() >= 9 * SECOND, "the lock must be held until it expires");
     assert_eq!(*lock(&pending.0), ["1"]);
 
     memory.come_back();
@@ -139,7 +142,7 @@ async fn a_success_that_no_quorum_records_is_returned_when_the_lock_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_program_of_the_same_name_is_reported() {
+async fn a_record_from_another_program_is_an_error() {
     let memory = InMemory::new();
     let program = |name| memory.builder().program(name).build().unwrap();
     let (billing, backup) = (program("billing"), program("backup"));
@@ -157,7 +160,7 @@ async fn another_program_of_the_same_name_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_succeed_once_is_refused_before_anything_is_sent() {
+async fn run_once_rejects_invalid_input_before_contacting_the_nodes() {
     let memory = InMemory::new();
     let redlock = memory.redlock();
     memory.go_down();
@@ -179,23 +182,24 @@ async fn what_cannot_succeed_once_is_refused_before_anything_is_sent() {
     assert!(matches!(short, InvalidInput::TtlTooShort { .. }));
 }
 
-/// What the candidates note: who has led, in order.
+/// The state shared by the candidates in an election, which records each term in order.
 #[derive(Clone, Default)]
-struct Office {
+struct Election {
     memory: InMemory,
-    /// Locked by the leader, so that a second one is noticed.
-    chair: Arc<tokio::sync::Mutex<()>>,
+    /// Held by the current leader, so that a second leader is detected.
+    leader_lock: Arc<tokio::sync::Mutex<()>>,
     terms: Arc<Mutex<Vec<(usize, FencingToken)>>>,
 }
 
-impl Office {
+impl Election {
     /// Starts a candidate that resigns after `term`.
     fn candidate(&self, name: usize, term: Duration) -> JoinHandle<Result<(), Error>> {
-        let (office, redlock) = (self.clone(), self.memory.redlock());
+        let (election, redlock) = (self.clone(), self.memory.redlock());
         tokio::spawn(async move {
             let work = async |now: Term| {
-                let _alone = office.chair.try_lock().expect("there is one leader at a time");
-                lock(&office.terms).push((name, now.fencing_token()));
+                let _alone =
+                    election.leader_lock.try_lock().expect("there must be only one leader");
+                lock(&election.terms).push((name, now.fencing_token()));
                 sleep(term).await;
             };
             redlock.lead("a", work).await
@@ -203,72 +207,75 @@ impl Office {
     }
 
     fn leader(&self) -> Option<usize> {
-        self.chair.try_lock().is_err().then(|| lock(&self.terms).last().map(|(name, _)| *name))?
+        self.leader_lock
+            .try_lock()
+            .is_err()
+            .then(|| lock(&self.terms).last().map(|(name, _)| *name))?
     }
 
     fn terms(&self) -> usize {
         let terms = lock(&self.terms);
-        assert!(terms.is_sorted_by(|(_, one), (_, next)| one < next), "tokens grow");
+        assert!(terms.is_sorted_by(|(_, one), (_, next)| one < next), "tokens must increase");
         terms.len()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_resigns_returns_and_the_next_one_leads_at_once() -> Result<(), Error> {
-    let (office, start) = (Office::default(), Instant::now());
-    let candidates = [0, 1, 2].map(|name| office.candidate(name, 60 * SECOND));
+    let (election, start) = (Election::default(), Instant::now());
+    let candidates = [0, 1, 2].map(|name| election.candidate(name, 60 * SECOND));
     for candidate in candidates {
         candidate.await.unwrap()?;
     }
-    assert_eq!(office.terms(), 3, "one for each");
+    assert_eq!(election.terms(), 3, "each candidate should serve one term");
     assert!(start.elapsed() < 181 * SECOND, "{:?}", start.elapsed());
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
 async fn after_a_loss_there_is_a_new_leader_and_never_a_second_one() {
-    let office = Office::default();
-    let candidates = [0, 1, 2].map(|name| office.candidate(name, Duration::MAX));
+    let election = Election::default();
+    let candidates = [0, 1, 2].map(|name| election.candidate(name, Duration::MAX));
     for term in 1..=50 {
         sleep(SECOND).await;
-        assert_eq!(office.terms(), term);
-        assert!(office.memory.lose("a"));
+        assert_eq!(election.terms(), term);
+        assert!(election.memory.lose("a"));
     }
     sleep(SECOND).await;
-    assert!(office.leader().is_some() && candidates.iter().all(|it| !it.is_finished()));
+    assert!(election.leader().is_some() && candidates.iter().all(|it| !it.is_finished()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_ends_a_term_in_time_and_is_waited_out() {
-    let office = Office::default();
-    let _candidates = [0, 1].map(|name| office.candidate(name, Duration::MAX));
+async fn an_outage_ends_the_term_and_a_leader_is_elected_afterwards() {
+    let election = Election::default();
+    let _candidates = [0, 1].map(|name| election.candidate(name, Duration::MAX));
     sleep(SECOND).await;
-    office.memory.go_down();
+    election.memory.go_down();
     sleep(3 * SECOND).await;
-    assert!(office.leader().is_some(), "the lock is valid until its TTL is over");
+    assert!(election.leader().is_some(), "the lock should stay valid until its deadline");
     sleep(60 * SECOND).await;
-    assert_eq!(office.leader(), None);
-    office.memory.come_back();
+    assert_eq!(election.leader(), None);
+    election.memory.come_back();
     sleep(SECOND).await;
-    assert!(office.leader().is_some());
-    assert_eq!(office.terms(), 2);
+    assert!(election.leader().is_some());
+    assert_eq!(election.terms(), 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_task_is_dropped_hands_over_at_once() {
-    let office = Office::default();
-    let first = office.candidate(0, Duration::MAX);
+    let election = Election::default();
+    let first = election.candidate(0, Duration::MAX);
     sleep(SECOND).await;
-    let _next = office.candidate(1, Duration::MAX);
+    let _next = election.candidate(1, Duration::MAX);
     sleep(SECOND).await;
-    assert_eq!(office.leader(), Some(0));
+    assert_eq!(election.leader(), Some(0));
     first.abort();
     sleep(Duration::from_millis(10)).await;
-    assert_eq!(office.leader(), Some(1));
+    assert_eq!(election.leader(), Some(1));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_settings_of_the_request_count_and_a_candidate_has_no_limit() -> Result<(), Error> {
+async fn lead_uses_the_request_settings_but_ignores_the_wait_timeout() -> Result<(), Error> {
     let memory = InMemory::new();
     let redlock = memory.builder().label("one").wait_for(SECOND).build()?;
     let other = redlock.lock("a").await?;
@@ -285,7 +292,7 @@ async fn the_settings_of_the_request_count_and_a_candidate_has_no_limit() -> Res
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waiting_cannot_mend_is_returned() {
+async fn lead_returns_permanent_errors() {
     let redlock = Redlock::in_memory();
     let invalid = redlock.lead("", async |_| ()).await;
     assert!(matches!(invalid, Err(Error::InvalidInput(_))), "{invalid:?}");
