@@ -11,6 +11,11 @@
 //! `attempt.rs` runs a round and passes the outcome to `guards.rs` or `failure.rs`.
 
 mod attempt;
+mod connect;
+mod failure;
+mod guards;
+mod quarantine;
+mod repeat;
 mod resume;
 pub(crate) mod round;
 mod shared_read;
@@ -31,6 +36,7 @@ use crate::quorum::message::Access;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
+use crate::wait::readers::WriterIntent;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
 use crate::wait::{Trigger, Waiter, nth};
 
@@ -85,7 +91,8 @@ impl Client {
             // An immediate attempt would overtake the callers that are already waiting.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
         }
-        let chosen = self.usual_choice(params).and_then(|usual| self.choose(params, Some(usual)));
+        let chosen =
+            self.default_choice(params).and_then(|default| self.choose(params, Some(default)));
         let asked = chosen.as_deref().unwrap_or(params);
         let first = if self.nodes.are_settled() {
             self.attempt(asked, asked.spec.time_limit, started).await
@@ -147,7 +154,7 @@ impl Client {
         let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
         loop {
             if self.should_stop_retrying(params, &failure, &mut pacing.limit) {
-                return Err(self.error(params, failure, Duration::ZERO));
+                return Err(self.acquire_error(params, failure, Duration::ZERO));
             }
             let timing = pacing.plan(clock.now(), failure.is_denied());
             if timing.is_over {
@@ -157,7 +164,7 @@ impl Client {
                     .await;
             }
             let poll_at = timing.at(timing.poll, clock.now());
-            if let Some(error) = self.non_lock_key(params, &mut failure, poll_at).await {
+            if let Some(error) = self.check_foreign_key(params, &mut failure, poll_at).await {
                 return Err(error);
             }
             self.wait(params, &failure, &timing, poll_at, &mut waiting).await?;
@@ -209,6 +216,29 @@ impl Client {
         Ok(())
     }
 
+    /// Joins this handle's queue of calls that are waiting for the same keys.
+    pub(crate) fn waiter<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
+        let keys = &params.spec.keys;
+        Waiter {
+            nodes: &self.nodes,
+            entropy: &self.entropy,
+            closing: &self.closing,
+            spec: &params.spec,
+            waiter_keys: &self.waiter_keys,
+            bar: WriterIntent::new(&self.nodes, &self.entropy, &self.waiter_keys),
+            choice: params.choice.as_deref().unwrap_or_default(),
+            free: None,
+            client: self.id,
+            ticket: None,
+            place: self.queues.join(keys, self.nodes.clock.now()),
+        }
+    }
+
+    /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.
+    pub(crate) async fn unless_closed<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        self.closing.unless(work).await.ok_or(Error::Closed)
+    }
+
     /// Waits until the wait timeout expires at `end`, then returns the error for the call that
     /// began at `started`.
     ///
@@ -225,7 +255,7 @@ impl Client {
         let mut found = Vec::new();
         if failure.is_denied() {
             let foreign =
-                self.non_lock_key(params, &mut failure, self.report_deadline(params, end));
+                self.check_foreign_key(params, &mut failure, self.report_deadline(params, end));
             // Run both queries concurrently, so that the caller waits for only one round trip.
             match join(foreign, self.holders_for_error(params, end)).await {
                 (Some(error), _) => return Err(error),
@@ -244,7 +274,7 @@ impl Client {
             found = self.holders_for_error(params, clock.now()).await;
         }
         let waited = clock.now().saturating_duration_since(started);
-        let mut error = self.error(params, failure, waited);
+        let mut error = self.acquire_error(params, failure, waited);
         if let Error::Held { holders, .. } = &mut error {
             *holders = found;
         }
@@ -254,11 +284,11 @@ impl Client {
     /// Returns the deadline for the nodes to explain a denial. This is the end of the wait timeout
     /// (`end`), or later if that would leave them no time to reply.
     fn report_deadline(&self, params: &LockParams, end: Instant) -> Instant {
-        let patience = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
+        let timeout = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
         // The average may come from locks with a much longer TTL and request timeout, at a time
         // when the nodes were slower.
-        let patience = patience.min(params.spec.time_limit);
-        saturating_add(self.nodes.clock.now(), patience).max(end)
+        let timeout = timeout.min(params.spec.time_limit);
+        saturating_add(self.nodes.clock.now(), timeout).max(end)
     }
 
     /// Returns the holders of the lock for [`Error::Held`], or an empty list if the nodes do not
@@ -315,7 +345,7 @@ impl Client {
     /// The index is derived from the client ID, so it is constant for a handle and usually differs
     /// between handles. A free lock therefore takes one round trip, however many locks there are to
     /// choose from.
-    pub(crate) fn usual_choice(&self, params: &LockParams) -> Option<usize> {
+    pub(crate) fn default_choice(&self, params: &LockParams) -> Option<usize> {
         let count = u128::try_from(params.choice.as_deref()?.len()).ok()?;
         usize::try_from(self.id.as_u128().checked_rem(count)?).ok()
     }
@@ -328,14 +358,14 @@ impl Client {
     ) -> Result<Option<Guard>, Error> {
         let (choice, time_limit) =
             (params.choice.as_deref().unwrap_or_default(), params.spec.time_limit);
-        let first = self.usual_choice(params).unwrap_or_default();
-        let Some(usual) = self.choose(params, Some(first)) else { return Ok(None) };
-        let took = match self.attempt(&usual, time_limit, self.nodes.clock.now()).await {
+        let first = self.default_choice(params).unwrap_or_default();
+        let Some(default) = self.choose(params, Some(first)) else { return Ok(None) };
+        let took = match self.attempt(&default, time_limit, self.nodes.clock.now()).await {
             Ok(guard) => return Ok(Some(guard)),
             Err(AcquireFailure::Denied { took, .. }) => took,
-            Err(failure) => return Err(self.error(&usual, failure, Duration::ZERO)),
+            Err(failure) => return Err(self.acquire_error(&default, failure, Duration::ZERO)),
         };
-        let end = saturating_add(self.nodes.clock.now(), self.patience(took, time_limit));
+        let end = saturating_add(self.nodes.clock.now(), self.reply_timeout(took, time_limit));
         // If the nodes do not report the holders in time, try every lock.
         let held = self.holders_by(&params.spec, end).await;
         let held = held.map(|holders| holders.by_quorum).unwrap_or_default();

@@ -20,17 +20,17 @@ impl Client {
     pub(crate) async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
         let were_settled = self.nodes.are_settled();
         let end = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
-        match self.try_take_up(lease).await {
+        match self.try_resume(lease).await {
             // Some of the nodes that hold the lease may still have been connecting.
             Err(Error::NoQuorum { .. }) if !were_settled => {
                 self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
-                self.try_take_up(lease).await
+                self.try_resume(lease).await
             }
             outcome => outcome,
         }
     }
 
-    async fn try_take_up(&self, lease: &Lease) -> Result<Guard, Error> {
+    async fn try_resume(&self, lease: &Lease) -> Result<Guard, Error> {
         let (held, validity) = self.adopt(lease).await?;
         let (validity, auto_extend) = if lease.is_kept {
             (validity, AutoExtend::Extended)
@@ -49,7 +49,7 @@ impl Client {
         }
         let (resources, valid_for) = (held.life.resources().clone(), held.life.valid_for());
         let now = self.nodes.clock.now();
-        let guard = self.guard(Arc::new(held), auto_extend, now);
+        let guard = self.new_guard(Arc::new(held), auto_extend, now);
         self.nodes.events.emit(|| Event::TakenUp { resources, valid_for });
         Ok(guard)
     }
@@ -79,7 +79,7 @@ impl Client {
         let acquired = Acquired { fencing: lease.fencing, ..acquired };
         let max_hold = lease.hold_until.map(left);
         let held = HeldLease::new(nodes, spec, acquired, max_hold, &self.entropy);
-        held.outlast(lease.lasts);
+        held.note_key_ttl(lease.lasts);
         Ok((held, validity))
     }
 }

@@ -150,7 +150,7 @@ impl Attempt<'_> {
         // Read the clock again, because this process may have been paused since the last reply.
         let at = nodes.clock.now();
         let took = at.saturating_duration_since(start);
-        debug_assert!(!lock_value.is_retired(), "only the undo deletes the keys of an attempt");
+        debug_assert!(!lock_value.is_retired(), "the lock value was retired before the rollback");
         debug_assert!(verdict != Verdict::Won || self.ballot.tally.granted() >= nodes.quorum());
         match verdict {
             Verdict::Won if at < latest => Ok(Acquired {
@@ -235,20 +235,20 @@ impl AcquireFailure {
     }
 
     /// Returns `true` if there was no quorum and at least one node was in quarantine.
-    pub(crate) fn is_for_quarantine(&self) -> bool {
+    pub(crate) fn involves_quarantine(&self) -> bool {
         matches!(self, Self::NoQuorum(failures) if is_for_quarantine(failures))
     }
 
     /// Returns `true` if there was no quorum and at least one node was not connected.
-    pub(crate) fn is_for_connections(&self) -> bool {
-        matches!(self, Self::NoQuorum(failures) if failures.iter().any(is_for_connection))
+    pub(crate) fn involves_disconnect(&self) -> bool {
+        matches!(self, Self::NoQuorum(failures) if failures.iter().any(is_connection_error))
     }
 
     /// Returns the nodes that may grant the lock after reconnecting, which is every node that did
     /// not fail for some other reason.
     pub(crate) fn granted_or_disconnected(&self, nodes: &Nodes) -> NodeSet {
         let Self::NoQuorum(failures) = self else { return nodes.all() };
-        let others = failures.iter().filter(|failure| !is_for_connection(failure));
+        let others = failures.iter().filter(|failure| !is_connection_error(failure));
         let index = |failure: &NodeError| {
             nodes.list.iter().position(|node| **node.name() == *failure.node())
         };
@@ -274,7 +274,7 @@ impl AcquireFailure {
     }
 }
 
-fn is_for_connection(failure: &NodeError) -> bool {
+fn is_connection_error(failure: &NodeError) -> bool {
     matches!(failure.kind(), NodeErrorKind::Down | NodeErrorKind::Disconnected)
 }
 

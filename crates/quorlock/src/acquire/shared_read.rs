@@ -22,7 +22,7 @@ use crate::wait::timing::Timing;
 
 /// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
 /// the lease was acquired, so a task that joins later loses that much of it.
-const OF_MAX_HOLD: u32 = 20;
+const JOIN_WINDOW_DIVISOR: u32 = 20;
 
 /// Something that a task can join to get a read lock.
 enum Joinable {
@@ -43,19 +43,19 @@ impl Client {
         let (clock, end) = (&self.nodes.clock, saturating_add(start, time_limit));
         loop {
             let now = clock.now();
-            let (attempt, began, ends) = match self.find(params, now, end) {
-                Joinable::Lease(held) => return Ok(self.share(held)),
+            let (attempt, began, ends) = match self.join_or_start(params, now, end) {
+                Joinable::Lease(held) => return Ok(self.share_guard(held)),
                 Joinable::Attempt(attempt, began, ends) => (attempt, began, ends),
             };
             let outcome = tokio::select! {
                 biased;
                 outcome = attempt => outcome,
                 // This task may have an earlier deadline than the shared attempt.
-                () = clock.sleep_until(end), if end < ends => return Err(self.no_answer()),
+                () = clock.sleep_until(end), if end < ends => return Err(self.timed_out()),
             };
             match outcome {
                 Ok(won) => {
-                    let guard = self.guard_of(won, params.spec.time_limit);
+                    let guard = self.claim_guard(won, params.spec.time_limit);
                     // This process may have been paused since the attempt finished.
                     let now = clock.now();
                     let counts = now < params.spec.validity.verdict_by(began);
@@ -79,14 +79,19 @@ impl Client {
     }
 
     /// Returns a failure that reports every node as not having replied.
-    fn no_answer(&self) -> AcquireFailure {
+    fn timed_out(&self) -> AcquireFailure {
         let names = self.nodes.names.iter();
         let failures = names.map(|name| NodeError::new(name, NodeErrorKind::NoAnswer.into()));
         AcquireFailure::NoQuorum(failures.collect())
     }
 
     /// Joins the handle's current lease or attempt if possible, or else starts a new attempt.
-    fn find(self: &Arc<Self>, params: &LockParams, now: Instant, end: Instant) -> Joinable {
+    fn join_or_start(
+        self: &Arc<Self>,
+        params: &LockParams,
+        now: Instant,
+        end: Instant,
+    ) -> Joinable {
         self.reads.with(&params.spec.keys, self.common(params), |reading| {
             if let Some((lease, until)) = &reading.lease
                 && now < *until
@@ -102,7 +107,7 @@ impl Client {
                 return Joinable::Attempt(attempt, *began, *ends);
             }
             let time_limit = end.saturating_duration_since(now);
-            let attempt = Arc::clone(self).attempt_for_all(params.clone(), time_limit, now);
+            let attempt = Arc::clone(self).run_shared_attempt(params.clone(), time_limit, now);
             let attempt = attempt.boxed().shared();
             reading.attempt = attempt.downgrade().map(|it| (it, now, end));
             Joinable::Attempt(attempt, now, end)
@@ -117,7 +122,7 @@ impl Client {
     }
 
     /// Runs the shared attempt. If it succeeds, makes the lease available for other tasks to join.
-    async fn attempt_for_all(
+    async fn run_shared_attempt(
         self: Arc<Self>,
         params: LockParams,
         time_limit: Duration,
@@ -126,10 +131,10 @@ impl Client {
         let spec = &params.spec;
         let mut failure = match self.attempt_direct(&params, time_limit, start).await {
             Ok(guard) => {
-                let is_young = params.max_hold.map_or(spec.time_limit, |max_hold| {
-                    spec.time_limit.min(max_hold / OF_MAX_HOLD)
+                let join_window = params.max_hold.map_or(spec.time_limit, |max_hold| {
+                    spec.time_limit.min(max_hold / JOIN_WINDOW_DIVISOR)
                 });
-                let lease = (guard.lease(), saturating_add(start, is_young));
+                let lease = (guard.lease(), saturating_add(start, join_window));
                 self.reads.with(&spec.keys, self.common(&params), |it| it.lease = Some(lease));
                 return Ok(Arc::new(Won::new(guard)));
             }
@@ -137,7 +142,7 @@ impl Client {
         };
         let end = saturating_add(self.nodes.clock.now(), time_limit);
         if let Some(Error::ForeignKey { failures, .. }) =
-            self.non_lock_key(&params, &mut failure, end).await
+            self.check_foreign_key(&params, &mut failure, end).await
         {
             return Err(Failed::ForeignKey(failures));
         }
@@ -151,7 +156,7 @@ impl Client {
 
     /// Returns a guard for a task that awaited the shared attempt, or `None` if the lease has
     /// already been released.
-    fn guard_of(&self, won: Arc<Won>, time_limit: Duration) -> Option<Guard> {
+    fn claim_guard(&self, won: Arc<Won>, time_limit: Duration) -> Option<Guard> {
         let won = match Arc::try_unwrap(won) {
             Ok(last) => return last.into_guard(),
             Err(won) => won,
@@ -166,7 +171,7 @@ impl Client {
                 won.release();
             }
         }));
-        Some(self.share(held))
+        Some(self.share_guard(held))
     }
 
     /// Waits until another attempt to read may succeed. All waiting readers of the handle share one

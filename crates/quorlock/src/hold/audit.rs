@@ -81,7 +81,7 @@ impl Baselines {
 
 /// The decision on whether a reply to a renewal counts as a vote.
 #[derive(Debug)]
-pub(crate) enum Judgement {
+pub(crate) enum Judgment {
     Counts,
     /// The reply counts only if the node has not lost its data. See [`Audit::checked`].
     NeedsCheck,
@@ -104,7 +104,7 @@ impl Audit {
     /// Starts the audit. This must be called before the renewal is sent.
     ///
     /// The audit is boxed to keep the future of a renewal small, because the renewal task may run
-    /// many at once.
+    /// many concurrently.
     pub(crate) fn begin(
         nodes: &Nodes,
         lock_value: &LockValue,
@@ -130,31 +130,31 @@ impl Audit {
         spec: &LockSpec,
         index: usize,
         reply: Reply,
-    ) -> Judgement {
+    ) -> Judgment {
         let Reply::Kept { found } = reply else {
             // A failed request reveals nothing about the keys, so the baseline is cleared only if
             // the node reports that it does not have them.
             if matches!(reply, Reply::Missing | Reply::HeldByAnother) {
                 self.baselines.set(index, None);
             }
-            return Judgement::Fails(reply.into_failure());
+            return Judgment::Fails(reply.into_failure());
         };
         let now = nodes.clock.now();
         let before = self.before.get(index).copied().flatten().filter(|until| *until > now);
         if before.is_none() && self.may_be_set_late(found, now) {
-            return Judgement::NeedsCheck;
+            return Judgment::NeedsCheck;
         }
         let acknowledged = spec.validity.at_least(found).deadline(self.sent);
         self.baselines.set(index, Some(acknowledged));
         let Some(missing) = before.and_then(|before| missing(before, found, now)) else {
-            return Judgement::Counts;
+            return Judgment::Counts;
         };
         nodes.events.emit(|| Event::ClockAnomaly {
             node: Arc::clone(nodes.list[index].name()),
             resources: spec.keys.resources().clone(),
             missing,
         });
-        Judgement::Fails(NodeErrorKind::ClockRanAhead.into())
+        Judgment::Fails(NodeErrorKind::ClockRanAhead.into())
     }
 
     /// Completes the judgment of a reply that [needed a check](Judgment::NeedsCheck). Returns the

@@ -19,7 +19,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use crate::error::{Error, LostReason, NodeError};
-use crate::hold::audit::{Audit, Baselines, Judgement};
+use crate::hold::audit::{Audit, Baselines, Judgment};
 use crate::hold::{HeldLease, no_quorum};
 use crate::observe::Event;
 use crate::quorum::lock_value::LockValue;
@@ -65,7 +65,7 @@ impl HeldLease {
     /// Renews the lease on behalf of the renewal task, and repairs its known gaps.
     pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
         let validity = self.spec.validity;
-        let validity = if self.is_only_repaired() { validity.zero() } else { validity };
+        let validity = if self.is_repair_only() { validity.zero() } else { validity };
         let gaps = self.lock_value.take_gaps();
         if gaps.is_empty() {
             self.failed_repairs.store(0, Ordering::Relaxed);
@@ -85,7 +85,7 @@ impl HeldLease {
         // Even a short renewal must cover the old deadline, because repairs use the same TTL.
         let validity = validity.covering(old_deadline.saturating_duration_since(now));
         let spec = LockSpec { validity, hold_at_least: self.free_in(), ..self.spec.clone() };
-        self.outlast(spec.key_ttl());
+        self.note_key_ttl(spec.key_ttl());
         let Self { nodes, lock_value, baselines, life, .. } = self;
         let latest = self.spec.validity.verdict_by(now);
         match extend_round(nodes, &spec, lock_value, baselines, now, old_deadline, gaps).await {
@@ -244,9 +244,9 @@ impl Votes<'_> {
             _ => {}
         }
         match self.audit.judge(self.nodes, self.spec, index, reply) {
-            Judgement::Counts => _ = self.ballot.record(index, None),
-            Judgement::Fails(failure) => _ = self.ballot.record(index, Some(failure)),
-            Judgement::NeedsCheck => self.unchecked = self.unchecked.with(index),
+            Judgment::Counts => _ = self.ballot.record(index, None),
+            Judgment::Fails(failure) => _ = self.ballot.record(index, Some(failure)),
+            Judgment::NeedsCheck => self.unchecked = self.unchecked.with(index),
         }
         let Ballot { tally, awaited, .. } = &self.ballot;
         match tally.verdict() {

@@ -7,6 +7,7 @@ mod audit;
 pub(crate) mod extend;
 mod lifetime;
 pub(crate) mod renewer;
+mod schedule;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -83,7 +84,7 @@ pub(crate) struct HeldLease {
     failed_repairs: AtomicU32,
     /// Whether the lock was requested `without_auto_renew`. The renewal task then restores missing
     /// keys but does not move the deadline.
-    is_only_repaired: AtomicBool,
+    is_repair_only: AtomicBool,
     /// The end of the `hold_at_least` time, on the monotonic clock. A release before then leaves
     /// the keys to expire instead of deleting them.
     free_at: Option<Instant>,
@@ -145,7 +146,7 @@ impl HeldLease {
             baselines: Arc::new(baselines),
             position: Mutex::default(),
             failed_repairs: AtomicU32::new(0),
-            is_only_repaired: AtomicBool::new(false),
+            is_repair_only: AtomicBool::new(false),
             free_at,
             is_free_at_once: AtomicBool::new(false),
             guards: AtomicUsize::new(1),
@@ -187,8 +188,8 @@ impl HeldLease {
         self.life.held_until().map(|until| self.nodes.clock.on_std_clock(until))
     }
 
-    fn is_only_repaired(&self) -> bool {
-        self.is_only_repaired.load(Ordering::Relaxed)
+    fn is_repair_only(&self) -> bool {
+        self.is_repair_only.load(Ordering::Relaxed)
     }
 
     /// Waives `hold_at_least`, so that a release deletes the keys immediately.
@@ -209,7 +210,7 @@ impl HeldLease {
 
     /// Records that the keys may last for `ttl`, so that a pending release is retried for at least
     /// that long.
-    pub(crate) fn outlast(&self, ttl: Duration) {
+    pub(crate) fn note_key_ttl(&self, ttl: Duration) {
         let mut footprint = lock(&self.footprint);
         footprint.ttl = footprint.ttl.max(ttl);
     }
@@ -229,7 +230,7 @@ impl HeldLease {
         self.life.end(now)?;
         let resources = self.life.resources().clone();
         self.nodes.events.emit(|| Event::HandedOver { resources: resources.clone() });
-        let on_the_wall = |instant: Instant| {
+        let to_wall_clock = |instant: Instant| {
             wall.checked_add(instant.saturating_duration_since(now)).unwrap_or(wall)
         };
         Ok(Lease {
@@ -237,12 +238,12 @@ impl HeldLease {
             lock_value: self.lock_value.reissue(),
             ttl: self.spec.validity.ttl(),
             lasts: lock(&self.footprint).ttl,
-            until: until.map_or(wall, on_the_wall),
+            until: until.map_or(wall, to_wall_clock),
             fencing: self.spec.fencing.token(),
-            hold_until: self.life.hold_end().map(on_the_wall),
+            hold_until: self.life.hold_end().map(to_wall_clock),
             free_in,
             free_at: free_in.and_then(|left| wall.checked_add(left)),
-            is_kept: !self.is_only_repaired(),
+            is_kept: !self.is_repair_only(),
         })
     }
 
@@ -313,7 +314,7 @@ impl HeldLease {
         let max_hold = self.life.hold_end().map(|end| end.saturating_duration_since(now));
         let reading = Self::new(&self.nodes, spec, acquired, max_hold, &self.entropy);
         let reading = Self { baselines: Arc::clone(&self.baselines), ..reading };
-        reading.outlast(ttl);
+        reading.note_key_ttl(ttl);
         Ok(reading)
     }
 

@@ -13,7 +13,6 @@
 //!    reschedules each lease when its renewal has finished.
 //! 4. A lease leaves the schedule when it is lost or its last registration is dropped.
 
-use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -22,25 +21,16 @@ use std::time::{Duration, Instant};
 use futures::future::pending;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use tokio::runtime::Id;
-use tokio::sync::Notify;
 
 use crate::error::{Error, LostReason};
-use crate::hold::{HeldLease, Position};
-use crate::quorum::lock_value::LockValue;
+use crate::hold::HeldLease;
+use crate::hold::schedule::{Added, MAX_BATCH_SIZE, Schedule, Wake};
 use crate::quorum::message::Access;
 use crate::quorum::node::OnGap;
 use crate::resources::Resources;
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::{Closing, lock, opaque_debug};
-
-/// A lease that is due within its renewal interval divided by this number joins the current batch,
-/// so that the requests are sent together.
-const BATCH_WINDOW_DIVISOR: u32 = 32;
-/// The maximum number of leases in one batch. Any others follow in the next batch. Smaller batches
-/// would need more system calls when thousands of locks are held.
-pub(crate) const MOST_AT_ONCE: usize = 256;
 
 /// Whether the renewal task renews a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +55,7 @@ impl Renewer {
     }
 
     /// Schedules the lease for renewal until it ends or its last registration is dropped.
-    pub(crate) fn keep(
+    pub(crate) fn register(
         &self,
         held: Arc<HeldLease>,
         auto_extend: AutoExtend,
@@ -121,12 +111,7 @@ impl Renewer {
 
     /// Returns the resources of each lease that this handle holds.
     pub(crate) fn resources(&self) -> Vec<Resources> {
-        let mut all = Vec::new();
-        for schedule in lock(&self.schedules).iter() {
-            let leases = lock(&schedule.leases);
-            all.extend(leases.by_position.values().map(|it| it.held.life.resources().clone()));
-        }
-        all
+        lock(&self.schedules).iter().flat_map(|schedule| schedule.resources()).collect()
     }
 
     /// Returns the schedule of the current runtime, creating it if necessary.
@@ -161,34 +146,34 @@ pub(crate) struct Registration {
     is_forgotten: bool,
     /// For a reader, a signal that is closed when this guard leaves. Readers need it because the
     /// shared lease can outlive the guard.
-    left: Option<Arc<Closing>>,
+    left_signal: Option<Arc<Closing>>,
 }
 
 impl Registration {
     fn of(held: Arc<HeldLease>, schedule: Arc<Schedule>) -> Self {
-        let left = (held.spec.access == Access::Shared).then(Arc::default);
-        Self { held, schedule, is_forgotten: false, left }
+        let left_signal = (held.spec.access == Access::Shared).then(Arc::default);
+        Self { held, schedule, is_forgotten: false, left_signal }
     }
 
     /// Removes this guard from the lease. Returns `true` if it was the last guard, in which case
     /// the caller must release the lease.
     pub(crate) fn leave(&self) -> bool {
         let is_last = self.held.leave();
-        if let Some(left) = &self.left {
-            left.close();
+        if let Some(left_signal) = &self.left_signal {
+            left_signal.close();
         }
         is_last
     }
 
     /// Returns a future that resolves when the lease ends or this guard leaves it.
     pub(crate) fn ended(&self) -> impl Future<Output = LostReason> + Send + use<> {
-        let (life, left) = (Arc::clone(&self.held.life), self.left.clone());
+        let (life, left_signal) = (Arc::clone(&self.held.life), self.left_signal.clone());
         async move {
-            let Some(left) = left else { return life.ended().await };
+            let Some(left_signal) = left_signal else { return life.ended().await };
             tokio::select! {
                 biased;
                 reason = life.ended() => reason,
-                _ = left.unless(std::future::pending::<()>()) => LostReason::Released,
+                _ = left_signal.unless(std::future::pending::<()>()) => LostReason::Released,
             }
         }
     }
@@ -203,7 +188,7 @@ impl Registration {
     ) -> Self {
         let extend_at = (auto_extend == AutoExtend::Extended).then(|| after_interval(&held, now));
         if auto_extend == AutoExtend::OneTtl {
-            held.is_only_repaired.store(true, Ordering::Relaxed);
+            held.is_repair_only.store(true, Ordering::Relaxed);
         }
         let added = schedule.add(&held, extend_at);
         if added == Added::NeedsTask {
@@ -236,7 +221,7 @@ impl Registration {
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
         let reading = Arc::new(self.held.downgrade()?);
         let auto_extend =
-            if self.held.is_only_repaired() { AutoExtend::OneTtl } else { AutoExtend::Extended };
+            if self.held.is_repair_only() { AutoExtend::OneTtl } else { AutoExtend::Extended };
         let (schedule, now, nodes) =
             (Arc::clone(&self.schedule), reading.now(), Arc::clone(&reading.nodes));
         Ok(Self::new(schedule, reading, auto_extend, now, (&nodes.clock, &nodes.spawner)))
@@ -285,10 +270,10 @@ impl RenewalTask {
             }
             now = self.clock.now();
             let due = self.schedule.due(now);
-            let are_many = due.len() >= MOST_AT_ONCE;
+            let is_full_batch = due.len() >= MAX_BATCH_SIZE;
             extends.extend(due.into_iter().map(extend_due));
-            if are_many {
-                // After a suspend, all leases are due at once. Let other tasks run between batches.
+            if is_full_batch {
+                // After a suspend, every lease is due. Let other tasks run between batches.
                 tokio::task::yield_now().await;
             }
         }
@@ -309,7 +294,7 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
         match held.extend_and_repair().await {
             Ok(()) => after_success(&held, held.now()),
             Err(Error::Lost { .. }) => None,
-            Err(_) if held.is_only_repaired() => None,
+            Err(_) if held.is_repair_only() => None,
             Err(_) => Some(after_failure(&held, held.now())),
         }
     };
@@ -321,7 +306,7 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
 /// otherwise after the usual interval. Returns `None` if there is nothing to repair and the
 /// deadline cannot move.
 fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
-    let can_move = !held.life.is_at_hold_end() && !held.is_only_repaired();
+    let can_move = !held.life.is_at_hold_end() && !held.is_repair_only();
     let next = can_move.then(|| after_interval(held, now));
     held.repair_at(now).into_iter().chain(next).min()
 }
@@ -341,252 +326,6 @@ fn after_interval(held: &HeldLease, now: Instant) -> Instant {
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
     let delay = |divisor| (held.spec.validity.ttl() / divisor).max(Duration::from_millis(1));
     saturating_add(now, jittered(delay(40), delay(30), &held.entropy))
-}
-
-/// The leases that were acquired on one runtime, served by one renewal task.
-pub(crate) struct Schedule {
-    runtime: Option<Id>,
-    leases: Mutex<Leases>,
-    /// Wakes the task before its timer fires.
-    changed: Notify,
-}
-
-#[derive(Default)]
-struct Leases {
-    by_position: BTreeMap<Position, Scheduled>,
-    /// The sequence number for the next position.
-    positions: u64,
-    /// When the task will next check the schedule, because of either its timer or a notification
-    /// that has already been sent.
-    wakes_at: Option<Instant>,
-    /// Whether a renewal task is running.
-    has_task: bool,
-    /// Whether the handle has been dropped, so that no more leases will be added.
-    is_closed: bool,
-}
-
-/// A lease in the schedule.
-struct Scheduled {
-    held: Arc<HeldLease>,
-    /// The time of the next renewal. This is `None` while a renewal is in progress, and for a lease
-    /// that is not renewed automatically.
-    extend_at: Option<Instant>,
-    /// An early renewal that was requested while another renewal was in progress.
-    then_extend_at: Option<Instant>,
-}
-
-/// The action that the caller must take after adding a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Added {
-    Nothing,
-    /// The task was woken because this lease is due first. The caller must give it a chance to run.
-    Woken,
-    /// No task is serving the schedule, so the caller must start one.
-    NeedsTask,
-}
-
-/// Tells the renewal task when to wake up next.
-pub(crate) enum Wake {
-    /// Wake up at this time, or earlier if the schedule changes.
-    At(Instant),
-    /// Wake up when the schedule changes.
-    OnChange,
-    /// Exit, because the schedule is empty and closed.
-    End,
-}
-
-impl Schedule {
-    pub(crate) fn new(runtime: Option<Id>) -> Self {
-        Self { runtime, leases: Mutex::default(), changed: Notify::new() }
-    }
-
-    /// Adds a lease, unless it has ended.
-    pub(crate) fn add(&self, held: &Arc<HeldLease>, extend_at: Option<Instant>) -> Added {
-        let Some(notice) = held.life.notice_at() else { return Added::Nothing };
-        let entry = Scheduled { held: Arc::clone(held), extend_at, then_extend_at: None };
-        let mut leases = lock(&self.leases);
-        let is_first = leases.insert(entry, notice);
-        let had_task = std::mem::replace(&mut leases.has_task, true);
-        drop(leases);
-        if !had_task {
-            Added::NeedsTask
-        } else if is_first {
-            self.changed.notify_one();
-            Added::Woken
-        } else {
-            Added::Nothing
-        }
-    }
-
-    pub(crate) fn remove(&self, held: &HeldLease) {
-        let mut leases = lock(&self.leases);
-        let removed = leases.remove(held);
-        let is_over = leases.is_closed && leases.by_position.is_empty();
-        drop(leases);
-        drop(removed);
-        if is_over {
-            self.changed.notify_one();
-        }
-    }
-
-    /// Locks the schedule's mutex, to simulate another thread that is using it.
-    #[cfg(test)]
-    pub(crate) fn locked(&self) -> impl Sized {
-        lock(&self.leases)
-    }
-
-    /// Records that no more leases will be added, so that the task exits after the last one ends.
-    pub(crate) fn close(&self) {
-        lock(&self.leases).is_closed = true;
-        self.changed.notify_one();
-    }
-
-    /// Removes all leases after the task has stopped.
-    pub(crate) fn abandon(&self) {
-        let mut leases = lock(&self.leases);
-        leases.has_task = false;
-        leases.wakes_at = None;
-        let abandoned = std::mem::take(&mut leases.by_position);
-        drop(leases);
-        drop(abandoned);
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.leases).by_position.is_empty()
-    }
-
-    /// Returns when the task should wake up next.
-    ///
-    /// A planned wakeup is kept even if its lease has been removed. Otherwise, when locks are
-    /// acquired and released in quick succession, every new lease would be the first one due and
-    /// would have to wake the task.
-    pub(crate) fn next(&self, now: Instant) -> Wake {
-        let mut leases = lock(&self.leases);
-        if leases.is_closed && leases.by_position.is_empty() {
-            return Wake::End;
-        }
-        let first = leases.by_position.first_key_value().map(|((moment, _), _)| *moment);
-        let before = leases.wakes_at.filter(|wakes_at| *wakes_at > now);
-        leases.wakes_at = first.into_iter().chain(before).min();
-        leases.wakes_at.map_or(Wake::OnChange, Wake::At)
-    }
-
-    /// Sets the time of a lease's next renewal after a renewal has finished. Does nothing if the
-    /// lease was removed in the meantime.
-    pub(crate) fn reschedule(&self, held: &HeldLease, extend_at: Option<Instant>) {
-        let Some(notice) = held.life.notice_at() else { return self.remove(held) };
-        let mut leases = lock(&self.leases);
-        let Some(mut entry) = leases.remove(held) else { return };
-        let sooner = entry.then_extend_at.take();
-        entry.extend_at = extend_at.map(|at| at.min(sooner.unwrap_or(at)));
-        leases.insert(entry, notice);
-    }
-
-    /// Brings a lease's next renewal forward if the lease has gaps.
-    pub(crate) fn repair_soon(&self, held: &HeldLease, now: Instant) {
-        // Check this before locking the schedule. Every new lock gets here, and few have gaps.
-        let Some(repair_at) = held.repair_at(now) else { return };
-        let Some(notice) = held.life.notice_at() else { return };
-        let mut leases = lock(&self.leases);
-        let Some(mut entry) = leases.remove(held) else { return };
-        // If a renewal is in progress, schedule the repair to follow it.
-        let extend_at = match entry.extend_at {
-            None if !held.is_only_repaired() => &mut entry.then_extend_at,
-            _ => &mut entry.extend_at,
-        };
-        *extend_at = Some(extend_at.map_or(repair_at, |at| at.min(repair_at)));
-        let is_first = leases.insert(entry, notice);
-        drop(leases);
-        if is_first {
-            self.changed.notify_one();
-        }
-    }
-
-    /// Returns the lease with this lock value. The search runs backward, because a new lease is
-    /// among those that are due last.
-    pub(crate) fn find(&self, lock_value: &LockValue) -> Option<Arc<HeldLease>> {
-        let leases = lock(&self.leases);
-        let mut all = leases.by_position.values().rev().map(|entry| &entry.held);
-        all.find(|held| std::ptr::eq(&*held.lock_value, lock_value)).map(Arc::clone)
-    }
-
-    /// Makes every automatically renewed lease due immediately.
-    pub(crate) fn extend_all(&self, now: Instant) {
-        let mut leases = lock(&self.leases);
-        for ((moment, _), mut entry) in std::mem::take(&mut leases.by_position) {
-            match &mut entry.extend_at {
-                Some(extend_at) => *extend_at = now.min(*extend_at),
-                None => entry.then_extend_at = Some(now),
-            }
-            // The old position's time can stand in for the notice time, which is never earlier.
-            leases.insert(entry, moment);
-        }
-        drop(leases);
-        self.changed.notify_one();
-    }
-
-    /// Ends the leases whose notice time has been reached, and returns the leases to renew.
-    pub(crate) fn due(&self, now: Instant) -> Vec<Arc<HeldLease>> {
-        let due = lock(&self.leases).due(now);
-        let mut to_extend = Vec::new();
-        for held in due {
-            // A loss calls the observers, so the mutex must not be held here.
-            let Some(notice) = held.life.lose_at_notice(now) else {
-                self.remove(&held);
-                continue;
-            };
-            let mut leases = lock(&self.leases);
-            let Some(mut entry) = leases.remove(&held) else { continue };
-            if entry.is_nearly_due(now) {
-                entry.extend_at = None;
-                to_extend.push(held);
-            }
-            leases.insert(entry, notice);
-        }
-        to_extend
-    }
-}
-
-impl Leases {
-    /// Inserts a lease at the earlier of its next renewal and its `notice` time. Returns `true` if
-    /// that is before the task's planned wakeup, in which case the caller must notify the task.
-    fn insert(&mut self, entry: Scheduled, notice: Instant) -> bool {
-        let moment = entry.extend_at.map_or(notice, |extend_at| extend_at.min(notice));
-        let position = (moment, self.positions);
-        self.positions += 1;
-        *lock(&entry.held.position) = Some(position);
-        self.by_position.insert(position, entry);
-        let is_first = self.wakes_at.is_none_or(|wakes_at| moment < wakes_at);
-        if is_first {
-            self.wakes_at = Some(moment);
-        }
-        is_first
-    }
-
-    fn remove(&mut self, held: &HeldLease) -> Option<Scheduled> {
-        let position = lock(&held.position).take()?;
-        self.by_position.remove(&position)
-    }
-
-    /// Returns the next batch: the leases that are due, followed by those that are nearly due.
-    fn due(&self, now: Instant) -> Vec<Arc<HeldLease>> {
-        let mut due = Vec::new();
-        for ((moment, _), entry) in &self.by_position {
-            let can_join_batch = || !due.is_empty() && entry.is_nearly_due(now);
-            if due.len() == MOST_AT_ONCE || (*moment > now && !can_join_batch()) {
-                break;
-            }
-            due.push(Arc::clone(&entry.held));
-        }
-        due
-    }
-}
-
-impl Scheduled {
-    fn is_nearly_due(&self, now: Instant) -> bool {
-        let window = self.held.spec.validity.third() / BATCH_WINDOW_DIVISOR;
-        self.extend_at.is_some_and(|extend_at| extend_at <= saturating_add(now, window))
-    }
 }
 
 #[cfg(test)]

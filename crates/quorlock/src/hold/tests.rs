@@ -37,7 +37,7 @@ async fn a_release_returns_when_a_quorum_has_replied_and_reports_each_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_says_how_long_the_keys_may_still_exist() {
+async fn a_release_request_carries_the_longest_ttl_of_its_keys() {
     let (nodes, scripted) = nodes(3);
     let longest = 3 * spec().validity.ttl();
     let footprint = Footprint { touched: nodes.all(), ttl: longest };
@@ -46,7 +46,7 @@ async fn a_release_says_how_long_the_keys_may_still_exist() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_to_which_too_few_nodes_reply_ends_at_its_time_limit() {
+async fn a_release_times_out_if_too_few_nodes_reply() {
     let (nodes, scripted) = nodes(3);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Release, [None]));
     let (spec, lock_value) = (spec(), lock_value());
@@ -62,7 +62,7 @@ async fn a_release_to_which_too_few_nodes_reply_ends_at_its_time_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_held_at_least_until_later_expires_then_on_every_node() {
+async fn a_release_during_hold_at_least_leaves_the_keys_to_expire() {
     let (nodes, scripted) = nodes(3);
     let least = Duration::from_secs(8);
     let spec = LockSpec { hold_at_least: least, ..spec() };

@@ -25,17 +25,17 @@ use crate::wait::waiter_keys::{WaiterKey, WaiterKeys};
 
 /// The minimum interval at which a writer refreshes its writer-intent key while readers hold the
 /// lock.
-const AGAIN: Duration = Duration::from_millis(100);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The minimum time for which a writer blocks new readers. Otherwise the lock's TTL is used.
 ///
 /// A waiting writer checks the lock about once a second, so the intent must last longer than that.
 /// A writer that is killed keeps blocking readers until its intent expires.
-const SHORTEST: Duration = Duration::from_secs(2);
+const MIN_INTENT_TTL: Duration = Duration::from_secs(2);
 
 /// How many slots (round trips) to wait for a node to confirm that it will send notifications,
 /// before trying the next node.
-const PATIENCE: u32 = 8;
+const LISTEN_TIMEOUT_SLOTS: u32 = 8;
 
 /// A read lock request that is waiting because a writer holds the lock or is waiting for it.
 pub(crate) struct Reader<'a> {
@@ -66,14 +66,14 @@ impl<'a> Reader<'a> {
     ) {
         self.nearest = by.unwrap_or(self.nearest);
         let now = self.nodes.clock.now();
-        let anyway = timing.at(timing.poll_anyway, now);
-        let let_in = held_back.map(|left| saturating_add(now, left));
+        let poll_at = timing.at(timing.poll_anyway, now);
+        let unblocked_at = held_back.map(|left| saturating_add(now, left));
         loop {
-            let listening = listen(self.nodes, &self.keys, &mut self.nearest, anyway, timing.slot);
+            let listening = listen(self.nodes, &self.keys, &mut self.nearest, poll_at, timing.slot);
             let Some(Listening { found, changed }) = listening.await else {
                 // No node sends notifications, so fall back to polling. If `listen` was only cut
                 // short by `poll_at`, the next attempt is already due.
-                if self.nodes.clock.now() < anyway {
+                if self.nodes.clock.now() < poll_at {
                     self.sleep_until(timing.at(timing.poll, now)).await;
                 }
                 return;
@@ -83,9 +83,9 @@ impl<'a> Reader<'a> {
             let is_held = matches!(blocker, Blocker::Holder(_));
             let end = match blocker {
                 Blocker::Nobody => None,
-                Blocker::Writer => let_in,
+                Blocker::Writer => unblocked_at,
                 Blocker::Holder(left) => {
-                    Some(left.map_or(anyway, |left| saturating_add(now, left)))
+                    Some(left.map_or(poll_at, |left| saturating_add(now, left)))
                 }
             };
             let Some(end) = end.filter(|end| *end > now) else {
@@ -94,9 +94,9 @@ impl<'a> Reader<'a> {
             tokio::select! {
                 biased;
                 () = changed => {}
-                () = self.sleep_until(end.min(anyway)) => {}
+                () = self.sleep_until(end.min(poll_at)) => {}
             }
-            if self.nodes.clock.now() >= anyway || self.closing.is_closed() {
+            if self.nodes.clock.now() >= poll_at || self.closing.is_closed() {
                 return;
             }
             if is_held {
@@ -126,10 +126,10 @@ enum Blocker {
 /// Determines what blocks a new reader. `found` has the state of each lock key, followed by the
 /// state of each writer-intent key.
 fn blocker(mut found: Vec<Found>) -> Blocker {
-    let bars = found.split_off(found.len() / 2);
+    let intents = found.split_off(found.len() / 2);
     match Found::longest(found.into_iter().filter(|found| !found.has_readers())) {
         Found::Held { left, .. } => Blocker::Holder(left),
-        Found::Free if bars.iter().all(|bar| *bar == Found::Free) => Blocker::Nobody,
+        Found::Free if intents.iter().all(|intent| *intent == Found::Free) => Blocker::Nobody,
         Found::Free => Blocker::Writer,
     }
 }
@@ -158,13 +158,13 @@ impl<'a> WriterIntent<'a> {
     /// waiting, the first one's request determines for how long readers can be blocked in total.
     pub(crate) fn hold_back(&mut self, spec: &LockSpec) {
         let now = self.nodes.clock.now();
-        let is_recent = |(_, last): &(_, Instant)| now < saturating_add(*last, AGAIN);
+        let is_recent = |(_, last): &(_, Instant)| now < saturating_add(*last, REFRESH_INTERVAL);
         if self.set.as_ref().is_some_and(is_recent) {
             return;
         }
         let new = || Arc::new(LockValue::new(Uuid::nil(), self.entropy.bytes()));
         let lock_value = self.set.take().map_or_else(new, |(lock_value, _)| lock_value);
-        let ttl = spec.validity.ttl().max(SHORTEST);
+        let ttl = spec.validity.ttl().max(MIN_INTENT_TTL);
         let request = |verb| NodeRequest { ttl, ..spec.request(verb, &lock_value, now) };
         self.waiter_keys.add(WaiterKey { on: self.nodes.all(), release: request(Verb::LetIn) });
         drop(self.nodes.ask(self.nodes.all(), request(Verb::HoldBack), WakePolicy::Each));
@@ -174,10 +174,10 @@ impl<'a> WriterIntent<'a> {
 
 impl Drop for WriterIntent<'_> {
     fn drop(&mut self) {
-        if let Some(mark) =
+        if let Some(key) =
             self.set.as_ref().and_then(|(lock_value, _)| self.waiter_keys.take(lock_value))
         {
-            mark.release(self.nodes);
+            key.release(self.nodes);
         }
     }
 }
@@ -196,7 +196,7 @@ pub(crate) async fn listen(
     let (clock, count, first) = (&nodes.clock, nodes.len(), *nearest);
     let mut free = None;
     for index in (0..count).map(|offset| (first + offset) % count) {
-        let limit = saturating_add(clock.now(), slot.saturating_mul(PATIENCE)).min(end);
+        let limit = saturating_add(clock.now(), slot.saturating_mul(LISTEN_TIMEOUT_SLOTS)).min(end);
         let listening = tokio::select! {
             biased;
             listening = nodes.list[index].listen(keys) => listening,
@@ -224,14 +224,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_are_kept_out_by_a_holder_or_a_waiting_writer_and_not_by_readers() {
+    fn readers_are_blocked_by_a_holder_or_a_waiting_writer_but_not_by_readers() {
         let left = Some(Duration::from_secs(5));
         let held = |value: &str| Found::Held { by: HolderId::of_value(value.as_bytes()), left };
         let readers = || held(&format!("{}\n9 token", Uuid::nil()));
-        let (holder, bar) = (|| held(&"a".repeat(69)), || held("1700000000000"));
+        let (holder, intent) = (|| held(&"a".repeat(69)), || held("1700000000000"));
         let free = || Found::Free;
         assert_eq!(blocker(vec![free(), readers(), free(), free()]), Blocker::Nobody);
-        assert_eq!(blocker(vec![free(), readers(), free(), bar()]), Blocker::Writer);
-        assert_eq!(blocker(vec![holder(), readers(), bar(), free()]), Blocker::Holder(left));
+        assert_eq!(blocker(vec![free(), readers(), free(), intent()]), Blocker::Writer);
+        assert_eq!(blocker(vec![holder(), readers(), intent(), free()]), Blocker::Holder(left));
     }
 }

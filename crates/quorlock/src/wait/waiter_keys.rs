@@ -41,8 +41,8 @@ opaque_debug!(WaiterKeys);
 
 impl WaiterKeys {
     /// Registers a key. This must be called before the key is set on any node.
-    pub(crate) fn add(&self, mark: WaiterKey) {
-        lock(&self.0).insert(mark.release.lock_value.text(), mark);
+    pub(crate) fn add(&self, key: WaiterKey) {
+        lock(&self.0).insert(key.release.lock_value.text(), key);
     }
 
     /// Removes and returns the key with this lock value. Returns `None` if it was never added or
@@ -53,6 +53,6 @@ impl WaiterKeys {
 
     pub(crate) fn release_all(&self, nodes: &Arc<Nodes>) {
         let all = std::mem::take(&mut *lock(&self.0));
-        all.into_values().for_each(|mark| mark.release(nodes));
+        all.into_values().for_each(|key| key.release(nodes));
     }
 }

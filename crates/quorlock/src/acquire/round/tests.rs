@@ -16,7 +16,7 @@ async fn attempt(nodes: &Arc<Nodes>) -> Result<Acquired, AcquireFailure> {
 }
 
 /// Returns a spec whose request timeout is longer than its validity.
-fn patient() -> LockSpec {
+fn long_timeout() -> LockSpec {
     LockSpec { time_limit: Duration::from_secs(5), ..spec() }
 }
 
@@ -29,7 +29,7 @@ fn releases(node: &Scripted) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g3_a_silent_minority_costs_no_waiting() {
+async fn g3_an_unresponsive_minority_adds_no_delay() {
     for silent in 0..=2 {
         let (nodes, scripted) = nodes(5);
         scripted[..silent].iter().for_each(|node| node.plan(Verb::Acquire, [None]));
@@ -41,7 +41,7 @@ async fn g3_a_silent_minority_costs_no_waiting() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_margin_is_how_many_nodes_more_could_have_failed() {
+async fn the_margin_is_how_many_more_nodes_could_have_failed() {
     // A denial counts as a failure, but a reply that is still outstanding does not.
     for (failed, silent) in [(0, 2), (1, 1), (2, 0)] {
         let (nodes, scripted) = nodes(5);
@@ -56,7 +56,7 @@ async fn the_margin_is_how_many_nodes_more_could_have_failed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_round_is_lost_at_once_and_given_back_on_every_node() {
+async fn a_denied_round_fails_immediately_and_is_rolled_back_on_every_node() {
     for count in 1..=6 {
         let (nodes, scripted) = nodes(count);
         let spare = count - nodes.quorum();
@@ -74,7 +74,7 @@ async fn a_lost_round_is_lost_at_once_and_given_back_on_every_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn how_long_a_denial_took_is_known_where_votes_decided_it() {
+async fn a_denial_has_a_duration_only_if_it_did_not_time_out() {
     let (nodes, scripted) = nodes(3);
     scripted[0].plan(Verb::Acquire, [after(7, Reply::Denied)]);
     scripted[1].plan(Verb::Acquire, [after(7, Reply::Denied)]);
@@ -90,7 +90,7 @@ async fn how_long_a_denial_took_is_known_where_votes_decided_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn half_of_an_even_number_of_nodes_settles_as_denied() {
+async fn a_tie_counts_as_a_denial() {
     for count in [2, 4, 6] {
         let (nodes, scripted) = nodes(count);
         for node in &scripted[..count / 2] {
@@ -102,12 +102,12 @@ async fn half_of_an_even_number_of_nodes_settles_as_denied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_round_without_answers_ends_at_its_time_limit_and_says_who_was_silent() {
+async fn a_round_without_enough_replies_times_out_and_names_the_unresponsive_nodes() {
     let (nodes, scripted) = nodes(5);
     scripted[1..4].iter().for_each(|node| node.plan(Verb::Acquire, [None]));
     let begun = SystemClock.now();
     let Err(AcquireFailure::NoQuorum(errors)) = attempt(&nodes).await else {
-        panic!("no quorum is there")
+        panic!("expected NoQuorum")
     };
     assert_eq!(SystemClock.now() - begun, spec().time_limit);
     let silent: Vec<_> = errors.iter().map(|e| (e.node().to_owned(), e.kind())).collect();
@@ -117,7 +117,7 @@ async fn a_round_without_answers_ends_at_its_time_limit_and_says_who_was_silent(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_to_which_nothing_was_sent_is_sent_no_release() {
+async fn the_rollback_skips_nodes_that_never_received_the_request() {
     let (nodes, scripted) = nodes(3);
     scripted[0].plan(Verb::Acquire, [after(0, down())]);
     scripted[1].plan(Verb::Acquire, [after(0, down())]);
@@ -126,11 +126,11 @@ async fn a_node_to_which_nothing_was_sent_is_sent_no_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
+async fn grants_after_a_third_of_the_ttl_do_not_acquire_the_lock() {
     for (ms, is_won) in [(333, true), (334, false), (900, false)] {
         let (nodes, scripted) = nodes(3);
         scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(ms, Reply::Granted)]));
-        let outcome = acquire(&nodes, &patient(), lock_value(), SystemClock.now()).await;
+        let outcome = acquire(&nodes, &long_timeout(), lock_value(), SystemClock.now()).await;
         match outcome {
             Ok(won) => assert!(is_won && won.took == 333 * MS),
             Err(AcquireFailure::TooLate { .. } | AcquireFailure::NoQuorum(_)) => assert!(!is_won),
@@ -142,10 +142,10 @@ async fn replies_that_come_after_a_third_of_the_ttl_make_no_lease() {
 
 /// The client is paused after sending its request, and the replies wait in its buffers.
 #[tokio::test(start_paused = true)]
-async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_wait_for_it() {
+async fn a_client_paused_for_a_third_of_the_ttl_rejects_buffered_grants() {
     let (nodes, scripted) = nodes(3);
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(1, Reply::Granted)]));
-    let spec = patient();
+    let spec = long_timeout();
     let mut round = Box::pin(acquire(&nodes, &spec, lock_value(), SystemClock.now()));
     assert!((&mut round).now_or_never().is_none());
     tokio::time::advance(spec.validity.third()).await;
@@ -157,7 +157,7 @@ async fn a_client_stalled_for_a_third_of_the_ttl_makes_no_lease_of_grants_that_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_an_acquire_dropped_at_any_await_is_given_back() {
+async fn g4_an_acquire_dropped_at_any_await_is_rolled_back() {
     for polls in 0..6 {
         let (nodes, scripted) = nodes(5);
         for (i, node) in scripted.iter().enumerate() {
@@ -181,7 +181,7 @@ async fn g4_an_acquire_dropped_at_any_await_is_given_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_is_hopeless_once_nodes_that_refuse_for_good_leave_too_few() {
+async fn a_failure_is_final_if_misconfigured_nodes_prevent_a_quorum() {
     for refusing in 0..=3 {
         let (nodes, scripted) = nodes(5);
         scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(0, down())]));
@@ -197,7 +197,7 @@ async fn an_attempt_is_hopeless_once_nodes_that_refuse_for_good_leave_too_few() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_is_asked_for_a_counter_where_a_token_is_wanted() {
+async fn a_fenced_attempt_requests_a_counter_from_every_node() {
     let (nodes, scripted) = nodes(3);
     let wanted = LockSpec { fencing: Fencing::Wanted { certify_on: 2 }, ..spec() };
     scripted.iter().for_each(|node| node.plan(Verb::Acquire, [after(0, Reply::Counted(7))]));
@@ -207,14 +207,15 @@ async fn a_node_is_asked_for_a_counter_where_a_token_is_wanted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_are_not_blamed_for_a_process_that_stood_still() {
-    for (stands, says) in [(Duration::ZERO, "no answer"), (7_050 * MS, "paused for at least 7.0s")]
+async fn nodes_are_not_blamed_when_the_process_was_paused() {
+    for (paused_for, expected) in
+        [(Duration::ZERO, "no answer"), (7_050 * MS, "paused for at least 7.0s")]
     {
         let (nodes, scripted) = nodes(3);
         scripted.iter().for_each(|node| node.plan(Verb::Acquire, [None]));
-        let (round, ()) = tokio::join!(attempt(&nodes), tokio::time::advance(stands));
+        let (round, ()) = tokio::join!(attempt(&nodes), tokio::time::advance(paused_for));
         let Err(AcquireFailure::NoQuorum(failures)) = round else { panic!("{round:?}") };
-        assert!(failures.iter().all(|it| it.to_string().contains(says)), "{failures:?}");
+        assert!(failures.iter().all(|it| it.to_string().contains(expected)), "{failures:?}");
     }
 }
 
@@ -262,7 +263,7 @@ mod certify {
     }
 
     fn number(won: &Acquired) -> u64 {
-        won.fencing.expect("it was asked for").get()
+        won.fencing.expect("a fenced attempt should have a token").get()
     }
 
     /// Returns the old and new counter of the raise request that each node received, if any.
@@ -278,7 +279,7 @@ mod certify {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g2_nodes_that_count_alike_certify_in_one_round() {
+    async fn g2_equal_counters_certify_the_token_in_one_round() {
         let (nodes, scripted) = counting(&[7, 7, 7, 9, 9]);
         let won = attempt(&nodes).await.unwrap();
         assert_eq!((number(&won), won.rounds), (7, 1));
@@ -286,7 +287,7 @@ mod certify {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g2_nodes_below_the_highest_are_raised_from_what_they_granted() {
+    async fn g2_lower_counters_are_raised_to_the_highest() {
         let (nodes, scripted) = counting(&[7, 9, 8, 0, 0]);
         scripted[3..].iter().for_each(|node| node.plan(Verb::Acquire, [None]));
         let won = attempt(&nodes).await.unwrap();
@@ -295,7 +296,7 @@ mod certify {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g2_a_round_is_lost_where_raising_is_denied_and_everything_is_given_back() {
+    async fn g2_an_attempt_is_rolled_back_if_raising_the_counters_is_denied() {
         let (nodes, scripted) = counting(&[7, 9, 8]);
         scripted[0].plan(Verb::Certify, [after(0, Reply::Denied)]);
         scripted[2].plan(Verb::Certify, [after(0, Reply::Denied)]);
@@ -305,7 +306,7 @@ mod certify {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g2_a_late_grant_is_counted_raised_or_left_out_by_where_it_stands() {
+    async fn g2_a_late_grant_is_counted_raised_or_ignored_depending_on_its_counter() {
         // One of the first three nodes never confirms the token. Of the two late nodes, the first
         // has a higher counter, and the second either matches the token or is raised to it.
         for late in [7, 9] {
@@ -317,37 +318,45 @@ mod certify {
             let begun = SystemClock.now();
             let won = attempt(&nodes).await.unwrap();
             assert_eq!((number(&won), won.rounds), (9, 2));
-            assert_eq!(SystemClock.now() - begun, 5 * MS, "the one that stands higher is no vote");
+            assert_eq!(
+                SystemClock.now() - begun,
+                5 * MS,
+                "the node with a higher counter should not count"
+            );
             let raised = (late < 9).then_some((late, 9));
             assert_eq!(raises(&scripted)[3..], [None, raised]);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g7_a_round_that_nobody_certifies_ends_at_its_time_limit() {
+    async fn g7_an_unanswered_certify_request_times_out() {
         let (nodes, scripted) = counting(&[7, 9, 8]);
         scripted.iter().for_each(|node| node.plan(Verb::Certify, [None]));
         let begun = SystemClock.now();
         let Err(AcquireFailure::NoQuorum(failures)) = attempt(&nodes).await else {
-            panic!("it was won")
+            panic!("expected NoQuorum")
         };
         assert_eq!(SystemClock.now() - begun, spec().time_limit);
         let kinds: Vec<_> = failures.iter().map(|failure| failure.kind()).collect();
-        assert_eq!(kinds, [NodeErrorKind::NoAnswer; 2], "the third has certified it");
+        assert_eq!(
+            kinds,
+            [NodeErrorKind::NoAnswer; 2],
+            "only the two nodes with lower counters should fail"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn g1_a_token_that_is_certified_after_the_deadline_is_too_late() {
         let (nodes, scripted) = counting(&[7, 9, 8]);
-        let patient = LockSpec { time_limit: Duration::from_secs(5), ..fenced(2) };
+        let long_timeout = LockSpec { time_limit: Duration::from_secs(5), ..fenced(2) };
         scripted.iter().for_each(|node| node.plan(Verb::Certify, [after(2_000, Reply::Granted)]));
-        let failure = acquire(&nodes, &patient, lock_value(), SystemClock.now()).await;
+        let failure = acquire(&nodes, &long_timeout, lock_value(), SystemClock.now()).await;
         assert!(failure.is_err(), "{failure:?}");
         assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Undo)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn as_many_nodes_certify_as_are_asked_for() {
+    async fn certify_on_sets_how_many_nodes_must_confirm_the_token() {
         let (nodes, scripted) = counting(&[7, 7, 7, 9, 7]);
         scripted[3].plan(Verb::Acquire, [after(3, Reply::Counted(9))]);
         scripted[4].plan(Verb::Acquire, [after(4, Reply::Counted(7))]);
@@ -364,11 +373,11 @@ mod certify {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_grant_without_a_counter_is_none_and_so_is_a_counter_that_nobody_asked_for() {
+    async fn a_grant_with_a_missing_or_unexpected_counter_does_not_count() {
         let (nodes, _) = nodes(3);
         assert!(
             matches!(attempt(&nodes).await, Err(AcquireFailure::NoQuorum(_))),
-            "granted, not counted"
+            "a grant without a counter should not count"
         );
         let (nodes, _) = counting(&[7, 7, 7]);
         let failure = acquire(&nodes, &spec(), lock_value(), SystemClock.now()).await;
@@ -377,7 +386,7 @@ mod certify {
 
     /// The first round trip takes 20 ms.
     #[tokio::test(start_paused = true)]
-    async fn the_second_round_counts_within_a_third_of_the_ttl_after_the_start_of_the_first() {
+    async fn both_rounds_must_finish_within_a_third_of_the_ttl() {
         for (ms, is_won) in [(310, true), (320, false)] {
             let (nodes, scripted) = counting(&[7, 9, 9]);
             scripted[0].plan(Verb::Acquire, [after(20, Reply::Counted(7))]);

@@ -27,14 +27,14 @@ impl Observer for Anomalies {
 }
 
 /// A set of nodes that have just confirmed a lease.
-struct Scene {
+struct Fixture {
     nodes: Arc<Nodes>,
     scripted: Vec<Arc<Scripted>>,
     baselines: Arc<Baselines>,
     anomalies: Arc<Anomalies>,
 }
 
-impl Scene {
+impl Fixture {
     fn of(count: usize) -> Self {
         let (mut nodes, scripted) = nodes(count);
         let anomalies = Arc::<Anomalies>::default();
@@ -82,7 +82,7 @@ fn kept(ms: u64) -> Reply {
     Reply::Kept { found: Duration::from_millis(ms) }
 }
 
-async fn pass(ms: u64) {
+async fn advance_ms(ms: u64) {
     tokio::time::advance(Duration::from_millis(ms)).await;
 }
 
@@ -91,28 +91,31 @@ fn kinds(errors: &[NodeError]) -> Vec<NodeErrorKind> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_whose_clocks_ran_ahead_is_named_and_the_others_extend() {
-    let scene = Scene::of(5);
-    pass(300).await;
-    scene.find(0..2, 200);
-    scene.find(2..5, 700);
-    scene.extend().await.unwrap();
+async fn fast_clocks_on_a_minority_are_reported_and_the_renewal_succeeds() {
+    let fixture = Fixture::of(5);
+    advance_ms(300).await;
+    fixture.find(0..2, 200);
+    fixture.find(2..5, 700);
+    fixture.extend().await.unwrap();
     // The one-second TTL allows 12 ms for drift and 1 ms for rounding.
     let missing = 487 * MS;
-    assert_eq!(scene.anomalies(), [("node-0".to_owned(), missing), ("node-1".to_owned(), missing)]);
+    assert_eq!(
+        fixture.anomalies(),
+        [("node-0".to_owned(), missing), ("node-1".to_owned(), missing)]
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_whose_clocks_ran_ahead_does_not_extend_and_is_not_gone() {
+async fn fast_clocks_on_a_majority_fail_the_renewal_without_losing_the_lease() {
     for gone in 0..=2 {
-        let scene = Scene::of(5);
-        pass(300).await;
-        scene.find(0..3, 200);
-        for node in &scene.scripted[3..3 + gone] {
+        let fixture = Fixture::of(5);
+        advance_ms(300).await;
+        fixture.find(0..3, 200);
+        for node in &fixture.scripted[3..3 + gone] {
             node.plan(Verb::Extend, [after(0, Reply::Missing)]);
         }
-        let Err(ExtendFailure::NoQuorum(errors)) = scene.extend().await else {
-            panic!("{gone} are gone")
+        let Err(ExtendFailure::NoQuorum(errors)) = fixture.extend().await else {
+            panic!("expected NoQuorum with {gone} nodes missing the keys")
         };
         let (ahead, others) = errors.split_at(3);
         assert_eq!(kinds(ahead), [NodeErrorKind::ClockRanAhead; 3]);
@@ -122,41 +125,41 @@ async fn a_majority_whose_clocks_ran_ahead_does_not_extend_and_is_not_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_the_edge_a_vote_counts_and_a_millisecond_below_it_is_void() {
+async fn a_vote_counts_at_the_threshold_but_not_a_millisecond_below() {
     for (found, votes) in [(687, true), (686, false)] {
-        let scene = Scene::of(1);
-        pass(300).await;
-        scene.find([0], found);
-        assert_eq!(scene.extend().await.is_ok(), votes, "{found} ms");
-        assert_eq!(scene.anomalies().is_empty(), votes);
+        let fixture = Fixture::of(1);
+        advance_ms(300).await;
+        fixture.find([0], found);
+        assert_eq!(fixture.extend().await.is_ok(), votes, "{found} ms");
+        assert_eq!(fixture.anomalies().is_empty(), votes);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_is_not_accused_however_late_its_reply_is_read() {
-    let scene = Scene::of(1);
+async fn a_reply_that_is_read_late_is_not_a_clock_anomaly() {
+    let fixture = Fixture::of(1);
     for late in [0, 20, 45] {
-        pass(300).await;
-        scene.scripted[0].plan(Verb::Extend, [after(late, kept(700 - 12))]);
-        scene.extend().await.unwrap();
+        advance_ms(300).await;
+        fixture.scripted[0].plan(Verb::Extend, [after(late, kept(700 - 12))]);
+        fixture.extend().await.unwrap();
         // The node read and extended the key as soon as the request arrived.
-        pass(700 - late).await;
-        scene.find([0], 300);
-        scene.extend().await.unwrap();
+        advance_ms(700 - late).await;
+        fixture.find([0], 300);
+        fixture.extend().await.unwrap();
     }
-    assert_eq!(scene.anomalies(), []);
+    assert_eq!(fixture.anomalies(), []);
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_baseline_no_node_is_accused() {
-    let scene = Scene::of(3);
-    (0..3).for_each(|index| scene.baselines.set(index, None));
-    scene.find(0..3, 0);
-    scene.extend().await.unwrap();
-    assert_eq!(scene.anomalies(), []);
+async fn no_clock_anomaly_is_reported_without_a_baseline() {
+    let fixture = Fixture::of(3);
+    (0..3).for_each(|index| fixture.baselines.set(index, None));
+    fixture.find(0..3, 0);
+    fixture.extend().await.unwrap();
+    assert_eq!(fixture.anomalies(), []);
     // That renewal has set the baseline for the next one.
-    pass(100).await;
-    assert!(matches!(scene.extend().await, Err(ExtendFailure::NoQuorum(_))));
+    advance_ms(100).await;
+    assert!(matches!(fixture.extend().await, Err(ExtendFailure::NoQuorum(_))));
 }
 
 /// A third of the TTL is 333 ms.
@@ -168,15 +171,15 @@ async fn in_the_last_third_of_a_lease_a_key_that_may_have_been_set_late_does_not
         (false, 334, 999, true),
         (true, 300, 999, true),
     ] {
-        let scene = Scene::of(1);
-        *lock(&scene.scripted[0].has_data) = Some(false);
+        let fixture = Fixture::of(1);
+        *lock(&fixture.scripted[0].has_data) = Some(false);
         if !is_known {
-            scene.baselines.set(0, None);
+            fixture.baselines.set(0, None);
         }
         // A rejected reply sets no baseline, so it is rejected the second time too.
         for _ in 0..if counts { 1 } else { 2 } {
-            scene.find([0], found);
-            let extended = scene.extend_before(left * MS).await;
+            fixture.find([0], found);
+            let extended = fixture.extend_before(left * MS).await;
             let case = format!("known: {is_known}, {left} ms left, {found} ms found");
             assert_eq!(extended.is_ok(), counts, "{case}");
             if let Err(ExtendFailure::NoQuorum(errors)) = extended {
@@ -195,103 +198,107 @@ async fn a_key_that_may_have_been_set_late_counts_on_a_node_that_has_kept_its_da
         (Some(false), Reply::Missing, 20, false),
         (None, Reply::Missing, 50, false),
     ] {
-        let (scene, begun) = (Scene::of(3), SystemClock.now());
-        scene.baselines.set(1, None);
-        *lock(&scene.scripted[1].has_data) = has_data;
-        scene.scripted[2].plan(Verb::Extend, [after(20, last)]);
-        assert_eq!(scene.extend_before(300 * MS).await.is_ok(), is_won, "{has_data:?}");
+        let (fixture, begun) = (Fixture::of(3), SystemClock.now());
+        fixture.baselines.set(1, None);
+        *lock(&fixture.scripted[1].has_data) = has_data;
+        fixture.scripted[2].plan(Verb::Extend, [after(20, last)]);
+        assert_eq!(fixture.extend_before(300 * MS).await.is_ok(), is_won, "{has_data:?}");
         assert_eq!(SystemClock.now() - begun, took * MS, "{has_data:?}");
-        assert_eq!(scene.known()[1].is_some(), has_data == Some(true));
+        assert_eq!(fixture.known()[1].is_some(), has_data == Some(true));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_repair_that_is_answered_in_the_last_third_of_the_lease_acknowledges_nothing() {
+async fn a_repair_confirmed_in_the_last_third_of_the_lease_sets_no_baseline() {
     for (late, is_known) in [(600, true), (700, false)] {
-        let scene = Scene::of(3);
-        scene.find(1..3, 1_000);
-        scene.scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
-        scene.scripted[0].plan(Verb::Repair, [after(late, Reply::Granted)]);
-        let kept = scene.extend().await.unwrap();
-        scene.repair(kept);
+        let fixture = Fixture::of(3);
+        fixture.find(1..3, 1_000);
+        fixture.scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
+        fixture.scripted[0].plan(Verb::Repair, [after(late, Reply::Granted)]);
+        let kept = fixture.extend().await.unwrap();
+        fixture.repair(kept);
         tokio::time::sleep(Duration::from_millis(late + 1)).await;
-        assert_eq!(scene.known()[0].is_some(), is_known, "after {late} ms");
+        assert_eq!(fixture.known()[0].is_some(), is_known, "after {late} ms");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_void_vote_a_node_is_measured_by_the_extend_of_that_vote() {
-    let scene = Scene::of(1);
-    pass(300).await;
-    scene.find([0], 200);
-    assert!(scene.extend().await.is_err());
-    pass(50).await;
-    scene.find([0], 950);
-    scene.extend().await.unwrap();
-    assert_eq!(scene.anomalies().len(), 1);
+async fn a_clock_anomaly_still_updates_the_baseline() {
+    let fixture = Fixture::of(1);
+    advance_ms(300).await;
+    fixture.find([0], 200);
+    assert!(fixture.extend().await.is_err());
+    advance_ms(50).await;
+    fixture.find([0], 950);
+    fixture.extend().await.unwrap();
+    assert_eq!(fixture.anomalies().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_lasts_longer_than_the_ttl_is_measured_by_its_own_time() {
-    let scene = Scene::of(1);
-    scene.find([0], 60_000);
-    scene.extend().await.unwrap();
-    pass(500).await;
-    scene.find([0], 50_000);
-    assert!(scene.extend().await.is_err());
+async fn a_key_that_outlasts_the_ttl_sets_a_later_baseline() {
+    let fixture = Fixture::of(1);
+    fixture.find([0], 60_000);
+    fixture.extend().await.unwrap();
+    advance_ms(500).await;
+    fixture.find([0], 50_000);
+    assert!(fixture.extend().await.is_err());
     // A one-minute TTL allows 602 ms for drift.
-    assert_eq!(scene.anomalies(), [("node-0".to_owned(), 8_897 * MS)]);
+    assert_eq!(fixture.anomalies(), [("node-0".to_owned(), 8_897 * MS)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reply_that_is_too_late_for_a_vote_shows_a_wrong_clock_too() {
-    let scene = Scene::of(3);
-    pass(300).await;
-    scene.find(0..2, 700);
-    scene.scripted[2].plan(Verb::Extend, [after(5, kept(200))]);
-    let kept = scene.extend().await.unwrap();
-    scene.repair(kept);
+async fn a_reply_after_the_verdict_still_reveals_a_clock_anomaly() {
+    let fixture = Fixture::of(3);
+    advance_ms(300).await;
+    fixture.find(0..2, 700);
+    fixture.scripted[2].plan(Verb::Extend, [after(5, kept(200))]);
+    let kept = fixture.extend().await.unwrap();
+    fixture.repair(kept);
     tokio::time::sleep(6 * MS).await;
-    assert_eq!(scene.anomalies(), [("node-2".to_owned(), 482 * MS)]);
+    assert_eq!(fixture.anomalies(), [("node-2".to_owned(), 482 * MS)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reply_is_not_measured_by_what_was_acknowledged_after_its_request() {
-    let scene = Scene::of(1);
-    pass(300).await;
-    scene.scripted[0].plan(Verb::Extend, [after(10, kept(700))]);
-    let extend = scene.extend();
-    let backed = spec().validity.deadline(SystemClock.now() + 5 * MS);
+async fn a_reply_is_not_compared_with_a_baseline_newer_than_its_request() {
+    let fixture = Fixture::of(1);
+    advance_ms(300).await;
+    fixture.scripted[0].plan(Verb::Extend, [after(10, kept(700))]);
+    let extend = fixture.extend();
+    let confirmed = spec().validity.deadline(SystemClock.now() + 5 * MS);
     let other = async {
         tokio::time::sleep(5 * MS).await;
-        scene.baselines.set(0, Some(backed));
+        fixture.baselines.set(0, Some(confirmed));
     };
     let (kept, ()) = tokio::join!(extend, other);
     kept.unwrap();
-    assert_eq!(scene.anomalies(), []);
+    assert_eq!(fixture.anomalies(), []);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_lost_the_keys_has_no_baseline_until_it_is_repaired() {
-    let scene = Scene::of(5);
-    pass(300).await;
-    scene.find(2..5, 700);
+    let fixture = Fixture::of(5);
+    advance_ms(300).await;
+    fixture.find(2..5, 700);
     let denied = after(0, Reply::Denied);
-    scene.scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
-    scene.scripted[0].plan(Verb::Repair, [denied]);
-    scene.scripted[1].plan(Verb::Extend, [after(0, Reply::Missing)]);
-    let backed = Some(spec().validity.deadline(SystemClock.now()));
-    let kept = scene.extend().await.unwrap();
-    assert_eq!(scene.known(), [None, None, backed, backed, backed]);
-    pass(20).await;
-    scene.repair(kept);
+    fixture.scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
+    fixture.scripted[0].plan(Verb::Repair, [denied]);
+    fixture.scripted[1].plan(Verb::Extend, [after(0, Reply::Missing)]);
+    let confirmed = Some(spec().validity.deadline(SystemClock.now()));
+    let kept = fixture.extend().await.unwrap();
+    assert_eq!(fixture.known(), [None, None, confirmed, confirmed, confirmed]);
+    advance_ms(20).await;
+    fixture.repair(kept);
     tokio::time::sleep(MS).await;
-    assert_eq!(scene.known(), [None, backed, backed, backed, backed]);
-    scene.scripted[2].plan(Verb::Extend, [after(0, Reply::Failed(NodeErrorKind::Down.into()))]);
-    scene.scripted[3].plan(Verb::Extend, [None]);
-    drop(scene.extend().await);
-    let now = scene.known();
-    assert_eq!((now[2], now[3]), (backed, backed), "a failure or silence changes nothing");
+    assert_eq!(fixture.known(), [None, confirmed, confirmed, confirmed, confirmed]);
+    fixture.scripted[2].plan(Verb::Extend, [after(0, Reply::Failed(NodeErrorKind::Down.into()))]);
+    fixture.scripted[3].plan(Verb::Extend, [None]);
+    drop(fixture.extend().await);
+    let now = fixture.known();
+    assert_eq!(
+        (now[2], now[3]),
+        (confirmed, confirmed),
+        "a failure or timeout should not change the baseline"
+    );
 }
 
 const US: Duration = Duration::from_micros(1);
@@ -301,20 +308,20 @@ fn validity(ms: u64) -> Validity {
 }
 
 #[test]
-fn a_baseline_takes_sixteen_bytes_a_node() {
+fn a_baseline_takes_at_most_sixteen_bytes_per_node() {
     assert!(size_of::<Option<Instant>>() <= 16);
 }
 
 #[test]
-fn exactly_at_the_edge_nothing_is_missing_and_a_moment_below_it_is() {
+fn time_is_missing_only_below_the_threshold() {
     // A ten-second TTL allows 102 ms for drift and 1 ms for rounding. Three seconds have passed.
     let sent = SystemClock.now();
-    let (backed, read) = (validity(10_000).deadline(sent), sent + 3_000 * MS);
-    assert_eq!(missing(backed, 7_000 * MS, read), None);
-    assert_eq!(missing(backed, 6_897 * MS, read), None);
-    assert_eq!(missing(backed, 6_896 * MS, read), Some(MS));
-    assert_eq!(missing(backed, 6_897 * MS, read - US), Some(US));
-    assert_eq!(missing(backed, Duration::ZERO, read), Some(6_897 * MS));
+    let (confirmed, read) = (validity(10_000).deadline(sent), sent + 3_000 * MS);
+    assert_eq!(missing(confirmed, 7_000 * MS, read), None);
+    assert_eq!(missing(confirmed, 6_897 * MS, read), None);
+    assert_eq!(missing(confirmed, 6_896 * MS, read), Some(MS));
+    assert_eq!(missing(confirmed, 6_897 * MS, read - US), Some(US));
+    assert_eq!(missing(confirmed, Duration::ZERO, read), Some(6_897 * MS));
 }
 
 #[test]
@@ -328,7 +335,7 @@ fn only_a_node_that_has_acknowledged_has_a_baseline() {
 }
 
 #[test]
-fn a_key_that_lasts_forever_lacks_nothing() {
+fn a_very_distant_expiry_is_not_a_clock_anomaly() {
     let sent = SystemClock.now();
     for found in [Duration::MAX, validity(1 << 53).ttl()] {
         assert_eq!(missing(validity(1 << 53).deadline(sent), found, sent), None);
@@ -366,7 +373,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_node_whose_clock_is_right_is_never_accused(
+    fn a_correct_clock_is_never_reported_as_an_anomaly(
         (ttl, set, found, read) in cases(), shows in 1u64 << 40..1 << 50, rate in 0.1..1.01f64,
     ) {
         let us = |share: f64| (share * ttl as f64 * 1_000.0) as u64;
@@ -379,7 +386,7 @@ proptest! {
     }
 
     #[test]
-    fn a_jump_beyond_the_drift_is_seen_where_the_reply_is_fresh(
+    fn a_clock_jump_beyond_the_drift_is_detected_if_the_reply_is_read_promptly(
         (ttl, _, found, _) in cases(), shows in 1u64 << 40..1 << 50, jump in 1.0..60.0f64,
     ) {
         let node = Node { shows, rate: 1.0 };

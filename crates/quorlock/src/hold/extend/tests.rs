@@ -24,7 +24,7 @@ async fn extended(nodes: &Arc<Nodes>) -> Result<Extended, ExtendFailure> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_is_won_by_a_quorum_that_kept_it() {
+async fn a_renewal_succeeds_if_a_quorum_has_the_keys() {
     let (nodes, scripted) = nodes(5);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
     assert!(extended(&nodes).await.is_ok());
@@ -33,7 +33,7 @@ async fn an_extend_is_won_by_a_quorum_that_kept_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_that_cannot_be_decided_says_nothing_about_the_lease() {
+async fn an_undecided_renewal_does_not_lose_the_lease() {
     let (nodes, scripted) = nodes(5);
     scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
     scripted[2].plan(Verb::Extend, [None]);
@@ -43,7 +43,7 @@ async fn an_extend_that_cannot_be_decided_says_nothing_about_the_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_ends_as_soon_as_the_majority_is_proven_gone() {
+async fn a_renewal_returns_as_soon_as_a_majority_has_lost_the_keys() {
     let (nodes, scripted) = nodes(5);
     scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
     scripted[3..].iter().for_each(|node| node.plan(Verb::Extend, [None]));
@@ -53,7 +53,7 @@ async fn an_extend_ends_as_soon_as_the_majority_is_proven_gone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_that_cannot_be_won_still_finds_out_whether_the_majority_is_gone() {
+async fn a_failed_renewal_waits_to_learn_whether_the_majority_is_gone() {
     let (nodes, scripted) = nodes(5);
     scripted[0].plan(Verb::Extend, [after(0, Reply::Failed(NodeErrorKind::Down.into()))]);
     scripted[1..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
@@ -65,7 +65,7 @@ async fn an_extend_that_cannot_be_won_still_finds_out_whether_the_majority_is_go
 }
 
 #[tokio::test(start_paused = true)]
-async fn g6_an_extend_ends_at_the_old_deadline() {
+async fn g6_a_renewal_stops_waiting_at_the_old_deadline() {
     let (nodes, scripted) = nodes(3);
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(20, KEPT)]));
     let begun = SystemClock.now();
@@ -109,11 +109,11 @@ mod repair {
         let old = saturating_add(now, 900 * MS);
         extend_round(nodes, &spec(), &lock_value(), &unknown, now, old, NodeSet::EMPTY)
             .await
-            .expect("a quorum grants it")
+            .expect("a quorum should grant the renewal")
     }
 
     #[tokio::test(start_paused = true)]
-    async fn g6_a_repair_follows_a_proven_majority_and_never_a_late_reply() {
+    async fn g6_a_repair_requires_a_confirmed_majority_and_skips_late_replies() {
         let (nodes, scripted) = nodes(5);
         scripted[0].plan(Verb::Extend, [after(0, Reply::Missing)]);
         scripted[4].plan(Verb::Extend, [after(300, Reply::Missing)]);
@@ -124,11 +124,15 @@ mod repair {
         assert!(!lock_value.has_gaps());
         tokio::time::sleep(301 * MS).await;
         assert!((1..5).all(|i| !scripted[i].asked().contains(&Verb::Repair)));
-        assert_eq!(lock_value.take_gaps(), NodeSet::EMPTY.with(4), "the next extend repairs it");
+        assert_eq!(
+            lock_value.take_gaps(),
+            NodeSet::EMPTY.with(4),
+            "the late node should be left for the next renewal"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_replies_to_an_extend_do_not_count_as_an_operation_that_waits() {
+    async fn late_replies_to_a_renewal_do_not_count_as_an_operation_in_progress() {
         let (nodes, scripted) = nodes(5);
         scripted[4].plan(Verb::Extend, [after(300, KEPT)]);
         let kept = extended(&nodes).await;
@@ -141,7 +145,7 @@ mod repair {
         nodes.coalescer.begin_turn();
         assert!(
             nodes.coalescer.defers_write(|| true, std::task::Waker::noop()),
-            "this is the second"
+            "a write should be deferred with two operations in progress"
         );
     }
 
@@ -167,13 +171,13 @@ mod repair {
         )
         .await;
         (
-            kept.expect("a quorum grants it").missing,
+            kept.expect("a quorum should grant the renewal").missing,
             SystemClock.now().saturating_duration_since(now),
         )
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_extend_waits_for_the_nodes_that_are_known_not_to_hold_the_lease() {
+    async fn a_renewal_waits_for_replies_from_known_gaps() {
         let kept = || after(0, KEPT);
         let slow = || [kept(), kept(), kept(), after(20, Reply::Missing), None];
         let four = NodeSet::EMPTY.with(3);
@@ -185,7 +189,7 @@ mod repair {
         assert_eq!(
             extend_with_gaps(slow(), four.with(4)).await,
             (four, 50 * MS),
-            "within the time limit"
+            "the wait should end at the request timeout"
         );
     }
 
@@ -207,7 +211,10 @@ mod repair {
             Arc::new(Nodes { spawner: Arc::new(NoTasks), ..Arc::into_inner(nodes).unwrap() });
         let kept = extended(&nodes).await;
         repair(&nodes, &spec(), &lock_value(), kept);
-        assert!(Arc::into_inner(nodes).is_some(), "the reply that is still to come needs them");
+        assert!(
+            Arc::into_inner(nodes).is_some(),
+            "an outstanding reply should not keep the nodes alive"
+        );
         tokio::time::sleep(301 * MS).await;
         assert_eq!(scripted[4].asked(), [Verb::Extend]);
     }
@@ -220,13 +227,13 @@ mod repair {
         fn observe(&self, event: &Event) {
             if let Event::Repaired { node, .. } = event {
                 lock(&self.0).push(node.to_string());
-                panic!("on purpose");
+                panic!("deliberate panic");
             }
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_observer_that_panics_at_a_repair_does_not_stop_the_next() {
+    async fn a_panicking_observer_does_not_stop_other_repairs() {
         let (nodes, scripted) = nodes(5);
         scripted[..2].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
         let reported = Arc::<Panics>::default();

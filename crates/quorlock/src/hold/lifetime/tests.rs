@@ -40,24 +40,24 @@ async fn a_loss_is_reported_before_the_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_of_the_maximum_hold_time_is_reported_five_milliseconds_before() {
+async fn the_end_of_max_hold_is_reported_five_milliseconds_early() {
     assert_eq!(end_of(&lease(100 * MS, Some(60 * MS))).await, (55 * MS, LostReason::MaxHold));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_of_a_tiny_hold_time_is_reported_half_way() {
+async fn the_end_of_a_very_short_max_hold_is_reported_halfway() {
     assert_eq!(end_of(&lease(100 * MS, Some(8 * MS))).await, (4 * MS, LostReason::MaxHold));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_ends_before_its_maximum_has_expired() {
+async fn a_lease_that_ends_before_max_hold_is_reported_as_expired() {
     let life = lease(100 * MS, Some(900 * MS));
     assert!(!life.is_at_hold_end());
     assert_eq!(end_of(&life).await, (90 * MS, LostReason::Expired));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_moves_the_deadline_up_to_the_maximum() {
+async fn a_renewal_moves_the_deadline_no_further_than_max_hold() {
     let life = lease(100 * MS, Some(300 * MS));
     assert_eq!(life.valid_for(), 100 * MS);
     assert!(life.move_deadline(now() + 200 * MS));
@@ -70,7 +70,7 @@ async fn an_extend_moves_the_deadline_up_to_the_maximum() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_release_after_the_deadline_says_why_it_was_over() {
+async fn a_release_after_the_deadline_reports_why_the_lease_ended() {
     for (max_hold, reason) in [(None, LostReason::Expired), (Some(50 * MS), LostReason::MaxHold)] {
         let life = lease(100 * MS, max_hold);
         advance(100 * MS).await;
@@ -81,7 +81,7 @@ async fn a_release_after_the_deadline_says_why_it_was_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_lost_stays_so_and_so_does_its_token() {
+async fn a_lost_lease_stays_lost_and_its_lock_value_is_retired() {
     let life = lease(100 * MS, None);
     life.lose(LostReason::MajorityGone);
     assert!(life.lock_value.is_retired());
@@ -91,7 +91,7 @@ async fn a_lease_that_is_lost_stays_so_and_so_does_its_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_has_run_out_is_lost_for_that_whatever_the_nodes_say_later() {
+async fn expiry_takes_precedence_over_a_later_reason_for_the_loss() {
     let life = lease(10 * MS, None);
     advance(10 * MS).await;
     life.lose(LostReason::MajorityGone);
@@ -99,7 +99,7 @@ async fn a_lease_that_has_run_out_is_lost_for_that_whatever_the_nodes_say_later(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_is_reported_late_names_the_pause_of_the_process() {
+async fn a_loss_reported_late_mentions_that_the_process_was_paused() {
     let in_time = lease(100 * MS, None);
     in_time.ended().await;
     assert!(!in_time.lost_error().to_string().contains("paused"), "{}", in_time.lost_error());
@@ -124,7 +124,7 @@ fn at(ms: u64) -> Instant {
 }
 
 #[test]
-fn an_extend_decided_before_the_deadline_moves_it_and_never_back() {
+fn a_renewal_before_the_deadline_only_moves_it_forward() {
     let mut state = LeaseState::Held { until: at(10) };
     assert!(state.move_deadline(at(9), at(20)));
     assert!(state.move_deadline(at(9), at(15)));
@@ -132,7 +132,7 @@ fn an_extend_decided_before_the_deadline_moves_it_and_never_back() {
 }
 
 #[test]
-fn an_extend_decided_at_or_after_the_deadline_revives_nothing() {
+fn a_renewal_at_or_after_the_deadline_does_not_revive_the_lease() {
     for late in [10, 11] {
         let mut state = LeaseState::Held { until: at(10) };
         assert!(!state.move_deadline(at(late), at(20)));

@@ -27,7 +27,7 @@ const NOTICE: Duration = Duration::from_millis(10);
 /// A registered lease and its renewer.
 struct Holding {
     kept: Registration,
-    _keeper: Renewer,
+    _renewer: Renewer,
 }
 
 impl Deref for Holding {
@@ -44,7 +44,10 @@ pub(crate) fn renewer(nodes: &Nodes) -> Renewer {
 
 fn kept(nodes: &Nodes, held: HeldLease, auto_extend: AutoExtend) -> Holding {
     let renewer = renewer(nodes);
-    Holding { kept: renewer.keep(Arc::new(held), auto_extend, SystemClock.now()), _keeper: renewer }
+    Holding {
+        kept: renewer.register(Arc::new(held), auto_extend, SystemClock.now()),
+        _renewer: renewer,
+    }
 }
 
 pub(crate) async fn held(
@@ -69,22 +72,22 @@ pub(crate) fn extends(node: &Scripted) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_is_kept_for_many_ttls_at_a_third_of_the_ttl_each() {
+async fn a_lease_is_renewed_every_third_of_the_ttl() {
     let (nodes, scripted) = nodes(5);
     let held = hold(&nodes, None, AutoExtend::Extended).await;
     tokio::time::sleep(spec().validity.ttl() * 20).await;
     assert!(held.life.is_valid());
     let count = extends(&scripted[0]);
-    assert!((60..=67).contains(&count), "{count} extends in 20 TTLs");
+    assert!((60..=67).contains(&count), "{count} renewals in 20 TTLs");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_outlives_its_handle_is_extended_when_a_node_has_forgotten() {
+async fn data_loss_triggers_a_renewal_even_after_the_handle_is_dropped() {
     let (nodes, scripted) = nodes(5);
     let held = Arc::new(held(&nodes, spec(), None).await);
     let renewer = renewer(&nodes);
     let forgot = renewer.on_data_loss();
-    let _kept = renewer.keep(held, AutoExtend::Extended, SystemClock.now());
+    let _kept = renewer.register(held, AutoExtend::Extended, SystemClock.now());
     drop(renewer);
     forgot();
     tokio::time::sleep(MS).await;
@@ -118,10 +121,10 @@ async fn g5_a_loss_is_reported_before_the_validity_ends_whatever_the_nodes_do() 
 /// `ended` has its own timer, but notifying observers and retiring the lock value depend on the
 /// renewal task's timer when nobody awaits it.
 #[tokio::test(start_paused = true)]
-async fn g5_a_loss_is_reported_during_an_extend_even_if_no_caller_waits_for_it() {
+async fn g5_a_loss_is_reported_during_a_renewal_even_if_no_caller_waits_for_it() {
     let (nodes, scripted) = nodes(3);
-    let patient = LockSpec { time_limit: spec().validity.ttl(), ..spec() };
-    let held = kept(&nodes, held(&nodes, patient, None).await, AutoExtend::Extended);
+    let long_timeout = LockSpec { time_limit: spec().validity.ttl(), ..spec() };
+    let held = kept(&nodes, held(&nodes, long_timeout, None).await, AutoExtend::Extended);
     silence(&scripted);
     let until = held.life.held_until().unwrap();
     tokio::time::sleep(until - NOTICE - MS - SystemClock.now()).await;
@@ -131,7 +134,7 @@ async fn g5_a_loss_is_reported_during_an_extend_even_if_no_caller_waits_for_it()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_without_a_keeper_lasts_one_ttl() {
+async fn a_lease_without_auto_renew_lasts_one_ttl() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::OneTtl).await;
     let until = held.life.held_until().unwrap();
@@ -150,7 +153,7 @@ async fn a_lease_ends_at_its_maximum_hold_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_extend_harms_nothing_and_is_tried_again_until_it_works() {
+async fn a_failed_renewal_keeps_the_deadline_and_is_retried() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::Extended).await;
     let until = held.life.held_until();
@@ -165,7 +168,7 @@ async fn a_failed_extend_harms_nothing_and_is_tried_again_until_it_works() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn after_a_failed_extend_several_tries_fit_in_before_the_deadline() {
+async fn a_failed_renewal_is_retried_many_times_before_the_deadline() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::Extended).await;
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
@@ -173,11 +176,11 @@ async fn after_a_failed_extend_several_tries_fit_in_before_the_deadline() {
     assert_eq!(held.life.ended().await, LostReason::Expired);
     // Retries are 25 to 33 ms apart, and run for the last two thirds of the one-second TTL.
     let count = extends(&scripted[0]);
-    assert!((19..=28).contains(&count), "{count} extends");
+    assert!((19..=28).contains(&count), "{count} renewals");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_shorter_extend_covers_the_old_deadline_and_a_release_the_longest_ttl() {
+async fn a_short_renewal_covers_the_old_deadline_and_a_release_covers_the_longest_ttl() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::OneTtl).await;
     let until = held.life.held_until().unwrap();
@@ -208,7 +211,7 @@ async fn nothing_is_sent_for_a_lease_whose_deadline_has_passed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_that_is_proven_gone_ends_the_lease_at_once() {
+async fn the_lease_ends_immediately_when_a_majority_has_lost_the_keys() {
     let (nodes, scripted) = nodes(5);
     let held = hold(&nodes, None, AutoExtend::Extended).await;
     scripted[..3].iter().for_each(|node| node.plan(Verb::Extend, [after(0, Reply::Missing)]));
@@ -221,7 +224,7 @@ async fn a_majority_that_is_proven_gone_ends_the_lease_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g6_an_extend_answered_after_the_deadline_revives_nothing() {
+async fn g6_a_reply_after_the_deadline_does_not_revive_the_lease() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::OneTtl).await;
     scripted.iter().for_each(|node| node.plan(Verb::Extend, [after(40, KEPT)]));
@@ -254,7 +257,7 @@ async fn extends_after(granted: NodeSet) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_extend_is_measured_by_the_acquire_where_that_was_granted_in_time() {
+async fn timely_grants_are_the_baselines_for_the_first_renewal() {
     assert_eq!(extends_after(NodeSet::first(3)).await, 2);
     assert_eq!(extends_after(NodeSet::first(2)).await, 2);
     assert_eq!(extends_after(NodeSet::first(1)).await, 1);
@@ -272,7 +275,7 @@ async fn an_acquire_names_the_nodes_that_had_granted_by_its_verdict() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_extend_that_a_refusing_majority_answers_keeps_the_old_deadline() {
+async fn a_renewal_refused_by_a_majority_keeps_the_old_deadline() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::OneTtl).await;
     let refused = || after(0, Reply::Failed(NodeErrorKind::Refused.into()));
@@ -284,7 +287,7 @@ async fn an_extend_that_a_refusing_majority_answers_keeps_the_old_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_keeper_ends_with_the_release_and_sends_nothing_after_it() {
+async fn no_renewal_is_sent_after_the_release() {
     let (nodes, scripted) = nodes(3);
     let held = hold(&nodes, None, AutoExtend::Extended).await;
     let ended = held.life.ended();
@@ -293,44 +296,44 @@ async fn the_keeper_ends_with_the_release_and_sends_nothing_after_it() {
     assert!(releasing.report().await.is_confirmed());
     assert_eq!(ended.now_or_never(), Some(LostReason::Released));
     held.kept.unregister();
-    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the keeper has dropped it");
+    assert_eq!(Arc::strong_count(&held.kept.held), 1, "the schedule should have dropped the lease");
     tokio::time::sleep(5_000 * MS).await;
     assert!(scripted.iter().all(|node| node.asked().last() == Some(&Verb::Release)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_leases_are_kept_by_one_task_that_ends_with_the_last_of_them() {
+async fn one_task_renews_many_leases_and_exits_after_the_last() {
     let (nodes, scripted) = nodes(3);
     let spawner = Arc::new(Counting::default());
     let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
     let mut all = Vec::new();
     for _ in 0..200 {
         let held = Arc::new(held(&nodes, spec(), None).await);
-        all.push(renewer.keep(held, AutoExtend::Extended, SystemClock.now()));
+        all.push(renewer.register(held, AutoExtend::Extended, SystemClock.now()));
     }
     tokio::time::sleep(spec().validity.ttl() * 3).await;
     assert!(all.iter().all(|kept| kept.held.life.is_valid()));
     let each = extends(&scripted[0]) as f64 / 200.0;
-    assert!((9.0..=10.5).contains(&each), "{each} extends each in 3 TTLs");
+    assert!((9.0..=10.5).contains(&each), "{each} renewals per lease in 3 TTLs");
     drop(renewer);
     // Two tasks have started: the renewal task, and the empty task from `Spawner::let_run`.
     assert_eq!(spawner.counts(), [2, 1]);
     all.drain(1..).for_each(|kept| assert!(kept.leave()));
     tokio::time::sleep(spec().validity.ttl() * 3).await;
-    assert!(all[0].held.life.is_valid(), "also after the keeper was dropped");
+    assert!(all[0].held.life.is_valid(), "renewals should continue after the renewer is dropped");
     all.drain(..).for_each(|kept| assert!(kept.leave()));
     tokio::time::sleep(MS).await;
     assert_eq!(spawner.counts(), [2, 2]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_due_sooner_than_those_before_it_is_kept_too() {
+async fn a_new_lease_that_is_due_first_is_renewed_in_time() {
     let (nodes, _scripted) = nodes(3);
     let renewer = renewer(&nodes);
     let long = LockSpec { validity: Validity::new(3_600_000 * MS, 0.01).unwrap(), ..spec() };
     for spec in [long, spec()] {
         let held = Arc::new(held(&nodes, spec, None).await);
-        let kept = renewer.keep(held, AutoExtend::Extended, SystemClock.now());
+        let kept = renewer.register(held, AutoExtend::Extended, SystemClock.now());
         tokio::time::sleep(2_000 * MS).await;
         assert!(kept.held.life.is_valid());
         // Leak the registration so that the lease stays in the schedule.
@@ -339,26 +342,26 @@ async fn a_lease_that_is_due_sooner_than_those_before_it_is_kept_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leases_that_are_held_one_after_the_other_do_not_wake_the_keeper_each() {
+async fn consecutive_leases_rarely_wake_the_renewal_task() {
     let (nodes, _scripted) = nodes(3);
     let spawner = Arc::new(Counting::default());
     let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&spawner) as Arc<dyn Spawner>);
     for _ in 0..100 {
         let held = Arc::new(held(&nodes, spec(), None).await);
-        drop(renewer.keep(held, AutoExtend::Extended, SystemClock.now()));
+        drop(renewer.register(held, AutoExtend::Extended, SystemClock.now()));
         tokio::task::yield_now().await;
     }
     // Each wakeup of the renewal task spawns an empty task. That happens for the first lease and
     // for each lease that is due before all earlier ones, about five in a hundred.
     assert!(spawner.counts()[0] < 20, "{:?}", spawner.counts());
     let last = Arc::new(held(&nodes, spec(), None).await);
-    let kept = renewer.keep(last, AutoExtend::Extended, SystemClock.now());
+    let kept = renewer.register(last, AutoExtend::Extended, SystemClock.now());
     tokio::time::sleep(spec().validity.ttl() * 3).await;
-    assert!(kept.held.life.is_valid(), "and keeps what comes after them");
+    assert!(kept.held.life.is_valid(), "a later lease should still be renewed");
 }
 
 #[tokio::test(start_paused = true)]
-async fn leases_that_are_nearly_due_are_extended_with_the_first() {
+async fn leases_that_are_nearly_due_join_the_batch() {
     let (nodes, _) = nodes(3);
     let schedule = Schedule::new(None);
     let mut all = Vec::new();
@@ -371,8 +374,8 @@ async fn leases_that_are_nearly_due_are_extended_with_the_first() {
     let begun = SystemClock.now();
     assert_eq!(schedule.due(begun + 99 * MS).len(), 0);
     assert_eq!(schedule.due(begun + 100 * MS).len(), 11);
-    assert_eq!(schedule.due(begun + 100 * MS).len(), 0, "once");
-    assert_eq!(schedule.due(begun + 210 * MS).len(), 110, "and all leases that are due");
+    assert_eq!(schedule.due(begun + 100 * MS).len(), 0, "a lease should be returned only once");
+    assert_eq!(schedule.due(begun + 210 * MS).len(), 110, "all due leases should be returned");
     assert_eq!(schedule.due(begun + 300 * MS).len(), 79);
 }
 
@@ -407,26 +410,26 @@ struct Panics;
 impl Observer for Panics {
     fn observe(&self, event: &Event) {
         use Event::{ExtendFailed, Extended, Lost};
-        let is_of_extends = matches!(event, Extended { .. } | ExtendFailed { .. } | Lost { .. });
-        assert!(!is_of_extends, "on purpose");
+        let is_about_renewal = matches!(event, Extended { .. } | ExtendFailed { .. } | Lost { .. });
+        assert!(!is_about_renewal, "deliberate panic");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_panics_over_a_lease_leaves_it_and_the_others_kept() {
+async fn a_panicking_observer_does_not_stop_any_renewals() {
     let (calm, _) = nodes(3);
     let (nodes, scripted) = nodes(3);
     let events = EventSink::new(Arc::new(Panics));
     let nodes = Arc::new(Nodes { events, ..Arc::into_inner(nodes).unwrap() });
     let renewer = renewer(&nodes);
-    let keep = async |nodes, spec| {
+    let register = async |nodes, spec| {
         let held = Arc::new(held(nodes, spec, None).await);
-        renewer.keep(held, AutoExtend::Extended, SystemClock.now())
+        renewer.register(held, AutoExtend::Extended, SystemClock.now())
     };
-    let panics = keep(&nodes, spec()).await;
-    let other = keep(&calm, spec()).await;
+    let panics = register(&nodes, spec()).await;
+    let other = register(&calm, spec()).await;
     tokio::time::sleep(spec().validity.ttl() * 3).await;
-    assert!(panics.held.life.is_valid(), "although the observer panicked at its extends");
+    assert!(panics.held.life.is_valid(), "renewals should continue after the observer panics");
     silence(&scripted);
     tokio::time::sleep(spec().validity.ttl() * 3).await;
     assert!(!panics.held.life.is_valid() && panics.held.life.held_until().is_none());
@@ -434,28 +437,28 @@ async fn an_observer_that_panics_over_a_lease_leaves_it_and_the_others_kept() {
 }
 
 #[test]
-fn each_runtime_keeps_the_leases_that_were_acquired_on_it() {
+fn each_runtime_renews_the_leases_that_were_acquired_on_it() {
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let spawner = Arc::new(TokioSpawner::default());
     let renewer = Renewer::new(Arc::new(SystemClock), spawner);
-    let keep = async || {
+    let register = async || {
         let (nodes, _scripted) = nodes(3);
         let held = Arc::new(held(&nodes, spec(), None).await);
-        renewer.keep(held, AutoExtend::Extended, SystemClock.now())
+        renewer.register(held, AutoExtend::Extended, SystemClock.now())
     };
     let (passing, home) = (runtime(), runtime());
-    let gone = passing.block_on(keep());
-    let stays = home.block_on(keep());
+    let gone = passing.block_on(register());
+    let stays = home.block_on(register());
     assert_eq!(lock(&renewer.schedules).len(), 2);
     drop(passing);
-    assert_eq!(Arc::strong_count(&gone.held), 1, "no task keeps it");
+    assert_eq!(Arc::strong_count(&gone.held), 1, "the stopped task should have dropped the lease");
     assert_eq!(Arc::strong_count(&stays.held), 2);
     drop(gone);
-    let last = runtime().block_on(keep());
+    let last = runtime().block_on(register());
     assert_eq!(
         lock(&renewer.schedules).len(),
         2,
-        "the schedule of the runtime that has ended is forgotten"
+        "the schedule of a dropped runtime should be discarded"
     );
     drop((last, stays));
 }
