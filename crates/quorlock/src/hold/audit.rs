@@ -173,7 +173,7 @@ impl Audit {
     ///
     /// Every request that creates a key gives it more than two thirds of the TTL, so such a key
     /// outlasts the lease by more than a third. Older keys are safe. Another client's attempt takes
-    /// at most a third of the TTL, so an attempt that began before the last third is over before
+    /// at most a third of the TTL, so an attempt that began before the last third finishes before
     /// this lease ends.
     fn may_be_set_late(&self, found: Duration, now: Instant) -> bool {
         self.baselines.is_last_third(now, self.old_deadline)
