@@ -4,7 +4,8 @@
 use crate::error::{NodeError, NodeErrorKind};
 use crate::resources::Resources;
 
-/// Phrases in the reason for a failure, and the cause that they indicate. The first match is used.
+/// Phrases that may appear in the reason for a failure, and the cause that they indicate. The first
+/// match is used.
 const PHRASES: [(&[&str], &str); 5] = [
     (&["WRONGPASS", "NOAUTH"], "authentication failed"),
     (&["cannot load TLS file", "the system trusts no"], "the TLS certificates cannot be loaded"),

@@ -1,194 +1,203 @@
-//! Input that is refused before anything is sent, and the bounds that it has to keep.
+//! The error for invalid input, and the limits that input is checked against.
 
 use std::fmt;
 use std::time::Duration;
 
-/// The reason why a long TTL is seldom needed.
-const EXTENDED: &str = "A held lock is extended automatically, so long work needs no long TTL";
+/// Advice that is appended to errors about a TTL that is too long.
+const RENEWAL_HINT: &str =
+    "Locks are renewed automatically, so long-running work does not need a long TTL";
 
-/// A setting, a node's URL or a resource name that cannot be used. Nothing was sent to any node.
+/// An invalid setting, node URL or resource name. Nothing was sent to any node.
 ///
-/// New variants may be added, but the fields of each are final: a value can be constructed and
-/// compared. Its `Debug` form is its text.
+/// More variants may be added, but the fields of existing variants will not change, so you can
+/// construct and compare values of this type. The `Debug` output is the error message.
 #[derive(Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidInput {
-    /// A builder without URLs. Give at least one; a quorum needs three or five.
-    #[error("no nodes: give at least one URL")]
+    /// The builder has no nodes. At least one is required, and three or five are needed to tolerate
+    /// failures.
+    #[error("no nodes: specify at least one URL")]
     NoNodes,
-    /// More URLs than are supported.
-    #[error("{count} nodes: at most {max} are supported", max = crate::error::invalid_input::MAX_NODES)]
+    /// There are more than 64 nodes.
+    #[error("too many nodes: found {count}, but at most {max} are supported", max = crate::error::invalid_input::MAX_NODES)]
     TooManyNodes {
-        /// How many were given.
+        /// The number of nodes.
         count: usize,
     },
-    /// A URL that cannot be used. Its password, if any, is not repeated here.
-    #[error("node {index} has a bad URL: {reason}")]
+    /// A node's URL is invalid. The error never includes the URL's password.
+    #[error("invalid URL for node {index}: {reason}")]
     BadUrl {
-        /// The position of the URL, counted from 0; each URL counts, also if one text has several.
+        /// The zero-based position of the URL. If a string contains several URLs, each is counted.
         index: usize,
-        /// What is wrong with it, and what would be right.
+        /// A description of the problem and of what was expected.
         reason: String,
     },
-    /// A client of redis-rs whose settings cannot be taken over.
+    /// A redis-rs client has settings that quorlock cannot use.
     #[cfg(feature = "redis-1")]
-    #[error("the client of node {index} cannot be used: {reason}")]
+    #[error("unsupported redis-rs client for node {index}: {reason}")]
     BadClient {
-        /// The position of the client, counted from 0.
+        /// The zero-based position of the client.
         index: usize,
-        /// What is wrong with it, and what would be right.
+        /// A description of the problem and of what was expected.
         reason: String,
     },
-    /// Two URLs of one database on one server, or two nodes with one name: a single node would
-    /// count twice.
+    /// Two URLs refer to the same database on the same server, or two nodes have the same name. One
+    /// node would be counted twice.
     #[error("node {node} is given twice: each node must be an independent server")]
     DuplicateNode {
-        /// The node, as `host:port/db`; in both spellings if they differ.
+        /// The node, as `host:port/db`. Both spellings are included if they differ.
         node: String,
     },
-    /// Two URLs of different databases on one server: a single failure would take two nodes.
+    /// Two URLs refer to different databases on the same server. A single server failure would take
+    /// down two nodes.
     #[error(
         "server {server} is given twice, with different database numbers: each node must be an independent server"
     )]
     MixedDatabases {
-        /// The server, as `host:port`; in both spellings if they differ.
+        /// The server, as `host:port`. Both spellings are included if they differ.
         server: String,
     },
-    /// A TTL below one millisecond, the unit of the nodes.
-    #[error("a TTL of {ttl:?} is too short: give at least 1 ms. Seconds are usual")]
+    /// The TTL is shorter than one millisecond, which is the resolution of key expiry.
+    #[error("a TTL of {ttl:?} is too short: the minimum is 1 ms, and several seconds is typical")]
     TtlTooShort {
         /// The TTL that was requested.
         ttl: Duration,
     },
-    /// A TTL that is not longer than the clock drift which is taken off it: the lock would never be
-    /// valid.
+    /// The TTL is no longer than the allowance for clock drift that is subtracted from it, so the
+    /// lock would never be valid.
     #[error(
-        "a TTL of {ttl:?} is not above its clock drift of {drift:?}, so the lock would never be valid: give a longer one"
+        "a TTL of {ttl:?} is too short: it must exceed the clock drift allowance of {drift:?}, or the lock would never be valid"
     )]
     TtlNotAboveDrift {
         /// The TTL that was requested.
         ttl: Duration,
-        /// The clock drift that is taken off it.
+        /// The allowance for clock drift.
         drift: Duration,
     },
-    /// A TTL above 2^53 ms, which the scripts on the nodes cannot count exactly.
-    #[error("a TTL of {ttl:?} is too long: give at most 2^53 ms. {EXTENDED}")]
+    /// The TTL is longer than 2^53 ms, the largest value that the Lua scripts on the nodes can
+    /// represent exactly.
+    #[error("a TTL of {ttl:?} is too long: the maximum is 2^53 ms. {RENEWAL_HINT}")]
     TtlTooLong {
         /// The TTL that was requested.
         ttl: Duration,
     },
-    /// A TTL above the `max_ttl` of the handle, which is also how long a restarted node refuses new
-    /// locks.
-    #[error("a TTL of {ttl:?} is above `max_ttl`, which is {max_ttl:?}. {EXTENDED}")]
+    /// The TTL is longer than the handle's [`max_ttl`](crate::Builder::max_ttl). A restarted node
+    /// stays in quarantine for `max_ttl`, so no lock may have a longer TTL.
+    #[error("a TTL of {ttl:?} exceeds `max_ttl`, which is {max_ttl:?}. {RENEWAL_HINT}")]
     TtlAboveMax {
         /// The TTL that was requested.
         ttl: Duration,
-        /// The longest TTL that is allowed.
+        /// The longest allowed TTL.
         max_ttl: Duration,
     },
-    /// A `max_ttl` above 365 days. It cannot stand for "no limit", since a restarted node refuses
-    /// new locks for that long.
+    /// `max_ttl` is longer than 365 days. A huge value cannot be used to mean "no limit", because a
+    /// restarted node refuses new locks for that long.
     #[error(
-        "a `max_ttl` of {max_ttl:?} is too long: give at most 365 days, since a restarted node refuses new locks for that long"
+        "a `max_ttl` of {max_ttl:?} is too long: the maximum is 365 days, because a restarted node refuses new locks for that long"
     )]
     MaxTtlTooLong {
         /// The `max_ttl` that was requested.
         max_ttl: Duration,
     },
-    /// A `max_hold` below one millisecond: the lock would have ended before the caller gets it.
-    #[error("a `max_hold` of {max_hold:?} is too short: give at least 1 ms")]
+    /// `max_hold` is shorter than one millisecond, so the lock would expire before the caller
+    /// received it.
+    #[error("a `max_hold` of {max_hold:?} is too short: the minimum is 1 ms")]
     MaxHoldTooShort {
         /// The `max_hold` that was requested.
         max_hold: Duration,
     },
-    /// A `hold_at_least` for which no node keeps a lock, since that is longer than the `max_ttl` of
-    /// the handle.
+    /// `hold_at_least` is longer than the handle's `max_ttl` allows a node to keep a lock.
     #[error(
-        "a `hold_at_least` of {hold_at_least:?} is too long: give at most {longest:?}, or a longer `max_ttl` to all clients"
+        "a `hold_at_least` of {hold_at_least:?} is too long: use at most {longest:?}, or increase `max_ttl` on all clients"
     )]
     HoldAtLeastTooLong {
         /// The `hold_at_least` that was requested.
         hold_at_least: Duration,
-        /// The longest that `max_ttl` allows: it includes the clock drift.
+        /// The longest allowed value, which is `max_ttl` minus the allowance for clock drift.
         longest: Duration,
     },
-    /// A node name that is empty or too long.
-    #[error("`{name}` is no valid name of a node: give 1 to {max} bytes", max = crate::error::invalid_input::MAX_NODE_NAME_BYTES)]
+    /// A node name is empty or longer than 255 bytes.
+    #[error("invalid node name `{name}`: expected 1 to {max} bytes", max = crate::error::invalid_input::MAX_NODE_NAME_BYTES)]
     NodeName {
-        /// The name.
+        /// The invalid name.
         name: String,
     },
-    /// A list of node names that is longer or shorter than the list of nodes.
-    #[error("{names} names for {nodes} nodes: give one for each, in the order of the URLs")]
+    /// The number of node names differs from the number of nodes.
+    #[error(
+        "found {names} names for {nodes} nodes: specify one name per node, in the same order as the URLs"
+    )]
     NodeNames {
-        /// How many names were given.
+        /// The number of names.
         names: usize,
-        /// How many nodes there are.
+        /// The number of nodes.
         nodes: usize,
     },
-    /// A label above 64 bytes, or with a control character such as a line end.
-    #[error("`{}` is no valid label: give at most {max} bytes, without control characters", label.escape_debug(), max = crate::error::invalid_input::MAX_LABEL_BYTES)]
+    /// The client label is longer than 64 bytes or contains a control character, such as a newline.
+    #[error("invalid client label `{}`: expected at most {max} bytes and no control characters", label.escape_debug(), max = crate::error::invalid_input::MAX_LABEL_BYTES)]
     Label {
-        /// The label.
+        /// The invalid label.
         label: String,
     },
-    /// A label of a [success](crate::Success) that is empty or above 64 bytes, or has a blank or a
-    /// control character.
-    #[error("`{}` is no valid label for a success: give 1 to {max} bytes, without blanks and control characters", label.escape_debug(), max = crate::error::invalid_input::MAX_LABEL_BYTES)]
+    /// The run ID of a [completion record](crate::Success) is empty, is longer than 64 bytes, or
+    /// contains whitespace or a control character.
+    #[error("invalid run ID `{}`: expected 1 to {max} bytes and no whitespace or control characters", label.escape_debug(), max = crate::error::invalid_input::MAX_LABEL_BYTES)]
     SuccessLabel {
-        /// The label.
+        /// The invalid run ID.
         label: String,
     },
-    /// Several names, where one job succeeds.
-    #[error("{count} resources: a job that succeeds once has one name")]
+    /// A job that uses completion records was given more than one lock name.
+    #[error("a run-once job needs exactly one lock name, but {count} were given")]
     SeveralJobs {
-        /// How many there are.
+        /// The number of lock names.
         count: usize,
     },
-    /// A drift factor outside of `0.0..1.0`.
-    #[error("a drift factor of {factor} is not in 0.0..1.0: the default is 0.01")]
+    /// The drift factor is outside the range `0.0..1.0`.
+    #[error(
+        "invalid drift factor {factor}: expected at least 0 and less than 1 (the default is 0.01)"
+    )]
     DriftFactor {
         /// The factor that was requested.
         factor: f64,
     },
-    /// A `certify_on` below a quorum, or above the number of nodes.
+    /// `certify_on` is less than a quorum or greater than the number of nodes.
     #[error(
-        "fencing tokens cannot be confirmed on {certify_on} of {nodes} nodes: give `certify_on` at least a quorum, and at most all"
+        "fencing tokens cannot be confirmed on {certify_on} of {nodes} nodes: `certify_on` must be at least a quorum and at most the number of nodes"
     )]
     CertifyOn {
-        /// How many nodes were requested.
+        /// The value of `certify_on`.
         certify_on: usize,
-        /// How many nodes there are.
+        /// The number of nodes.
         nodes: usize,
     },
-    /// A duration of zero, with which nothing could work.
-    #[error("`{setting}` is zero: give a longer duration")]
+    /// A duration that must be positive is zero.
+    #[error("`{setting}` must be greater than zero")]
     ZeroLimit {
         /// The name of the setting.
         setting: &'static str,
     },
-    /// A lock without resources.
-    #[error("no resources: name at least one")]
+    /// The request has no resources to lock.
+    #[error("no resources: specify at least one lock name")]
     NoResources,
-    /// More resources than one lock may cover.
-    #[error("{count} resources: at most {max} in one lock", max = crate::error::invalid_input::MAX_RESOURCES)]
+    /// The request has more than 64 resources.
+    #[error("too many resources: found {count}, but one lock can cover at most {max}", max = crate::error::invalid_input::MAX_RESOURCES)]
     TooManyResources {
-        /// How many were given, without duplicates.
+        /// The number of distinct resources.
         count: usize,
     },
-    /// An empty resource name.
-    #[error("a resource name is empty: give at least one character")]
+    /// A resource name is empty.
+    #[error("a resource name is empty: expected at least one character")]
     EmptyKey,
-    /// A resource whose key, prefix included, is longer than 1 KiB.
-    #[error("a key of {bytes} bytes: at most {max}, prefix included", max = crate::error::invalid_input::MAX_KEY_BYTES)]
+    /// The key of a resource, including the prefix, is longer than 1 KiB.
+    #[error("a key of {bytes} bytes is too long: the maximum is {max} bytes, including the prefix", max = crate::error::invalid_input::MAX_KEY_BYTES)]
     KeyTooLong {
-        /// The length of the key.
+        /// The length of the key in bytes.
         bytes: usize,
     },
-    /// A resource whose name or key begins like the keys of quorlock itself.
+    /// The name or key of a resource starts with `quorlock:`, which is reserved for quorlock's own
+    /// keys.
     #[error("the key of resource `{resource}` begins with `{prefix}`, which is reserved for quorlock's own keys: choose another name or `prefix`", prefix = crate::error::invalid_input::RESERVED_PREFIX)]
     ReservedPrefix {
-        /// The resource.
+        /// The name of the resource.
         resource: String,
     },
 }
@@ -199,18 +208,18 @@ impl fmt::Debug for InvalidInput {
     }
 }
 
-/// The most nodes of one handle: a set of nodes is the bits of one word.
+/// The maximum number of nodes per handle. A set of nodes is stored as a 64-bit mask.
 pub(crate) const MAX_NODES: usize = 64;
-/// Lists with an entry for each node keep this many in place, and allocate for more.
+/// The number of entries that per-node lists store inline before they allocate.
 pub(crate) const USUAL_NODES: usize = 5;
-/// The longest name that a caller may give to a node.
+/// The maximum length of a node name.
 pub(crate) const MAX_NODE_NAME_BYTES: usize = 255;
-/// The most resources in one lock: each is a key of the same script.
+/// The maximum number of resources in one lock. All of their keys are passed to one script call.
 pub(crate) const MAX_RESOURCES: usize = 64;
-/// The longest lock key, prefix included.
+/// The maximum length of a lock key, including the prefix.
 pub(crate) const MAX_KEY_BYTES: usize = 1024;
-/// The longest label of a client.
+/// The maximum length of a client label or run ID.
 pub(crate) const MAX_LABEL_BYTES: usize = 64;
-/// Keys with this prefix are quorlock's own (fence counters and membership records), so the key of
-/// a lock may not have it.
+/// The prefix of quorlock's own keys, such as fencing counters and membership records. Lock keys
+/// must not start with it.
 pub(crate) const RESERVED_PREFIX: &str = "quorlock:";

@@ -1,4 +1,5 @@
-//! The errors of the library: what happened, and what to do next (G8, typed errors).
+//! The error types of the library. Each error describes what failed and what to do next (G8, typed
+//! errors).
 
 mod cause;
 pub(crate) mod invalid_input;
@@ -11,31 +12,39 @@ use std::time::Duration;
 
 use self::cause::{describe_no_quorum, leading_causes};
 use self::invalid_input::InvalidInput;
+pub(crate) use self::node::join_failures;
 pub use self::node::{Failure, NodeError, NodeErrorKind};
 use crate::holders::{Holder, last};
 use crate::resources::Resources;
 
-/// The shortest delay that is reported as a pause: on a busy machine, timers are late by less.
+/// The shortest timer delay that is reported as a pause. Shorter delays are normal on a busy host.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
 
-/// The reason why a lock could not be acquired or extended, or was lost.
+/// An error that occurred while acquiring, extending or holding a lock, or while setting up or
+/// closing a handle.
 ///
-/// Its `Debug` form is its text, so that `unwrap`, and a `main` that returns it, print what
-/// happened and what to do next.
+/// Use [`is_worth_retrying`](Self::is_worth_retrying) to tell temporary errors from permanent ones.
+/// See [`concepts`](crate::concepts) for terms such as quorum, validity and quarantine.
+///
+/// The `Debug` output is the error message, followed by the underlying cause if there is one.
+/// Calling `unwrap`, or returning the error from `main`, therefore prints a readable explanation.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A setting, a URL or a resource name that cannot be used. Nothing was sent to the nodes.
-    /// Correct it: the same call fails again.
+    /// A setting, URL or resource name is invalid.
+    ///
+    /// Nothing was sent to the nodes. The call will keep failing until the input is corrected.
     #[error(transparent)]
     InvalidInput(#[from] InvalidInput),
 
-    /// Another client held the lock until the wait was over. Keys that this attempt set are being
-    /// released. Try again later, or wait longer.
+    /// The lock was still held by another client when the wait timeout elapsed.
+    ///
+    /// Any keys that the call set are released in the background. Try again later, or increase
+    /// [`wait_for`](crate::LockRequest::wait_for).
     #[error(
-        "{resources} is held by {} (waited {waited:.1?}). Try again later, or set a longer `wait_for`{}",
-        who(holders),
-        if is_own(holders) { "; this handle holds it already, and locks are not reentrant" } else { "" }
+        "{resources} is held by {} (waited {waited:.1?}). Try again later, or increase the wait timeout{}",
+        describe_holder(holders),
+        if is_held_by_this_handle(holders) { ". This handle already holds the lock, and locks are not reentrant" } else { "" }
     )]
     #[non_exhaustive]
     Held {
@@ -43,201 +52,229 @@ pub enum Error {
         resources: Resources,
         /// How long the call waited.
         waited: Duration,
-        /// Who holds the resources, if a quorum of nodes has reported it in time; see
+        /// The current holders of the resources, if a quorum of nodes reported them in time. See
         /// [`Redlock::holders`](crate::Redlock::holders).
         holders: Vec<Holder>,
     },
 
-    /// Too few nodes gave a usable answer. After an acquire, keys that it set are being released.
-    /// After an extend, nothing has changed: the lock is valid until its old deadline.
+    /// Too few nodes returned a usable reply to form a quorum.
     ///
-    /// Check the nodes, then try again. That is of no use with nodes that have never accepted this
-    /// handle, and will not before a setting is changed:
-    /// [`Misconfigured`](NodeErrorKind::Misconfigured), `Cluster`, `SameServer`, `ConfigMismatch`,
-    /// `MayEvict`. If those alone make a quorum impossible, this error comes at once, also from a
-    /// call that waits, and [`is_worth_retrying`](Self::is_worth_retrying) returns `false`.
+    /// If the call was acquiring a lock, any keys that it set are released in the background. If it
+    /// was extending a lock, the lock remains valid until its previous deadline. Check the nodes
+    /// listed in `failures`, then try again.
+    ///
+    /// Retrying does not help with a node that has never accepted this handle and rejects it
+    /// because of a configuration problem: [`Misconfigured`](NodeErrorKind::Misconfigured),
+    /// [`Cluster`](NodeErrorKind::Cluster), [`SameServer`](NodeErrorKind::SameServer),
+    /// [`ConfigMismatch`](NodeErrorKind::ConfigMismatch) or [`MayEvict`](NodeErrorKind::MayEvict).
+    /// If such nodes alone make a quorum impossible, even a call that would normally wait fails
+    /// immediately, and [`is_worth_retrying`](Self::is_worth_retrying) returns `false`.
     #[error(
         "{}{}",
         describe_no_quorum(resources, *needed, *total, failures),
-        list(failures)
+        failures_suffix(failures)
     )]
     #[non_exhaustive]
     NoQuorum {
         /// The resources that were requested.
         resources: Resources,
-        /// How many nodes are needed: a quorum, or [`certify_on`](crate::Builder::certify_on) for a
-        /// fenced lock.
+        /// The number of nodes required. This is a quorum, or
+        /// [`certify_on`](crate::Builder::certify_on) for a fenced lock.
         needed: usize,
-        /// How many nodes are configured.
+        /// The number of configured nodes.
         total: usize,
-        /// Why each of the other nodes did not grant or extend the lock.
+        /// The error from each node that did not grant or extend the lock.
         failures: Vec<NodeError>,
     },
 
-    /// Too many nodes are in quarantine: they are new, or were restarted or flushed, and may have
-    /// forgotten locks that are still held. The lock was not acquired. Locks that are held already
-    /// go on. Try again after `ends_in`.
+    /// The lock was not acquired because too many nodes are in quarantine.
+    ///
+    /// A node that is new, or was restarted or flushed, may have lost locks that clients still
+    /// hold. It is kept from granting new locks until those have expired, which is called
+    /// quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
     #[error(
-        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine after a start or flush. Try again then{}",
-        list(failures)
+        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine because they were recently started or flushed. Try again after that time{}",
+        failures_suffix(failures)
     )]
     #[non_exhaustive]
     Quarantined {
         /// The resources that were requested.
         resources: Resources,
-        /// The time until enough nodes grant new locks again, as far as it is known.
+        /// The estimated time until enough nodes can grant new locks again.
         ends_in: Duration,
-        /// Why each of these nodes did not grant the lock.
+        /// The error from each node that did not grant the lock.
         failures: Vec<NodeError>,
     },
 
-    /// A non-lock key: another program has set a key of this name, without expiry, on so many nodes
-    /// that no client can get the lock until it is deleted. Waiting does not help. Lock another
-    /// name (a [`prefix`](crate::Builder::prefix) keeps locks apart from data), or find out which
-    /// program uses the key, and delete it.
+    /// Another program has created a key with the same name as the lock and no expiry.
+    ///
+    /// The key exists on so many nodes that no client can acquire the lock until it is deleted, so
+    /// waiting does not help. Use a different lock name, or set a
+    /// [`prefix`](crate::Builder::prefix) to keep locks separate from other data. Before you delete
+    /// the key, find out which program uses it.
     #[error(
-        "{resources} cannot be locked: another program has set a key of that name without expiry (a non-lock key). Lock another name, or set a `prefix`; delete the key only if no program needs it{}",
-        list(failures)
+        "{resources} cannot be locked: another program has created a key with the same name and no expiry. Use a different lock name, or set a `prefix`. Delete the key only if no program needs it{}",
+        failures_suffix(failures)
     )]
     #[non_exhaustive]
     ForeignKey {
         /// The resources that were requested.
         resources: Resources,
-        /// The nodes that have such a key.
+        /// The nodes on which the key exists.
         failures: Vec<NodeError>,
     },
 
-    /// A quorum that granted or extended the lock too late: only what is decided within a third of
-    /// the TTL counts. The nodes are too slow for this TTL, or this process was paused meanwhile.
-    /// Try again, with a longer TTL if it happens often.
+    /// A quorum granted or extended the lock, but took longer than a third of the TTL to do so.
     ///
-    /// After an acquire, keys that it set are being released. After an extend, the lock is valid
-    /// until its old deadline.
+    /// Either the nodes are too slow for this TTL, or this process was paused during the request.
+    /// Try again, and use a longer TTL if this happens often.
+    ///
+    /// If the call was acquiring a lock, any keys that it set are released in the background. If it
+    /// was extending a lock, the lock remains valid until its previous deadline.
     #[error(
-        "a quorum granted {resources} too late: after {took:?}, for a lock that is valid for {validity:?}; only a third of its TTL counts. Try again with a longer TTL"
+        "a quorum granted {resources} too late: the request took {took:?}, but must finish within a third of the TTL (the lock is valid for {validity:?}). Try again with a longer TTL"
     )]
     #[non_exhaustive]
     TooLate {
         /// The resources that were requested.
         resources: Resources,
-        /// The time from before the first byte was sent to the decision.
+        /// The time from just before the request was sent until the result was known.
         took: Duration,
-        /// The validity of a lock with this TTL.
+        /// The validity of a lock with this TTL, which is the TTL minus the allowance for clock
+        /// drift.
         validity: Duration,
     },
 
-    /// The end of a lock that was held: another client may hold it now. Stop the work, and check
-    /// what was done before you repeat it.
+    /// A lock that this client held was lost, and another client may hold it now.
+    ///
+    /// Stop the work that the lock protected, and check what it has already done before you retry.
     #[error(
-        "the lock on {resources} is lost: {reason}{}. Stop, and check what was done under it before you repeat it",
-        for_pause(stood_still)
+        "the lock on {resources} was lost: {reason}{}. Stop the work, and check what it has already done before you retry",
+        pause_suffix(stood_still)
     )]
     #[non_exhaustive]
     Lost {
         /// The resources that were locked.
         resources: Resources,
-        /// How the lock was lost.
+        /// Why the lock was lost.
         reason: LostReason,
-        /// For how long at least this process, or its async runtime, was paused when the lock
-        /// ended, if it was: then the nodes are not the cause. A clock that was set forward looks
-        /// the same.
+        /// The minimum time for which this process or its async runtime was paused when the lock
+        /// expired, or `None` if no pause was detected.
+        ///
+        /// A pause means that the nodes did not cause the loss. Typical causes are a suspended host
+        /// and blocking code on all runtime threads. A forward jump of the clock is
+        /// indistinguishable from a pause.
         stood_still: Option<Duration>,
     },
 
-    /// A job that another [program](crate::Builder::program) has completed under the same name, for
-    /// the same label. The work was not started. Give each job a name of its own.
+    /// A different [program](crate::Builder::program) has already completed a job with the same
+    /// lock name and run ID.
+    ///
+    /// The work was not started. Give each job its own lock name.
     #[error(
-        "{resources} has succeeded for `{label}`, but as a job of another program, `{}`. Give each job a name of its own",
+        "{resources} has already succeeded for `{label}`, but the job was run by a different program, `{}`. Give each job its own lock name",
         program.escape_debug()
     )]
     #[non_exhaustive]
     OtherProgram {
-        /// The name of both jobs.
+        /// The lock name that both jobs use.
         resources: Resources,
-        /// The label that the other one has succeeded for.
+        /// The run ID for which the other job succeeded.
         label: String,
-        /// The other program.
+        /// The name of the other program.
         program: String,
     },
 
-    /// A [`Redlock::bootstrap`](crate::Redlock::bootstrap) that did not make the nodes grant locks.
-    /// If a node is in use, or some nodes grant locks already (those are not listed), wait: each
-    /// grants locks no later than one `max_ttl` after its first client connected. If a node is down
-    /// or misconfigured, repair it, and try again.
+    /// [`Redlock::bootstrap`](crate::Redlock::bootstrap) failed because not every node is new and
+    /// reachable.
+    ///
+    /// If a node is down or misconfigured, fix it and try again. If a node is in use, or some nodes
+    /// already grant locks, wait instead. Each node starts granting locks at most `max_ttl` after
+    /// the first client connects to it.
     #[error(
-        "{}not bootstrapped: every node must be new, and must answer. Repair those that do not answer; if some are in use, wait one `max_ttl` instead{}",
+        "{}cannot bootstrap: every node must be new and reachable. Fix any unreachable nodes. If a node is already in use, wait for `max_ttl` to elapse instead{}",
         leading_causes(failures),
-        list(failures)
+        failures_suffix(failures)
     )]
     #[non_exhaustive]
     NotNew {
-        /// The nodes that are in use or did not answer. Empty if some nodes, fewer than a quorum,
-        /// grant locks already.
+        /// The nodes that are in use or did not reply. Nodes that already grant locks are not
+        /// listed, so this is empty if the only problem is that a minority of the nodes does.
         failures: Vec<NodeError>,
     },
 
-    /// A handle that was closed by [`Redlock::close`](crate::Redlock::close): it acquires no new
+    /// The handle was closed with [`Redlock::close`](crate::Redlock::close) and cannot acquire new
     /// locks.
-    #[error("this handle is closed: `build` another one for new locks")]
+    #[error("this handle is closed: build a new handle to acquire more locks")]
     Closed,
 
-    /// A handle that was connected before this process was forked: its connections belong to the
-    /// parent process. Nothing was sent. Build another handle after the fork. (A handle that was
-    /// not connected before the fork works in both processes.)
+    /// The handle was connected before this process was forked, so its connections belong to the
+    /// parent process.
+    ///
+    /// Nothing was sent. Build a new handle after the fork. A handle that had not yet connected at
+    /// the time of the fork works in both processes.
     #[error(
-        "this handle was connected before this process was forked, and its connections belong to the parent: `build` another one after the fork"
+        "this handle was connected before this process was forked, so its connections belong to the parent process: build a new handle after the fork"
     )]
     Forked,
 
-    /// A `close` that ran out of time before the nodes confirmed every release. Those keys expire
-    /// with their TTL. A [success](crate::LockRequest::run_once) that they have not recorded is
-    /// lost there, which matters only if too few others have it
-    /// ([`SuccessPending`](crate::Event::SuccessPending)).
+    /// [`Redlock::close`](crate::Redlock::close) timed out while releases were still pending on
+    /// some nodes.
+    ///
+    /// The handle is closed, and the remaining keys expire when their TTL elapses. These nodes also
+    /// miss any [completion record](crate::LockRequest::run_once) that they have not stored yet.
+    /// That matters only if the record is not on a quorum of the other nodes, which is reported as
+    /// [`Event::SuccessPending`](crate::Event::SuccessPending).
     #[error(
-        "closed, but these nodes have not confirmed every release: {}. Nothing to do: the keys expire with their TTL",
+        "the handle is closed, but these nodes have not confirmed every release: {}. No action is needed, because the keys expire when their TTL elapses",
         nodes.join(", ")
     )]
     #[non_exhaustive]
     Undrained {
-        /// The nodes that have not confirmed every release.
+        /// The names of the nodes that have not confirmed every release.
         nodes: Vec<String>,
     },
 
-    /// An operating system that gave no random bytes to start with.
+    /// The operating system's random number generator is unavailable.
     #[error(
-        "the operating system gave no random bytes: check whether a sandbox forbids `getrandom`"
+        "the operating system's random number generator is unavailable: check whether a sandbox blocks `getrandom`"
     )]
     #[non_exhaustive]
     NoRandomness {
-        /// What the operating system reported.
+        /// The error from the operating system.
         source: Arc<dyn StdError + Send + Sync>,
     },
 
-    /// An operating system that started no thread for a blocking handle.
+    /// The background thread of a blocking handle could not be started.
     #[cfg(feature = "blocking")]
-    #[error("the operating system started no thread for the connections: {source}")]
+    #[error("cannot start the background thread for a blocking handle")]
     #[non_exhaustive]
     NoThread {
-        /// What the operating system reported.
+        /// The error from the operating system.
         source: Arc<dyn StdError + Send + Sync>,
     },
 }
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        fmt::Display::fmt(self, f)?;
+        // `unwrap` and `main` print only this output and do not follow `source()`.
+        self.source().map_or(Ok(()), |source| write!(f, " ({source})"))
     }
 }
 
 impl Error {
-    /// Whether the same `lock`, `try_lock`, `extend` or `resume_lease` may succeed later without any
-    /// change to the program.
+    /// Returns `true` if the same call to `lock`, `try_lock`, `extend` or `resume_lease` may
+    /// succeed later without any change to the program.
     ///
-    /// This is `true` for [`Held`](Self::Held), [`TooLate`](Self::TooLate),
-    /// [`Quarantined`](Self::Quarantined), and for [`NoQuorum`](Self::NoQuorum) unless so many
-    /// nodes refuse this handle, and have never accepted it, that the others are no quorum. It is
-    /// about the lock only: after [`Lost`](Self::Lost) your work under the lock had begun, so it is
-    /// `false`.
+    /// This is the case for [`Held`](Self::Held), [`TooLate`](Self::TooLate) and
+    /// [`Quarantined`](Self::Quarantined). It is also the case for [`NoQuorum`](Self::NoQuorum),
+    /// unless configuration problems on nodes that have never accepted this handle make a quorum
+    /// impossible.
+    ///
+    /// It returns `false` for [`Lost`](Self::Lost). The lock may well be available again, but your
+    /// work had already started, and only you know whether it is safe to repeat.
+    #[doc(alias = "is_retryable")]
     pub fn is_worth_retrying(&self) -> bool {
         match self {
             Self::Held { .. } | Self::TooLate { .. } | Self::Quarantined { .. } => true,
@@ -259,20 +296,21 @@ impl Error {
     }
 }
 
-/// Whether so many nodes refuse this handle for good that fewer than `needed` of `total` are left.
+/// Returns `true` if so many nodes reject this handle permanently that fewer than `needed` of the
+/// `total` nodes remain.
 pub(crate) fn leave_no_quorum(failures: &[NodeError], needed: usize, total: usize) -> bool {
     let refusing = failures.iter().filter(|error| error.failure().is_final()).count();
     total.saturating_sub(refusing) < needed
 }
 
-/// Whether one of the nodes is in quarantine.
+/// Returns `true` if at least one of the nodes failed because it is in quarantine.
 pub(crate) fn is_for_quarantine(failures: &[NodeError]) -> bool {
     failures.iter().any(|error| error.kind() == NodeErrorKind::Quarantined)
 }
 
-/// Which client holds the lock, in the middle of a message. If it is the one that waits, it has to
-/// know.
-fn who(holders: &[Holder]) -> String {
+/// Describes the holder of a lock for an error message. If this handle is among the holders, it is
+/// the one named, because the caller may be waiting for itself.
+fn describe_holder(holders: &[Holder]) -> String {
     match holders.iter().find(|holder| holder.is_this_handle).or_else(|| last(holders)) {
         Some(holder) if holder.is_this_handle => holder.to_string(),
         Some(holder) => format!("another client: {holder}"),
@@ -280,55 +318,57 @@ fn who(holders: &[Holder]) -> String {
     }
 }
 
-fn is_own(holders: &[Holder]) -> bool {
+fn is_held_by_this_handle(holders: &[Holder]) -> bool {
     holders.iter().any(|holder| holder.is_this_handle)
 }
 
-/// The last sentence of a message: each node with its failure.
-fn list(failures: &[NodeError]) -> String {
-    let list = failures.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+/// Formats the node failures as the last sentence of an error message.
+fn failures_suffix(failures: &[NodeError]) -> String {
+    let list = join_failures(failures);
     if list.is_empty() { list } else { format!(". Failures: {list}") }
 }
 
-/// For how long at least this process was paused, if a timer was so `late`.
+/// Returns the minimum length of the pause that made a timer fire `late`, or `None` if the delay is
+/// too short to count as a pause.
 pub(crate) fn pause(late: Duration) -> Option<Duration> {
     (late >= SHORTEST_PAUSE).then_some(late)
 }
 
-/// The text for a pause in errors.
+/// Describes a pause for an error message.
 pub(crate) fn describe_pause(span: Duration) -> String {
     format!("this process, or its async runtime, was paused for at least {span:.1?}")
 }
 
-fn for_pause(stood_still: &Option<Duration>) -> String {
+fn pause_suffix(stood_still: &Option<Duration>) -> String {
     stood_still.map(|span| format!(", because {}", describe_pause(span))).unwrap_or_default()
 }
 
-/// The way in which a lock was lost.
+/// The reason why a lock was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The validity was about to end, and no extend had succeeded in time.
+    /// The lock was about to expire, and no renewal had succeeded in time.
     Expired,
-    /// So many nodes no longer hold the lock that the others are no quorum.
+    /// The lock's key is missing from so many nodes that the rest cannot form a quorum.
     MajorityGone,
-    /// The lock was held for its maximum total time ([`max_hold`](crate::LockRequest::max_hold)).
+    /// The lock reached its maximum hold time, [`max_hold`](crate::LockRequest::max_hold).
     MaxHold,
-    /// This process was forked from the one that holds the lock, which goes on holding it.
+    /// This process was forked from the process that holds the lock. The parent keeps the lock.
     Forked,
-    /// The guard was released, dropped or turned into a lease
-    /// ([`into_lease`](crate::Guard::into_lease)). This is not a loss: it ends the wait of
-    /// [`Guard::lost`](crate::Guard::lost).
+    /// The guard was released, dropped or converted with [`into_lease`](crate::Guard::into_lease).
+    ///
+    /// This is not a failure. It lets [`Guard::lost`](crate::Guard::lost) complete when the lock
+    /// ends normally.
     Released,
 }
 
 impl fmt::Display for LostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Expired => "it could not be extended in time",
-            Self::MajorityGone => "a majority of the nodes no longer holds it",
-            Self::MaxHold => "it was held for its maximum time (`max_hold`)",
-            Self::Forked => "this process was forked from the one that holds it",
+            Self::Expired => "it could not be renewed in time",
+            Self::MajorityGone => "it is no longer held on a majority of the nodes",
+            Self::MaxHold => "it reached its maximum hold time (`max_hold`)",
+            Self::Forked => "this process was forked from the process that holds it",
             Self::Released => "it was released",
         })
     }
@@ -336,22 +376,66 @@ impl fmt::Display for LostReason {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use super::*;
 
     #[test]
-    fn what_main_and_unwrap_print_is_the_text_with_what_to_do() {
+    fn debug_output_is_the_message_including_its_advice() {
         let second = Duration::from_secs(1);
         let node = NodeError::new(&"n".into(), NodeErrorKind::Down.into());
         let long = InvalidInput::TtlAboveMax { ttl: 600 * second, max_ttl: 60 * second };
         let lost =
             Error::Lost { resources: "a".into(), reason: LostReason::Expired, stood_still: None };
         assert_eq!(format!("{node:?}"), "n: not connected");
-        assert!(format!("{:?}", Error::from(long)).contains("is extended automatically"));
-        assert!(format!("{lost:?}").ends_with("check what was done under it before you repeat it"));
+        assert!(format!("{:?}", Error::from(long)).contains("are renewed automatically"));
+        assert!(format!("{lost:?}").ends_with("check what it has already done before you retry"));
+    }
+
+    /// Returns the message of `error` and of each of its sources, as `anyhow` prints them.
+    fn chain(error: &(dyn StdError + 'static)) -> Vec<String> {
+        let errors = std::iter::successors(Some(error), |&error| error.source());
+        errors.map(ToString::to_string).collect()
     }
 
     #[test]
-    fn only_what_may_pass_by_itself_is_worth_retrying() {
+    fn a_textual_detail_appears_in_the_message_and_not_as_a_source() {
+        let failure = Failure::with_source(NodeErrorKind::Refused, "OOM out of memory");
+        let error = NodeError::new(&"n".into(), failure);
+        assert_eq!(chain(&error), ["n: refused (OOM out of memory)"]);
+    }
+
+    #[test]
+    fn an_underlying_error_appears_once_in_the_chain_and_can_be_downcast() {
+        let failure = Failure::with_source(NodeErrorKind::Down, io::Error::other("no route"));
+        let error = NodeError::new(&"n".into(), failure);
+        assert_eq!(chain(&error), ["n: not connected", "no route"]);
+        assert!(error.source().unwrap().is::<io::Error>());
+        assert_eq!(format!("{error:?}"), "n: not connected (no route)");
+        // `NoQuorum` has no source, so its message has to include the cause.
+        let failures = vec![error];
+        let error = Error::NoQuorum { resources: "a".into(), needed: 1, total: 1, failures };
+        assert_eq!(chain(&error), [error.to_string()]);
+        assert!(error.to_string().ends_with("n: not connected (no route)"), "{error}");
+    }
+
+    #[test]
+    fn an_operating_system_error_appears_once_in_the_chain_and_in_debug_output() {
+        let source = || Arc::new(io::Error::other("limit reached"));
+        let errors = [
+            Error::NoRandomness { source: source() },
+            #[cfg(feature = "blocking")]
+            Error::NoThread { source: source() },
+        ];
+        for error in &errors {
+            for printed in [chain(error).join(": "), format!("{error:?}")] {
+                assert_eq!(printed.matches("limit reached").count(), 1, "{printed}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_temporary_errors_are_worth_retrying() {
         use NodeErrorKind::{Cluster, ConfigMismatch, Down, Misconfigured, NoAnswer, Replica};
         let resources = || Resources::from("a");
         let no_quorum = |failures: [Failure; 3]| Error::NoQuorum {

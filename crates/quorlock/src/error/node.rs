@@ -1,31 +1,38 @@
-//! The failure of one node, with and without the node's name.
+//! The errors that a single node can produce.
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-/// What stands in error replies that refuse access, each with what to do.
-const ACCESS: [(&str, &str); 5] = [
-    ("NOAUTH", "put the user and password into the URL of the node, or set `credentials`"),
-    ("WRONGPASS", "correct the user and password in the URL of the node or in `credentials`"),
-    ("NOPERM", MISSING_RIGHT),
-    ("ACL failure in script", MISSING_RIGHT),
-    ("can't run this command", MISSING_RIGHT),
+/// Phrases that identify an authentication or ACL error reply, each with the advice to append.
+const ACCESS_HINTS: [(&str, &str); 5] = [
+    ("NOAUTH", "set a username and password in the node's URL or in the client's settings"),
+    ("WRONGPASS", "check the username and password in the node's URL or in the client's settings"),
+    ("NOPERM", ACL_HINT),
+    ("ACL failure in script", ACL_HINT),
+    ("can't run this command", ACL_HINT),
 ];
-const MISSING_RIGHT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
+const ACL_HINT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
 
-/// A node's failure without the node's name.
+/// The reason why a request to a node failed. [`NodeError`] adds the name of the node.
 #[derive(Clone, Debug)]
 pub struct Failure {
     kind: NodeErrorKind,
-    /// Whether a script may have done something before it failed, whatever the kind says.
+    /// Whether a script may have made changes before it failed, regardless of `kind`.
     is_partially_applied: bool,
-    /// Whether the node has accepted the same from this handle before.
+    /// Whether the step that failed, such as the login, has succeeded on this node before for this
+    /// handle.
     was_accepted: bool,
+    /// The details of the failure, as either a [`Detail`] or an underlying error.
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
-/// A node that did not do what was requested, and why. Its `Debug` form is its text.
+/// An error from a single node.
+///
+/// The message contains the node's name, the [kind](Self::kind) of error, and details such as the
+/// server's error reply. If the cause is another error value, such as an error from the Redis
+/// client library, it is returned by [`source`](StdError::source) instead of being repeated in the
+/// message. The `Debug` output is the message, and always includes the cause.
 #[derive(Clone)]
 pub struct NodeError {
     node: Arc<str>,
@@ -37,18 +44,18 @@ impl NodeError {
         Self { node: Arc::clone(node), failure }
     }
 
-    /// The failure without the node's name.
+    /// Returns the failure without the node's name.
     pub(crate) fn failure(&self) -> &Failure {
         &self.failure
     }
 
-    /// The node's name: `host:port/db`, or the one from
+    /// Returns the name of the node. This is `host:port/db`, unless a name was set with
     /// [`Builder::node_names`](crate::Builder::node_names).
     pub fn node(&self) -> &str {
         &self.node
     }
 
-    /// The kind of the failure.
+    /// Returns the kind of error.
     pub fn kind(&self) -> NodeErrorKind {
         self.failure.kind
     }
@@ -56,87 +63,145 @@ impl NodeError {
 
 impl fmt::Display for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.node, self.failure)
+        match self.source() {
+            Some(_) => write!(f, "{}: {}", self.node, self.failure.kind),
+            None => fmt::Debug::fmt(self, f),
+        }
     }
 }
 
 impl fmt::Debug for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        write!(f, "{}: {}", self.node, self.failure)
     }
 }
 
 impl StdError for NodeError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
-        self.failure.source.as_deref().map(|source| source as _)
+        let source = self.failure.source.as_deref()?;
+        (!source.is::<Detail>()).then_some(source as _)
+    }
+}
+
+/// Formats `failures` as one line that includes the cause of each.
+pub(crate) fn join_failures(failures: &[NodeError]) -> String {
+    failures.iter().map(|failure| format!("{failure:?}")).collect::<Vec<_>>().join("; ")
+}
+
+/// Details of a failure that are plain text, and therefore belong in the error message.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Detail(String);
+
+/// A string or an error that explains a [`Failure`].
+///
+/// `Marker` is always inferred. It only keeps the blanket implementation for errors from overlapping
+/// with the other implementations.
+pub(crate) trait IntoSource<Marker> {
+    fn into_source(self) -> Arc<dyn StdError + Send + Sync>;
+}
+
+impl<E: StdError + Send + Sync + 'static> IntoSource<E> for E {
+    fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
+        Arc::new(self)
+    }
+}
+
+impl IntoSource<()> for Box<dyn StdError + Send + Sync> {
+    fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
+        Arc::from(self)
+    }
+}
+
+impl IntoSource<()> for String {
+    fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
+        Arc::new(Detail(self))
+    }
+}
+
+impl IntoSource<()> for &str {
+    fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
+        Arc::new(Detail(self.to_owned()))
     }
 }
 
 /// The kind of a [`NodeError`].
 ///
-/// Most kinds pass by themselves. `Misconfigured`, `Cluster`, `SameServer`, `ConfigMismatch` and
-/// `MayEvict` stay until a setting of the node or of this client is changed. Calls wait for that
-/// only where the node has accepted this handle before, so that a program that runs survives a
-/// changed password, and one with a wrong password hears of it at once.
+/// Most kinds are temporary. `Misconfigured`, `Cluster`, `SameServer`, `ConfigMismatch` and
+/// `MayEvict` persist until the configuration of the node or of this client changes.
+///
+/// A call waits for such a problem to be fixed only if the node has accepted this handle before. A
+/// running program therefore survives a password change, while a program that starts with the wrong
+/// password fails immediately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NodeErrorKind {
-    /// No connection: nothing was sent. The client connects again in the background.
+    /// The node is not connected, so nothing was sent. The client reconnects in the background.
     Down,
-    /// Too many commands that the node has not answered yet: nothing was sent.
+    /// Too many commands are already waiting for a reply from the node, so nothing was sent.
     Overloaded,
-    /// No answer within the time limit. The command may have been carried out.
+    /// The node did not reply within the [request timeout](crate::Builder::time_limit). It may have
+    /// executed the command.
     NoAnswer,
-    /// A connection that broke before the answer came. The command may have been carried out.
+    /// The connection broke before the reply arrived. The node may have executed the command.
     Disconnected,
-    /// An error reply for a temporary reason: out of memory, loading, read-only, and so on. Nothing
-    /// was done.
+    /// The node rejected the command for a temporary reason, for example because it is out of
+    /// memory, loading its data or read-only. The command had no effect.
     Refused,
-    /// An error reply that stays until a configuration is changed, on the node or in this client: a
-    /// wrong password, a missing right, a cluster, an unknown command. If a right is missing in the
-    /// middle of a script, what the script did before is released.
+    /// The node rejected the command, and will keep doing so until its configuration or this
+    /// client's changes.
+    ///
+    /// Examples are a wrong password, a missing ACL permission, a cluster redirect and an unknown
+    /// command. If a script fails partway through because of a missing permission, any keys that it
+    /// has already set are released.
     Misconfigured,
-    /// A node in quarantine: it may have forgotten locks that are still held, so it refuses new
-    /// ones for a while. Nothing was sent.
+    /// The node is in quarantine, so nothing was sent. It may have lost locks that clients still
+    /// hold, and does not grant new locks until those have expired.
     Quarantined,
-    /// A node that was flushed, or lost its data in another way, after the request was sent. Its
-    /// grant does not count.
+    /// The node lost its data after the request was sent, for example because it was flushed. It
+    /// may have lost other clients' locks too, so it does not count toward the quorum even if it
+    /// granted this lock.
     Forgot,
-    /// A replica, which can lose its keys when it follows its primary. Nothing was sent.
+    /// The node is a replica, which can lose keys when it synchronizes with its primary. Nothing
+    /// was sent.
     Replica,
-    /// A member of a cluster. Nothing was sent.
+    /// The node is a member of a Redis Cluster. Nothing was sent.
     Cluster,
-    /// A server that another URL leads to as well: it would count twice. Nothing was sent.
+    /// Another configured URL points to the same server, which would then be counted twice. Nothing
+    /// was sent.
     SameServer,
-    /// A node whose other clients have another list of nodes, or another `max_ttl`: locks would not
-    /// exclude each other. Nothing was sent.
+    /// Other clients of the node use a different node list or `max_ttl`, so two clients could hold
+    /// the same lock. Nothing was sent.
     ConfigMismatch,
-    /// A server that may evict locks to make room for other keys, while
+    /// The node may evict lock keys when its memory is full, and
     /// [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set. Nothing was sent.
     MayEvict,
-    /// A node that cannot be bootstrapped, since it is not new: it holds keys with an expiry, has
-    /// other clients, or was in use before it restarted. Also reported if a proxy or a managed
-    /// service makes it impossible to check.
+    /// The node cannot be bootstrapped because it is not new: it has keys with an expiry, has other
+    /// clients, or was in use before it restarted.
+    ///
+    /// This kind is also reported if a proxy or a managed service prevents the check.
     InUse,
-    /// An unexpected answer, or an error in the middle of a script. The command may have been
-    /// carried out.
+    /// The outcome of the command is unknown, because the node sent an unexpected reply or a script
+    /// failed partway through. The node may have executed the command.
     Unclear,
-    /// A resource that another client holds on this node.
+    /// Another client holds the lock on this node.
     HeldByAnother,
-    /// A non-lock key: the key of the resource has no expiry on this node, so another program has
-    /// set it.
+    /// The lock's key exists on this node without an expiry, which means that another program
+    /// created it.
     ForeignKey,
-    /// A key of this lock that the node no longer holds.
+    /// The lock's key no longer exists on this node.
     KeyGone,
-    /// A key of this lock that was about to expire too early: the clock of the node ran ahead of
-    /// this client's, or the node came back with old data. The node has extended the key, but does
-    /// not count for this extend. Check the clock of that node.
+    /// The lock's key was about to expire earlier than expected, because the node's clock ran ahead
+    /// of this client's or the node restarted with old data.
+    ///
+    /// The node has extended the key, but does not count toward the quorum for this renewal. Check
+    /// the node's clock.
     ClockRanAhead,
 }
 
 impl NodeErrorKind {
-    /// Whether the node has refused to do anything because of a setting, its own or one of this
-    /// client.
+    /// Returns `true` if the node rejected the request because of its configuration or this
+    /// client's.
     pub(crate) fn is_for_setting(self) -> bool {
         use NodeErrorKind::{
             Cluster, ConfigMismatch, MayEvict, Misconfigured, Replica, SameServer,
@@ -149,9 +214,9 @@ impl fmt::Display for NodeErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Down => "not connected",
-            Self::Overloaded => "too many commands wait for its answer",
-            Self::NoAnswer => "no answer within the time limit",
-            Self::Disconnected => "disconnected before it answered",
+            Self::Overloaded => "too many commands are waiting for a reply",
+            Self::NoAnswer => "no reply within the request timeout",
+            Self::Disconnected => "disconnected before it replied",
             Self::Refused => "refused",
             Self::Misconfigured => "misconfigured",
             Self::Quarantined => "in quarantine",
@@ -161,43 +226,38 @@ impl fmt::Display for NodeErrorKind {
             Self::SameServer => {
                 "the same server as another node: each node must be an independent server"
             }
-            Self::ConfigMismatch => {
-                "its other clients have another list of nodes, or another `max_ttl`"
-            }
+            Self::ConfigMismatch => "its other clients use a different node list or `max_ttl`",
             Self::MayEvict => {
                 "may evict locks: use a dedicated server with `maxmemory-policy noeviction`"
             }
             Self::InUse => "in use",
-            Self::Unclear => "an unexpected answer",
+            Self::Unclear => "unexpected reply",
             Self::HeldByAnother => "held by another client",
-            Self::ForeignKey => "a non-lock key, without expiry",
+            Self::ForeignKey => "the key is not a lock, because it has no expiry",
             Self::KeyGone => "the key is gone",
-            Self::ClockRanAhead => {
-                "the key was about to expire too early: check the clock of this node"
-            }
+            Self::ClockRanAhead => "the key was about to expire too early: check this node's clock",
         })
     }
 }
 
 impl Failure {
-    pub(crate) fn with_source(
-        kind: NodeErrorKind,
-        source: impl Into<Box<dyn StdError + Send + Sync>>,
-    ) -> Self {
-        Self::from(kind).in_words(source)
+    /// Creates a failure that is explained by a string or by an underlying error.
+    pub(crate) fn with_source<M>(kind: NodeErrorKind, source: impl IntoSource<M>) -> Self {
+        Self { source: Some(source.into_source()), ..Self::from(kind) }
     }
 
-    /// The same failure, in the middle of a script.
+    /// Marks the failure as having occurred partway through a script.
     pub(crate) fn partially_applied(self) -> Self {
         Self { is_partially_applied: true, ..self }
     }
 
-    /// The same failure, at a node that has accepted the same from this handle before.
+    /// Records that the step that failed has succeeded on this node before for this handle.
     pub(crate) fn once_accepted(self) -> Self {
         Self { was_accepted: true, ..self }
     }
 
-    /// The failure of a command that was not sent because of this one: nothing was done.
+    /// Converts this into the failure of a later command that was not sent because of it, and
+    /// therefore had no effect.
     pub(crate) fn not_sent(self) -> Self {
         let kind = match self.kind {
             NodeErrorKind::Unclear => NodeErrorKind::Refused,
@@ -208,36 +268,40 @@ impl Failure {
         Self { kind, is_partially_applied: false, ..self }
     }
 
-    /// The same failure with another text.
-    pub(crate) fn in_words(self, words: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { source: Some(Arc::from(words.into())), ..self }
+    /// Replaces the details of the failure with `text`.
+    pub(crate) fn in_words(self, text: impl Into<String>) -> Self {
+        Self { source: Some(Arc::new(Detail(text.into()))), ..self }
     }
 
-    /// The kind of the failure.
+    /// Returns the kind of failure.
     pub fn kind(&self) -> NodeErrorKind {
         self.kind
     }
 
-    /// Whether calls do not wait for its end: the node has never accepted this handle, and will not
-    /// before a setting is changed. A replica may become a primary at any time.
+    /// Returns `true` if calls should not wait for the node to recover, because it has never
+    /// accepted this handle and will not until a setting changes.
+    ///
+    /// A replica is excluded because it may be promoted at any time.
     pub(crate) fn is_final(&self) -> bool {
         self.kind.is_for_setting() && self.kind != NodeErrorKind::Replica && !self.was_accepted
     }
 
-    /// Whether nothing was done: only then is there nothing to release.
+    /// Returns `true` if the command certainly had no effect. In every other case there may be a
+    /// key to release.
     pub(crate) fn is_not_applied(&self) -> bool {
         use NodeErrorKind::{Down, Overloaded, Quarantined, Refused};
         let is_refused = matches!(self.kind, Down | Overloaded | Refused | Quarantined);
         !self.is_partially_applied && (is_refused || self.kind.is_for_setting())
     }
 
-    /// Whether the node itself answered so, on a connection that goes on.
+    /// Returns `true` if the failure is a reply from the server, and the connection is still
+    /// usable.
     pub(crate) fn is_server_reply(&self) -> bool {
         use NodeErrorKind::{Misconfigured, Refused, Unclear};
         matches!(self.kind, Refused | Misconfigured | Unclear)
     }
 
-    /// The text of the source, else that of the kind.
+    /// Returns the details of the failure, or the description of its kind if there are none.
     pub(crate) fn reason(&self) -> String {
         self.source.as_ref().map_or_else(|| self.kind.to_string(), ToString::to_string)
     }
@@ -253,9 +317,9 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.kind.fmt(f)?;
         let Some(source) = &self.source else { return Ok(()) };
-        let said = source.to_string();
-        write!(f, " ({said})")?;
-        let known = ACCESS.iter().find(|(reply, _)| said.contains(reply));
-        known.map_or(Ok(()), |(_, remedy)| write!(f, ": {remedy}"))
+        let details = source.to_string();
+        write!(f, " ({details})")?;
+        let known = ACCESS_HINTS.iter().find(|(reply, _)| details.contains(reply));
+        known.map_or(Ok(()), |(_, hint)| write!(f, ": {hint}"))
     }
 }

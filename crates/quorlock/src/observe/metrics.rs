@@ -1,5 +1,4 @@
-//! Events as metrics: counters, gauges and histograms with stable names, for the installed
-//! recorder.
+//! An observer that records events as counters, gauges and histograms through the `metrics` crate.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -40,31 +39,31 @@ const FORGOTTEN_RELEASES: &str = "quorlock_forgotten_releases_total";
 
 const COUNTERS: &[(&str, &str)] = &[
     (ACQUIRED, "Locks acquired."),
-    (DENIED, "Attempts denied: another client held the lock or competed for it."),
-    (ACQUIRE_FAILURES, "Attempts to acquire that failed, by reason."),
-    (EXTENDED, "Successful extends."),
-    (EXTEND_FAILURES, "Extends that failed while the lock was still valid."),
+    (DENIED, "Attempts denied because another client held the lock or was competing for it."),
+    (ACQUIRE_FAILURES, "Failed attempts to acquire a lock, by reason."),
+    (EXTENDED, "Successful lock renewals."),
+    (EXTEND_FAILURES, "Renewals that failed while the lock was still valid."),
     (LOST, "Held locks that were lost, by reason."),
-    (RELEASED, "Locks released, also by dropping the guard."),
-    (SUCCESSES_PENDING, "Successes of jobs that too few nodes had recorded in time."),
+    (RELEASED, "Locks released, either explicitly or by dropping the guard."),
+    (SUCCESSES_PENDING, "Completion records that a quorum of nodes did not store in time."),
     (HANDED_OVER, "Locks transferred as a lease."),
     (TAKEN_UP, "Transferred leases resumed by this process."),
-    (REPAIRS, "Keys of held locks set again on a node that lacked them."),
-    (CLOCK_ANOMALIES, "Keys of held locks that the node was about to expire too early."),
-    (NODE_DOWNS, "How often the node went down."),
-    (NODE_QUARANTINES, "How often the node went into quarantine."),
-    (NODE_MAY_EVICT, "How often the node was found to be able to evict lock keys."),
-    (NODE_FAILURES, "Failures of the node in attempts and extends that failed, by reason."),
-    (OWED_RELEASES, "Pending releases that were sent when the node was connected again."),
-    (OLD_CONNECTIONS_LEFT, "Old connections that could not be closed on the side of the node."),
-    (FORGOTTEN_RELEASES, "Pending releases dropped because the node had too many."),
+    (REPAIRS, "Keys of held locks that were missing on the node and were restored."),
+    (CLOCK_ANOMALIES, "Keys of held locks that were about to expire too early on the node."),
+    (NODE_DOWNS, "Number of times the node went down."),
+    (NODE_QUARANTINES, "Number of times the node entered quarantine."),
+    (NODE_MAY_EVICT, "Number of times the node was found to allow eviction of lock keys."),
+    (NODE_FAILURES, "Errors from the node in operations that failed, by reason."),
+    (OWED_RELEASES, "Pending releases sent to the node after reconnecting."),
+    (OLD_CONNECTIONS_LEFT, "Previous connections that could not be closed on the server side."),
+    (FORGOTTEN_RELEASES, "Pending releases discarded because too many were queued for the node."),
 ];
 
-/// Counts every event as metrics, through the recorder that is installed for the crate `metrics`.
+/// An [`Observer`] that records events through the installed recorder of the `metrics` crate.
 ///
-/// The names are stable. `docs/monitoring.md` in the repository lists them all, with alert rules.
-/// The only labels are `node` and `reason`, never a resource, so the number of series is limited.
-/// All handles of a process share its metrics.
+/// Metric names are stable. They are listed, along with alert rules, in `docs/monitoring.md` in the
+/// repository. The only labels are `node` and `reason`. Resource names are never used as labels, so
+/// the number of time series is bounded. All handles in a process share the same metrics.
 ///
 /// # Examples
 ///
@@ -72,7 +71,7 @@ const COUNTERS: &[(&str, &str)] = &[
 /// use quorlock::{MetricsObserver, Redlock};
 ///
 /// # fn example() -> Result<(), quorlock::Error> {
-/// // Install a recorder first: events that come before it are not counted.
+/// // Install a recorder first. Events that occur before that are not counted.
 /// let redlock = Redlock::builder(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"])
 ///     .observer(MetricsObserver::new())
 ///     .build()?;
@@ -82,24 +81,27 @@ const COUNTERS: &[(&str, &str)] = &[
 pub struct MetricsObserver(());
 
 impl MetricsObserver {
-    /// Describes every metric to the recorder. Counters and gauges without the label `node` start
-    /// at zero, so an alert on their increase also sees the first event. Histograms have no series
-    /// before the first lock.
-    #[must_use = "it counts only as the observer of a handle"]
+    /// Creates an observer and describes every metric to the installed recorder.
+    ///
+    /// Counters and gauges without a `node` label are initialized to zero, so that an alert on
+    /// their increase also detects the first event. Histograms have no time series until the first
+    /// lock is acquired.
+    #[must_use = "an observer counts no events until it is passed to a builder"]
     pub fn new() -> Self {
-        for &(name, what) in COUNTERS {
-            describe_counter!(name, Unit::Count, what);
+        for &(name, help) in COUNTERS {
+            describe_counter!(name, Unit::Count, help);
         }
-        describe_gauge!(GUARDS, Unit::Count, "Guards that exist.");
-        describe_gauge!(NODE_UP, Unit::Count, "1 while the node is connected, else 0.");
-        describe_gauge!(NODE_VOTES, Unit::Count, "1 while the node grants new locks, else 0.");
-        describe_gauge!(NODE_EVICTS, Unit::Count, "1 while the node may evict lock keys, else 0.");
-        let what = "Time from the first byte sent until a quorum had granted the lock.";
-        describe_histogram!(ACQUIRE_SECONDS, Unit::Seconds, what);
-        let what = "How many more nodes could have failed when a lock was acquired.";
-        describe_histogram!(ACQUIRE_MARGIN, Unit::Count, what);
-        let what = "How long a lock was still valid when it was released.";
-        describe_histogram!(RELEASE_LEFT_SECONDS, Unit::Seconds, what);
+        describe_gauge!(GUARDS, Unit::Count, "Number of lock guards that currently exist.");
+        describe_gauge!(NODE_UP, Unit::Count, "1 if the node is connected, otherwise 0.");
+        describe_gauge!(NODE_VOTES, Unit::Count, "1 if the node grants new locks, otherwise 0.");
+        let help = "1 if the node may evict lock keys, otherwise 0.";
+        describe_gauge!(NODE_EVICTS, Unit::Count, help);
+        let help = "Time from sending the request until a quorum granted the lock.";
+        describe_histogram!(ACQUIRE_SECONDS, Unit::Seconds, help);
+        let help = "Additional nodes that could have failed without preventing acquisition.";
+        describe_histogram!(ACQUIRE_MARGIN, Unit::Count, help);
+        let help = "Validity that remained when a lock was released.";
+        describe_histogram!(RELEASE_LEFT_SECONDS, Unit::Seconds, help);
 
         for name in [
             ACQUIRED,
@@ -141,7 +143,7 @@ impl Observer for MetricsObserver {
             }
             Event::Denied { .. } => counter!(DENIED).increment(1),
             Event::AcquireFailed { failures, .. } => {
-                // No node failed if a quorum granted the lock too late.
+                // The list is empty only if a quorum granted the lock too late.
                 let reason = if failures.is_empty() { "too_late" } else { "no_quorum" };
                 counter!(ACQUIRE_FAILURES, "reason" => reason).increment(1);
                 count_failures(failures);
@@ -151,15 +153,9 @@ impl Observer for MetricsObserver {
                 counter!(EXTEND_FAILURES).increment(1);
                 count_failures(failures);
             }
-            Event::Repaired { node, .. } => {
-                counter!(REPAIRS, "node" => Arc::clone(node)).increment(1);
-            }
-            Event::ClockAnomaly { node, .. } => {
-                counter!(CLOCK_ANOMALIES, "node" => Arc::clone(node)).increment(1);
-            }
-            Event::Lost { reason, .. } => {
-                counter!(LOST, "reason" => label(*reason)).increment(1);
-            }
+            Event::Repaired { node, .. } => count_for_node(REPAIRS, node),
+            Event::ClockAnomaly { node, .. } => count_for_node(CLOCK_ANOMALIES, node),
+            Event::Lost { reason, .. } => counter!(LOST, "reason" => label(*reason)).increment(1),
             Event::Released { valid_for, .. } => {
                 counter!(RELEASED).increment(1);
                 gauge!(GUARDS).decrement(1.0);
@@ -179,63 +175,69 @@ impl Observer for MetricsObserver {
             }
             // The `quorlock_guards` gauge already includes this lock.
             Event::HeldAfterClose { .. } => {}
-            _ => observe_node(event),
+            Event::NodeConnected { node, owed } => node_connected(node, *owed),
+            Event::NodeDown { error } => node_down(error),
+            Event::NodeQuarantined { node, .. } => node_quarantined(node),
+            Event::NodeVotes { node } => node_votes(node),
+            Event::NodeRefused { error } => node_refused(error),
+            Event::NodeKeepsLocks { node } => node_keeps_locks(node),
+            Event::NodeMayEvict { node, .. } => node_may_evict(node),
+            Event::OldConnectionLeft { node } => count_for_node(OLD_CONNECTIONS_LEFT, node),
+            Event::OwedReleaseDropped { node } => count_for_node(FORGOTTEN_RELEASES, node),
         }
     }
 }
 
-/// Counts an event of a node.
-fn observe_node(event: &Event) {
-    match event {
-        Event::NodeConnected { node, owed } => {
-            gauge!(NODE_UP, "node" => Arc::clone(node)).set(1.0);
-            gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
-            // An alert on the increase needs a first value.
-            for name in [
-                NODE_DOWNS,
-                REPAIRS,
-                CLOCK_ANOMALIES,
-                NODE_MAY_EVICT,
-                OLD_CONNECTIONS_LEFT,
-                FORGOTTEN_RELEASES,
-            ] {
-                counter!(name, "node" => Arc::clone(node)).increment(0);
-            }
-            let owed = u64::try_from(*owed).unwrap_or(u64::MAX);
-            counter!(OWED_RELEASES, "node" => Arc::clone(node)).increment(owed);
-        }
-        Event::NodeDown { error } => {
-            gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
-            gauge!(NODE_UP, "node" => error.node().to_owned()).set(0.0);
-            counter!(NODE_DOWNS, "node" => error.node().to_owned()).increment(1);
-        }
-        Event::NodeQuarantined { node, .. } => {
-            gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(0.0);
-            counter!(NODE_QUARANTINES, "node" => Arc::clone(node)).increment(1);
-        }
-        Event::NodeVotes { node } => {
-            gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(1.0);
-            counter!(NODE_QUARANTINES, "node" => Arc::clone(node)).increment(0);
-        }
-        Event::NodeRefused { error } => {
-            gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
-            count_failures(std::slice::from_ref(error));
-        }
-        Event::NodeKeepsLocks { node } => {
-            gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
-        }
-        Event::NodeMayEvict { node, .. } => {
-            gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(1.0);
-            counter!(NODE_MAY_EVICT, "node" => Arc::clone(node)).increment(1);
-        }
-        Event::OldConnectionLeft { node } => {
-            counter!(OLD_CONNECTIONS_LEFT, "node" => Arc::clone(node)).increment(1);
-        }
-        Event::OwedReleaseDropped { node } => {
-            counter!(FORGOTTEN_RELEASES, "node" => Arc::clone(node)).increment(1);
-        }
-        _ => {}
+fn node_connected(node: &Arc<str>, pending_releases: usize) {
+    gauge!(NODE_UP, "node" => Arc::clone(node)).set(1.0);
+    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
+    // An alert on a counter's increase needs an initial value to compare against.
+    for name in [
+        NODE_DOWNS,
+        REPAIRS,
+        CLOCK_ANOMALIES,
+        NODE_MAY_EVICT,
+        OLD_CONNECTIONS_LEFT,
+        FORGOTTEN_RELEASES,
+    ] {
+        counter!(name, "node" => Arc::clone(node)).increment(0);
     }
+    let pending_releases = u64::try_from(pending_releases).unwrap_or(u64::MAX);
+    counter!(OWED_RELEASES, "node" => Arc::clone(node)).increment(pending_releases);
+}
+
+fn node_down(error: &NodeError) {
+    gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
+    gauge!(NODE_UP, "node" => error.node().to_owned()).set(0.0);
+    counter!(NODE_DOWNS, "node" => error.node().to_owned()).increment(1);
+}
+
+fn node_quarantined(node: &Arc<str>) {
+    gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(0.0);
+    count_for_node(NODE_QUARANTINES, node);
+}
+
+fn node_votes(node: &Arc<str>) {
+    gauge!(NODE_VOTES, "node" => Arc::clone(node)).set(1.0);
+    counter!(NODE_QUARANTINES, "node" => Arc::clone(node)).increment(0);
+}
+
+fn node_refused(error: &NodeError) {
+    gauge!(NODE_VOTES, "node" => error.node().to_owned()).set(0.0);
+    count_failures(std::slice::from_ref(error));
+}
+
+fn node_keeps_locks(node: &Arc<str>) {
+    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(0.0);
+}
+
+fn node_may_evict(node: &Arc<str>) {
+    gauge!(NODE_EVICTS, "node" => Arc::clone(node)).set(1.0);
+    count_for_node(NODE_MAY_EVICT, node);
+}
+
+fn count_for_node(name: &'static str, node: &Arc<str>) {
+    counter!(name, "node" => Arc::clone(node)).increment(1);
 }
 
 fn count_failures(failures: &[NodeError]) {
@@ -245,7 +247,8 @@ fn count_failures(failures: &[NodeError]) {
     }
 }
 
-/// A reason as the value of a label: `MajorityGone` is `majority_gone`.
+/// Converts a variant name to a label value in snake case, such as `MajorityGone` to
+/// `majority_gone`.
 fn label(reason: impl Debug) -> String {
     let mut label = String::new();
     for char in format!("{reason:?}").chars() {

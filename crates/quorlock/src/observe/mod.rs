@@ -1,5 +1,4 @@
-//! Events: what happened inside a handle, in order, as data. The observer decides where they go: a
-//! log, metrics.
+//! The events that a handle emits, and the observers that turn them into logs or metrics.
 
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;
@@ -14,13 +13,15 @@ use std::time::Duration;
 use crate::error::{LostReason, NodeError};
 use crate::resources::Resources;
 
-/// Receives every [`Event`] of a [`Redlock`](crate::Redlock).
+/// A receiver for the [`Event`]s of a [`Redlock`](crate::Redlock).
 ///
-/// `observe` must return quickly and must not block. It runs inside the operations themselves:
-/// while a future is polled, while a guard is dropped, and in the task that reads the replies of
-/// all nodes of the handle. A panic in `observe` is caught and does not affect the lock.
+/// Register an observer with [`Builder::observer`](crate::Builder::observer).
+///
+/// `observe` must return quickly and must not block, because it is called synchronously: while a
+/// future is polled, while a guard is dropped, and from the task that reads the replies of all the
+/// handle's nodes. A panic in `observe` is caught and does not affect the lock.
 pub trait Observer: Send + Sync + 'static {
-    /// Receives one event.
+    /// Handles one event.
     fn observe(&self, event: &Event);
 }
 
@@ -30,7 +31,8 @@ impl<O: Observer + ?Sized> Observer for Arc<O> {
     }
 }
 
-/// Both observers receive every event, the first one first. For more than two: `(a, (b, c))`.
+/// Passes each event to both observers in order. To combine more than two, nest the pairs as in
+/// `(a, (b, c))`.
 impl<A: Observer, B: Observer> Observer for (A, B) {
     fn observe(&self, event: &Event) {
         let first = catch_unwind(AssertUnwindSafe(|| self.0.observe(event)));
@@ -41,208 +43,242 @@ impl<A: Observer, B: Observer> Observer for (A, B) {
     }
 }
 
-/// What happened to a lock or to a node. An event contains no lock token and no password.
+/// Something that happened to a lock or a node.
+///
+/// Events never contain lock values or passwords. See [`concepts`](crate::concepts) for terms such
+/// as renewal, repair and quarantine.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Event {
     /// A lock was acquired.
     #[non_exhaustive]
     Acquired {
-        /// The resources that are locked now.
+        /// The locked resources.
         resources: Resources,
-        /// Time from before the first byte was sent until enough nodes had granted the lock.
+        /// The time from just before the request was sent until enough nodes had granted the lock.
         took: Duration,
-        /// How many nodes had granted the lock by then.
+        /// The number of nodes that had granted the lock at that point.
         votes: usize,
-        /// How many more nodes could have failed: all that had neither failed nor denied by then,
-        /// less those needed.
+        /// The number of additional nodes that could have failed without preventing acquisition.
+        /// This is the number of nodes that had neither failed nor denied the request at that
+        /// point, minus the number required.
         margin: usize,
-        /// The number of round trips: one. A fenced lock sometimes needs two.
+        /// The number of round trips. This is 1, except that a fenced lock sometimes needs 2.
         rounds: usize,
     },
-    /// An attempt to acquire was denied: another client holds the lock or competes for it. Grants
-    /// of single nodes are being released.
+    /// An attempt to acquire a lock was denied because another client holds it or is competing for
+    /// it. Any keys that the attempt set are released in the background.
     #[non_exhaustive]
     Denied {
         /// The resources that were requested.
         resources: Resources,
     },
-    /// An attempt to acquire failed: too few nodes gave a usable answer, the quorum came too late,
-    /// or a non-lock key has the name of the resource. Grants of single nodes are being released.
+    /// An attempt to acquire a lock failed. Any keys that it set are released in the background.
+    ///
+    /// Either too few nodes returned a usable reply, a quorum granted the lock too late, or another
+    /// program's key has the same name as the lock.
     #[non_exhaustive]
     AcquireFailed {
         /// The resources that were requested.
         resources: Resources,
-        /// The nodes that did not grant the lock, each with its reason. Empty if the quorum came
-        /// too late.
+        /// The error from each node that did not grant the lock. This is empty if a quorum granted
+        /// the lock too late.
         failures: Vec<NodeError>,
     },
-    /// A held lock was extended.
+    /// A held lock was renewed, either automatically or by a call to `extend`.
     #[non_exhaustive]
     Extended {
         /// The locked resources.
         resources: Resources,
-        /// How long the lock is valid now.
+        /// The remaining validity after the renewal.
         valid_for: Duration,
     },
-    /// An extend failed. The lock is still valid until its previous deadline, unless
-    /// [`Lost`](Self::Lost) follows at once, since a majority of the nodes no longer holds it.
+    /// A renewal failed.
+    ///
+    /// The lock remains valid until its previous deadline, unless the renewal found that it is no
+    /// longer held on a majority of the nodes. In that case, [`Lost`](Self::Lost) follows
+    /// immediately.
     #[non_exhaustive]
     ExtendFailed {
         /// The locked resources.
         resources: Resources,
-        /// How long the lock is still valid.
+        /// The remaining validity of the lock.
         valid_for: Duration,
-        /// The nodes that did not extend the lock, each with its reason.
+        /// The error from each node that did not renew the lock.
         failures: Vec<NodeError>,
     },
-    /// A key of a held lock was set again on a node that lacked it.
+    /// The key of a held lock was restored on a node where it was missing.
     #[non_exhaustive]
     Repaired {
         /// The locked resources.
         resources: Resources,
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
     },
-    /// A node was about to let a key of a held lock expire too early, by more than the clock drift.
-    /// Its clock ran ahead, or it restarted with old data. Its answer to that extend does not
-    /// count. Check the clock of that node: other locks that it granted may have expired too early.
+    /// The key of a held lock was about to expire early on a node, by more than the allowance for
+    /// clock drift.
+    ///
+    /// Either the node's clock ran ahead, or the node restarted with old data. The node does not
+    /// count toward the quorum for this renewal. Check its clock, because other locks that it
+    /// granted may have expired too early.
     #[non_exhaustive]
     ClockAnomaly {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
         /// The locked resources.
         resources: Resources,
-        /// By how much the key would have expired too early, beyond the clock drift.
+        /// How much too early the key would have expired, beyond the allowance for clock drift.
         missing: Duration,
     },
-    /// A held lock is lost.
+    /// A held lock was lost.
     #[non_exhaustive]
     Lost {
         /// The resources that were locked.
         resources: Resources,
-        /// Why it was lost.
+        /// Why the lock was lost.
         reason: LostReason,
-        /// At least how long this process, or its runtime, was stopped when the lock ran out.
-        /// `None` if it was not stopped.
+        /// The minimum time for which this process or its async runtime was paused when the lock
+        /// expired, or `None` if no pause was detected.
         stood_still: Option<Duration>,
     },
-    /// A lock was released: the request is in the queue of every node. Comes once for each lock
-    /// that was acquired or resumed, also after a loss, unless the lock was transferred.
+    /// A lock was released. The release has been queued for the nodes, but they may not have
+    /// confirmed it yet.
+    ///
+    /// This event is emitted once for each lock that was acquired or resumed, even if the lock was
+    /// lost. It is not emitted for a lock that was converted into a lease.
     #[non_exhaustive]
     Released {
         /// The resources that were locked.
         resources: Resources,
-        /// How long the lock would still have been valid. Zero if it was lost before.
+        /// The validity that remained when the lock was released, or zero if it had been lost.
         valid_for: Duration,
-        /// For how long other clients still do not get the lock, since it was requested with
-        /// [`hold_at_least`](crate::LockRequest::hold_at_least). Zero for all other locks.
+        /// The time until other clients can acquire the lock. This is zero unless the lock was
+        /// requested with [`hold_at_least`](crate::LockRequest::hold_at_least).
         free_in: Duration,
     },
-    /// A job has [succeeded](crate::LockRequest::run_once), but too few nodes have recorded it in
-    /// time. They are sent the record until they have it. If the lock ends before a quorum has,
-    /// another client may do the work again.
+    /// A [run-once job](crate::LockRequest::run_once) succeeded, but too few nodes stored its
+    /// completion record in time.
+    ///
+    /// The client keeps sending the record to the remaining nodes. If the lock ends before a quorum
+    /// has stored the record, another client may run the job again.
     #[non_exhaustive]
     SuccessPending {
-        /// The name of the job.
+        /// The lock name of the job.
         resources: Resources,
-        /// The label that it has succeeded for.
+        /// The run ID for which the job succeeded.
         label: String,
-        /// The nodes that have not recorded it, each with its reason.
+        /// The error from each node that has not stored the record.
         failures: Vec<NodeError>,
     },
-    /// A lock was transferred as a [`Lease`](crate::Lease): this process no longer extends it, and
-    /// no key was deleted.
+    /// A lock was converted into a [`Lease`](crate::Lease) for transfer to another process. This
+    /// process has stopped renewing the lock, but has not deleted its keys.
     #[non_exhaustive]
     HandedOver {
         /// The resources that were locked.
         resources: Resources,
     },
-    /// A transferred lock was resumed: this process holds it now.
+    /// A transferred lock was resumed with [`resume_lease`](crate::Redlock::resume_lease), and this
+    /// process now holds it.
     #[non_exhaustive]
     TakenUp {
         /// The locked resources.
         resources: Resources,
-        /// How long the lock is valid now.
+        /// The remaining validity of the lock.
         valid_for: Duration,
     },
-    /// [`close`](crate::Redlock::close) has finished while a guard of this lock is still alive. If
-    /// the process exits now, other clients have to wait for the lock to expire.
+    /// [`close`](crate::Redlock::close) finished while a guard for this lock still existed. If the
+    /// process exits now, other clients have to wait for the lock to expire.
     #[non_exhaustive]
     HeldAfterClose {
         /// The locked resources.
         resources: Resources,
     },
-    /// A node is connected.
+    /// A connection to a node was established.
     #[non_exhaustive]
     NodeConnected {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
-        /// The number of pending releases that are sent to it now.
+        /// The number of pending releases, which the node had not confirmed earlier and which are
+        /// sent on the new connection.
         owed: usize,
     },
-    /// A node is down: it cannot be connected, its connection broke, or it did not answer for too
-    /// long. A connection that ended and was replaced at the first attempt is not reported.
+    /// A node is down: it is unreachable, its connection broke, or it stopped replying.
+    ///
+    /// This event is not emitted if a connection closes and the first attempt to reconnect
+    /// succeeds.
     #[non_exhaustive]
     NodeDown {
-        /// The node and the reason.
+        /// The name of the node and the reason.
         error: NodeError,
     },
-    /// A node is in quarantine: it refuses new locks for a while. It is new, has restarted or was
-    /// flushed, so it may have forgotten locks that are still held. Extends, repairs and releases
-    /// go on.
+    /// A node entered quarantine and temporarily refuses new locks.
+    ///
+    /// The node is new, or was restarted or flushed, so it may have lost locks that clients still
+    /// hold. It still accepts renewals, repairs and releases.
     #[non_exhaustive]
     NodeQuarantined {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
-        /// Time until it grants new locks again.
+        /// The time until the node grants new locks again.
         ends_in: Duration,
     },
-    /// A node grants new locks from now on.
+    /// A node has started to grant new locks, and counts toward the quorum.
     #[non_exhaustive]
     NodeVotes {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
     },
-    /// A node refuses new locks until its configuration, or that of this client, is changed. It is
-    /// a replica, part of a cluster, or the same server as another node; its other clients have
-    /// another node list or `max_ttl`; the user lacks a right; or it may evict keys while
-    /// [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set.
+    /// A node cannot grant new locks until its configuration or this client's changes.
+    ///
+    /// The possible reasons are:
+    ///
+    /// - The node is a replica, a cluster member, or the same server as another node.
+    /// - Its other clients use a different node list or `max_ttl`.
+    /// - The Redis user lacks an ACL permission.
+    /// - The node may evict keys, and
+    ///   [`refuse_evicting_nodes`](crate::Builder::refuse_evicting_nodes) is set.
     #[non_exhaustive]
     NodeRefused {
-        /// The node and the reason.
+        /// The name of the node and the reason.
         error: NodeError,
     },
-    /// A node may evict lock keys when its memory is full. Use a dedicated server with
-    /// `maxmemory-policy noeviction`. Do not set that policy on a cache, which would then reject
-    /// all writes when it is full.
+    /// A node may evict lock keys when its memory is full.
+    ///
+    /// Use a dedicated server with `maxmemory-policy noeviction`. Do not set that policy on a
+    /// cache, which would then reject all writes when it is full.
     #[non_exhaustive]
     NodeMayEvict {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
-        /// Its `maxmemory-policy`.
+        /// The node's `maxmemory-policy`.
         policy: String,
     },
-    /// A node that could evict lock keys cannot any more. After a new connection, only
-    /// [`NodeMayEvict`](Self::NodeMayEvict) is reported.
+    /// A node can no longer evict lock keys, because its eviction settings changed. This clears an
+    /// earlier [`NodeMayEvict`](Self::NodeMayEvict).
+    ///
+    /// This event is emitted only for a change on an existing connection. After
+    /// [`NodeConnected`](Self::NodeConnected), assume that the node does not evict lock keys unless
+    /// `NodeMayEvict` follows.
     #[non_exhaustive]
     NodeKeepsLocks {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
     },
-    /// An old connection could not be closed on the side of the node, because the user lacks the
-    /// right to `CLIENT ID`, `CLIENT KILL` or `INFO`. Old commands may still arrive on it, so
-    /// pending releases are sent once more after their TTL.
+    /// After reconnecting, the client could not close its previous connection on the server side,
+    /// because the Redis user lacks permission for `CLIENT ID`, `CLIENT KILL` or `INFO`.
+    ///
+    /// Delayed commands may still reach the node over the old connection, so pending releases are
+    /// sent once more after their TTL.
     #[non_exhaustive]
     OldConnectionLeft {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
     },
-    /// Too many releases were pending for a node, so one was dropped. Its key, if it is still
-    /// there, expires by itself.
+    /// A pending release was discarded because too many were queued for the node. If the lock's key
+    /// still exists there, it expires when its TTL elapses.
     #[non_exhaustive]
     OwedReleaseDropped {
-        /// The node.
+        /// The name of the node.
         node: Arc<str>,
     },
 }
@@ -256,12 +292,12 @@ impl EventSink {
         Self(Some(observer))
     }
 
-    /// Reports an event. Creates it only if there is an observer.
+    /// Passes an event to the observer. The event is not constructed if there is no observer.
     pub(crate) fn emit(&self, event: impl FnOnce() -> Event) {
         if let Some(observer) = &self.0 {
             let observe = AssertUnwindSafe(|| observer.observe(&event()));
-            // The panic hook has already printed it. If it went on from here, it could keep a
-            // release from being sent.
+            // The panic hook has already reported the panic. Letting it unwind further could
+            // prevent a release from being sent.
             drop(catch_unwind(observe));
         }
     }

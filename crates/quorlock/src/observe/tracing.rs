@@ -1,5 +1,4 @@
-//! Events as `tracing` records: one line each, with fields. Of extends that fail in a row, the log
-//! has the first and their number.
+//! An observer that logs each event through `tracing`.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex};
@@ -7,22 +6,25 @@ use std::time::Duration;
 
 use ::tracing::{debug, info, warn};
 
-use crate::error::{LostReason, NodeError};
+use crate::error::{LostReason, NodeError, join_failures};
 use crate::observe::{Event, Observer};
 use crate::resources::Resources;
 use crate::runtime::lock;
 
-/// Logs every event through `tracing`, with the target `quorlock`.
+/// An [`Observer`] that logs every event through `tracing`, with the target `quorlock`.
 ///
-/// | level | events |
+/// | Level | Events |
 /// |---|---|
 /// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired` |
-/// | `DEBUG` | all others |
+/// | `DEBUG` | All other events |
 ///
-/// If several extends of a lock fail in a row, only the first is a warning. Another warning follows
-/// when that ends, with the number of failures (`failed`). Locks of the same name that two handles
-/// of a process hold on different nodes are counted together.
+/// If several consecutive renewals of a lock fail, only the first failure is logged as a warning.
+/// When a renewal succeeds or the lock ends, a second warning reports the number of failures in the
+/// `failed` field.
+///
+/// Failures are counted by lock name across the whole process. If two handles hold locks with the
+/// same name on different nodes, their failures are counted together.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct TracingObserver;
@@ -36,8 +38,8 @@ impl TracingObserver {
 }
 
 impl Observer for TracingObserver {
-    // `AcquireFailed` comes with every attempt of a wait. `NodeDown` is the warning, and comes
-    // once.
+    // `AcquireFailed` is logged at `DEBUG` because a waiting call emits it on every attempt. An
+    // outage is reported by the `NodeDown` warning, which is emitted only once.
     fn observe(&self, event: &Event) {
         match event {
             Event::Acquired { resources, took, votes, margin, rounds } => {
@@ -45,12 +47,9 @@ impl Observer for TracingObserver {
             }
             Event::Denied { resources } => debug!(target: "quorlock", %resources, "denied"),
             Event::AcquireFailed { resources, failures } => {
-                debug!(target: "quorlock", %resources, failures = list(failures), "acquire failed");
+                debug!(target: "quorlock", %resources, failures = join_failures(failures), "acquire failed");
             }
-            Event::Extended { resources, valid_for } => {
-                debug!(target: "quorlock", %resources, ?valid_for, "extended");
-                log_end(resources);
-            }
+            Event::Extended { resources, valid_for } => log_renewal(resources, *valid_for),
             Event::ExtendFailed { resources, valid_for, failures } => {
                 log_failure(resources, *valid_for, failures);
             }
@@ -65,10 +64,10 @@ impl Observer for TracingObserver {
             }
             Event::Released { resources, valid_for, free_in } => {
                 debug!(target: "quorlock", %resources, ?valid_for, ?free_in, "released");
-                log_end(resources);
+                log_end_of_failures(resources);
             }
             Event::SuccessPending { resources, label, failures } => {
-                warn!(target: "quorlock", %resources, label, failures = list(failures), "success pending");
+                warn!(target: "quorlock", %resources, label, failures = join_failures(failures), "completion record pending");
             }
             Event::HandedOver { resources } => log_transfer(resources),
             Event::TakenUp { resources, valid_for } => {
@@ -80,16 +79,18 @@ impl Observer for TracingObserver {
             Event::NodeConnected { node, owed } => {
                 info!(target: "quorlock", %node, owed, "node connected");
             }
-            Event::NodeDown { error } => warn!(target: "quorlock", %error, "node down"),
+            Event::NodeDown { error } => warn!(target: "quorlock", ?error, "node down"),
             Event::NodeQuarantined { node, ends_in } => {
                 warn!(target: "quorlock", %node, ?ends_in, "node in quarantine");
             }
             Event::NodeVotes { node } => info!(target: "quorlock", %node, "node grants new locks"),
-            Event::NodeRefused { error } => warn!(target: "quorlock", %error, "node refused"),
+            Event::NodeRefused { error } => warn!(target: "quorlock", ?error, "node is unusable"),
             Event::NodeMayEvict { node, policy } => {
                 warn!(target: "quorlock", %node, policy, "node may evict locks");
             }
-            Event::NodeKeepsLocks { node } => info!(target: "quorlock", %node, "node keeps locks"),
+            Event::NodeKeepsLocks { node } => {
+                info!(target: "quorlock", %node, "node can no longer evict locks");
+            }
             Event::OldConnectionLeft { node } => {
                 warn!(target: "quorlock", %node, "old connection could not be closed on the node");
             }
@@ -100,49 +101,51 @@ impl Observer for TracingObserver {
     }
 }
 
-/// Only the first failure in a row is a warning.
+fn log_renewal(resources: &Resources, valid_for: Duration) {
+    debug!(target: "quorlock", %resources, ?valid_for, "renewed");
+    log_end_of_failures(resources);
+}
+
+/// Logs a failed renewal. Only the first of several consecutive failures is a warning.
 fn log_failure(resources: &Resources, valid_for: Duration, failures: &[NodeError]) {
-    let failures = list(failures);
-    match fail(resources) {
-        0 => warn!(target: "quorlock", %resources, ?valid_for, failures, "extend failed"),
-        _ => debug!(target: "quorlock", %resources, ?valid_for, failures, "extend failed again"),
+    let failures = join_failures(failures);
+    match record_failure(resources) {
+        0 => warn!(target: "quorlock", %resources, ?valid_for, failures, "renewal failed"),
+        _ => debug!(target: "quorlock", %resources, ?valid_for, failures, "renewal failed again"),
     }
 }
 
 fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Duration>) {
-    let failed = Some(end(resources)).filter(|failed| *failed > 0);
+    let failed = Some(reset_failures(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
 }
 
 fn log_transfer(resources: &Resources) {
     debug!(target: "quorlock", %resources, "transferred");
-    log_end(resources);
+    log_end_of_failures(resources);
 }
 
-/// Reports that the extends of a lock no longer fail, if they did.
-fn log_end(resources: &Resources) {
-    match end(resources) {
+/// Logs the number of consecutive renewal failures of a lock, if there were any, and resets it.
+fn log_end_of_failures(resources: &Resources) {
+    match reset_failures(resources) {
         0 => {}
-        failed => warn!(target: "quorlock", %resources, failed, "extends no longer fail"),
+        failed => warn!(target: "quorlock", %resources, failed, "renewal failures ended"),
     }
 }
 
-fn list(failures: &[NodeError]) -> String {
-    failures.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
-}
+/// The maximum number of locks whose failures are counted. For any further lock, every failure is
+/// logged as a warning.
+const MAX_TRACKED_LOCKS: usize = 1024;
 
-/// The most locks that are counted. Each failure of a further lock is logged.
-const MOST: usize = 1024;
-
-/// The number of failed extends in a row, by lock. One table for the process, since a
+/// The number of consecutive failed renewals of each lock. The table is global because
 /// `TracingObserver` has no fields.
-static FAILED: LazyLock<Mutex<HashMap<Resources, u64>>> = LazyLock::new(Mutex::default);
+static FAILURE_COUNTS: LazyLock<Mutex<HashMap<Resources, u64>>> = LazyLock::new(Mutex::default);
 
-/// Counts a failed extend. Returns how many had failed before it in a row.
-pub(crate) fn fail(resources: &Resources) -> u64 {
-    let mut failed = lock(&FAILED);
-    if failed.len() >= MOST && !failed.contains_key(resources) {
+/// Records a failed renewal and returns the number of consecutive failures before it.
+fn record_failure(resources: &Resources) -> u64 {
+    let mut failed = lock(&FAILURE_COUNTS);
+    if failed.len() >= MAX_TRACKED_LOCKS && !failed.contains_key(resources) {
         return 0;
     }
     let times = failed.entry(resources.clone()).or_default();
@@ -150,9 +153,10 @@ pub(crate) fn fail(resources: &Resources) -> u64 {
     *times - 1
 }
 
-/// Ends the row: the lock was extended or has ended. Returns how many extends had failed in a row.
-pub(crate) fn end(resources: &Resources) -> u64 {
-    lock(&FAILED).remove(resources).unwrap_or_default()
+/// Resets the failure count of a lock that was renewed or has ended, and returns the previous
+/// count.
+fn reset_failures(resources: &Resources) -> u64 {
+    lock(&FAILURE_COUNTS).remove(resources).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -180,12 +184,12 @@ mod tests {
         }
     }
 
-    /// The warnings in the log after these events.
-    fn warned_of(events: &[Event]) -> Vec<String> {
+    /// Returns the warnings that `events` produce.
+    fn warnings_for(events: &[Event]) -> Vec<String> {
         logged(LevelFilter::WARN, events)
     }
 
-    /// The lines that these events add to a log with this level.
+    /// Returns the log lines that `events` produce at `level` and above.
     fn logged(level: LevelFilter, events: &[Event]) -> Vec<String> {
         let log = Log::default();
         let writer = log.clone();
@@ -228,7 +232,9 @@ mod tests {
             &format!("DEBUG quorlock: acquire failed resources=`c` {failures}"),
             "INFO quorlock: repaired resources=`c` node=n",
             "WARN quorlock: clock anomaly node=n resources=`c` missing=1s",
-            &format!(r#"WARN quorlock: success pending resources=`c` label="x" {failures}"#),
+            &format!(
+                r#"WARN quorlock: completion record pending resources=`c` label="x" {failures}"#
+            ),
             "DEBUG quorlock: transferred resources=`c`",
             "DEBUG quorlock: resumed resources=`c` valid_for=1s",
         ];
@@ -255,9 +261,9 @@ mod tests {
             "WARN quorlock: node down error=n: the key is gone",
             "WARN quorlock: node in quarantine node=n ends_in=1s",
             "INFO quorlock: node grants new locks node=n",
-            "WARN quorlock: node refused error=n: the key is gone",
+            "WARN quorlock: node is unusable error=n: the key is gone",
             r#"WARN quorlock: node may evict locks node=n policy="allkeys-lru""#,
-            "INFO quorlock: node keeps locks node=n",
+            "INFO quorlock: node can no longer evict locks node=n",
             "WARN quorlock: old connection could not be closed on the node node=n",
             "WARN quorlock: pending release dropped node=n",
         ];
@@ -266,12 +272,12 @@ mod tests {
 
     #[test]
     fn a_lock_that_is_still_held_after_close_is_a_warning() {
-        let warnings = warned_of(&[Event::HeldAfterClose { resources: "a".into() }]);
+        let warnings = warnings_for(&[Event::HeldAfterClose { resources: "a".into() }]);
         assert_eq!(warnings, ["WARN quorlock: lock still held after close resources=`a`"]);
     }
 
     #[test]
-    fn a_lock_without_a_quorum_is_logged_when_that_begins_and_when_it_ends() {
+    fn consecutive_renewal_failures_are_logged_when_they_begin_and_end() {
         let of = |name: &str| Resources::from(name);
         let valid_for = Duration::from_secs(1);
         let failed =
@@ -287,16 +293,16 @@ mod tests {
             stood_still: None,
         });
         events.push(Event::Released { resources: of("b"), valid_for, free_in: Duration::ZERO });
-        let warnings = warned_of(&events);
-        let begin = |name| format!("WARN quorlock: extend failed resources=`{name}` ");
+        let warnings = warnings_for(&events);
+        let begin = |name| format!("WARN quorlock: renewal failed resources=`{name}` ");
         let expected = [
             begin("a"),
             begin("b"),
-            "WARN quorlock: extends no longer fail resources=`a` failed=18".to_owned(),
+            "WARN quorlock: renewal failures ended resources=`a` failed=18".to_owned(),
             begin("a"),
-            "WARN quorlock: lost resources=`a` reason=it could not be extended in time failed=3"
+            "WARN quorlock: lost resources=`a` reason=it could not be renewed in time failed=3"
                 .to_owned(),
-            "WARN quorlock: extends no longer fail resources=`b` failed=1".to_owned(),
+            "WARN quorlock: renewal failures ended resources=`b` failed=1".to_owned(),
         ];
         assert_eq!(warnings.len(), expected.len(), "{warnings:#?}");
         for (warning, expected) in warnings.iter().zip(&expected) {

@@ -1,4 +1,4 @@
-//! Every event against the metrics that it becomes: names, labels and values.
+//! Checks the metric names, labels and values that each event produces.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::resources::Resources;
 
 use super::*;
 
-/// The page that lists the metrics.
+/// The manual page that lists the metrics.
 const DOCUMENT: &str = include_str!("../../../docs/monitoring.md");
 
-/// What is there after these events: counters and gauges as numbers, histograms as what was
-/// recorded.
+/// Returns all metrics after `events`. Counters and gauges are formatted as a number, and
+/// histograms as the list of their samples.
 fn recorded(events: &[Event]) -> BTreeMap<String, String> {
     let recorder = DebuggingRecorder::new();
     with_local_recorder(&recorder, || {
@@ -39,7 +39,7 @@ fn recorded(events: &[Event]) -> BTreeMap<String, String> {
     all.into_iter().map(line).collect()
 }
 
-/// What differs after these events from what is there at the beginning.
+/// Returns the metrics that differ from their initial values after `events`.
 fn changed(events: &[Event]) -> Vec<String> {
     let before = recorded(&[]);
     let changed =
@@ -79,7 +79,7 @@ fn anomaly() -> Event {
     Event::ClockAnomaly { node: node("c:1/0"), resources: resources(), missing }
 }
 
-/// At least one of every kind.
+/// Returns at least one event of each kind that affects a metric.
 fn one_of_each() -> Vec<Event> {
     let lost = |reason| Event::Lost { resources: resources(), reason, stood_still: None };
     let failures =
@@ -114,7 +114,7 @@ fn one_of_each() -> Vec<Event> {
 }
 
 #[test]
-fn what_has_no_node_begins_at_zero() {
+fn metrics_without_a_node_label_start_at_zero() {
     let begin = recorded(&[]);
     assert!(begin.values().all(|value| value == "0"), "{begin:?}");
     let names: Vec<_> = begin.keys().map(String::as_str).collect();
@@ -138,7 +138,7 @@ fn what_has_no_node_begins_at_zero() {
 }
 
 #[test]
-fn every_event_becomes_its_metrics() {
+fn every_event_updates_its_metrics() {
     let expected = [
         "quorlock_acquire_failures_total no_quorum 1",
         "quorlock_acquire_margin [2.0]",
@@ -182,13 +182,13 @@ fn every_event_becomes_its_metrics() {
 }
 
 #[test]
-fn a_round_in_which_nobody_failed_was_won_too_late() {
+fn a_failed_attempt_without_node_errors_counts_as_too_late() {
     let failed = Event::AcquireFailed { resources: resources(), failures: Vec::new() };
     assert_eq!(changed(&[failed]), ["quorlock_acquire_failures_total too_late 1"]);
 }
 
 #[test]
-fn guards_are_counted_up_and_down_and_a_node_has_one_state() {
+fn gauges_track_the_guard_count_and_the_latest_node_state() {
     let guards = |events: &[Event]| recorded(events)["quorlock_guards"].clone();
     assert_eq!(guards(&[acquired(1, 0), acquired(1, 0), released(5)]), "1");
     assert_eq!(guards(&[acquired(1, 0), released(5)]), "0");
@@ -199,13 +199,13 @@ fn guards_are_counted_up_and_down_and_a_node_has_one_state() {
 }
 
 #[test]
-fn no_label_tells_a_resource() {
+fn no_label_contains_a_resource_name() {
     let all = recorded(&one_of_each());
     assert!(all.keys().all(|name| !name.contains("secret")), "{all:?}");
 }
 
 #[test]
-fn every_name_is_in_the_document_with_its_kind_and_no_other_is() {
+fn the_manual_lists_exactly_the_recorded_metrics_and_their_kinds() {
     let recorder = DebuggingRecorder::new();
     with_local_recorder(&recorder, || {
         let observer = MetricsObserver::new();
