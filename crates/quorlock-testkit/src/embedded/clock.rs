@@ -1,4 +1,4 @@
-//! The clock of a node: that of tokio, with jumps and at any rate.
+//! Implements a node's clock, which follows tokio's clock but can jump or run at a different rate.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,14 +7,14 @@ use tokio::time::Instant;
 /// The direction in which a clock jumps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ClockJump {
-    /// Into the future: keys expire early.
+    /// The clock jumps into the future, so keys expire early.
     Forward,
-    /// Into the past: keys live longer.
+    /// The clock jumps into the past, so keys live longer.
     Backward,
 }
 
-/// Where the clock of a node with in-memory pipes begins. It is the same in every run, so that
-/// simulations are repeatable.
+/// The initial time of a node that uses in-memory pipes. It is fixed so that simulations are
+/// reproducible.
 pub(crate) const EPOCH_US: i64 = 1_700_000_000_000_000;
 
 #[derive(Debug)]
@@ -25,13 +25,13 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    /// A clock that shows the time of the operating system.
+    /// Returns a clock that starts at the current system time.
     pub(crate) fn system() -> Self {
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        Self::starting_at(micros(since_1970.expect("the system's clock is set to after 1970")))
+        Self::starting_at(micros(since_1970.expect("the system time is after 1970")))
     }
 
-    /// A clock that shows the same time in every run.
+    /// Returns a clock that starts at the same time in every run.
     pub(crate) fn repeatable() -> Self {
         Self::starting_at(EPOCH_US)
     }
@@ -40,7 +40,7 @@ impl NodeClock {
         Self { anchor: Instant::now(), anchor_us, rate: 1.0 }
     }
 
-    /// The time in microseconds since 1970.
+    /// Returns the time in microseconds since the Unix epoch.
     #[expect(clippy::float_cmp, reason = "exactly 1.0 is the usual rate, and needs no rounding")]
     pub(crate) fn now_us(&self) -> i64 {
         let elapsed = micros(self.anchor.elapsed());
@@ -55,7 +55,7 @@ impl NodeClock {
         };
     }
 
-    /// Sets the rate from now on.
+    /// Changes the rate without changing the current time.
     pub(crate) fn set_rate(&mut self, rate: f64) {
         self.anchor_us = self.now_us();
         self.anchor = Instant::now();

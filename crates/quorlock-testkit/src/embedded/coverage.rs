@@ -1,8 +1,8 @@
 //! Records which lines of Lua scripts the embedded nodes execute, for `tests/coverage/run`.
 //!
-//! Recording is on if `QUORLOCK_LUA_COVERAGE` names a directory. That directory gets a file
-//! `HASH.lua` with the text of each script, and an empty file `HASH.LINE` for each executed line, so
-//! that any number of processes can write to it.
+//! Recording is enabled if `QUORLOCK_LUA_COVERAGE` names a directory. The source of each script is
+//! written there as `HASH.lua`, and each executed line is marked by an empty file named
+//! `HASH.LINE`. This format lets any number of processes share the directory.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ thread_local! {
     static WRITTEN: RefCell<BTreeMap<String, BTreeSet<usize>>> = RefCell::default();
 }
 
-/// Makes the interpreter note the lines that it executes in chunks with this name.
+/// Installs a hook that records the lines executed in chunks with the name `chunk`.
 pub(super) fn watch(lua: &Lua, chunk: &'static str) -> mlua::Result<()> {
     if DIRECTORY.is_none() {
         return Ok(());
@@ -34,12 +34,14 @@ pub(super) fn watch(lua: &Lua, chunk: &'static str) -> mlua::Result<()> {
     })
 }
 
-/// Records the lines that were executed since the last call as those of this script.
+/// Attributes the lines executed since the last call to this script, and writes them to the
+/// directory.
 pub(super) fn record(sha: &str, text: &[u8]) {
     let Some(directory) = &*DIRECTORY else { return };
     let write = |suffix: String, content: &[u8]| {
         let path = directory.join(format!("{sha}.{suffix}"));
-        std::fs::write(path, content).expect("QUORLOCK_LUA_COVERAGE names a writable directory");
+        std::fs::write(path, content)
+            .expect("QUORLOCK_LUA_COVERAGE must name a writable directory");
     };
     WRITTEN.with_borrow_mut(|written| {
         let written = written.entry(sha.to_owned()).or_insert_with(|| {

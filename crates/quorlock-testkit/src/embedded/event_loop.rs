@@ -1,5 +1,4 @@
-//! The event loop of a node: it reads commands from connections, runs one after the other, and
-//! writes the replies.
+//! Reads commands from a node's connections, executes them one at a time, and writes the replies.
 
 use std::io;
 use std::sync::{Arc, LazyLock, Mutex, Weak};
@@ -19,18 +18,18 @@ use super::server::{ConnectionId, Event, Server, State};
 use super::session::{Client, Outgoing, Session};
 use crate::proxy::wire::{Stream, Tcp, Wire, lock};
 
-/// The hash of the script that releases several locks.
+/// The SHA-1 hash of the script that releases a batch of locks.
 static RELEASE_TOGETHER: LazyLock<Vec<u8>> = LazyLock::new(|| {
     sha1_smol::Sha1::from(text::RELEASE_TOGETHER).digest().to_string().into_bytes()
 });
 
 impl Server {
-    /// A command has arrived from a client.
+    /// Handles a command from a client.
     pub(crate) fn received(&mut self, client: ConnectionId, args: Vec<Vec<u8>>) {
         if args.is_empty() || !self.clients.contains_key(&client) {
             return;
         }
-        self.stats.note(&args);
+        self.stats.record(&args);
         match self.state {
             State::Running => self.serve(client, &args),
             State::Frozen => self.pending.push_back(Event::Command(client, args)),
@@ -38,8 +37,8 @@ impl Server {
         }
     }
 
-    /// A client has closed its connection. A frozen node notices that later, and still runs what
-    /// the client has sent.
+    /// Handles a client closing its connection. A paused node defers this, so it still executes the
+    /// commands that the client sent earlier.
     pub(crate) fn hung_up(&mut self, client: ConnectionId) {
         if let Some(client) = self.clients.get_mut(&client) {
             client.open = false;
@@ -50,7 +49,7 @@ impl Server {
         }
     }
 
-    /// Ends the freeze, and runs what has arrived meanwhile.
+    /// Resumes the node and processes the events that arrived while it was paused.
     pub(crate) fn thaw(&mut self) {
         self.state = State::Running;
         self.notify_trackers();
@@ -64,7 +63,7 @@ impl Server {
 
     fn serve(&mut self, key: ConnectionId, args: &Args) {
         if self.changes.is_some() {
-            // Removes expired keys first, so that the command is not noted as the cause.
+            // Remove expired keys first, so that their removal is not attributed to this command.
             self.notice_expired();
         }
         let Some(client) = self.clients.get(&key) else { return };
@@ -72,21 +71,21 @@ impl Server {
         if session.has_quit {
             return;
         }
-        let watched = self.unnamed_keys(&session, args);
-        let reply = self.execute_noting(&mut session, args);
-        self.note_foreign_changes(&session, watched);
+        let watched = self.foreign_keys(&session, args);
+        let reply = self.execute_and_record(&mut session, args);
+        self.record_foreign_changes(&session, watched);
         if joint_release(args).is_some() && !matches!(reply, Reply::Error(_)) {
             self.stats.joint_releases += 1;
         }
-        let pushes = session.follow(&self.key_events, keys_read(args));
+        let pushes = session.apply_events(&self.key_events, keys_read(args));
         if !args[0].eq_ignore_ascii_case(b"client") {
             session.tracking.caching = false;
         }
         let delay = self.delay;
         let Some(client) = self.clients.get_mut(&key) else { return };
-        client.answer(reply.encode(session.protocol), delay);
-        // A connection gets the pushes about its own changes after the reply.
-        client.answer(pushes, delay);
+        client.send(reply.encode(session.protocol), delay);
+        // A connection receives notifications about its own changes after the reply.
+        client.send(pushes, delay);
         let has_quit = session.has_quit;
         client.session = session;
         self.stats.answered += 1;
@@ -96,30 +95,30 @@ impl Server {
         }
     }
 
-    /// The keys of this command whose value is not in the command: to change them would be a
-    /// mistake of the library.
-    fn unnamed_keys(&mut self, session: &Session, args: &Args) -> Vec<(Vec<u8>, Entry)> {
+    /// Returns the keys that the command names without presenting their current value. It would be
+    /// a bug in the library if the command changed any of them.
+    fn foreign_keys(&mut self, session: &Session, args: &Args) -> Vec<(Vec<u8>, Entry)> {
         if self.foreign_changes.is_none() || session.observer {
             return Vec::new();
         }
         let mut view = self.view(session).1;
         let keys = args.iter().filter_map(|key| Some((key.clone(), view.entry(key)?.clone())));
-        let is_named = |(key, entry): &(Vec<u8>, Entry)| {
+        let presents_value = |(key, entry): &(Vec<u8>, Entry)| {
             let Value::Text(text) = &entry.value else { return false };
             if text.starts_with(READERS) {
-                // A reader changes its own line. That the others stay is checked by comparing their
-                // leases with the nodes.
+                // A reader only changes its own line of the shared value. The other readers' lines
+                // are verified separately, by comparing their leases with the nodes.
                 return true;
             }
             match joint_release(args) {
-                Some(mut locks) => locks.any(|(of, token)| of == key && token == text),
+                Some(mut locks) => locks.any(|(of, value)| of == key && value == text),
                 None => args.contains(text),
             }
         };
-        keys.filter(|held| !is_named(held)).collect()
+        keys.filter(|held| !presents_value(held)).collect()
     }
 
-    fn note_foreign_changes(&mut self, session: &Session, watched: Vec<(Vec<u8>, Entry)>) {
+    fn record_foreign_changes(&mut self, session: &Session, watched: Vec<(Vec<u8>, Entry)>) {
         for (key, before) in watched {
             if self.view(session).1.entry(&key).as_deref() != Some(&before)
                 && let Some(touched) = &mut self.foreign_changes
@@ -129,34 +128,35 @@ impl Server {
         }
     }
 
-    /// Runs a command. Notes its changes if a crash may lose them.
-    fn execute_noting(&mut self, session: &mut Session, args: &Args) -> Reply {
+    /// Executes a command, and records its changes if a crash may have to roll them back.
+    fn execute_and_record(&mut self, session: &mut Session, args: &Args) -> Reply {
         if self.changes.is_none() {
             return self.execute(session, args);
         }
         let before = self.keyspace.clone();
         let reply = self.execute(session, args);
         if let Some(changes) = &mut self.changes {
-            changes.note(before, &self.keyspace);
+            changes.record(before, &self.keyspace);
         }
         reply
     }
 }
 
-/// The value of a key that readers share begins with this.
+/// The prefix of a lock value that is shared by readers.
 const READERS: &[u8] = b"00000000-0000-0000-0000-000000000000";
 
-/// The keys and tokens, if this command releases several locks at once.
+/// Returns the keys and lock values if this command releases a batch of locks.
 fn joint_release(args: &Args) -> Option<impl Iterator<Item = (&Vec<u8>, &Vec<u8>)>> {
-    let is_it = args.get(1) == Some(&*RELEASE_TOGETHER);
-    let (keys, tokens) = args.get(3..).filter(|_| is_it)?.split_at_checked((args.len() - 3) / 2)?;
-    Some(keys.iter().zip(tokens))
+    let is_joint_release = args.get(1) == Some(&*RELEASE_TOGETHER);
+    let (keys, values) =
+        args.get(3..).filter(|_| is_joint_release)?.split_at_checked((args.len() - 3) / 2)?;
+    Some(keys.iter().zip(values))
 }
 
 pub(crate) type Shared = Arc<Mutex<Server>>;
 
-/// Returns the function that accepts new connections. It does not keep the node alive, since the
-/// node owns the port.
+/// Returns the callback that accepts new TCP connections. The node owns the port that owns the
+/// callback, so the callback holds a weak reference to avoid a cycle.
 pub(super) fn admitter(server: &Shared) -> impl Fn(TcpStream) + Send + 'static {
     let server: Weak<_> = Arc::downgrade(server);
     move |stream| {
@@ -167,7 +167,7 @@ pub(super) fn admitter(server: &Shared) -> impl Fn(TcpStream) + Send + 'static {
     }
 }
 
-/// Adds the connection of a new client. Returns `false` if the node is down.
+/// Registers a new client connection. Returns `false` if the node is down.
 pub(crate) fn admit(server: &Shared, stream: Stream, peer: String) -> bool {
     let wire = Wire::new(stream);
     let mut node = lock(server);
@@ -196,13 +196,13 @@ async fn read(server: Shared, key: ConnectionId, wire: Wire) {
             Ok(n) => bytes.extend_from_slice(&buf[..n]),
         }
         if take_commands(&server, key, &mut bytes).is_none() {
-            return lock(&server).refuse_nonsense(key);
+            return lock(&server).reject_malformed(key);
         }
     }
 }
 
-/// Passes every complete command to the node, and leaves the rest in `bytes`. `None` for other
-/// bytes than commands.
+/// Passes each complete command to the node, and leaves any incomplete command in `bytes`. Returns
+/// `None` if the input is not a valid command.
 fn take_commands(server: &Shared, key: ConnectionId, bytes: &mut Vec<u8>) -> Option<()> {
     let mut taken = 0;
     while let Some((frame, length)) = decode::decode(&bytes[taken..]).ok()? {
@@ -213,7 +213,8 @@ fn take_commands(server: &Shared, key: ConnectionId, bytes: &mut Vec<u8>) -> Opt
     Some(())
 }
 
-/// The words of a command: it has to be an array of bulk strings.
+/// Returns the name and arguments of a command, or `None` if the frame is not an array of bulk
+/// strings.
 fn words(frame: OwnedFrame) -> Option<Vec<Vec<u8>>> {
     let OwnedFrame::Array(items) = frame else { return None };
     let word = |item| match item {
@@ -224,10 +225,10 @@ fn words(frame: OwnedFrame) -> Option<Vec<Vec<u8>>> {
 }
 
 impl Server {
-    fn refuse_nonsense(&mut self, key: ConnectionId) {
+    fn reject_malformed(&mut self, key: ConnectionId) {
         if let Some(client) = self.clients.get_mut(&key) {
             let error = Reply::error("ERR Protocol error: expected an array of bulk strings");
-            client.answer(error.encode(Protocol::Resp2), Duration::ZERO);
+            client.send(error.encode(Protocol::Resp2), Duration::ZERO);
             client.finish();
         }
     }
@@ -249,7 +250,8 @@ async fn write(
     lock(&server).forget(key);
 }
 
-/// Writes replies in order, each when it is due. Replies that are due already are sent together.
+/// Writes the replies in order, waiting until each one is due. Replies that are already due are
+/// sent together.
 async fn send(wire: &Wire, batch: &mut Vec<Outgoing>) -> io::Result<()> {
     let mut bytes = Vec::new();
     for (due, reply) in batch.drain(..) {

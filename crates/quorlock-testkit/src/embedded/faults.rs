@@ -1,4 +1,4 @@
-//! What a test can do to an embedded node: its faults, and the settings that clients notice.
+//! Implements the faults and server settings that a test can apply to an embedded node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,10 +15,10 @@ use super::reply::{Reply, lossy};
 use super::server::{Server, State};
 use super::session::Session;
 
-/// Faults. Each has taken effect when the method returns.
+/// Methods that inject faults. A fault is in effect as soon as its method returns.
 impl EmbeddedNode {
-    /// Freezes the node, as SIGSTOP does with a server: it accepts connections and receives
-    /// commands, but runs none until [`resume`](Self::resume).
+    /// Pauses the node, like sending `SIGSTOP` to a server. It still accepts connections and
+    /// receives commands, but executes nothing until [`resume`](Self::resume) is called.
     pub fn pause(&self) {
         self.with(|server| {
             if server.state == State::Running {
@@ -27,9 +27,11 @@ impl EmbeddedNode {
         });
     }
 
-    /// Ends a [`pause`](Self::pause): the node runs everything that has arrived, in the order of
-    /// arrival. As on a real server, this includes commands of clients that have disconnected, but
-    /// not of connections that were killed.
+    /// Resumes a [paused](Self::pause) node, which executes the queued commands in order of
+    /// arrival.
+    ///
+    /// As on a real server, this includes commands from clients that have disconnected, but not
+    /// from connections that were killed.
     pub fn resume(&self) {
         self.with(|server| {
             if server.state == State::Frozen {
@@ -38,48 +40,47 @@ impl EmbeddedNode {
         });
     }
 
-    /// Ends the process: connections are reset, new ones are refused, and all data is lost.
+    /// Crashes the node. Open connections are reset, new ones are refused, and all data is lost.
     pub fn crash(&self) {
         self.with(|server| {
-            server.die();
+            server.terminate();
             server.keyspace = Keyspace::default();
             server.forget_changes();
         });
     }
 
-    /// Ends the process without loss of data, as with a server that writes to disk before every
-    /// reply.
+    /// Crashes the node but keeps its data, like a server that syncs to disk before every reply.
     pub fn crash_intact(&self) {
-        self.with(Server::die);
+        self.with(Server::terminate);
     }
 
-    /// From now on keeps the last changes for [`crash_rolled_back`](Self::crash_rolled_back). This
-    /// costs a copy of all keys for each command.
+    /// Starts recording recent changes for [`crash_rolled_back`](Self::crash_rolled_back). This
+    /// copies the whole keyspace for every command.
     pub(crate) fn remember_changes(&self) {
         self.with(|server| server.changes = Some(Changes::default()));
     }
 
-    /// From now on records what [`foreign_changes`](Self::foreign_changes) returns.
+    /// Starts recording the changes that [`foreign_changes`](Self::foreign_changes) returns.
     pub(crate) fn watch_foreign_changes(&self) {
         self.with(|server| server.foreign_changes = Some(Vec::new()));
     }
 
-    /// Keys that clients have changed or deleted although the value was not in their command, since
-    /// [`watch_foreign_changes`](Self::watch_foreign_changes).
+    /// Returns the keys that a client modified or deleted without presenting their current value,
+    /// since [`watch_foreign_changes`](Self::watch_foreign_changes) was called.
     pub(crate) fn foreign_changes(&self) -> Vec<String> {
         self.with(|server| server.foreign_changes.clone().unwrap_or_default())
     }
 
-    /// Ends the process. The last `changes` changes are lost, as far as the node has kept them
-    /// since [`remember_changes`](Self::remember_changes). Returns the keys that this has restored,
-    /// with their texts.
+    /// Crashes the node and rolls back up to `changes` of the most recent changes recorded since
+    /// [`remember_changes`](Self::remember_changes). Returns the keys and values that the rollback
+    /// restored.
     pub(crate) fn crash_rolled_back(&self, changes: usize) -> Vec<(String, String)> {
         self.with(|server| {
-            server.die();
-            let before = server.changes.as_mut().and_then(|known| known.take_back(changes));
+            server.terminate();
+            let before = server.changes.as_mut().and_then(|known| known.roll_back(changes));
             let Some(mut before) = before else { return Vec::new() };
             let now_ms = server.now_ms();
-            // Removes expired keys, so that no jump of the clock can restore them.
+            // Remove expired keys, so that a later clock jump cannot bring them back.
             before.purge(now_ms);
             let lost = std::mem::replace(&mut server.keyspace, before);
             let is_back = |db, key: &Vec<u8>, entry: &Entry| {
@@ -93,11 +94,15 @@ impl EmbeddedNode {
         })
     }
 
-    /// Starts a crashed node again on the same port, with a new run id, client ids from 1 and no
-    /// scripts. Does nothing if the node is up.
+    /// Restarts a crashed node on the same port. Does nothing if the node is up.
+    ///
+    /// The node gets a new `run_id` and an empty script cache, and its client IDs start again from
+    /// 1.
     ///
     /// # Errors
-    /// If another process has taken the port. On Linux the port stays reserved.
+    ///
+    /// Returns an error if another process has taken the port. On Linux, the port stays reserved
+    /// while the node is down.
     pub fn restart(&self) -> io::Result<()> {
         self.with(|server| {
             if server.state != State::Down {
@@ -114,14 +119,18 @@ impl EmbeddedNode {
     /// Calls [`crash`](Self::crash), then [`restart`](Self::restart).
     ///
     /// # Errors
-    /// If another process has taken the port. On Linux the port stays reserved.
+    ///
+    /// Returns the same errors as [`restart`](Self::restart).
     pub fn bounce(&self) -> io::Result<()> {
         self.crash();
         self.restart()
     }
 
-    /// Restarts while all connections stay open, as behind a proxy that keeps them. All locks are
-    /// lost, but quorlock's membership records are still there, as after a restored backup.
+    /// Restarts the node without closing its connections, as if it were behind a proxy that keeps
+    /// them open.
+    ///
+    /// All locks in database 0 are lost, but quorlock's membership records remain, as if a backup
+    /// had been restored.
     pub fn restart_unseen(&self) {
         for key in self.keys() {
             self.run(&["DEL", &key]);
@@ -129,7 +138,7 @@ impl EmbeddedNode {
         self.with(Server::boot);
     }
 
-    /// Deletes all keys without a restart: FLUSHALL.
+    /// Deletes all keys without restarting, like `FLUSHALL`.
     pub fn wipe(&self) {
         self.with(|server| {
             server.wipe();
@@ -138,9 +147,11 @@ impl EmbeddedNode {
         });
     }
 
-    /// As [`wipe`](Self::wipe), but without a trace in the command counts: since Redis 7.4,
-    /// FLUSHALL is not counted if its caller disconnects before the reply. Only the number of freed
-    /// objects shows it.
+    /// Like [`wipe`](Self::wipe), but leaves no trace in the command statistics.
+    ///
+    /// Since Redis 7.4, `FLUSHALL` is not counted if its client disconnects before the reply, so
+    /// only the number of lazily freed objects reveals the flush. This method also makes the node
+    /// report a version that has this behavior.
     pub fn wipe_uncounted(&self) {
         self.with(|server| {
             server.wipe();
@@ -150,12 +161,14 @@ impl EmbeddedNode {
         });
     }
 
-    /// Lets the name of the node lead to another server, and the next time back to this one. It
-    /// restarts empty before it gets the name back, unless so many `clients` have sent the other
-    /// one requests for locks: those can know that there was another.
+    /// Points the node's name at a second server. The next call points it back at the first.
+    ///
+    /// `clients` is the total number of clients. If all of them have sent lock requests to the
+    /// outgoing server, they can detect the switch, so the incoming server keeps its data.
+    /// Otherwise, the incoming server restarts empty.
     pub(crate) fn change_server(&self, clients: usize) {
         self.with(|server| {
-            let is_known = server.stats.users().len() == clients;
+            let is_known = server.stats.lock_clients().len() == clients;
             server.change_server();
             if is_known {
                 let record = server.execute(
@@ -170,25 +183,28 @@ impl EmbeddedNode {
         });
     }
 
-    /// Whether another server was this node after this membership record was written.
+    /// Returns whether another server acted as this node after the membership record `record` was
+    /// written.
     pub(crate) fn has_outdated(&self, record: &str) -> bool {
         self.with(|server| server.outdated.as_deref() == Some(record))
     }
 
-    /// Loses all keys, as a server does that was a replica for a while and was promoted before it
-    /// had copied any. Only a new replication id and the count of `PSYNC` show it.
+    /// Deletes all keys, as if the server had become a replica and been promoted again before it
+    /// copied any data. Only a new replication ID and the `PSYNC` call count reveal the loss.
     pub fn wipe_by_promotion(&self) {
         self.with(|server| {
             server.wipe();
             server.forget_changes();
-            server.draw_replication_id();
+            server.change_replication_id();
             server.info.called.insert("psync");
         });
     }
 
-    /// Removes expired keys and notifies the clients that track them. A real server does this in
-    /// the background. This node does it only in this method, and when a command uses the key. A
-    /// node that is paused or down does nothing.
+    /// Removes expired keys and notifies the clients that track them. Does nothing if the node is
+    /// paused or down.
+    ///
+    /// A real server expires keys in the background. An embedded node only does so in this method,
+    /// or when a command accesses the key.
     pub fn notice_expired(&self) {
         self.with(|server| {
             if server.state == State::Running {
@@ -197,65 +213,68 @@ impl EmbeddedNode {
         });
     }
 
-    /// Deletes all scripts: SCRIPT FLUSH.
+    /// Clears the script cache, like `SCRIPT FLUSH`.
     pub fn flush_scripts(&self) {
         self.with(|server| server.scripts.flush());
     }
 
-    /// Answers every command on keys with this error, without running it. `None` ends that.
+    /// Makes every script and every command that accesses keys fail with the error `line` instead
+    /// of executing. Pass `None` to restore normal behavior.
     pub fn fail_with(&self, line: Option<String>) {
         self.with(|server| server.failing = line);
     }
 
-    /// Adds the compare-and-delete command of newer servers: `delex` or `delifeq`.
+    /// Enables a compare-and-delete command from newer servers. `name` must be `delex` or
+    /// `delifeq`.
     pub fn add_native_delete(&self, name: &'static str) {
         self.with(|server| server.native = Some(name));
     }
 
-    /// Sets whether the node refuses its compare-and-delete command, as if the user had no right to
-    /// it. COMMAND INFO still lists the command.
+    /// Sets whether the node rejects its compare-and-delete command, as if the user lacked the ACL
+    /// permission. `COMMAND INFO` still lists the command.
     pub fn refuse_native_delete(&self, refuses: bool) {
         self.with(|server| server.refuses_native = refuses);
     }
 
-    /// Sets whether the node refuses CLIENT KILL, as if the user had no right to it. Returns
-    /// whether it did before.
+    /// Sets whether the node rejects `CLIENT KILL`, as if the user lacked the ACL permission.
+    /// Returns the previous setting.
     pub(crate) fn refuse_kill(&self, refuses: bool) -> bool {
         self.with(|server| std::mem::replace(&mut server.refuses_kill, refuses))
     }
 
-    /// Delays every reply by this time. Commands still run at once.
+    /// Delays every reply by `delay`. Commands still execute immediately.
     pub fn slow(&self, delay: Duration) {
         self.with(|server| server.delay = delay);
     }
 
-    /// Makes the clock of the node jump.
+    /// Moves the node's clock forward or backward by the given duration.
     pub fn jump_clock(&self, by: Duration, direction: ClockJump) {
         self.with(|server| server.clock.jump(by, direction));
     }
 
-    /// Sets the rate of the clock of the node. The right rate is 1.0.
+    /// Sets the speed of the node's clock, where 1.0 is the normal rate.
     pub fn set_clock_rate(&self, rate: f64) {
         self.with(|server| server.clock.set_rate(rate));
     }
 }
 
-/// Settings. Open connections keep what they have.
+/// Methods that change the server's settings. Open connections keep their state.
 impl EmbeddedNode {
-    /// Makes the node a master or a replica. A replica refuses writes of clients with `READONLY`,
-    /// also in scripts, but accepts those of the test ([`run`](Self::run)). This changes the
-    /// replication id, but not the run id.
+    /// Makes the node a master or a replica. This changes the replication ID, but not the `run_id`.
+    ///
+    /// A replica rejects writes from clients with `READONLY`, including writes in scripts. It still
+    /// accepts writes made through [`run`](Self::run).
     pub fn set_role(&self, role: Role) {
         self.with(|server| {
             server.info.role = role;
             let before = server.info.replication_id.clone();
-            server.draw_replication_id();
+            server.change_replication_id();
             server.info.second_replication_id = before;
             server.info.called.insert("replicaof");
         });
     }
 
-    /// Makes the server process older by this time, as if no client had used it then.
+    /// Increases the server's uptime by `time`, as if it had been idle for that long.
     pub fn has_run_for(&self, time: Duration) {
         let micros = i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
         self.with(|server| {
@@ -263,7 +282,8 @@ impl EmbeddedNode {
         });
     }
 
-    /// Resets the command counts: CONFIG RESETSTAT. The count of this command itself remains.
+    /// Resets the command statistics, like `CONFIG RESETSTAT`. As on a real server, that command is
+    /// itself counted.
     pub fn reset_counts(&self) {
         self.with(|server| {
             server.info.called = BTreeSet::from(["config|resetstat"]);
@@ -271,13 +291,16 @@ impl EmbeddedNode {
         });
     }
 
-    /// Makes `INFO` report this value for a field, in its first section. `None` omits the field.
+    /// Makes `INFO` report `value` for `field`, in its first section. Pass `None` to omit the
+    /// field.
     pub fn override_info(&self, field: &'static str, value: Option<&'static str>) {
         self.with(|server| server.info.overrides.insert(field, value));
     }
 
-    /// Answers a command with `reply` instead of running it, even in scripts. `command` is a
-    /// lowercase name. The test's own commands ([`run`](Self::run)) are not affected.
+    /// Makes the node return `reply` instead of executing `command`, even inside scripts.
+    ///
+    /// `command` must be a lowercase command name. Each call replaces the previous override.
+    /// Commands sent through [`run`](Self::run) are not affected.
     pub fn override_reply(&self, command: &'static str, reply: Reply) {
         self.with(|server| server.canned = Some((command, reply)));
     }
@@ -287,20 +310,20 @@ impl EmbeddedNode {
         self.with(|server| server.info.mode = mode);
     }
 
-    /// Sets the eviction policy that the node reports. Default: `noeviction`. The node never evicts
-    /// keys.
+    /// Sets the eviction policy that the node reports. The default is `noeviction`. The node never
+    /// actually evicts keys.
     pub fn set_eviction_policy(&self, policy: &str) {
         self.with(|server| policy.clone_into(&mut server.info.eviction_policy));
     }
 
-    /// Sets the memory limit that the node reports. Default: 0, no limit. A server without a limit
-    /// evicts no keys.
+    /// Sets the memory limit that the node reports. The default is 0, which means no limit and
+    /// therefore no eviction.
     pub fn set_max_memory(&self, bytes: u64) {
         self.with(|server| server.info.max_memory = bytes);
     }
 
-    /// Refuses CLIENT TRACKING, as if the user had no right to it. Clients that track keys already
-    /// still do.
+    /// Makes the node reject `CLIENT TRACKING`, as if the user lacked the ACL permission. Clients
+    /// that have already enabled tracking are not affected.
     pub fn refuse_tracking(&self) {
         self.with(|server| server.refuses_tracking = true);
     }
@@ -310,14 +333,14 @@ impl EmbeddedNode {
         self.with(|server| *server.stale_tracking.entry(key.into()).or_default() += connections);
     }
 
-    /// Ends [`refuse_tracking`](Self::refuse_tracking).
+    /// Undoes [`refuse_tracking`](Self::refuse_tracking).
     pub fn allow_tracking(&self) {
         self.with(|server| server.refuses_tracking = false);
     }
 
-    /// From now on knows neither HELLO nor CLIENT TRACKING, as old servers that have only RESP2.
+    /// Disables `HELLO` and `CLIENT TRACKING`, like an old server that only supports RESP2.
     pub fn know_resp2_only(&self) {
-        self.with(|server| server.knows_resp2_only = true);
+        self.with(|server| server.resp2_only = true);
     }
 }
 
@@ -339,7 +362,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_crash_takes_the_last_changes_back_and_no_command_that_changed_nothing() {
+    async fn a_rollback_counts_only_commands_that_changed_the_keyspace() {
         let node = EmbeddedNode::pipe("n");
         node.remember_changes();
         send(&node, "SET a t NX PX 1000").await;
@@ -354,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_wiped_does_not_come_back() {
+    async fn a_rollback_does_not_restore_wiped_keys() {
         let node = EmbeddedNode::pipe("n");
         node.remember_changes();
         send(&node, "SET a t NX PX 1000").await;
@@ -364,7 +387,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_can_refuse_to_kill() {
+    async fn a_node_can_reject_client_kill() {
         let node = EmbeddedNode::pipe("n");
         assert!(!node.refuse_kill(true));
         assert!(send(&node, "CLIENT KILL ID 7").await.starts_with("-NOPERM"));

@@ -1,25 +1,24 @@
-//! What a node reports about itself in `INFO`: its configuration, and signs that it may have lost
-//! keys.
+//! Builds the reply to `INFO`, which reports a node's configuration and any signs that it may have
+//! lost keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::keyspace::{DATABASES, Keyspace};
 
-/// What a node reports about itself. A restart changes the first six values; the others are its
-/// configuration.
+/// The values that a node reports in `INFO`. A restart resets the first six fields and leaves the
+/// configuration unchanged.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServerInfo {
     pub(crate) run_id: String,
-    /// Changes whenever the data may have come from another server.
+    /// The replication ID, which changes whenever the data may have come from another server.
     pub(crate) replication_id: String,
-    /// The previous replication id of this process.
+    /// The previous replication ID of this process.
     pub(crate) second_replication_id: String,
     pub(crate) started_us: i64,
     /// The names of all commands that this process has run (`commandstats`).
     pub(crate) called: BTreeSet<&'static str>,
-    /// How many objects were freed in the background.
+    /// The number of objects that were freed in the background.
     pub(crate) lazily_freed: u64,
-    /// The version of the server.
     pub(crate) version: &'static str,
     pub(crate) port: u16,
     pub(crate) role: Role,
@@ -35,30 +34,30 @@ pub(crate) struct ServerInfo {
 /// The size of a server's tracking table.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct TrackingStats {
-    /// The connections that have tracking turned on.
+    /// The number of connections that have tracking turned on.
     pub(crate) clients: usize,
     pub(crate) keys: usize,
-    /// The pairs of a key and a connection, which may be closed.
+    /// The number of (key, connection) pairs, including those of closed connections.
     pub(crate) items: usize,
 }
 
-/// Whether a node accepts writes.
+/// The replication role of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It accepts writes.
+    /// The node accepts writes.
     #[default]
     Master,
-    /// It copies another server, and refuses writes of clients.
+    /// The node reports that it is a replica, and rejects writes from clients.
     Replica,
 }
 
-/// Whether a node reports to be part of a Redis Cluster.
+/// Whether a node reports that it is part of a Redis Cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// It does not.
+    /// The node reports that it is a standalone server.
     #[default]
     Standalone,
-    /// It does. It still serves all keys.
+    /// The node reports cluster mode, but still serves all keys.
     Cluster,
 }
 
@@ -72,14 +71,14 @@ impl Mode {
 }
 
 impl ServerInfo {
-    /// The values of a server with the default configuration, in the version that the replies
-    /// imitate.
+    /// Returns the values for a server with the default configuration, in the Redis version that
+    /// the node imitates.
     pub(crate) fn of_default_server() -> Self {
         let eviction_policy = "noeviction".to_owned();
         Self { version: "7.0.15", port: 6379, eviction_policy, ..Self::default() }
     }
 
-    /// The sections of INFO, in the order of a real server.
+    /// Returns the sections of `INFO` in the same order as a real server.
     pub(crate) fn sections(
         &self,
         keyspace: &Keyspace,
@@ -133,7 +132,7 @@ impl ServerInfo {
     }
 }
 
-/// One line for every database that has a key. Expired keys do not count.
+/// Returns one line for each database that has unexpired keys.
 fn databases(keyspace: &Keyspace, now_ms: i64) -> Vec<String> {
     let line = |db| {
         let keys = keyspace.entries(db, now_ms).count();

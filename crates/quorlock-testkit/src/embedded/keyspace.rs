@@ -1,23 +1,24 @@
-//! The keys of all databases with their expiry, and the last changes, which a crash can lose.
+//! Stores a node's keys and their expiry times, along with the recent changes that a crash can
+//! lose.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// The default number of databases of a server.
+/// The default number of databases on a real server.
 pub(crate) const DATABASES: usize = 16;
 
-/// How many of the last changes a crash can lose.
-const REMEMBERED: usize = 8;
+/// The maximum number of recent changes that a crash can lose.
+const MAX_CHANGES: usize = 8;
 
-/// What a command has done to keys.
+/// An effect of a command on the keyspace, used for client tracking.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeyEvent {
-    /// A key was set or deleted, its expiry was changed, or it has expired. The database does not
-    /// matter.
+    /// A key was set, deleted or expired, or its expiry time changed. Tracking does not distinguish
+    /// between databases.
     Changed(Vec<u8>),
     /// All keys of a database were deleted.
     Flushed,
-    /// The keys of the command were read. A script counts as reading all its keys as soon as it
-    /// reads one.
+    /// The command read its keys. A script counts as reading all of its keys as soon as it reads
+    /// one.
     Read,
 }
 
@@ -30,13 +31,13 @@ pub(crate) enum Value {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) value: Value,
-    /// The expiry, in milliseconds since 1970.
+    /// The expiry time, in milliseconds since the Unix epoch.
     pub(crate) expires_at: Option<i64>,
 }
 
 impl Entry {
     fn is_live(&self, now_ms: i64) -> bool {
-        // As on a real server, the key still exists at the very moment of its expiry.
+        // As on a real server, a key still exists at the exact millisecond of its expiry time.
         self.expires_at.is_none_or(|at| now_ms <= at)
     }
 
@@ -48,18 +49,18 @@ impl Entry {
     }
 }
 
-/// The keys of all databases. The maps are ordered, so that equal runs give equal replies.
+/// The keys in all databases. The maps are ordered so that replies are deterministic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Keyspace(pub(crate) [BTreeMap<Vec<u8>, Entry>; DATABASES]);
 
 impl Keyspace {
-    /// Removes this key if it has expired. Returns whether it has.
+    /// Removes `key` if it has expired, and returns whether it was removed.
     pub(crate) fn expire(&mut self, db: usize, key: &[u8], now_ms: i64) -> bool {
         let has_expired = self.0[db].get(key).is_some_and(|entry| !entry.is_live(now_ms));
         has_expired && self.0[db].remove(key).is_some()
     }
 
-    /// Removes all expired keys, as a server does in the background. Returns them.
+    /// Removes and returns all expired keys, like a real server's background expiry.
     pub(crate) fn purge(&mut self, now_ms: i64) -> Vec<Vec<u8>> {
         let mut expired = Vec::new();
         for keys in &mut self.0 {
@@ -72,7 +73,7 @@ impl Keyspace {
         expired
     }
 
-    /// The keys and values of one database that have not expired.
+    /// Returns the unexpired keys and entries in one database.
     pub(crate) fn entries(
         &self,
         db: usize,
@@ -81,31 +82,32 @@ impl Keyspace {
         self.0[db].iter().filter(move |(_, entry)| entry.is_live(now_ms))
     }
 
-    /// The keys of all databases that have not expired.
+    /// Returns the unexpired keys in all databases.
     pub(crate) fn all_keys(&self, now_ms: i64) -> impl Iterator<Item = &Vec<u8>> {
         (0..DATABASES).flat_map(move |db| self.entries(db, now_ms)).map(|(key, _)| key)
     }
 }
 
-/// The keyspace before each of the last changes, the latest last: a server that writes to disk once
-/// a second can lose them.
+/// Snapshots of the keyspace from before each recent change, oldest first. A server that syncs to
+/// disk once per second can lose such changes in a crash.
 #[derive(Debug, Default)]
 pub(crate) struct Changes(pub(crate) VecDeque<Keyspace>);
 
 impl Changes {
-    /// Keeps the keyspace from before a command, if the command has changed it.
-    pub(crate) fn note(&mut self, before: Keyspace, now: &Keyspace) {
+    /// Saves the snapshot `before` if the command changed the keyspace.
+    pub(crate) fn record(&mut self, before: Keyspace, now: &Keyspace) {
         if before == *now {
             return;
         }
-        if self.0.len() == REMEMBERED {
+        if self.0.len() == MAX_CHANGES {
             self.0.pop_front();
         }
         self.0.push_back(before);
     }
 
-    /// Returns the keyspace from before the last `changes`, or from as far back as is known.
-    pub(crate) fn take_back(&mut self, changes: usize) -> Option<Keyspace> {
+    /// Returns the keyspace as it was `changes` changes ago, or the oldest snapshot if there are
+    /// fewer.
+    pub(crate) fn roll_back(&mut self, changes: usize) -> Option<Keyspace> {
         (0..changes).map_while(|_| self.0.pop_back()).last()
     }
 }

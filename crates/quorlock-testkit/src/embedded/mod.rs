@@ -1,19 +1,21 @@
-//! A Redis node inside the test process. It speaks RESP and runs the library's own Lua scripts.
+//! Runs Redis nodes inside the test process.
 //!
-//! **A test double, never a lock server**: it writes nothing to disk and knows only the commands
-//! that quorlock needs. A test compares it with a real server (`tests/embedded/differential.rs`).
+//! An [`EmbeddedNode`] speaks RESP and executes quorlock's actual Lua scripts. **It is a test
+//! double and must never be used as a lock server.** It has no persistence and implements only the
+//! commands that quorlock and its tests need. A differential test
+//! (`tests/embedded/differential.rs`) compares its replies with a real server's.
 //!
-//! Clients reach a node over loopback TCP ([`EmbeddedNode::tcp`]) or over in-memory pipes
-//! ([`EmbeddedNode::pipe`], [`PipeNet`]). Its clock is that of tokio, so pipes also work in paused
-//! time.
+//! Clients connect over loopback TCP ([`EmbeddedNode::tcp`]) or through in-memory pipes
+//! ([`EmbeddedNode::pipe`] and [`PipeNet`]). A node uses tokio's clock, so nodes connected through
+//! pipes also work in paused time. The [crate
+//! documentation](crate#let-a-lock-expire-without-waiting) has an example.
 //!
-//! As in the event loop of a real server, one command runs at a time: a mutex guards the whole
-//! state of a node. Faults change the same state, so each has taken effect when its method returns.
-//!
-//! From the bottom up: `keyspace` has the keys; `server` is the state of a node, and the view of it
-//! that a command gets; `command` has the commands; `event_loop` runs them; this file has the
-//! handle for tests.
+//! Like a real server, a node executes one command at a time: a single mutex guards all of its
+//! state. Faults modify that same state, so a fault is in effect as soon as its method returns.
 
+// The layers, from the bottom up: `keyspace` stores the keys, `server` holds the state of a node,
+// `command` implements the commands, and `event_loop` executes them. This file provides the public
+// handle.
 pub(crate) mod clock;
 mod command;
 mod coverage;
@@ -50,33 +52,36 @@ use self::session::Session;
 use crate::bootstrap;
 use crate::proxy::wire::{Pipe, Port, lock};
 
-/// How many bytes a pipe buffers: about as many as a socket.
-const PIPE: usize = 64 << 10;
+/// The capacity of a pipe in bytes, which is comparable to a socket buffer.
+const PIPE_CAPACITY: usize = 64 << 10;
 
-/// A node inside this process. Clones are handles to the same node; it ends with all its
-/// connections when the last one is dropped.
+/// A Redis test double that runs inside this process.
 ///
-/// A node has to be created inside a tokio runtime. Its methods work everywhere.
+/// Clones refer to the same node. When the last clone is dropped, the node stops and closes its
+/// connections.
+///
+/// A node must be created inside a tokio runtime, but its methods can be called from anywhere.
 #[derive(Clone)]
 pub struct EmbeddedNode(Arc<Owner>);
 
 struct Owner {
     server: Shared,
     runtime: Handle,
-    /// How many handles have been given a seed for this node.
+    /// The number of handles that have been given a seed for this node.
     seeded_handles: AtomicU64,
 }
 
 impl EmbeddedNode {
-    /// Starts a node that listens on a loopback port of its own.
+    /// Starts a node that listens on its own loopback port.
     ///
     /// # Errors
-    /// If no loopback port is free.
+    ///
+    /// Returns an error if no loopback port is available.
     pub async fn tcp() -> io::Result<Self> {
         static STARTED: AtomicU64 = AtomicU64::new(0);
         let clock = NodeClock::system();
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
-        // The run ids are made from this name, so it has to be unique.
+        // The server's `run_id` is derived from the name, so the name must be unique.
         let name = format!("embedded-{}-{number}-{}", std::process::id(), clock.now_us());
         let node = Self::start(name, clock);
         let port = Port::open(admitter(&node.0.server))?;
@@ -87,8 +92,10 @@ impl EmbeddedNode {
         Ok(node)
     }
 
-    /// Starts a node with this name that has only in-memory pipes. It behaves the same in every
-    /// run: its clock begins at a fixed date, and its run ids depend only on its name.
+    /// Starts a node that is reachable only through in-memory pipes.
+    ///
+    /// The node is deterministic: its clock starts at a fixed date, and its `run_id` values are
+    /// derived from `name`.
     pub fn pipe(name: impl Into<String>) -> Self {
         Self::start(name.into(), NodeClock::repeatable())
     }
@@ -101,20 +108,22 @@ impl EmbeddedNode {
     /// Opens an in-memory connection to the node.
     ///
     /// # Errors
-    /// `ConnectionRefused` if the node has crashed.
+    ///
+    /// Returns a `ConnectionRefused` error if the node has crashed.
     pub fn connect(&self) -> io::Result<DuplexStream> {
-        let (near, far) = tokio::io::duplex(PIPE);
+        let (near, far) = tokio::io::duplex(PIPE_CAPACITY);
         let _runtime = self.0.runtime.enter();
         let is_up = admit(&self.0.server, Pipe(far), "pipe".to_owned());
         is_up.then_some(near).ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
     }
 
-    /// Where the node listens, if it is one for TCP.
+    /// Returns the address that the node listens on, or `None` if it only uses pipes.
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         self.with(|server| server.port.as_ref().map(Port::addr))
     }
 
-    /// `redis://127.0.0.1:PORT` for TCP, `redis://NAME:6379` for pipes.
+    /// Returns the node's URL, which is `redis://127.0.0.1:PORT` for TCP and `redis://NAME:6379`
+    /// for pipes.
     pub fn url(&self) -> String {
         self.with(|server| match &server.port {
             Some(port) => format!("redis://{}", port.addr()),
@@ -122,13 +131,17 @@ impl EmbeddedNode {
         })
     }
 
-    /// The name of the node, as passed to [`pipe`](Self::pipe).
+    /// Returns the name that was passed to [`pipe`](Self::pipe), or a generated name for a TCP
+    /// node.
     pub fn name(&self) -> String {
         self.with(|server| server.name.clone())
     }
 
-    /// Runs a command of the test itself, on database 0. This needs no connection, works also while
-    /// the node is paused, failing or down, and is not counted.
+    /// Executes a command directly on database 0 and returns the reply.
+    ///
+    /// Use this to set up or inspect the node from a test. It needs no connection, works even if
+    /// the node is paused, failing or down, and is not included in [`commands`](Self::commands) or
+    /// [`log`](Self::log).
     pub fn run(&self, command: &[&str]) -> Reply {
         let args: Vec<Vec<u8>> = command.iter().map(|word| word.as_bytes().to_vec()).collect();
         if args.is_empty() {
@@ -141,8 +154,14 @@ impl EmbeddedNode {
         })
     }
 
-    /// Makes new nodes grant locks at once, to handles with exactly these nodes, this `max_ttl` and
-    /// no `prefix`: see `quorlock::Redlock::bootstrap`.
+    /// Ends the quarantine of new nodes so that they grant locks immediately, like
+    /// `quorlock::Redlock::bootstrap`.
+    ///
+    /// Clients must use exactly these nodes, the same `max_ttl` and no `prefix`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the bootstrap script fails on a node.
     pub fn bootstrap(nodes: &[Self], max_ttl: Duration) {
         let names = bootstrap::node_names(nodes.iter().map(Self::url));
         let command = bootstrap::command(&names, "", max_ttl);
@@ -153,19 +172,19 @@ impl EmbeddedNode {
         }
     }
 
-    /// The keys of all databases, sorted, without quorlock's membership records.
+    /// Returns the keys in all databases in sorted order, excluding quorlock's membership records.
     pub fn keys(&self) -> Vec<String> {
         self.with(|server| {
             let mut keys: Vec<String> =
                 server.keyspace.all_keys(server.now_ms()).map(|key| lossy(key)).collect();
-            keys.retain(|key| !bootstrap::is_about_node(key));
+            keys.retain(|key| !bootstrap::is_membership_key(key));
             keys.sort();
             keys
         })
     }
 
-    /// The keys of database 0 that have a text and an expiry, with the text and the time to live,
-    /// by the clock of the node.
+    /// Returns the key, value and remaining TTL of each string in database 0 that has an expiry.
+    /// The TTL is measured by the node's clock.
     pub(crate) fn texts(&self) -> Vec<(String, String, Duration)> {
         self.with(|server| {
             let now_ms = server.now_ms();
@@ -178,65 +197,66 @@ impl EmbeddedNode {
         })
     }
 
-    /// The number of commands that clients have sent so far.
+    /// Returns the number of commands that clients have sent.
     pub fn commands(&self) -> u64 {
         self.with(|server| server.stats.commands)
     }
 
-    /// The last few thousand commands of clients with their arguments, the oldest first.
+    /// Returns the most recent 4,096 commands from clients, with their arguments, oldest first.
     pub fn log(&self) -> Vec<String> {
         self.with(|server| server.stats.log.iter().cloned().collect())
     }
 
-    /// The number of commands that the node has run and answered so far.
+    /// Returns the number of commands that the node has executed and replied to.
     pub fn answered(&self) -> u64 {
         self.with(|server| server.stats.answered)
     }
 
-    /// How many commands have released several locks at once.
+    /// Returns the number of commands that released a batch of locks.
     pub(crate) fn joint_releases(&self) -> u64 {
         self.with(|server| server.stats.joint_releases)
     }
 
-    /// The number of open connections. One that its client has closed does not count, even if the
-    /// paused node has not noticed that.
+    /// Returns the number of open connections. A connection that the client has closed is not
+    /// counted, even if the node is paused and has not processed the close yet.
     pub fn connections(&self) -> usize {
         self.with(|server| server.clients.values().filter(|client| client.open).count())
     }
 
-    /// The number of connections that the node has accepted so far.
+    /// Returns the total number of connections that the node has accepted.
     pub fn accepted(&self) -> u64 {
         self.with(|server| server.stats.accepted)
     }
 
-    /// The run id: 40 hexadecimal digits that change with every restart.
+    /// Returns the server's `run_id`, a string of 40 hexadecimal digits that changes on every
+    /// restart.
     pub fn run_id(&self) -> String {
         self.with(|server| server.info.run_id.clone())
     }
 
-    /// The time of its clock, in milliseconds since 1970.
+    /// Returns the time on the node's clock, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> i64 {
         self.with(|server| server.now_ms())
     }
 
-    /// Whether the node has not crashed. It may be paused.
+    /// Returns `true` unless the node has crashed. A paused node counts as up.
     pub fn is_up(&self) -> bool {
         self.with(|server| server.state != State::Down)
     }
 
-    /// Whether the node has neither crashed nor paused.
+    /// Returns whether the node is up and not paused.
     pub(crate) fn is_running(&self) -> bool {
         self.with(|server| server.state == State::Running)
     }
 
-    /// Sets a password that new connections have to send, as `requirepass` does. Open connections
-    /// need none.
+    /// Sets or clears the password for new connections, like `requirepass`. Open connections are
+    /// not affected.
     pub fn set_password(&self, password: Option<&str>) {
         self.with(|server| server.password = password.map(str::to_owned));
     }
 
-    /// Locks the state of the node. Enters the runtime, because the clock of the node is that of
-    /// the runtime.
+    /// Calls `f` with the node's state locked. This enters the node's runtime first, because the
+    /// node reads that runtime's clock.
     fn with<T>(&self, f: impl FnOnce(&mut Server) -> T) -> T {
         let _runtime = self.0.runtime.enter();
         f(&mut lock(&self.0.server))
@@ -245,7 +265,7 @@ impl EmbeddedNode {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        lock(&self.server).die();
+        lock(&self.server).terminate();
     }
 }
 

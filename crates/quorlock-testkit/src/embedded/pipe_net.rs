@@ -1,5 +1,5 @@
-//! A network of in-memory pipes: host names with embedded nodes, and a relay for faults in front of
-//! each.
+//! Connects clients to embedded nodes through in-memory pipes, with a fault-injecting relay in
+//! front of each node.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -11,16 +11,17 @@ use futures::future::BoxFuture;
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use tokio::io::DuplexStream;
 
-use super::{EmbeddedNode, PIPE};
+use super::{EmbeddedNode, PIPE_CAPACITY};
 use crate::proxy::wire::{Pipe, lock};
 use crate::proxy::{Admission, Direction, Relay};
 use crate::seed;
 
-/// Maps host names to embedded nodes. Clones are handles to the same network; its connections end
-/// when the last one is dropped.
+/// An in-memory network that maps host names to embedded nodes.
 ///
-/// A fault affects all clients of this network. For a fault between a node and only one client,
-/// give each client a network of its own, with the same nodes.
+/// A fault affects every client on the network. To inject a fault between a node and just one
+/// client, give each client its own `PipeNet` with the same nodes.
+///
+/// Clones refer to the same network. Its connections are closed when the last clone is dropped.
 #[derive(Clone, Debug, Default)]
 pub struct PipeNet(Arc<Mutex<BTreeMap<String, Host>>>);
 
@@ -31,7 +32,7 @@ struct Host {
 }
 
 impl PipeNet {
-    /// A network of these nodes. The host name of each is its own name.
+    /// Creates a network that contains `nodes`, using each node's name as its host name.
     pub fn new(nodes: impl IntoIterator<Item = EmbeddedNode>) -> Self {
         let net = Self::default();
         for node in nodes {
@@ -40,18 +41,22 @@ impl PipeNet {
         net
     }
 
-    /// Adds a node with this host name, and a new relay. Replaces the node that had this name.
+    /// Adds a node under the name `host`, with a new relay. This replaces any node that had the
+    /// same host name.
     pub fn add(&self, host: &str, node: EmbeddedNode) {
         let relay = Relay::new();
         lock(&self.0).insert(host.to_owned(), Host { node, relay });
     }
 
-    /// Connects to the node with this name. Must be called inside a tokio runtime.
+    /// Opens a connection to `host`. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// `NotFound` for an unknown name. `ConnectionRefused` if the node has crashed, or if its relay
-    /// refuses connections. While the relay holds or loses messages, a client cannot notice a
-    /// crash: it gets a connection without replies.
+    ///
+    /// Returns a `NotFound` error if the host is unknown, and `ConnectionRefused` if the node has
+    /// crashed or its relay is refusing connections.
+    ///
+    /// A client cannot detect a crash while the relay is holding or dropping traffic. In that case,
+    /// this returns a connection that receives no replies.
     pub fn connect(&self, host: &str) -> io::Result<DuplexStream> {
         let Host { node, relay } = self.host(host)?;
         let conditions = relay.conditions();
@@ -59,15 +64,16 @@ impl PipeNet {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
         let server = node.connect().map(Pipe);
-        let (client, near) = tokio::io::duplex(PIPE);
+        let (client, near) = tokio::io::duplex(PIPE_CAPACITY);
         relay.join(Pipe(near), ready(server));
         Ok(client)
     }
 
-    /// The relay in front of this node, with all its faults and counters.
+    /// Returns the relay in front of `host`, which provides the full set of faults and counters.
     ///
     /// # Panics
-    /// If no node has this name.
+    ///
+    /// Panics if the host is unknown, as do the methods below that are shortcuts for the relay.
     #[track_caller]
     pub fn relay(&self, host: &str) -> Relay {
         match self.host(host) {
@@ -76,32 +82,31 @@ impl PipeNet {
         }
     }
 
-    /// Loses everything between clients and this node, in both directions: see
-    /// [`Relay::partition`].
+    /// Drops all traffic between the clients and `host`. See [`Relay::partition`].
     #[track_caller]
     pub fn partition(&self, host: &str) {
         self.relay(host).partition();
     }
 
-    /// Loses everything in this direction: see [`Relay::partition_oneway`].
+    /// Drops the traffic of `host` in one direction. See [`Relay::partition_oneway`].
     #[track_caller]
     pub fn partition_oneway(&self, host: &str, direction: Direction) {
         self.relay(host).partition_oneway(direction);
     }
 
-    /// Ends all faults of this relay: see [`Relay::repair`].
+    /// Clears all network faults for `host`. See [`Relay::repair`].
     #[track_caller]
     pub fn repair(&self, host: &str) {
         self.relay(host).repair();
     }
 
-    /// Holds all bytes back: see [`Relay::hold`].
+    /// Buffers all traffic between the clients and `host`. See [`Relay::hold`].
     #[track_caller]
     pub fn hold(&self, host: &str) {
         self.relay(host).hold();
     }
 
-    /// Delivers what was held back: see [`Relay::release`].
+    /// Delivers the buffered traffic for `host`. See [`Relay::release`].
     #[track_caller]
     pub fn release(&self, host: &str) {
         self.relay(host).release();
@@ -111,13 +116,14 @@ impl PipeNet {
         lock(&self.0).get(name).cloned().ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("no node is called '{name}' in this network"),
+                format!("no node named '{name}' in this network"),
             )
         })
     }
 }
 
-/// Lets quorlock connect over these pipes: for `Builder::connector`, in tests with paused time.
+/// Lets quorlock connect through this network. Pass the network to `Builder::connector` in tests
+/// that use paused time.
 impl Connector for PipeNet {
     fn connect(
         &self,
@@ -130,12 +136,15 @@ impl Connector for PipeNet {
                 Server::Tcp { host, .. } => {
                     Ok(Box::new(Self::connect(&net, &host)?) as Box<dyn Wire>)
                 }
-                other => Err(io::Error::other(format!("a pipe leads to a host, not to {other:?}"))),
+                other => Err(io::Error::other(format!(
+                    "cannot connect to {other:?}: a PipeNet only supports host names"
+                ))),
             }
         })
     }
 
-    /// Derives a seed from `QUORLOCK_SEED`, or from a random number that it prints.
+    /// Derives a seed from `QUORLOCK_SEED`. If the variable is unset, a random value is used and
+    /// printed.
     fn next_seed(&self) -> Option<u64> {
         let count = |node: &EmbeddedNode| node.0.seeded_handles.fetch_add(1, Ordering::Relaxed);
         let hosts = lock(&self.0);
@@ -157,7 +166,7 @@ mod tests {
     const PING: &[u8] = b"*1\r\n$4\r\nPING\r\n";
 
     #[tokio::test(start_paused = true)]
-    async fn what_an_older_connection_sent_arrives_late_and_does_not_hold_up_a_newer_one() {
+    async fn delayed_requests_on_an_old_connection_do_not_block_a_new_one() {
         let net = PipeNet::new([EmbeddedNode::pipe("n")]);
         let node = net.host("n").unwrap().node;
         let mut old = net.connect("n").unwrap();
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_that_is_cut_off_at_its_own_end_is_still_heard() {
+    async fn requests_in_flight_are_delivered_after_the_client_side_closes() {
         let net = PipeNet::new([EmbeddedNode::pipe("n")]);
         let node = net.host("n").unwrap().node;
         let mut client = net.connect("n").unwrap();

@@ -1,15 +1,18 @@
--- What a script finds in the server: the `redis` table, the libraries, read-only globals, and errors that
--- tell where they were raised.
+-- Sets up the environment of a script as on a real server: the `redis` table, the standard
+-- libraries, read-only globals, and errors that include a line number.
 --
--- Arguments: line()         the line of the user's script that runs now
---            sha1(text)     hexadecimal
---            raising(ask)   the same function, but an error reply is raised
---            raised(error)  the text of an error reply that was raised, or nil
--- Returns run(commands, script, keys, argv): true and the script's value, or false, the error and its line.
+-- The Rust side passes in these functions:
+--   line()         Returns the line that the user's script is executing.
+--   sha1(text)     Returns the SHA-1 hash of `text` in hexadecimal.
+--   raising(f)     Wraps `f` so that an error reply is raised instead of returned.
+--   raised(error)  Returns the message if `error` is a raised error reply, and otherwise nil.
+--
+-- This chunk returns a function (run, script, keys, argv) that runs a script. That function returns
+-- true and the script's result, or false, the error message and the line number.
 
 local line, sha1, raising, raised = ...
 
--- Runs a list of words; set for the time of a script.
+-- The callback that executes a Redis command. It is only set while a script is running.
 local commands
 
 local function failure(text)
@@ -21,7 +24,7 @@ local function words(...)
   for i = 1, select('#', ...) do
     local kind = type(list[i])
     if kind == 'number' then
-      -- The default conversion loses digits; the server's does not.
+      -- Lua's default conversion loses digits, but a real server's does not.
       list[i] = string.format('%.17g', list[i])
     elseif kind ~= 'string' then
       return nil, failure('Lua redis lib command arguments must be strings or integers')
@@ -40,7 +43,8 @@ function redis.pcall(...)
   return problem or commands(list)
 end
 
--- Not written in Lua: a tail call to a Lua function would forget the line it came from.
+-- This wrapper is written in Rust, because a tail call to a Lua function would lose the caller's
+-- line number.
 redis.call = raising(redis.pcall)
 
 function redis.status_reply(text)
@@ -55,7 +59,8 @@ function redis.error_reply(text)
   return { err = text }
 end
 
--- A raised error reply is a table for `xpcall` and a text for `pcall`, as in the server.
+-- As on a real server, `xpcall` sees a raised error reply as a table, and `pcall` sees it as a
+-- string.
 local function plain(problem)
   local text = raised(problem)
   return text and { err = text } or problem

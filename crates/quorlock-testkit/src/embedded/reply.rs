@@ -1,39 +1,38 @@
-//! What clients and nodes say to each other: the words of a command, and replies in RESP2 and
-//! RESP3.
+//! Defines command arguments and replies, and encodes replies as RESP2 or RESP3.
 
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 pub(crate) const SYNTAX: &str = "ERR syntax error";
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-/// The words of a command, its name first.
+/// A command's name followed by its arguments.
 pub(crate) type Args = [Vec<u8>];
 
-/// A reply, or the text of an error reply.
+/// A successful reply, or the message of an error reply.
 pub(crate) type Outcome = Result<Reply, String>;
 
 /// The reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// No value.
+    /// A null reply.
     Nil,
     /// A status, such as `OK`.
     Status(String),
-    /// An error. Its text begins with a code, such as `ERR`.
+    /// An error message, which starts with a code such as `ERR`.
     Error(String),
-    /// A number.
+    /// An integer.
     Int(i64),
     /// A bulk string.
     Bulk(Vec<u8>),
-    /// A text for people. Only RESP3 distinguishes it from a bulk string.
+    /// A verbatim string, intended for display. RESP2 encodes it as a bulk string.
     Verbatim(String),
     /// An array.
     Array(Vec<Self>),
-    /// Names and values: a map in RESP3, a flat array in RESP2.
+    /// Name-value pairs, encoded as a map in RESP3 and as a flat array in RESP2.
     Map(Vec<(String, Self)>),
 }
 
-/// The version of the protocol of a connection.
+/// The protocol version of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Protocol {
     #[default]
@@ -51,8 +50,8 @@ impl Protocol {
 }
 
 impl Reply {
-    /// The text of a status, a bulk string or a verbatim text. `None` for other replies, and if the
-    /// bytes are not UTF-8.
+    /// Returns the contents of a status, bulk string or verbatim string. Returns `None` for other
+    /// replies, or if the bytes are not valid UTF-8.
     pub fn text(&self) -> Option<&str> {
         match self {
             Self::Status(text) | Self::Verbatim(text) => Some(text),
@@ -61,7 +60,7 @@ impl Reply {
         }
     }
 
-    /// The number, if the reply is one.
+    /// Returns the value of an integer reply, or `None` for other replies.
     pub fn int(&self) -> Option<i64> {
         match self {
             Self::Int(number) => Some(*number),
@@ -81,12 +80,12 @@ impl Reply {
         Self::Bulk(text.into())
     }
 
-    /// A number of things in memory.
-    pub(crate) fn count(things: usize) -> Self {
-        Self::Int(i64::try_from(things).expect("they fit into memory"))
+    /// Returns an integer reply for a length or a number of items.
+    pub(crate) fn count(count: usize) -> Self {
+        Self::Int(i64::try_from(count).expect("an in-memory count fits in an i64"))
     }
 
-    /// The bytes of the reply.
+    /// Encodes the reply in the given protocol version.
     pub(crate) fn encode(&self, protocol: Protocol) -> Vec<u8> {
         let is_resp3 = protocol == Protocol::Resp3;
         let bulk =
@@ -95,7 +94,7 @@ impl Reply {
             Self::Nil if is_resp3 => b"_\r\n".to_vec(),
             Self::Nil => b"$-1\r\n".to_vec(),
             Self::Status(text) => format!("+{text}\r\n").into_bytes(),
-            // An error is a single line in the protocol.
+            // The protocol does not allow line breaks in an error.
             Self::Error(line) => format!("-{}\r\n", line.replace(['\r', '\n'], " ")).into_bytes(),
             Self::Int(number) => format!(":{number}\r\n").into_bytes(),
             Self::Bulk(text) => bulk(text),
@@ -121,7 +120,8 @@ impl Reply {
     }
 }
 
-/// Parses a number as a real server does: without leading zeros, plus sign or spaces.
+/// Parses an integer as strictly as a real server, which rejects leading zeros, a plus sign and
+/// whitespace.
 pub(crate) fn integer(bytes: &[u8]) -> Result<i64, String> {
     let number: Option<i64> = std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
     number
@@ -129,7 +129,7 @@ pub(crate) fn integer(bytes: &[u8]) -> Result<i64, String> {
         .ok_or_else(|| NOT_AN_INTEGER.to_owned())
 }
 
-/// The error for an unknown subcommand, of CLIENT for instance.
+/// Returns the error for an unknown subcommand of a command such as `CLIENT`.
 pub(crate) fn unknown_subcommand(args: &Args) -> Outcome {
     let container = lossy(&args[0]).to_uppercase();
     Err(format!("ERR unknown subcommand '{}'. Try {container} HELP.", lossy(&args[1])))
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_protocols_have_their_own_nulls_maps_and_texts() {
+    fn nulls_maps_and_verbatim_strings_depend_on_the_protocol() {
         let text = || Reply::Verbatim("a:1\r\n".to_owned());
         assert_eq!(text().encode(Protocol::Resp2), b"$5\r\na:1\r\n\r\n");
         assert_eq!(text().encode(Protocol::Resp3), b"=9\r\ntxt:a:1\r\n\r\n");
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_reads_the_same_in_both() {
+    fn other_replies_are_encoded_identically_in_both_protocols() {
         let reply = Reply::Array(vec![
             Reply::ok(),
             Reply::error("ERR two\r\nlines"),

@@ -1,4 +1,5 @@
-//! Runs Lua 5.1 scripts as given, with the conversions and error texts of a real server.
+//! Runs unmodified Lua 5.1 scripts, with the same type conversions and error messages as a real
+//! server.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -9,60 +10,60 @@ use mlua::{Function, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Valu
 use super::coverage;
 use super::reply::{Args, Reply, lossy};
 
-/// The name of scripts in the errors of a real server.
+/// The name that a real server gives to scripts in error messages.
 const CHUNK: &str = "@user_script";
 
-/// How many compiled scripts are kept. Others are compiled again when they are needed.
-const MOST_COMPILED: usize = 256;
+/// The maximum number of compiled scripts to cache. An evicted script is recompiled on demand.
+const MAX_COMPILED: usize = 256;
 
 thread_local! {
-    /// All nodes of a thread share one interpreter, because it takes longer to start than most
-    /// tests. Scripts cannot see each other's data.
+    /// All nodes on a thread share one interpreter, because starting one takes longer than most
+    /// tests do. Scripts cannot see each other's data.
     static ENGINE: RefCell<Engine> = RefCell::new(Engine::start());
 }
 
-/// The script cache of a node: the texts by their hashes.
+/// A node's script cache, which maps SHA-1 hashes to source code.
 #[derive(Debug, Default)]
 pub(crate) struct Scripts {
-    texts: BTreeMap<String, Vec<u8>>,
+    sources: BTreeMap<String, Vec<u8>>,
 }
 
-/// Runs a command that a script calls.
+/// A callback that executes a command on behalf of a script.
 pub(super) type Call<'a> = &'a mut dyn FnMut(&Args) -> Reply;
 
 struct Engine {
     lua: Lua,
-    /// The Lua function that runs a script; see `prelude.lua`.
+    /// The Lua function that runs a script. It is defined in `prelude.lua`.
     run: Function,
     compiled: BTreeMap<String, Function>,
 }
 
 impl Scripts {
     pub(crate) fn flush(&mut self) {
-        self.texts.clear();
+        self.sources.clear();
     }
 
-    /// Whether the script with this hash was loaded.
+    /// Returns whether the script with this hash has been loaded.
     pub(super) fn has(&self, sha: &str) -> bool {
-        self.texts.contains_key(sha)
+        self.sources.contains_key(sha)
     }
 
-    /// Compiles a script and keeps its text. Returns its hash.
+    /// Compiles a script, caches its source and returns its hash.
     pub(super) fn load(&mut self, text: &[u8]) -> Result<String, String> {
         let sha = sha1_smol::Sha1::from(text).digest().to_string();
-        if !self.texts.contains_key(&sha) {
+        if !self.sources.contains_key(&sha) {
             let compiled = ENGINE.with_borrow_mut(|engine| engine.compile(&sha, text).map(drop));
             compiled.map_err(|error| compile_error(&error))?;
-            self.texts.insert(sha.clone(), text.to_vec());
+            self.sources.insert(sha.clone(), text.to_vec());
         }
         Ok(sha)
     }
 
     pub(super) fn run(&self, sha: &str, keys: &Args, argv: &Args, call: Call<'_>) -> Reply {
-        let text = &self.texts[sha];
-        let ended = ENGINE.with_borrow_mut(|engine| engine.run(sha, text, [keys, argv], call));
+        let text = &self.sources[sha];
+        let result = ENGINE.with_borrow_mut(|engine| engine.run(sha, text, [keys, argv], call));
         coverage::record(sha, text);
-        ended.unwrap_or_else(|error| Reply::Error(format!("ERR {error}")))
+        result.unwrap_or_else(|error| Reply::Error(format!("ERR {error}")))
     }
 }
 
@@ -76,7 +77,7 @@ fn compile_error(error: &mlua::Error) -> String {
 
 impl Engine {
     fn start() -> Self {
-        Self::try_start().expect("the interpreter and its prelude are built in")
+        Self::try_start().expect("the built-in interpreter and prelude should load")
     }
 
     fn try_start() -> mlua::Result<Self> {
@@ -99,7 +100,7 @@ impl Engine {
         }
         let chunk = self.lua.load(text).set_name(CHUNK).set_mode(ChunkMode::Text);
         let function = chunk.into_function()?;
-        if self.compiled.len() == MOST_COMPILED {
+        if self.compiled.len() == MAX_COMPILED {
             self.compiled.clear();
         }
         self.compiled.insert(sha.to_owned(), function.clone());
@@ -119,7 +120,7 @@ impl Engine {
             self.lua.create_sequence_from(strings.collect::<mlua::Result<Vec<_>>>()?)
         };
         let (keys, argv) = (strings(keys)?, strings(argv)?);
-        let ended: MultiValue = self.lua.scope(|scope| {
+        let result: MultiValue = self.lua.scope(|scope| {
             let commands = scope.create_function_mut(|lua, words: Vec<LuaString>| {
                 let words: Vec<Vec<u8>> =
                     words.iter().map(|word| word.as_bytes().to_vec()).collect();
@@ -127,7 +128,7 @@ impl Engine {
             })?;
             self.run.call((commands, script, keys, argv))
         })?;
-        match ended.into_vec().as_slice() {
+        match result.into_vec().as_slice() {
             [Value::Boolean(true)] => Ok(Reply::Nil),
             [Value::Boolean(true), value] => from_lua(value),
             [_, text, line] => {
@@ -140,7 +141,7 @@ impl Engine {
     }
 }
 
-/// The line of the script that runs now.
+/// Returns the line that the running script is executing.
 fn line_of_script(lua: &Lua) -> usize {
     let line = |level| {
         lua.inspect_stack(level, |frame| {
@@ -151,14 +152,14 @@ fn line_of_script(lua: &Lua) -> usize {
     (0..).map_while(line).flatten().next().unwrap_or_default()
 }
 
-/// An error reply that passes through Lua as an exception.
+/// An error reply that propagates through Lua as an exception.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Raised(String);
 
-fn raising(lua: &Lua, ask: Function) -> mlua::Result<Function> {
+fn raising(lua: &Lua, pcall: Function) -> mlua::Result<Function> {
     lua.create_function(move |_, words: MultiValue| {
-        let reply: Value = ask.call(words)?;
+        let reply: Value = pcall.call(words)?;
         match &reply {
             Value::Table(table) => match table.raw_get::<Option<String>>("err")? {
                 Some(line) => Err(mlua::Error::external(Raised(line))),
@@ -182,7 +183,7 @@ fn to_lua(lua: &Lua, reply: Reply) -> mlua::Result<Value> {
     };
     match reply {
         Reply::Nil => Ok(Value::Boolean(false)),
-        // All numbers of Lua 5.1 are doubles, as in a real server.
+        // As on a real server, all numbers in Lua 5.1 are doubles.
         Reply::Int(number) => Ok(Value::Number(number as f64)),
         Reply::Bulk(bytes) => Ok(Value::String(lua.create_string(bytes)?)),
         Reply::Verbatim(text) => Ok(Value::String(lua.create_string(text)?)),
@@ -225,8 +226,8 @@ fn table_to_reply(table: &Table) -> mlua::Result<Reply> {
     Ok(Reply::Array(items))
 }
 
-/// Converts as the C code of a real server does: a number that does not fit becomes the smallest
-/// one.
+/// Truncates a number like the C cast in a real server, which turns an out-of-range value into
+/// `i64::MIN`.
 fn truncated(number: f64) -> i64 {
     let fits = number >= i64::MIN as f64 && number < i64::MAX as f64;
     if fits { number as i64 } else { i64::MIN }

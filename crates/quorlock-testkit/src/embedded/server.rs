@@ -1,4 +1,4 @@
-//! The whole state of a node, and the view of it that each command gets.
+//! Holds the state of an embedded node, and the view of that state that commands operate on.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::script::Scripts;
 use super::session::{Client, Session};
 use crate::proxy::wire::Port;
 
-/// How many commands the log keeps.
+/// The maximum number of commands in the log.
 const LOG_LIMIT: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -19,33 +19,34 @@ pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) clock: NodeClock,
     pub(crate) info: ServerInfo,
-    /// A command that is not run for clients, and the reply that they get instead.
+    /// The name of a command, and the reply that clients receive instead of its real result.
     pub(crate) canned: Option<(&'static str, Reply)>,
     pub(crate) keyspace: Keyspace,
-    /// The other server that the name of this node has led to, if it has.
+    /// The inactive server, once `change_server` has been called.
     other: Option<(ServerInfo, Keyspace)>,
-    /// A membership record after which another server was this node.
+    /// A membership record that was written before another server acted as this node.
     pub(crate) outdated: Option<String>,
-    /// `None` unless a test needs it, since it costs a copy of all keys for each command.
+    /// The recent changes. This is `None` unless a test needs it, because it copies the keyspace
+    /// for every command.
     pub(crate) changes: Option<Changes>,
-    /// Keys that a client has changed or deleted although their value was not in its command.
+    /// The keys that a client modified or deleted without presenting their current value. This is
     /// `None` unless a test needs it.
     pub(crate) foreign_changes: Option<Vec<String>>,
     pub(crate) scripts: Scripts,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
-    /// For each key, how many closed connections had tracked it. Like a real server, the node keeps
-    /// these entries until the key changes.
+    /// The number of closed connections that were tracking each key. Like a real server, the node
+    /// keeps these entries until the key changes.
     pub(crate) stale_tracking: BTreeMap<Vec<u8>, usize>,
-    /// What has happened to keys since connections were last notified.
+    /// The key events that tracking clients have not been notified of yet.
     pub(crate) key_events: Vec<KeyEvent>,
     pub(crate) port: Option<Port>,
     pub(crate) state: State,
-    /// What has arrived from clients while the node was frozen.
+    /// The events that arrived from clients while the node was paused.
     pub(super) pending: VecDeque<Event>,
     pub(crate) failing: Option<String>,
     pub(crate) refuses_kill: bool,
     pub(crate) refuses_tracking: bool,
-    pub(crate) knows_resp2_only: bool,
+    pub(crate) resp2_only: bool,
     /// The name of the server's own compare-and-delete command, if it has one.
     pub(crate) native: Option<&'static str>,
     pub(crate) refuses_native: bool,
@@ -59,8 +60,8 @@ pub(crate) struct Server {
 
 const UUID_LENGTH: usize = 36;
 
-/// How long a new node seems to have run: longer than any lock lasts.
-const AGE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+/// The initial uptime of a new node, which is longer than any lock lasts.
+const INITIAL_UPTIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum State {
@@ -70,24 +71,24 @@ pub(crate) enum State {
     Down,
 }
 
-/// The number of the server process and the client id, since client ids start again after a
-/// restart.
+/// The server's boot count and the client ID. The client ID alone is not unique, because IDs start
+/// again from 1 after a restart.
 pub(crate) type ConnectionId = (u64, i64);
 
-/// What came from a client.
+/// An input from a client.
 #[derive(Debug)]
 pub(super) enum Event {
     Command(ConnectionId, Vec<Vec<u8>>),
     HungUp(ConnectionId),
 }
 
-/// What clients have done so far.
+/// Statistics about client activity.
 #[derive(Debug, Default)]
 pub(crate) struct Stats {
     pub(crate) accepted: u64,
     pub(crate) commands: u64,
     pub(crate) answered: u64,
-    /// How many commands have released several locks at once.
+    /// The number of commands that released a batch of locks.
     pub(crate) joint_releases: u64,
     pub(crate) log: VecDeque<String>,
 }
@@ -100,15 +101,16 @@ impl Server {
         server
     }
 
-    /// Starts a new process, with a new run id and client ids from 1. The keys stay.
+    /// Simulates the start of a new process, with a new `run_id` and client IDs that start from 1.
+    /// The keys are kept.
     pub(crate) fn boot(&mut self) {
         self.boots += 1;
         let seed = format!("{} boot {}", self.name, self.boots);
         self.info.run_id = sha1_smol::Sha1::from(seed).digest().to_string();
-        self.draw_replication_id();
+        self.change_replication_id();
         self.info.second_replication_id = "0".repeat(40);
-        // At first, a node is a server that has run for long and was never used for locks.
-        let age = if self.boots == 1 { AGE } else { Duration::ZERO };
+        // On its first boot, a node imitates a long-running server that was never used for locks.
+        let age = if self.boots == 1 { INITIAL_UPTIME } else { Duration::ZERO };
         self.info.started_us = self.clock.now_us() - i64::try_from(age.as_micros()).unwrap_or(0);
         self.info.called.clear();
         self.info.lazily_freed = 0;
@@ -116,15 +118,17 @@ impl Server {
         self.state = State::Running;
     }
 
-    /// Changes the replication id, as a server does when its data may come from another one.
-    pub(crate) fn draw_replication_id(&mut self) {
+    /// Generates a new replication ID, as a server does when its data may have come from another
+    /// server.
+    pub(crate) fn change_replication_id(&mut self) {
         self.replication_ids += 1;
         let seed = format!("{} replication {}", self.name, self.replication_ids);
         self.info.replication_id = sha1_smol::Sha1::from(seed).digest().to_string();
     }
 
-    /// Ends the process: connections, pending commands and scripts are lost. The keys stay.
-    pub(crate) fn die(&mut self) {
+    /// Simulates the end of the process. Connections, pending commands and scripts are lost, but
+    /// the keys are kept.
+    pub(crate) fn terminate(&mut self) {
         self.state = State::Down;
         if let Some(port) = &mut self.port {
             port.close();
@@ -138,10 +142,12 @@ impl Server {
         self.scripts = Scripts::default();
     }
 
-    /// Ends all connections, and lets the next ones lead to the other server: a new one, or that
-    /// from before the last change, with its keys and its process. Both have the same clock.
+    /// Closes all connections and switches to the other server.
+    ///
+    /// The first call creates a new server. Later calls swap the two, and each keeps its keys and
+    /// process identity. Both servers share one clock.
     pub(crate) fn change_server(&mut self) {
-        self.die();
+        self.terminate();
         self.forget_changes();
         self.stats.log.clear();
         let is_new = self.other.is_none();
@@ -157,7 +163,8 @@ impl Server {
         }
     }
 
-    /// Makes sure that a crash does not restore keys that were deleted on purpose.
+    /// Discards the recorded changes, so that a crash cannot restore keys that were deleted on
+    /// purpose.
     pub(crate) fn forget_changes(&mut self) {
         if let Some(changes) = &mut self.changes {
             changes.0.clear();
@@ -174,15 +181,15 @@ impl Server {
         self.clock.now_us() / 1000
     }
 
-    /// Ends a connection after its last reply.
+    /// Closes a connection once its queued replies have been sent.
     pub(super) fn finish(&mut self, client: ConnectionId) {
         if let Some(client) = self.clients.get_mut(&client) {
             client.finish();
         }
     }
 
-    /// Ends the connection with this client id at once. Commands that it has sent and that did not
-    /// run yet are lost.
+    /// Closes the connection with this client ID immediately, discarding any of its commands that
+    /// have not executed yet.
     pub(crate) fn kill(&mut self, id: i64) -> bool {
         self.forget((self.boots, id))
     }
@@ -205,7 +212,7 @@ impl Server {
         }
     }
 
-    /// The scripts, and what a command of this session sees.
+    /// Returns the script cache and a view of the state for a command from `session`.
     pub(crate) fn view(&mut self, session: &Session) -> (&mut Scripts, View<'_>) {
         let now_us = self.clock.now_us();
         self.info.tracking = self.tracking_stats();
@@ -217,13 +224,13 @@ impl Server {
         (&mut self.scripts, view)
     }
 
-    /// Notifies all connections about changes of the keys that they track. A frozen node does so
-    /// later.
+    /// Notifies all connections of changes to the keys that they track. A paused node defers this
+    /// until it resumes.
     pub(crate) fn notify_trackers(&mut self) {
         self.notify_trackers_except(None);
     }
 
-    /// Notifies all connections but one, which has its notification already.
+    /// Like `notify_trackers`, but skips a connection that has already been notified.
     pub(crate) fn notify_trackers_except(&mut self, except: Option<ConnectionId>) {
         if self.state == State::Frozen || self.key_events.is_empty() {
             return;
@@ -237,12 +244,12 @@ impl Server {
             }
         }
         for (_, client) in self.clients.iter_mut().filter(|(key, _)| Some(**key) != except) {
-            let pushes = client.session.follow(&key_events, &[]);
-            client.answer(pushes, self.delay);
+            let pushes = client.session.apply_events(&key_events, &[]);
+            client.send(pushes, self.delay);
         }
     }
 
-    /// Removes expired keys, as a server does in the background.
+    /// Removes expired keys, like a real server's background expiry.
     pub(crate) fn notice_expired(&mut self) {
         let expired = self.keyspace.purge(self.now_ms());
         self.key_events.extend(expired.into_iter().map(KeyEvent::Changed));
@@ -256,11 +263,10 @@ impl Server {
         self.notify_trackers();
     }
 
-    pub(crate) fn list_clients(&self, asking: &Session) -> String {
+    pub(crate) fn list_clients(&self, caller: &Session) -> String {
         let line = |client: &Client| {
-            // The stored session of the connection that sends this command may be older than
-            // `asking`.
-            let session = if client.session.id == asking.id { asking } else { &client.session };
+            // The caller's stored session may be out of date, so use `caller` instead.
+            let session = if client.session.id == caller.id { caller } else { &client.session };
             format!(
                 "id={} addr={} name={} db={} resp={}\n",
                 session.id,
@@ -275,16 +281,16 @@ impl Server {
 }
 
 impl Stats {
-    /// The clients that have sent requests for locks, as far as the log goes back: the values of
-    /// their keys begin with a UUID.
-    pub(super) fn users(&self) -> BTreeSet<&str> {
+    /// Returns the IDs of the clients whose lock requests appear in the log. Each lock value starts
+    /// with the client's UUID.
+    pub(super) fn lock_clients(&self) -> BTreeSet<&str> {
         let words = self.log.iter().flat_map(|line| line.split(' '));
         let ids = words.filter_map(|word| word.split_once(':')).map(|(id, _)| id);
-        // That of nobody is all zeros.
+        // The all-zero UUID does not belong to any client.
         ids.filter(|id| id.len() == UUID_LENGTH && !id.starts_with("00000000-")).collect()
     }
 
-    pub(super) fn note(&mut self, args: &Args) {
+    pub(super) fn record(&mut self, args: &Args) {
         self.commands += 1;
         if self.log.len() == LOG_LIMIT {
             self.log.pop_front();
@@ -294,14 +300,14 @@ impl Stats {
     }
 }
 
-/// One database at one moment. All commands of a script see the same moment.
+/// A view of one database at a fixed time. All commands in a script see the same time.
 pub(crate) struct View<'a> {
     pub(crate) keyspace: &'a mut Keyspace,
-    /// Commands add here what they do to keys.
+    /// The list to which commands append their effects on keys.
     pub(crate) key_events: &'a mut Vec<KeyEvent>,
     pub(crate) info: &'a mut ServerInfo,
     pub(crate) canned: Option<&'a (&'static str, Reply)>,
-    /// Whether commands that change keys are refused.
+    /// Whether write commands are rejected.
     pub(crate) is_read_only: bool,
     pub(crate) db: usize,
     pub(crate) now_us: i64,
@@ -319,7 +325,8 @@ impl View<'_> {
         self.keyspace.0[self.db].get_mut(key)
     }
 
-    /// Must be called after a change through the reference that [`entry`](Self::entry) returns.
+    /// Records a change to `key`. Call this after modifying an entry returned by
+    /// [`entry`](Self::entry).
     pub(crate) fn changed(&mut self, key: &[u8]) {
         self.key_events.push(KeyEvent::Changed(key.to_vec()));
     }
@@ -329,7 +336,7 @@ impl View<'_> {
         self.changed(key);
     }
 
-    /// The text under this key, if it is text.
+    /// Returns the string stored at `key`, or a `WRONGTYPE` error if the key holds another type.
     pub(crate) fn text(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, String> {
         match self.entry(key) {
             None => Ok(None),

@@ -1,4 +1,4 @@
-//! What a node knows about one client: its name, protocol, transaction, tracked keys and
+//! Holds a node's state for one client: its name, protocol, transaction, tracked keys and
 //! connection.
 
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ pub(crate) struct Session {
     pub(crate) name: Vec<u8>,
     pub(crate) authenticated: bool,
     pub(crate) tracking: Tracking,
-    /// The open transaction, between MULTI and EXEC.
+    /// The open transaction, between `MULTI` and `EXEC`.
     pub(crate) transaction: Option<Transaction>,
-    /// The client has sent QUIT, so its later commands do not run.
+    /// Whether the client has sent `QUIT`, after which its commands are ignored.
     pub(crate) has_quit: bool,
-    /// This is the test itself, not a client: faults do not affect it, and its commands are not
-    /// counted.
+    /// Whether this session belongs to the test rather than a client. Faults do not affect such a
+    /// session, and its commands are not counted.
     pub(crate) observer: bool,
 }
 
@@ -34,24 +34,26 @@ impl Session {
         Self { authenticated: true, observer: true, ..Self::default() }
     }
 
-    /// The notifications of this client for these events, as bytes; see [`Tracking::follow`].
-    pub(crate) fn follow(&mut self, key_events: &[KeyEvent], keys: &[Vec<u8>]) -> Vec<u8> {
-        let pushes = self.tracking.follow(key_events, keys);
-        // RESP2 has no notifications. As a real server, the node tracks keys anyway.
+    /// Returns the encoded notifications that these events produce for this client. See
+    /// [`Tracking::apply_events`].
+    pub(crate) fn apply_events(&mut self, key_events: &[KeyEvent], keys: &[Vec<u8>]) -> Vec<u8> {
+        let pushes = self.tracking.apply_events(key_events, keys);
+        // RESP2 has no push messages. Like a real server, the node tracks the keys anyway.
         if self.protocol == Protocol::Resp3 { pushes } else { Vec::new() }
     }
 }
 
-/// The commands of a client since MULTI.
+/// The commands that a client has queued since `MULTI`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Transaction {
     pub(super) commands: Vec<Vec<Vec<u8>>>,
-    /// One of the commands was refused, so EXEC runs none of them.
-    pub(super) is_spoiled: bool,
+    /// Whether a command was rejected, in which case `EXEC` aborts the transaction.
+    pub(super) has_error: bool,
 }
 
 impl Transaction {
-    /// Keeps a command until EXEC, and returns the reply to it. `None`: this command runs at once.
+    /// Queues a command until `EXEC` and returns its immediate reply. Returns `None` if the command
+    /// must be executed right away.
     pub(crate) fn queue(&mut self, name: Result<&str, &String>, args: &Args) -> Option<Outcome> {
         match name {
             Ok("multi" | "exec" | "discard" | "quit") => None,
@@ -60,30 +62,30 @@ impl Transaction {
                 Some(Ok(Reply::Status("QUEUED".to_owned())))
             }
             Err(error) => {
-                self.is_spoiled = true;
+                self.has_error = true;
                 Some(Err(error.clone()))
             }
         }
     }
 }
 
-/// `CLIENT TRACKING` of one connection, always `OPTIN`.
+/// The `CLIENT TRACKING` state of one connection. Only `OPTIN` mode is supported.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Tracking {
     pub(crate) on: bool,
     /// Whether to track the keys that the next command reads.
     pub(crate) caching: bool,
-    /// The tracked keys. As on a real server, they stay while tracking is off.
+    /// The tracked keys. As on a real server, turning tracking off does not clear them.
     pub(super) keys: BTreeSet<Vec<u8>>,
 }
 
 impl Tracking {
-    /// Handles the events of one command, and returns the notifications as bytes. `keys` are the
-    /// keys that the command has read, if this connection has sent it.
-    pub(crate) fn follow(&mut self, key_events: &[KeyEvent], keys: &[Vec<u8>]) -> Vec<u8> {
+    /// Applies the events from one command and returns the encoded notifications. If this
+    /// connection sent the command, `keys` contains the keys that the command read.
+    pub(crate) fn apply_events(&mut self, key_events: &[KeyEvent], keys: &[Vec<u8>]) -> Vec<u8> {
         let mut pushes = Vec::new();
-        for touch in key_events {
-            match touch {
+        for event in key_events {
+            match event {
                 KeyEvent::Changed(key) if self.keys.remove(key) && self.on => {
                     pushes.extend(push(Some(key)));
                 }
@@ -99,7 +101,7 @@ impl Tracking {
     }
 }
 
-/// The notification that one key was changed, or with `None` all keys.
+/// Encodes an invalidation message for `key`, or for all keys if it is `None`.
 fn push(key: Option<&[u8]>) -> Vec<u8> {
     let keys = key.map_or(Reply::Nil, |key| Reply::Array(vec![Reply::bulk(key)]));
     let parts = [Reply::bulk("invalidate"), keys].map(|part| part.encode(Protocol::Resp3));
@@ -108,21 +110,21 @@ fn push(key: Option<&[u8]>) -> Vec<u8> {
 
 pub(super) type Outgoing = (Instant, Vec<u8>);
 
-/// One connection. Dropping it closes it and ends its tasks.
+/// A client connection. Dropping it closes the connection and aborts its tasks.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) session: Session,
     pub(crate) peer: String,
     pub(super) wire: Wire,
     pub(super) outbox: Option<mpsc::UnboundedSender<Outgoing>>,
-    /// Whether the client has not closed the connection.
+    /// `true` until the client closes the connection.
     pub(crate) open: bool,
     pub(super) tasks: [AbortHandle; 2],
 }
 
 impl Client {
-    /// Sends these bytes after everything that was sent before.
-    pub(crate) fn answer(&self, bytes: Vec<u8>, delay: Duration) {
+    /// Queues `bytes` to be sent after `delay`, and after all data queued earlier.
+    pub(crate) fn send(&self, bytes: Vec<u8>, delay: Duration) {
         if let Some(outbox) = &self.outbox
             && !bytes.is_empty()
         {
@@ -131,7 +133,7 @@ impl Client {
         }
     }
 
-    /// Ends the connection after the last reply.
+    /// Closes the connection once the queued replies have been sent.
     pub(crate) fn finish(&mut self) {
         self.outbox = None;
     }
@@ -163,28 +165,36 @@ mod tests {
     }
 
     #[test]
-    fn what_changes_is_told_once_and_in_the_order_of_changes_and_reads() {
+    fn a_key_is_invalidated_once_and_only_if_it_changes_after_the_read() {
         let mut tracking = Tracking { on: true, ..Tracking::default() };
-        tracking.follow(&[KeyEvent::Read], &keys(&["k"]));
-        assert!(tracking.follow(&[changed("k")], &[]).is_empty(), "not asked for");
+        tracking.apply_events(&[KeyEvent::Read], &keys(&["k"]));
+        assert!(
+            tracking.apply_events(&[changed("k")], &[]).is_empty(),
+            "the client did not opt in to tracking the key"
+        );
         tracking.caching = true;
-        assert!(tracking.follow(&[changed("k"), KeyEvent::Read], &keys(&["j", "k"])).is_empty());
-        let pushes = tracking.follow(&[changed("k"), changed("k"), KeyEvent::Flushed], &[]);
+        assert!(
+            tracking.apply_events(&[changed("k"), KeyEvent::Read], &keys(&["j", "k"])).is_empty()
+        );
+        let pushes = tracking.apply_events(&[changed("k"), changed("k"), KeyEvent::Flushed], &[]);
         let expected =
             ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n>2\r\n$10\r\ninvalidate\r\n_\r\n";
         assert_eq!(String::from_utf8_lossy(&pushes), expected);
-        assert!(tracking.follow(&[changed("j")], &[]).is_empty(), "all forgotten");
+        assert!(
+            tracking.apply_events(&[changed("j")], &[]).is_empty(),
+            "a flush clears all tracked keys"
+        );
     }
 
     #[test]
-    fn who_has_switched_it_off_is_told_nothing() {
+    fn no_notifications_are_sent_while_tracking_is_off() {
         let mut tracking = Tracking { on: true, caching: true, ..Tracking::default() };
-        tracking.follow(&[KeyEvent::Read], &keys(&["j", "k"]));
+        tracking.apply_events(&[KeyEvent::Read], &keys(&["j", "k"]));
         (tracking.on, tracking.caching) = (false, false);
-        assert!(tracking.follow(&[changed("k")], &[]).is_empty());
+        assert!(tracking.apply_events(&[changed("k")], &[]).is_empty());
         tracking.on = true;
-        let pushes = tracking.follow(&[changed("k")], &[]);
-        assert!(pushes.is_empty(), "forgotten while it was off");
-        assert!(!tracking.follow(&[changed("j")], &[]).is_empty());
+        let pushes = tracking.apply_events(&[changed("k")], &[]);
+        assert!(pushes.is_empty(), "a change untracks the key even while tracking is off");
+        assert!(!tracking.apply_events(&[changed("j")], &[]).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Carries the bytes of one direction of one connection, under the faults of the moment.
+//! Forwards the bytes in one direction of a connection, subject to the current faults.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,9 +9,10 @@ use tokio::time::{Instant, sleep_until};
 
 use super::wire::Wire;
 
-/// How many bytes wait at most before reading stops: as much as the buffers of an operating system.
-const ROOM: usize = 1 << 20;
-const CHUNK: usize = 16 << 10;
+/// The number of buffered bytes at which reading stops. This is comparable to an operating system's
+/// socket buffers.
+const BUFFER_LIMIT: usize = 1 << 20;
+const CHUNK_SIZE: usize = 16 << 10;
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -22,7 +23,7 @@ pub enum Direction {
     Replies,
 }
 
-/// What happens to the bytes of one direction.
+/// The treatment of traffic in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Fate {
     #[default]
@@ -31,7 +32,7 @@ pub(crate) enum Fate {
     Lose,
 }
 
-/// What happens to a new connection.
+/// The treatment of new connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Admission {
     #[default]
@@ -46,7 +47,7 @@ pub(crate) struct Conditions {
     pub(crate) replies: Fate,
     pub(crate) delay: Duration,
     pub(crate) admission: Admission,
-    /// Requests of this one connection are held.
+    /// Whether requests are held on this particular connection.
     pub(crate) stuck: bool,
 }
 
@@ -70,7 +71,8 @@ impl Conditions {
         (self.requests, self.replies) = (fate, fate);
     }
 
-    /// Lets held directions pass. Lost directions stay lost.
+    /// Resumes delivery in any direction that is held. A direction that drops traffic is not
+    /// affected.
     pub(crate) fn release(&mut self) {
         for fate in [&mut self.requests, &mut self.replies] {
             if *fate == Fate::Hold {
@@ -79,118 +81,123 @@ impl Conditions {
         }
     }
 
-    /// Whether both directions pass: only then can a client notice that its connection was refused.
+    /// Returns whether traffic passes in both directions. A client can only notice a refused
+    /// connection when it does.
     pub(crate) fn is_clear(&self) -> bool {
         self.requests == Fate::Pass && self.replies == Fate::Pass
     }
 }
 
-/// Carries bytes until the source has ended and everything is delivered, and counts the complete
-/// frames. `on_source_end` is called as soon as the source has ended, even if its last bytes still
-/// wait.
-pub(crate) async fn carry(
+/// Forwards bytes until the source is closed and the queue is drained, counting complete frames
+/// along the way.
+///
+/// `on_source_end` is called as soon as the source is closed, even if some bytes are still queued.
+pub(crate) async fn forward(
     direction: Direction,
     [source, sink]: [&Wire; 2],
     mut conditions: watch::Receiver<Conditions>,
     frames: &AtomicU64,
     on_source_end: impl Fn(),
 ) {
-    let (mut counter, mut line) = (FrameCounter::default(), Line::default());
-    let mut buf = vec![0; CHUNK];
+    let (mut counter, mut queue) = (FrameCounter::default(), ChunkQueue::default());
+    let mut buf = vec![0; CHUNK_SIZE];
     loop {
         let now = *conditions.borrow_and_update();
         tokio::select! {
             biased;
             changed = conditions.changed() => if changed.is_err() { return },
-            ended = line.step(now.fate(direction), sink) => if ended { return },
-            read = source.read(&mut buf), if line.has_room() => {
-                // A reset ends the stream, too. What came before it is still delivered.
+            ended = queue.step(now.fate(direction), sink) => if ended { return },
+            read = source.read(&mut buf), if queue.has_room() => {
+                // Treat a reset as the end of the stream. Earlier data is still delivered.
                 let n = read.unwrap_or(0);
                 if n == 0 {
                     on_source_end();
                 }
                 frames.fetch_add(counter.feed(&buf[..n]), Ordering::Relaxed);
-                line.push(&buf[..n], now.delay);
+                queue.push(&buf[..n], now.delay);
             }
         }
     }
 }
 
-/// The bytes that wait. Only the first item is ever delivered, so none overtakes another (rule 1 of
-/// this module).
+/// The data waiting to be delivered. Only the front chunk is ever sent, which preserves the order
+/// (rule 1 in the `proxy` module).
 #[derive(Default)]
-struct Line {
-    /// Pieces, and when each is due. An empty one is the end of the stream.
-    pieces: VecDeque<(Instant, Vec<u8>)>,
+struct ChunkQueue {
+    /// The chunks and their delivery times. An empty chunk marks the end of the stream.
+    chunks: VecDeque<(Instant, Vec<u8>)>,
     bytes: usize,
-    /// Bytes were lost, so nothing behind them can be delivered (rule 2 of this module).
+    /// Whether data was dropped, in which case no later data may be delivered (rule 2 in the
+    /// `proxy` module).
     gap: bool,
     ended: bool,
 }
 
-impl Line {
+impl ChunkQueue {
     fn has_room(&self) -> bool {
-        !self.ended && self.bytes < ROOM
+        !self.ended && self.bytes < BUFFER_LIMIT
     }
 
-    /// No bytes means the end of the stream.
+    /// Queues a chunk. An empty slice marks the end of the stream.
     fn push(&mut self, bytes: &[u8], delay: Duration) {
         self.bytes += bytes.len();
         self.ended = bytes.is_empty();
-        self.pieces.push_back((Instant::now() + delay, bytes.to_vec()));
+        self.chunks.push_back((Instant::now() + delay, bytes.to_vec()));
     }
 
-    /// Delivers, holds or loses the first piece. Returns whether the stream has ended.
-    /// Dropping this future loses nothing, and sends nothing twice.
+    /// Delivers, holds or drops the front chunk. Returns whether the stream has ended.
+    ///
+    /// This method is cancel safe: canceling it never loses or duplicates data.
     async fn step(&mut self, fate: Fate, sink: &Wire) -> bool {
         if fate == Fate::Hold {
             return std::future::pending().await;
         }
-        let Some((due, piece)) = self.pieces.front_mut() else {
+        let Some((due, chunk)) = self.chunks.front_mut() else {
             return std::future::pending().await;
         };
         sleep_until(*due).await;
-        if piece.is_empty() {
+        if chunk.is_empty() {
             if fate == Fate::Lose {
-                // The end of the stream is held, not lost: the sink gets it after a repair.
+                // Hold the end-of-stream marker instead of dropping it, so that the sink sees the
+                // close after a repair.
                 return std::future::pending().await;
             }
-            sink.end_writing().await;
+            sink.shutdown_write().await;
             return true;
         }
         self.gap |= fate == Fate::Lose;
-        let written = if self.gap { None } else { sink.write(piece).await.ok() };
+        let written = if self.gap { None } else { sink.write(chunk).await.ok() };
         self.gap |= written.is_none();
-        let gone = written.unwrap_or(piece.len());
-        self.bytes -= gone;
-        piece.drain(..gone);
-        if piece.is_empty() {
-            self.pieces.pop_front();
+        let consumed = written.unwrap_or(chunk.len());
+        self.bytes -= consumed;
+        chunk.drain(..consumed);
+        if chunk.is_empty() {
+            self.chunks.pop_front();
         }
         false
     }
 }
 
-/// An incremental counter for one direction of one connection.
+/// Incrementally counts the RESP frames in one direction of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct FrameCounter {
     line: Vec<u8>,
-    /// Bytes of a blob (and its line end) still to come.
+    /// The remaining bytes of the current blob, including its line terminator.
     skip: u64,
-    /// Values that the present frame still needs to be complete; 0 between frames.
+    /// The number of values still missing from the current frame, or 0 between frames.
     open: u64,
-    /// The present frame is a push: the server sent it without a request.
+    /// Whether the current frame is a push message, which the server sends without a request.
     push: bool,
-    /// The stream is not RESP: nothing more is counted.
-    lost: bool,
+    /// Whether the stream turned out not to be valid RESP. Counting stops once this is set.
+    invalid: bool,
 }
 
 impl FrameCounter {
-    /// Reads the next bytes, and returns how many frames they complete. Pushes do not count: they
-    /// answer no request.
+    /// Consumes `bytes` and returns the number of frames that they complete. Push messages are not
+    /// counted, because they are not replies to a request.
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> u64 {
-        let mut whole = 0;
-        while !bytes.is_empty() && !self.lost {
+        let mut complete = 0;
+        while !bytes.is_empty() && !self.invalid {
             if self.skip > 0 {
                 let n = self.skip.min(bytes.len() as u64);
                 self.skip -= n;
@@ -201,20 +208,20 @@ impl FrameCounter {
                 self.take_line();
             } else {
                 self.line.extend_from_slice(bytes);
-                return whole;
+                return complete;
             }
-            if self.skip == 0 && self.open == 0 && !self.lost {
-                whole += u64::from(!self.push);
+            if self.skip == 0 && self.open == 0 && !self.invalid {
+                complete += u64::from(!self.push);
                 self.push = false;
             }
         }
-        whole
+        complete
     }
 
     fn take_line(&mut self) {
         let line = std::mem::take(&mut self.line);
         let (Some(kind), length) = (line.first(), length(&line)) else {
-            self.lost = true;
+            self.invalid = true;
             return;
         };
         if self.open == 0 {
@@ -227,14 +234,14 @@ impl FrameCounter {
             (b'$' | b'=' | b'!', Some(n)) => self.skip = n + 2,
             (b'*' | b'~' | b'>', Some(n)) => self.open += n,
             (b'%', Some(n)) => self.open += 2 * n,
-            // An attribute belongs to the value behind it.
+            // An attribute is part of the value that follows it.
             (b'|', Some(n)) => self.open += 2 * n + 1,
-            _ => self.lost = true,
+            _ => self.invalid = true,
         }
     }
 }
 
-/// The length in a header line; none for a null (`$-1`, `*-1`).
+/// Parses the length in a header line. Returns `None` for a null (`$-1` or `*-1`).
 fn length(line: &[u8]) -> Option<u64> {
     std::str::from_utf8(line.get(1..)?).ok()?.trim_end().parse().ok()
 }
@@ -244,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_counted_however_the_bytes_are_cut() {
+    fn frames_are_counted_regardless_of_chunk_size() {
         let bytes = b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n+OK\r\n$-1\r\n*-1\r\n%1\r\n+a\r\n*2\r\n:1\r\n:2\r\n$0\r\n\r\n*0\r\n";
         for size in 1..bytes.len() {
             let mut counter = FrameCounter::default();
@@ -254,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_push_is_no_reply() {
+    fn a_push_is_not_counted_as_a_reply() {
         assert_eq!(
             FrameCounter::default().feed(b">2\r\n+invalidate\r\n*1\r\n$1\r\nk\r\n+PONG\r\n"),
             1

@@ -1,14 +1,16 @@
-//! A proxy inside the test process that stands in front of a node and causes faults of the network.
+//! Injects network faults between clients and a node, using a proxy inside the test process.
 //!
-//! The same [`Relay`] serves TCP ([`Proxy`]) and in-memory pipes
+//! A [`Relay`] implements the faults, both for TCP ([`Proxy`]) and for in-memory pipes
 //! ([`PipeNet`](crate::embedded::PipeNet)). It keeps a queue of chunks for each direction of each
-//! connection. The fault of the moment decides about the first chunk: it passes, it waits
-//! ([`Relay::hold`]) or it is lost ([`Relay::partition`]). Two rules:
+//! connection. Depending on the current fault, the chunk at the front of the queue is delivered,
+//! held ([`Relay::hold`]) or dropped ([`Relay::partition`]).
 //!
-//! 1. **Order is kept.** A later chunk never overtakes an earlier one, whatever the delays were.
-//! 2. **A gap stays.** After a lost chunk, everything else in that direction of that connection is
-//!    lost too, also after [`Relay::repair`]: a TCP stream cannot continue behind a gap, and a
-//!    client must never take a reply for the answer to another request.
+//! The relay follows two rules:
+//!
+//! 1. **Order is preserved.** A chunk never overtakes an earlier one, even if the delay changes.
+//! 2. **A gap is permanent.** Once a chunk is dropped, all later data in the same direction of that
+//!    connection is dropped too, even after [`Relay::repair`]. A TCP stream cannot continue after a
+//!    gap, and a client must never match a reply to the wrong request.
 
 mod flow;
 pub(crate) mod wire;
@@ -28,11 +30,13 @@ use tokio::task::AbortHandle;
 
 pub use self::flow::Direction;
 pub(crate) use self::flow::{Admission, Fate};
-use self::flow::{Conditions, carry};
+use self::flow::{Conditions, forward};
 use self::wire::{Port, Stream, Tcp, Wire, lock};
 
-/// A TCP proxy on a loopback port, in front of one node. It dereferences to its [`Relay`], which
-/// has the faults and counters. Dropping the proxy closes its port and its connections.
+/// A TCP proxy for one node, listening on a loopback port.
+///
+/// It dereferences to a [`Relay`], which provides the faults and counters. Dropping the proxy
+/// closes its port and its connections.
 #[derive(Debug)]
 pub struct Proxy {
     relay: Relay,
@@ -40,10 +44,11 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy in front of this address.
+    /// Starts a proxy that forwards connections to `upstream`.
     ///
     /// # Errors
-    /// If no loopback port is free.
+    ///
+    /// Returns an error if no loopback port is available.
     pub async fn start(upstream: SocketAddr) -> io::Result<Self> {
         let relay = Relay::new();
         let weak = Arc::downgrade(&relay.0);
@@ -56,12 +61,12 @@ impl Proxy {
         Ok(Self { relay, port })
     }
 
-    /// The address on which the proxy listens.
+    /// Returns the address that the proxy listens on.
     pub fn addr(&self) -> SocketAddr {
         self.port.addr()
     }
 
-    /// The Redis URL of the proxy.
+    /// Returns the Redis URL of the proxy.
     pub fn url(&self) -> String {
         format!("redis://{}", self.addr())
     }
@@ -75,10 +80,12 @@ impl Deref for Proxy {
     }
 }
 
-/// All connections to one node, with faults and counters. Clones are handles to the same relay; its
-/// connections end when the last one is dropped.
+/// Forwards connections to one node, injects faults into them and counts their traffic.
 ///
-/// Every fault takes effect at once, for open and for new connections.
+/// Faults take effect immediately, and apply to both open and new connections unless stated
+/// otherwise.
+///
+/// Clones refer to the same relay. Its connections are closed when the last clone is dropped.
 #[derive(Clone, Debug)]
 pub struct Relay(Arc<Inner>);
 
@@ -87,26 +94,26 @@ struct Inner {
     conditions: Mutex<Conditions>,
     links: Mutex<BTreeMap<u64, Link>>,
     accepted: AtomicU64,
-    /// The complete frames so far in each [`Direction`].
+    /// The number of complete RESP frames seen in each [`Direction`].
     frames: [Arc<AtomicU64>; 2],
 }
 
 /// One connection through the relay.
 #[derive(Debug)]
 struct Link {
-    /// The faults of the relay, and those of this link. Each link has a channel of its own, because
-    /// the receivers of one channel are woken in no fixed order, and a simulation has to be
-    /// repeatable.
+    /// The relay's faults, combined with any that apply only to this link. Each link has its own
+    /// channel, because a shared channel wakes its receivers in an unspecified order, and
+    /// simulations must be reproducible.
     conditions: watch::Sender<Conditions>,
-    ends: Ends,
+    endpoints: Endpoints,
     task: AbortHandle,
 }
 
 #[derive(Clone, Debug)]
-struct Ends {
+struct Endpoints {
     client: Wire,
     server: Wire,
-    /// Whether the client has not closed the connection.
+    /// `true` until the client closes the connection.
     is_open: Arc<AtomicBool>,
 }
 
@@ -115,93 +122,100 @@ impl Relay {
         Self(Arc::default())
     }
 
-    /// Delays every chunk by this much, each way. It does not limit how much passes at once.
+    /// Delays all traffic by `delay` in each direction. This adds latency but does not limit
+    /// bandwidth.
     pub fn slow(&self, delay: Duration) {
         self.change(|conditions| conditions.delay = delay);
     }
 
-    /// Holds all bytes back until [`release`](Self::release) delivers them, also if the client has
-    /// closed the connection by then: as TCP retransmission does after a short partition.
+    /// Buffers all traffic until [`release`](Self::release) is called.
+    ///
+    /// The data is delivered even if the client has closed the connection by then, which models TCP
+    /// retransmission after a short partition.
     pub fn hold(&self) {
         self.change(|conditions| conditions.set_both(Fate::Hold));
     }
 
-    /// Ends [`hold`](Self::hold), and delivers what was held, in order.
+    /// Undoes [`hold`](Self::hold) and delivers the buffered data in order.
     pub fn release(&self) {
         self.change(Conditions::release);
     }
 
-    /// Loses all requests: the node does not run them.
+    /// Drops all requests, so that the node never executes them.
     pub fn drop_requests(&self) {
         self.partition_oneway(Direction::Requests);
     }
 
-    /// Loses all replies: the node runs the commands.
+    /// Drops all replies. The node still executes the commands.
     pub fn drop_replies(&self) {
         self.partition_oneway(Direction::Replies);
     }
 
-    /// Loses everything, both ways. No connection is closed.
+    /// Drops all traffic in both directions, without closing any connection.
     pub fn partition(&self) {
         self.change(|conditions| conditions.set_both(Fate::Lose));
     }
 
-    /// Loses everything that goes in this direction.
+    /// Drops all traffic in one direction.
     pub fn partition_oneway(&self, direction: Direction) {
         self.change(|conditions| conditions.set(direction, Fate::Lose));
     }
 
-    /// Ends every fault, and delivers held bytes. A connection that has lost bytes in one direction
-    /// delivers nothing more in that direction.
+    /// Clears all faults and delivers any buffered data.
+    ///
+    /// A connection that has dropped data in one direction never delivers more data in that
+    /// direction.
     pub fn repair(&self) {
         self.change(|conditions| *conditions = Conditions::default());
         self.deliver();
     }
 
-    /// Resets all connections (TCP RST), at both ends.
+    /// Resets both sides of every connection (TCP RST).
     pub fn reset(&self) {
         for link in std::mem::take(&mut *lock(&self.0.links)).values() {
-            link.ends.client.reset();
-            link.ends.server.reset();
+            link.endpoints.client.reset();
+            link.endpoints.server.reset();
         }
     }
 
-    /// Closes every new connection at once. Open connections continue.
+    /// Closes each new connection immediately. Open connections are not affected.
     pub fn refuse(&self) {
         self.change(|conditions| conditions.admission = Admission::Refuse);
     }
 
-    /// Accepts new connections, but never forwards or answers anything on them, also after
-    /// [`repair`](Self::repair). Open connections continue.
+    /// Accepts new connections but never forwards their traffic, even after
+    /// [`repair`](Self::repair). Open connections are not affected.
     pub fn accept_then_silence(&self) {
         self.change(|conditions| conditions.admission = Admission::Silence);
     }
 
-    /// The number of connections that the client has not closed.
+    /// Returns the number of connections that clients still have open.
     pub fn connections(&self) -> usize {
         lock(&self.0.links)
             .values()
-            .filter(|link| link.ends.is_open.load(Ordering::Relaxed))
+            .filter(|link| link.endpoints.is_open.load(Ordering::Relaxed))
             .count()
     }
 
-    /// The number of connections that clients have made so far; over TCP also those that were
-    /// refused.
+    /// Returns the total number of connections that clients have made. Over TCP, this includes
+    /// refused connections.
     pub fn accepted(&self) -> u64 {
         self.0.accepted.load(Ordering::Relaxed)
     }
 
-    /// The number of complete requests from clients so far, delivered or not.
+    /// Returns the number of complete requests received from clients, whether or not they were
+    /// delivered.
     pub fn requests(&self) -> u64 {
         self.0.frames[Direction::Requests as usize].load(Ordering::Relaxed)
     }
 
-    /// The number of complete replies from the node so far, delivered or not.
+    /// Returns the number of complete replies received from the node, whether or not they were
+    /// delivered.
     pub fn replies(&self) -> u64 {
         self.0.frames[Direction::Replies as usize].load(Ordering::Relaxed)
     }
 
-    /// The number of requests without a reply from the node.
+    /// Returns the number of requests that the node has not replied to.
     pub fn unanswered(&self) -> u64 {
         self.requests().saturating_sub(self.replies())
     }
@@ -210,8 +224,8 @@ impl Relay {
         *lock(&self.0.conditions)
     }
 
-    /// Sets the fault of each direction and the delay. Replaces what [`slow`](Self::slow),
-    /// [`hold`](Self::hold) and [`partition`](Self::partition) have set.
+    /// Sets the delay and the fault for each direction, overriding any earlier call to
+    /// [`slow`](Self::slow), [`hold`](Self::hold) or [`partition`](Self::partition).
     pub(crate) fn set(&self, requests: Fate, replies: Fate, delay: Duration) {
         self.change(|conditions| {
             (conditions.requests, conditions.replies, conditions.delay) =
@@ -219,8 +233,8 @@ impl Relay {
         });
     }
 
-    /// Holds the requests of all connections that are open now, but not those of newer ones, until
-    /// [`deliver`](Self::deliver). Returns whether any connection is open.
+    /// Holds the requests on all currently open connections until [`deliver`](Self::deliver) is
+    /// called. Later connections are not affected. Returns whether any connection is open.
     pub(crate) fn delay_open_links(&self) -> bool {
         let links = lock(&self.0.links);
         for link in links.values() {
@@ -229,24 +243,24 @@ impl Relay {
         !links.is_empty()
     }
 
-    /// Ends [`delay_open_links`](Self::delay_open_links).
+    /// Delivers the requests held by [`delay_open_links`](Self::delay_open_links).
     pub(crate) fn deliver(&self) {
         for link in lock(&self.0.links).values() {
             link.conditions.send_modify(|conditions| conditions.stuck = false);
         }
     }
 
-    /// Closes all connections at the end of the client only: what was sent is still delivered.
+    /// Closes the client side of every connection. Data that was already sent is still delivered.
     pub(crate) fn hang_up(&self) {
         for link in lock(&self.0.links).values() {
-            link.ends.client.close();
-            // Wakes the task that waits for bytes of the client, so that it finds the end.
+            link.endpoints.client.close();
+            // Wake the task that is reading from the client, so that it notices the close.
             link.conditions.send_modify(|_| ());
         }
     }
 
     fn change(&self, change: impl FnOnce(&mut Conditions)) {
-        // Locked until all links have the change, so that no link joins in between and misses it.
+        // Hold the lock until every link is updated, so that a new link cannot miss the change.
         let links = lock(&self.0.links);
         let changed = {
             let mut conditions = lock(&self.0.conditions);
@@ -260,7 +274,8 @@ impl Relay {
         }
     }
 
-    /// Connects a client with the server. Must be called inside a tokio runtime.
+    /// Starts relaying between `client` and the stream that `connect` returns. Must be called
+    /// inside a tokio runtime.
     pub(crate) fn join(
         &self,
         client: Stream,
@@ -272,67 +287,75 @@ impl Relay {
         if admission == Admission::Refuse {
             return client.reset();
         }
-        let ends = Ends { client, server: Wire::default(), is_open: Arc::new(true.into()) };
-        // Locked until the link is in the map: its task removes it again, perhaps at once.
+        let endpoints =
+            Endpoints { client, server: Wire::default(), is_open: Arc::new(true.into()) };
+        // Hold the lock until the link is in the map, because its task may finish immediately and
+        // try to remove it.
         let mut links = lock(&self.0.links);
         let (conditions, seen) = watch::channel(self.conditions());
-        let trip = Trip { ends: ends.clone(), conditions: seen, frames: self.0.frames.clone() };
+        let link_task = LinkTask {
+            endpoints: endpoints.clone(),
+            conditions: seen,
+            frames: self.0.frames.clone(),
+        };
         let relay = Arc::downgrade(&self.0);
         let task = tokio::spawn(async move {
             match admission {
-                Admission::Forward => trip.run(connect).await,
-                _ => trip.requests(&Wire::default()).await,
+                Admission::Forward => link_task.run(connect).await,
+                _ => link_task.requests(&Wire::default()).await,
             }
             if let Some(relay) = relay.upgrade() {
                 drop(lock(&relay.links).remove(&id));
             }
         });
-        links.insert(id, Link { conditions, ends, task: task.abort_handle() });
+        links.insert(id, Link { conditions, endpoints, task: task.abort_handle() });
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
         self.task.abort();
-        self.ends.client.close();
-        self.ends.server.close();
+        self.endpoints.client.close();
+        self.endpoints.server.close();
     }
 }
 
-/// What the task of one link needs.
-struct Trip {
-    ends: Ends,
+/// The state of the task that serves one link.
+struct LinkTask {
+    endpoints: Endpoints,
     conditions: watch::Receiver<Conditions>,
     frames: [Arc<AtomicU64>; 2],
 }
 
-impl Trip {
+impl LinkTask {
     async fn run(mut self, connect: impl Future<Output = io::Result<Stream>>) {
-        let Ends { client, server, .. } = self.ends.clone();
+        let Endpoints { client, server, .. } = self.endpoints.clone();
         match connect.await {
             Ok(stream) => server.fill(stream),
             Err(_) => {
-                // The server is down. A client whose connection is cut off cannot know that yet.
+                // The server is down, but a client cannot find that out while its traffic is held
+                // or dropped.
                 let _ = self.conditions.wait_for(Conditions::is_clear).await;
                 return client.reset();
             }
         }
-        // A node never closes only one direction: when its stream ends, the connection does.
+        // A node never half-closes a connection, so the end of its stream ends the whole
+        // connection.
         tokio::select! {
             biased;
             () = async { self.requests(&server).await; pending().await } => {}
-            () = self.carry(Direction::Replies, [&server, &client], || ()) => {}
+            () = self.forward(Direction::Replies, [&server, &client], || ()) => {}
         }
     }
 
-    /// Carries requests until the client closes the connection.
+    /// Forwards requests until the client closes the connection.
     async fn requests(&self, sink: &Wire) {
-        let on_end = || self.ends.is_open.store(false, Ordering::Relaxed);
-        self.carry(Direction::Requests, [&self.ends.client, sink], on_end).await;
+        let on_end = || self.endpoints.is_open.store(false, Ordering::Relaxed);
+        self.forward(Direction::Requests, [&self.endpoints.client, sink], on_end).await;
     }
 
-    async fn carry(&self, direction: Direction, wires: [&Wire; 2], on_source_end: impl Fn()) {
+    async fn forward(&self, direction: Direction, wires: [&Wire; 2], on_source_end: impl Fn()) {
         let frames = &self.frames[direction as usize];
-        carry(direction, wires, self.conditions.clone(), frames, on_source_end).await;
+        forward(direction, wires, self.conditions.clone(), frames, on_source_end).await;
     }
 }

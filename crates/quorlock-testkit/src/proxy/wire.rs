@@ -1,5 +1,5 @@
-//! The ends of connections, which any task can close or reset at any moment: sockets, in-memory
-//! pipes, listening ports.
+//! Wraps sockets, in-memory pipes and listening ports so that any task can close or reset them at
+//! any time.
 
 use std::future::poll_fn;
 use std::io;
@@ -15,18 +15,18 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::AbortHandle;
 use tokio_util::either::Either;
 
-/// Locks a mutex, also after a panic in another thread: the test that panicked has failed already.
+/// Locks a mutex and ignores poisoning, since the test that panicked has already failed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The two kinds of connections.
+/// A TCP connection or an in-memory pipe.
 pub(crate) type Stream = Either<TcpStream, DuplexStream>;
 pub(crate) use Either::{Left as Tcp, Right as Pipe};
 
-/// A shared slot for a stream. An empty slot reads as closed and refuses to write.
+/// A shared slot for a stream. If the slot is empty, reads return end of file and writes fail.
 ///
-/// Closing does not wake a task that waits for this wire: the caller has to end that task.
+/// Closing the wire does not wake a task that is waiting on it. The caller must stop that task.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Wire(Arc<Mutex<Option<Stream>>>);
 
@@ -39,8 +39,8 @@ impl Wire {
 
     pub(crate) fn fill(&self, stream: Stream) {
         if let Tcp(tcp) = &stream {
-            // Nagle's algorithm would blur the timing of faults. An error means that the socket is
-            // closed already.
+            // Nagle's algorithm would distort the timing of faults. An error only means that the
+            // socket is already closed.
             let _ = tcp.set_nodelay(true);
         }
         *lock(&self.0) = Some(stream);
@@ -75,9 +75,9 @@ impl Wire {
         Ok(())
     }
 
-    /// Closes the direction of writing; reading goes on.
-    pub(crate) async fn end_writing(&self) {
-        // An error means that the other end is closed already.
+    /// Shuts down the write half of the connection. The read half stays open.
+    pub(crate) async fn shutdown_write(&self) {
+        // An error only means that the peer has already closed the connection.
         let _ = poll_fn(|cx| match lock(&self.0).as_mut() {
             Some(stream) => Pin::new(stream).poll_shutdown(cx),
             None => Poll::Ready(Ok(())),
@@ -90,11 +90,11 @@ impl Wire {
         drop(lock(&self.0).take());
     }
 
-    /// Resets the connection (TCP RST). A pipe has no such thing: it is closed.
+    /// Resets the connection (TCP RST). A pipe cannot be reset, so it is closed instead.
     pub(crate) fn reset(&self) {
         if let Some(Tcp(tcp)) = lock(&self.0).take() {
-            // Makes the close of this socket a reset. An error means that the connection has ended:
-            // then there is nothing to reset.
+            // A zero linger time turns the close into a reset. An error only means that the
+            // connection is already closed.
             let _ = SockRef::from(&tcp).set_linger(Some(Duration::ZERO));
         }
     }
@@ -102,9 +102,11 @@ impl Wire {
 
 const BACKLOG: u32 = 1024;
 
-/// A loopback port that no other program gets while this value lives, also while nothing listens on
-/// it: a second socket is bound to it and never listens. Until a listener is there, the operating
-/// system refuses connections.
+/// A loopback port that stays reserved until this value is dropped.
+///
+/// A second socket is bound to the port but never listens. It keeps other programs from getting the
+/// port while the listener is closed, and the operating system refuses connections during that
+/// time.
 #[derive(Debug)]
 pub(crate) struct Port {
     addr: SocketAddr,
@@ -127,12 +129,12 @@ impl Port {
         Ok(Self { addr, _placeholder: placeholder, listening })
     }
 
-    /// Refuses connections from now on.
+    /// Stops listening, so that new connections are refused.
     pub(crate) fn close(&mut self) {
         self.listening = None;
     }
 
-    /// Listens again, after [`close`](Self::close).
+    /// Starts listening again after [`close`](Self::close).
     pub(crate) fn reopen(
         &mut self,
         on_accept: impl Fn(TcpStream) + Send + 'static,
@@ -153,7 +155,7 @@ fn bind(addr: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// A listening socket and its task. When `drop` has returned, connections are refused.
+/// A listening socket and its accept task. Connections are refused as soon as this is dropped.
 #[derive(Debug)]
 struct Listening {
     socket: Arc<Mutex<Option<TcpListener>>>,
@@ -172,9 +174,9 @@ impl Drop for Listening {
     fn drop(&mut self) {
         self.task.abort();
         if let Some(listener) = lock(&self.socket).take() {
-            // A child process that another thread is starting has a copy of the socket for a
-            // moment, so closing it here would not be enough. An error means that the operating
-            // system cannot shut a listener down: then it is only closed.
+            // Closing the socket is not enough, because a child process that another thread is
+            // spawning briefly holds a copy of it. Some operating systems cannot shut down a
+            // listener, in which case it is only closed.
             let _ = SockRef::from(&listener).shutdown(Shutdown::Both);
         }
     }
@@ -188,7 +190,8 @@ async fn accept(socket: Arc<Mutex<Option<TcpListener>>>, on_accept: impl Fn(TcpS
         });
         match accepted.await {
             Some(Ok((stream, _))) => on_accept(stream),
-            // Most likely there are no free file handles: an immediate retry would fail too.
+            // The process is probably out of file descriptors, so an immediate retry would fail
+            // too.
             Some(Err(_)) => tokio::time::sleep(Duration::from_millis(10)).await,
             None => return,
         }
@@ -203,12 +206,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_copy_of_the_socket_keeps_nothing_open() {
+    async fn a_duplicated_socket_does_not_keep_the_port_open() {
         let mut port = Port::open(drop).unwrap();
         let listening = port.listening.as_ref().unwrap();
         let copy = lock(&listening.socket).as_ref().unwrap().as_fd().try_clone_to_owned().unwrap();
         port.close();
-        let refused = std::net::TcpStream::connect(port.addr()).expect_err("nobody listens");
+        let refused =
+            std::net::TcpStream::connect(port.addr()).expect_err("the port should be closed");
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         port.reopen(drop).unwrap();
         TcpStream::connect(port.addr()).await.unwrap();

@@ -1,4 +1,4 @@
-//! Commands on keys: those for keys of any type, for values, and for expiry.
+//! Implements the commands that operate on keys, values and expiry times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -34,7 +34,7 @@ pub(crate) fn dbsize(view: &mut View<'_>, _: &Args) -> Outcome {
     Ok(Reply::count(view.keyspace.entries(view.db, view.now_ms()).count()))
 }
 
-/// Returns all keys in one reply, so the cursor is at its end at once.
+/// Implements `SCAN` by returning all matching keys in one reply, so the cursor is always 0.
 pub(crate) fn scan(view: &mut View<'_>, args: &Args) -> Outcome {
     if !args[1].iter().all(u8::is_ascii_digit) {
         return Err("ERR invalid cursor".to_owned());
@@ -70,11 +70,11 @@ fn flush(view: &mut View<'_>, args: &Args, databases: Range<usize>) -> Outcome {
     Ok(Reply::ok())
 }
 
-/// The keys that match a pattern: a complete name, or the beginning of a name and a star.
+/// Returns the keys that match `pattern`, which must be an exact name or a prefix followed by `*`.
 fn matching(view: &View<'_>, pattern: Option<&Vec<u8>>) -> Reply {
     let pattern = pattern.map_or(b"*".as_slice(), Vec::as_slice);
     let fits = |key: &[u8]| match pattern.strip_suffix(b"*") {
-        Some(beginning) => key.starts_with(beginning),
+        Some(prefix) => key.starts_with(prefix),
         None => key == pattern,
     };
     let keys = view.keyspace.entries(view.db, view.now_ms()).filter(|(key, _)| fits(key));
@@ -85,17 +85,17 @@ pub(crate) fn get(view: &mut View<'_>, args: &Args) -> Outcome {
     Ok(view.text(&args[1])?.map_or(Reply::Nil, Reply::Bulk))
 }
 
-/// The bytes from one index to another, both included. Negative indexes count from the end.
+/// Returns the bytes in an inclusive range. Negative indexes count from the end.
 pub(crate) fn getrange(view: &mut View<'_>, args: &Args) -> Outcome {
     let [from, to] = [integer(&args[2])?, integer(&args[3])?];
     let text = view.text(&args[1])?.unwrap_or_default();
-    let length = i64::try_from(text.len()).expect("a text fits into memory");
+    let length = i64::try_from(text.len()).expect("the length of a string fits in an i64");
     if from < 0 && to < 0 && from > to {
         return Ok(Reply::bulk(""));
     }
-    let place =
+    let index =
         |at: i64| usize::try_from(if at < 0 { length.saturating_add(at) } else { at }).unwrap_or(0);
-    let part = text.get(place(from)..text.len().min(place(to).saturating_add(1)));
+    let part = text.get(index(from)..text.len().min(index(to).saturating_add(1)));
     Ok(Reply::Bulk(part.unwrap_or_default().to_vec()))
 }
 
@@ -130,8 +130,8 @@ pub(crate) fn setnx(view: &mut View<'_>, args: &Args) -> Outcome {
     Ok(Reply::Int(is_free.into()))
 }
 
-/// Writes over a part of the value, which gets longer if it has to. Without anything to write, it
-/// only returns the length.
+/// Overwrites part of the value, extending it if necessary. If there is nothing to write, this only
+/// returns the current length.
 pub(crate) fn setrange(view: &mut View<'_>, args: &Args) -> Outcome {
     let at = usize::try_from(integer(&args[2])?).map_err(|_| "ERR offset is out of range")?;
     let (old, new) = (view.text(&args[1])?, &args[3]);
@@ -151,7 +151,7 @@ pub(crate) fn getset(view: &mut View<'_>, args: &Args) -> Outcome {
     Ok(old.map_or(Reply::Nil, Reply::Bulk))
 }
 
-/// `DELEX key IFEQ value`, the compare-and-delete of newer Redis.
+/// Implements `DELEX key IFEQ value`, the compare-and-delete command in newer Redis versions.
 pub(crate) fn delex(view: &mut View<'_>, args: &Args) -> Outcome {
     if !args[2].eq_ignore_ascii_case(b"ifeq") {
         return Err(SYNTAX.to_owned());
@@ -160,7 +160,7 @@ pub(crate) fn delex(view: &mut View<'_>, args: &Args) -> Outcome {
         .map_err(|_| "ERR Key should be of string type if conditions are specified".to_owned())
 }
 
-/// `DELIFEQ key value`, the compare-and-delete of newer Valkey.
+/// Implements `DELIFEQ key value`, the compare-and-delete command in newer Valkey versions.
 pub(crate) fn delifeq(view: &mut View<'_>, args: &Args) -> Outcome {
     delete_if(view, &args[1], &args[2])
 }
@@ -172,7 +172,7 @@ fn delete_if(view: &mut View<'_>, key: &[u8], value: &[u8]) -> Outcome {
 
 #[derive(Default)]
 struct SetOptions<'a> {
-    /// `NX` refuses a key that exists, `XX` one that does not.
+    /// `Some(true)` for `XX`, which requires the key to exist, and `Some(false)` for `NX`.
     has_to_exist: Option<bool>,
     expiry: Option<(Unit, &'a [u8])>,
     keep_ttl: bool,
@@ -233,12 +233,12 @@ pub(crate) fn lpush(view: &mut View<'_>, args: &Args) -> Outcome {
     Ok(Reply::count(length))
 }
 
-/// The unit of an expiry.
+/// The unit of an expiry argument.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Unit {
     Seconds,
     Millis,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     UnixMillis,
 }
 
@@ -253,21 +253,21 @@ impl Unit {
     }
 }
 
-/// The expiry that an argument means, in milliseconds since 1970. Zero and negative numbers are
-/// refused.
+/// Converts an expiry argument to milliseconds since the Unix epoch. Zero and negative values are
+/// rejected.
 fn deadline(view: &View<'_>, number: &[u8], unit: Unit, command: &str) -> Result<i64, String> {
     let number = integer(number)?;
     if number <= 0 {
         return Err(invalid(command));
     }
-    moment(view, number, unit).ok_or_else(|| invalid(command))
+    expiry_time(view, number, unit).ok_or_else(|| invalid(command))
 }
 
 fn invalid(command: &str) -> String {
     format!("ERR invalid expire time in '{command}' command")
 }
 
-fn moment(view: &View<'_>, number: i64, unit: Unit) -> Option<i64> {
+fn expiry_time(view: &View<'_>, number: i64, unit: Unit) -> Option<i64> {
     match unit {
         Unit::Seconds => number.checked_mul(1000)?.checked_add(view.now_ms()),
         Unit::Millis => number.checked_add(view.now_ms()),
@@ -276,14 +276,14 @@ fn moment(view: &View<'_>, number: i64, unit: Unit) -> Option<i64> {
 }
 
 pub(crate) fn expire(view: &mut View<'_>, args: &Args) -> Outcome {
-    change(view, args, Unit::Seconds, "expire")
+    set_expiry(view, args, Unit::Seconds, "expire")
 }
 
 pub(crate) fn pexpire(view: &mut View<'_>, args: &Args) -> Outcome {
-    change(view, args, Unit::Millis, "pexpire")
+    set_expiry(view, args, Unit::Millis, "pexpire")
 }
 
-fn change(view: &mut View<'_>, args: &Args, unit: Unit, command: &str) -> Outcome {
+fn set_expiry(view: &mut View<'_>, args: &Args, unit: Unit, command: &str) -> Outcome {
     let conditions: Vec<_> = args[3..].iter().map(|word| word.to_ascii_uppercase()).collect();
     let known: [&[u8]; 4] = [b"NX", b"XX", b"GT", b"LT"];
     if let Some(at) = conditions.iter().position(|word| !known.contains(&&**word)) {
@@ -299,10 +299,10 @@ fn change(view: &mut View<'_>, args: &Args, unit: Unit, command: &str) -> Outcom
         return Err("ERR GT and LT options at the same time are not compatible".to_owned());
     }
     let number = integer(&args[2])?;
-    let at = moment(view, number, unit).ok_or_else(|| invalid(command))?;
+    let at = expiry_time(view, number, unit).ok_or_else(|| invalid(command))?;
     let now_ms = view.now_ms();
     let Some(entry) = view.entry(&args[1]) else { return Ok(Reply::Int(0)) };
-    if !conditions.iter().all(|condition| holds(condition, entry.expires_at, at)) {
+    if !conditions.iter().all(|condition| condition_holds(condition, entry.expires_at, at)) {
         return Ok(Reply::Int(0));
     }
     entry.expires_at = Some(at);
@@ -314,8 +314,9 @@ fn change(view: &mut View<'_>, args: &Args, unit: Unit, command: &str) -> Outcom
     Ok(Reply::Int(1))
 }
 
-/// Whether the key may get a new expiry. One without an expiry lives longest.
-fn holds(condition: &[u8], old: Option<i64>, new: i64) -> bool {
+/// Returns whether `condition` allows the expiry to change from `old` to `new`. A key without an
+/// expiry is treated as having an infinite TTL.
+fn condition_holds(condition: &[u8], old: Option<i64>, new: i64) -> bool {
     match condition {
         b"NX" => old.is_none(),
         b"XX" => old.is_some(),
@@ -333,14 +334,14 @@ pub(crate) fn persist(view: &mut View<'_>, args: &Args) -> Outcome {
 }
 
 pub(crate) fn pttl(view: &mut View<'_>, args: &Args) -> Outcome {
-    Ok(Reply::Int(left(view, &args[1], |ms| ms)))
+    Ok(Reply::Int(time_left(view, &args[1], |ms| ms)))
 }
 
 pub(crate) fn ttl(view: &mut View<'_>, args: &Args) -> Outcome {
-    Ok(Reply::Int(left(view, &args[1], |ms| (ms + 500) / 1000)))
+    Ok(Reply::Int(time_left(view, &args[1], |ms| (ms + 500) / 1000)))
 }
 
-fn left(view: &mut View<'_>, key: &[u8], shown: impl Fn(i64) -> i64) -> i64 {
+fn time_left(view: &mut View<'_>, key: &[u8], shown: impl Fn(i64) -> i64) -> i64 {
     let now_ms = view.now_ms();
     match view.entry(key).map(|entry| entry.expires_at) {
         None => -2,

@@ -1,5 +1,6 @@
-//! The table of all commands, and the rules for who may run them. The files of this folder have the
-//! commands themselves.
+//! Looks up commands, checks whether the client may run them, and dispatches them.
+//!
+//! The submodules implement the key and connection commands.
 
 mod keys;
 mod session;
@@ -11,24 +12,25 @@ use super::session::Session;
 
 const SHA_LENGTH: usize = 40;
 
-/// The function of a command, by what the command needs.
+/// A command's handler, classified by the state that it accesses.
 #[derive(Clone, Copy)]
 pub(crate) enum Run {
     /// Reads keys.
     Read(fn(&mut View<'_>, &Args) -> Outcome),
     /// May change keys.
     Write(fn(&mut View<'_>, &Args) -> Outcome),
-    /// Uses no keys.
+    /// Does not access keys.
     Plain(fn(&mut View<'_>, &Args) -> Outcome),
-    /// Uses the connection or the state of the node. Refused inside scripts.
+    /// Accesses the connection or the node's state. Not allowed inside scripts.
     Session(fn(&mut Server, &mut Session, &Args) -> Outcome),
-    /// Runs a script. Refused inside scripts.
+    /// Runs a script. Not allowed inside scripts.
     Script(fn(&mut Server, &mut Session, &Args) -> Outcome),
 }
 
 pub(crate) struct Command {
     pub(crate) name: &'static str,
-    /// The number of words, with the name. A negative number is a minimum.
+    /// The number of arguments, including the command name. A negative value `-n` means at least
+    /// `n`.
     arity: isize,
     pub(crate) run: Run,
 }
@@ -82,17 +84,17 @@ const COMMANDS: &[Command] = &[
     cmd("type", 2, Read(keys::type_)),
 ];
 
-/// Commands that only some servers have.
+/// Commands that only some servers support.
 const OPTIONAL: [&str; 2] = ["delex", "delifeq"];
 
 impl Command {
-    /// The command with this name. Of the optional commands, a node knows only `native`.
+    /// Looks up a command by name. An optional command is only found if it equals `native`.
     pub(crate) fn named(name: &[u8], native: Option<&str>) -> Option<&'static Self> {
         let named = COMMANDS.iter().find(|c| name.eq_ignore_ascii_case(c.name.as_bytes()))?;
         (!OPTIONAL.contains(&named.name) || native == Some(named.name)).then_some(named)
     }
 
-    /// The command that `args` call, if the number of arguments is right.
+    /// Looks up the command that `args` invokes, and checks the number of arguments.
     pub(crate) fn find(args: &Args, native: Option<&str>) -> Result<&'static Self, String> {
         let found = Self::named(&args[0], native);
         match found {
@@ -111,7 +113,7 @@ impl Command {
         }
     }
 
-    /// Whether a client may send this command before it has logged in.
+    /// Returns whether a client may send this command before authenticating.
     pub(crate) fn needs_no_password(&self) -> bool {
         ["auth", "hello", "quit"].contains(&self.name)
     }
@@ -128,7 +130,8 @@ impl Command {
         })
     }
 
-    /// Runs a command that needs only a view. Scripts can run no others.
+    /// Executes a command that only needs a [`View`]. These are the only commands that scripts can
+    /// call.
     pub(crate) fn run_in(&self, view: &mut View<'_>, args: &Args) -> Outcome {
         if let Some(outcome) = self.canned(view.canned) {
             return outcome;
@@ -165,7 +168,7 @@ impl Server {
             return queued;
         }
         let command = command?;
-        if self.knows_resp2_only && command.name == "hello" {
+        if self.resp2_only && command.name == "hello" {
             return Err(unknown(args));
         }
         if !session.authenticated && !command.needs_no_password() {
@@ -241,7 +244,7 @@ fn script(server: &mut Server, _: &mut Session, args: &Args) -> Outcome {
     }
 }
 
-/// Runs a command that a script calls.
+/// Executes a command on behalf of a script.
 fn run_in_script(view: &mut View<'_>, args: &Args) -> Reply {
     let known = COMMANDS.iter().find(|c| args[0].eq_ignore_ascii_case(c.name.as_bytes()));
     match known {
@@ -253,7 +256,7 @@ fn run_in_script(view: &mut View<'_>, args: &Args) -> Reply {
     }
 }
 
-/// COMMAND INFO. The reply shows only whether a command exists.
+/// Implements `COMMAND INFO`. The reply only indicates whether each command exists.
 fn command(server: &mut Server, _: &mut Session, args: &Args) -> Outcome {
     let [_, verb, names @ ..] = args else { return Ok(Reply::Array(Vec::new())) };
     if !verb.eq_ignore_ascii_case(b"info") {
@@ -266,8 +269,8 @@ fn command(server: &mut Server, _: &mut Session, args: &Args) -> Outcome {
     Ok(Reply::Array(names.iter().map(info).collect()))
 }
 
-/// The keys that a connection tracks after this command: those that it reads, and all keys of a
-/// script.
+/// Returns the keys that a connection starts tracking after this command. These are the keys that
+/// the command reads, or all declared keys for a script.
 pub(crate) fn keys_read(args: &Args) -> &Args {
     let [name, rest @ ..] = args else { return &[] };
     match name.to_ascii_lowercase().as_slice() {
@@ -283,7 +286,7 @@ pub(crate) fn unknown(args: &Args) -> String {
     format!("ERR unknown command '{}', with args beginning with: {shown}", lossy(&args[0]))
 }
 
-/// Splits the arguments of EVAL into keys and other arguments.
+/// Splits the arguments of `EVAL` into `KEYS` and `ARGV`.
 fn split(args: &Args) -> Result<(&Args, &Args), String> {
     let given = &args[3..];
     let count = integer(&args[2])?;

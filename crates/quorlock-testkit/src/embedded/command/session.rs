@@ -1,4 +1,5 @@
-//! Commands about the connection: HELLO, AUTH, CLIENT, QUIT, and transactions without WATCH.
+//! Implements the connection commands: `HELLO`, `AUTH`, `CLIENT`, `QUIT`, and transactions (without
+//! `WATCH`).
 
 use crate::embedded::info::{Role, ServerInfo};
 use crate::embedded::reply::{
@@ -9,10 +10,9 @@ use crate::embedded::session::{Session, Transaction};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 
-const NO_RIGHT_TO_KILL: &str =
-    "NOPERM this user has no permissions to run the 'client|kill' command";
+const KILL_DENIED: &str = "NOPERM this user has no permissions to run the 'client|kill' command";
 
-const NO_RIGHT_TO_TRACKING: &str =
+const TRACKING_DENIED: &str =
     "NOPERM this user has no permissions to run the 'client|tracking' command";
 
 const NOT_TRACKING: &str = "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or \
@@ -32,7 +32,7 @@ pub(crate) fn auth(server: &mut Server, session: &mut Session, args: &Args) -> O
     }
 }
 
-/// Checks a password. If the node has none, every password of the default user is right.
+/// Authenticates the session. If the node has no password, the default user accepts any password.
 fn log_in(
     server: &Server,
     session: &mut Session,
@@ -72,11 +72,11 @@ pub(crate) fn hello(server: &mut Server, session: &mut Session, args: &Args) -> 
     if let Some(name) = name {
         session.name = name;
     }
-    Ok(greeting(&server.info, session))
+    Ok(hello_reply(&server.info, session))
 }
 
-/// Handles the options of HELLO. Logs in at once, but returns the name of the client: it is set
-/// only if HELLO succeeds.
+/// Processes the options of `HELLO`. `AUTH` takes effect immediately. The name from `SETNAME` is
+/// returned instead, because it only applies if the whole command succeeds.
 fn hello_options(
     server: &Server,
     session: &mut Session,
@@ -102,20 +102,20 @@ fn hello_options(
     }
 }
 
-fn greeting(info: &ServerInfo, session: &Session) -> Reply {
+fn hello_reply(info: &ServerInfo, session: &Session) -> Reply {
     let role = match info.role {
         Role::Master => "master",
         Role::Replica => "replica",
     };
-    let fact = |name: &str, value| (name.to_owned(), value);
+    let field = |name: &str, value| (name.to_owned(), value);
     Reply::Map(vec![
-        fact("server", Reply::bulk("redis")),
-        fact("version", Reply::bulk(info.version)),
-        fact("proto", Reply::Int(session.protocol.number())),
-        fact("id", Reply::Int(session.id)),
-        fact("mode", Reply::bulk(info.mode.name())),
-        fact("role", Reply::bulk(role)),
-        fact("modules", Reply::Array(Vec::new())),
+        field("server", Reply::bulk("redis")),
+        field("version", Reply::bulk(info.version)),
+        field("proto", Reply::Int(session.protocol.number())),
+        field("id", Reply::Int(session.id)),
+        field("mode", Reply::bulk(info.mode.name())),
+        field("role", Reply::bulk(role)),
+        field("modules", Reply::Array(Vec::new())),
     ])
 }
 
@@ -129,14 +129,15 @@ pub(crate) fn client(server: &mut Server, session: &mut Session, args: &Args) ->
             session.name.clone_from(name);
             Ok(Reply::ok())
         }
-        // The imitated version does not know this command, but every driver sends it.
+        // The Redis version that this node imitates lacks this command, but clients commonly send
+        // it.
         (b"SETINFO", [_, _]) => Ok(Reply::ok()),
-        (b"TRACKING" | b"CACHING", _) if server.knows_resp2_only => unknown_subcommand(args),
-        (b"TRACKING", _) if server.refuses_tracking => Err(NO_RIGHT_TO_TRACKING.to_owned()),
+        (b"TRACKING" | b"CACHING", _) if server.resp2_only => unknown_subcommand(args),
+        (b"TRACKING", _) if server.refuses_tracking => Err(TRACKING_DENIED.to_owned()),
         (b"TRACKING", [how, options @ ..]) => tracking(session, how, options),
         (b"CACHING", [how]) => caching(session, how),
         (b"LIST", []) => Ok(Reply::Verbatim(server.list_clients(session))),
-        (b"KILL", _) if server.refuses_kill => Err(NO_RIGHT_TO_KILL.to_owned()),
+        (b"KILL", _) if server.refuses_kill => Err(KILL_DENIED.to_owned()),
         (b"KILL", [_]) => Err("ERR No such client".to_owned()),
         (b"KILL", [filter, id]) if filter.eq_ignore_ascii_case(b"ID") => kill(server, session, id),
         (b"KILL", _) => Err(SYNTAX.to_owned()),
@@ -147,7 +148,8 @@ pub(crate) fn client(server: &mut Server, session: &mut Session, args: &Args) ->
     }
 }
 
-/// CLIENT TRACKING, also in RESP2, as a real server. It knows only the option that quorlock uses.
+/// Implements `CLIENT TRACKING` with only the `OPTIN` option, which quorlock uses. Like a real
+/// server, the node also accepts the command in RESP2.
 fn tracking(session: &mut Session, how: &[u8], options: &Args) -> Outcome {
     let is_known = |option: &Vec<u8>| option.eq_ignore_ascii_case(b"OPTIN");
     match how.to_ascii_uppercase().as_slice() {
@@ -174,8 +176,8 @@ fn caching(session: &mut Session, how: &[u8]) -> Outcome {
     Ok(Reply::ok())
 }
 
-/// CLIENT KILL. As a real server does by default, it never ends the connection that sends the
-/// command.
+/// Implements `CLIENT KILL ID`. Like a real server by default, it never closes the caller's own
+/// connection.
 fn kill(server: &mut Server, session: &Session, id: &[u8]) -> Outcome {
     let id = integer(id).ok().filter(|id| *id > 0);
     let id = id.ok_or("ERR client-id should be greater than 0")?;
@@ -206,7 +208,7 @@ pub(crate) fn exec(server: &mut Server, session: &mut Session, _: &Args) -> Outc
     let Some(transaction) = session.transaction.take() else {
         return Err("ERR EXEC without MULTI".to_owned());
     };
-    if transaction.is_spoiled {
+    if transaction.has_error {
         return Err("EXECABORT Transaction discarded because of previous errors.".to_owned());
     }
     let replies = transaction.commands.iter().map(|args| server.execute(session, args));
