@@ -1,4 +1,4 @@
-//! The kinds of nodes, and the program or image that each needs.
+//! Defines the backends, and finds the executable or image that each one needs.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,23 +9,26 @@ use crate::container;
 use crate::error::Error;
 use crate::process;
 
-/// What kind of nodes a cluster has.
+/// The way in which a cluster runs its nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, clap::ValueEnum)]
 pub enum Backend {
-    /// Containers on a private network: real servers with addresses of their own. Needs a Docker
-    /// engine and an image.
+    /// Real servers in containers, each with its own address on a private network. Requires a
+    /// Docker engine and an image.
     Containers,
-    /// Server processes on loopback. Needs `redis-server` or `valkey-server`.
+    /// Real servers as local processes on the loopback interface. Requires `redis-server` or
+    /// `valkey-server`.
     Processes,
-    /// Test doubles inside this process that speak the protocol over loopback. Needs nothing.
+    /// Test doubles inside this process that speak the Redis protocol on the loopback interface.
+    /// Always available.
     Embedded,
 }
 
 impl Backend {
-    /// Every back end, the most realistic one first.
+    /// All backends, from the most realistic to the least.
     pub const ALL: [Self; 3] = [Self::Containers, Self::Processes, Self::Embedded];
 
-    /// Checks only that the server program or the engine and its image are present.
+    /// Checks that the server executable, or the container engine and image, are present. This does
+    /// not start a node.
     pub(crate) async fn check_installed(self) -> Result<(), Error> {
         match self {
             Self::Containers => image().await.map(drop),
@@ -49,14 +52,14 @@ impl fmt::Display for Backend {
     }
 }
 
-/// The image that containers run.
+/// Returns the image for the container backend. The result is cached.
 pub(crate) async fn image() -> Result<String, Error> {
     static IMAGE: OnceCell<Result<String, String>> = OnceCell::const_new();
     let found = IMAGE.get_or_init(container::find_image).await.clone();
     found.map_err(|reason| Backend::Containers.unavailable(&reason))
 }
 
-/// The server that processes run.
+/// Returns the server executable for the process backend. The result is cached.
 pub(crate) async fn server() -> Result<PathBuf, Error> {
     static SERVER: OnceCell<Result<PathBuf, String>> = OnceCell::const_new();
     let found = SERVER.get_or_init(async || process::find_server()).await.clone();

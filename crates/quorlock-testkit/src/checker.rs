@@ -1,9 +1,11 @@
-//! Judges a recorded history: reports every promise of quorlock that the run has broken.
+//! Checks a recorded history for violations of quorlock's guarantees.
 //!
-//! A lease counts from the return of its acquire until the first of these: its release begins, its
-//! deadline passes, its guard reports the loss, its process ends. This is the shortest time in
-//! which the client can have relied on the lock, so no violation comes from the moment at which a
-//! clock was read. Every check takes O(n log n).
+//! A lease counts as held from the time its acquisition returns until its release starts, its
+//! deadline passes, its guard reports a loss or its process exits, whichever comes first. This is
+//! the shortest interval in which the client could have relied on the lock, so a delay in reading
+//! the clock cannot produce a false violation.
+//!
+//! Every check runs in O(n log n) time.
 
 mod checks;
 mod leases;
@@ -20,9 +22,13 @@ use self::leases::Leases;
 pub use self::violation::{Ended, Flaw, Hold, Limit, Residue, Violation, Window};
 use crate::history::History;
 
-/// Checks histories. A history alone shows whether leases overlapped, fencing tokens grew, and
-/// losses were reported in time. The caller may add keys that were left on nodes, and times in
-/// which the lock had to be available.
+/// Checks histories for violations.
+///
+/// By default, the checker verifies that leases did not overlap, that fencing tokens increased, and
+/// that losses were reported in time. You can also supply keys that were left on the nodes, and
+/// time windows in which the lock had to be available.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
@@ -47,41 +53,42 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// A checker that expects every client to record losses.
+    /// Creates a checker that expects every client to record lost locks.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets whether all clients recorded losses. Default: [`Losses::Heard`].
+    /// Sets whether every client recorded its lost locks. The default is [`Losses::Heard`].
     #[must_use]
     pub fn losses(mut self, losses: Losses) -> Self {
         self.losses = losses;
         self
     }
 
-    /// Adds keys that were found on nodes at a moment when none should have been there.
+    /// Adds keys that were found on the nodes when none should have remained. Each key is reported
+    /// as a violation.
     #[must_use]
     pub fn residue(mut self, keys: impl IntoIterator<Item = Residue>) -> Self {
         self.residue.extend(keys);
         self
     }
 
-    /// Adds a window in which the lock had to be available.
+    /// Adds a time window in which the lock had to be available.
     #[must_use]
     pub fn window(mut self, window: Window) -> Self {
         self.windows.push(window);
         self
     }
 
-    /// Adds a limit of clients that hold one of several resources at a time.
+    /// Adds a limit on how many clients may hold locks from a set of resources at the same time.
     #[must_use]
     pub fn limit(mut self, limit: Limit) -> Self {
         self.limits.push(limit);
         self
     }
 
-    /// Returns all violations; none, if every promise was kept.
+    /// Returns all violations in `history`. The result is empty if every guarantee held.
     #[must_use]
     pub fn check(&self, history: &History) -> Vec<Violation> {
         let (leases, mut found) = Leases::read(history);
@@ -98,15 +105,15 @@ impl Checker {
     }
 }
 
-/// All leases of a history, each with the time in which it counted, sorted by begin.
+/// Returns the interval during which each lease in `history` was held, sorted by start time.
 #[must_use]
 pub fn holds(history: &History) -> Vec<Hold> {
     let (leases, _) = Leases::read(history);
     leases.by_begin().map(|lease| lease.hold.clone()).collect()
 }
 
-/// The longest time within the window in which no client held its resource, also if the window
-/// allows it.
+/// Returns the longest period within `window` in which no client held the resource, whether or not
+/// that period exceeds the window's limit.
 #[must_use]
 pub fn longest_unavailability(history: &History, window: &Window) -> Duration {
     let (leases, _) = Leases::read(history);

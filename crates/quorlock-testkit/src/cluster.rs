@@ -1,4 +1,4 @@
-//! A cluster for one test: some nodes, and if the test wants it a proxy in front of each.
+//! Provides the nodes for one test, optionally with a proxy in front of each node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -6,24 +6,26 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 
+use crate::access::{Access, Tls};
 use crate::backend::Backend;
 use crate::bootstrap;
-use crate::entrance::{Entrance, Tls};
 use crate::error::Error;
 use crate::node::Node;
 use crate::open_files;
 use crate::pool::Lease;
 use crate::proxy::Proxy;
 
-/// The sizes that a cluster may have.
+/// The supported numbers of nodes.
 const SIZES: std::ops::RangeInclusive<usize> = 1..=16;
 
-/// Some independent nodes. They are empty and answer when `start` returns; dropping the cluster
-/// ends its use of them.
+/// A set of independent nodes for one test.
 ///
-/// Real servers are reset and used again by the next test of this process; they are removed when
-/// the process ends, even if it is killed. If a panicking test drops a cluster, its servers are
-/// removed at once, and the test kit prints where it has saved their logs.
+/// The nodes are empty and ready for commands when [`start`](Self::start) returns. Dropping the
+/// cluster releases them.
+///
+/// Real servers are pooled: they are reset and reused by later tests in the same process, and
+/// removed when the process exits, even if it is killed. If a cluster is dropped during a panic,
+/// its servers are removed immediately, and the test kit saves their logs and prints the path.
 #[derive(Debug)]
 pub struct Cluster {
     backend: Backend,
@@ -33,12 +35,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `size` nodes of the kind that `QUORLOCK_BACKEND` chooses.
+    /// Starts `size` nodes with the backend selected by `QUORLOCK_BACKEND`.
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownBackend`], [`Error::BackendUnavailable`], [`Error::ClusterSize`],
-    /// [`Error::PoolExhausted`] and [`Error::NotReady`]; see [`ClusterBuilder::start`].
+    /// Returns the same errors as [`ClusterBuilder::start`].
     ///
     /// # Examples
     ///
@@ -63,7 +64,7 @@ impl Cluster {
             backend: None,
             proxied: false,
             pooled: true,
-            clients: Clients::AllRights,
+            permissions: Permissions::Unrestricted,
         }
     }
 
@@ -75,32 +76,33 @@ impl Cluster {
         open_files::concurrent_tests()
     }
 
-    /// The kind of its nodes.
+    /// Returns the backend that the nodes run on.
     pub fn backend(&self) -> Backend {
         self.backend
     }
 
-    /// Node number `index`, counted from 0.
+    /// Returns the node at `index`, counting from 0.
     ///
     /// # Panics
     ///
-    /// If the cluster has fewer nodes.
+    /// Panics if `index` is out of bounds.
     pub fn node(&self, index: usize) -> &Node {
         &self.nodes()[index]
     }
 
-    /// All nodes, in order.
+    /// Returns all nodes in index order.
     pub fn nodes(&self) -> &[Node] {
         self.lease.nodes()
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[expect(clippy::len_without_is_empty, reason = "a cluster has at least one node")]
     pub fn len(&self) -> usize {
         self.nodes().len()
     }
 
-    /// The URLs for clients under test: those of the proxies, if the cluster has proxies.
+    /// Returns the URLs that clients under test should connect to. If the cluster has proxies, the
+    /// URLs point to the proxies.
     pub fn urls(&self) -> Vec<String> {
         let proxied = self.proxies.iter().zip(self.nodes());
         if self.is_proxied() {
@@ -110,40 +112,46 @@ impl Cluster {
         }
     }
 
-    /// Whether every node is behind a proxy of its own.
+    /// Returns whether each node has a proxy in front of it.
     pub fn is_proxied(&self) -> bool {
         !self.proxies.is_empty()
     }
 
-    /// The proxy in front of node number `index`.
+    /// Returns the proxy in front of the node at `index`.
     ///
     /// # Panics
     ///
-    /// If the cluster was not started with [`ClusterBuilder::proxied`].
+    /// Panics if the cluster was not started with [`ClusterBuilder::proxied`], or if `index` is out
+    /// of bounds.
     pub fn proxy(&self, index: usize) -> &Proxy {
         self.proxies
             .get(index)
-            .expect("only a cluster that was started with `proxied()` has proxies")
+            .expect("no such proxy: the index is out of bounds or the cluster is not `proxied()`")
     }
 
-    /// Makes new nodes grant locks at once, to handles on [`urls`](Self::urls) with this `prefix`
-    /// and this `max_ttl`. `quorlock::Redlock::bootstrap` does the same, but first waits a few
-    /// seconds for clients that used a server before it was restarted: a test knows that there are
-    /// none.
+    /// Ends the quarantine of new nodes, so that they grant locks immediately.
+    ///
+    /// Clients must connect to [`urls`](Self::urls) and use the same `prefix` and `max_ttl`.
+    ///
+    /// `quorlock::Redlock::bootstrap` has the same effect, but first waits a few seconds in case
+    /// other clients used a server before it restarted. This method skips the wait, because a test
+    /// knows that there are no such clients.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if a node does not answer, [`Error::Command`] if it refuses.
+    /// Returns [`Error::NotReady`] if a node does not respond, and [`Error::Command`] if a node
+    /// rejects the command.
     pub async fn bootstrap(&self, prefix: &str, max_ttl: Duration) -> Result<(), Error> {
         self.bootstrap_named(&bootstrap::node_names(self.urls()), prefix, max_ttl).await
     }
 
-    /// Makes new nodes grant locks at once, to handles with these `node_names`; see
-    /// [`bootstrap`](Self::bootstrap).
+    /// Like [`bootstrap`](Self::bootstrap), but for clients that are configured with custom
+    /// `node_names`.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if a node does not answer, [`Error::Command`] if it refuses.
+    /// Returns [`Error::NotReady`] if a node does not respond, and [`Error::Command`] if a node
+    /// rejects the command.
     pub async fn bootstrap_named(
         &self,
         node_names: &[String],
@@ -156,14 +164,14 @@ impl Cluster {
         Ok(())
     }
 
-    fn keep_logs(&self) -> std::io::Result<PathBuf> {
+    fn save_logs(&self) -> std::io::Result<PathBuf> {
         let name = format!("quorlock-failed-{}-{:08x}", std::process::id(), rand::random::<u32>());
-        let folder = std::env::temp_dir().join(name);
-        std::fs::create_dir(&folder)?;
+        let directory = std::env::temp_dir().join(name);
+        std::fs::create_dir(&directory)?;
         for node in self.nodes() {
-            std::fs::write(folder.join(format!("{}.log", node.name())), node.logs())?;
+            std::fs::write(directory.join(format!("{}.log", node.name())), node.logs())?;
         }
-        Ok(folder)
+        Ok(directory)
     }
 }
 
@@ -172,95 +180,108 @@ impl Drop for Cluster {
         if !std::thread::panicking() {
             return;
         }
-        match self.keep_logs() {
-            Ok(folder) => {
-                eprintln!("quorlock-testkit: the nodes' logs are kept in {}", folder.display())
+        match self.save_logs() {
+            Ok(directory) => {
+                eprintln!("quorlock-testkit: saved the node logs in {}", directory.display())
             }
-            Err(error) => eprintln!("quorlock-testkit: the nodes' logs could not be kept: {error}"),
+            Err(error) => eprintln!("quorlock-testkit: failed to save the node logs: {error}"),
         }
-        // One of these servers may have made the test fail.
+        // One of these servers may have caused the failure, so do not reuse them.
         self.lease.discard();
     }
 }
 
-/// The settings of a cluster. Made by [`Cluster::builder`].
+/// A builder for a [`Cluster`], created by [`Cluster::builder`].
 #[derive(Debug, Clone)]
-#[must_use = "nothing is started before `start`"]
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct ClusterBuilder {
     size: usize,
     backend: Option<Backend>,
     proxied: bool,
     pooled: bool,
-    clients: Clients,
+    permissions: Permissions,
 }
 
-/// What clients may do on the nodes.
+/// The ACL permissions of the clients under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Clients {
-    AllRights,
-    LeastRights,
-    LeastRightsInPlain,
+enum Permissions {
+    Unrestricted,
+    Restricted,
+    RestrictedWithoutTls,
 }
 
 impl ClusterBuilder {
-    /// Sets the kind of nodes. Default: what `QUORLOCK_BACKEND` chooses.
+    /// Sets the backend. By default, `QUORLOCK_BACKEND` selects it.
     pub fn backend(mut self, backend: Backend) -> Self {
         self.backend = Some(backend);
         self
     }
 
-    /// Puts a proxy in front of every node, for faults of the network. Default: no proxies.
+    /// Puts a proxy in front of each node, so that the test can inject network faults. By default,
+    /// clients connect to the nodes directly.
     pub fn proxied(mut self) -> Self {
         self.proxied = true;
         self
     }
 
-    /// Gives clients under test no more than the rights that `docs/servers.md` lists, and TLS if
-    /// `QUORLOCK_TLS` names a folder. Only server processes have such a user; on other nodes
-    /// clients have all rights. Behind a proxy there is no TLS, since a proxy has to read what
-    /// passes.
+    /// Restricts clients under test to the ACL permissions that quorlock needs (see
+    /// [`crate::rights`]).
+    ///
+    /// This only affects [`Backend::Processes`]. With other backends, clients have full
+    /// permissions.
+    ///
+    /// If `QUORLOCK_TLS` is set, clients also use TLS, unless the cluster is
+    /// [`proxied`](Self::proxied). A proxy has to read the traffic, so it cannot be combined with
+    /// TLS.
     pub fn least_rights(mut self) -> Self {
-        self.clients = Clients::LeastRights;
+        self.permissions = Permissions::Restricted;
         self
     }
 
-    /// As [`least_rights`](Self::least_rights), but never with TLS.
+    /// Like [`least_rights`](Self::least_rights), but never uses TLS.
     pub fn least_rights_in_plain(mut self) -> Self {
-        self.clients = Clients::LeastRightsInPlain;
+        self.permissions = Permissions::RestrictedWithoutTls;
         self
     }
 
-    /// Starts servers that no other test has used, and ends them when the cluster is dropped. They
-    /// do not count against the number of clusters that run at once. Default: servers that another
-    /// test may have used, and that were reset.
+    /// Starts new servers for this cluster, and stops them when the cluster is dropped.
+    ///
+    /// By default, a cluster may reuse servers from an earlier test after resetting them. Unpooled
+    /// clusters do not count toward the pool's limit on concurrent clusters.
     pub fn unpooled(mut self) -> Self {
         self.pooled = false;
         self
     }
 
-    /// Starts the nodes and returns when each of them answers. If too many clusters are in use, it
-    /// first waits for one to be dropped.
+    /// Starts the nodes and waits until all of them respond.
+    ///
+    /// If too many clusters are in use, this first waits for one to be dropped.
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownBackend`], [`Error::BackendUnavailable`], [`Error::ClusterSize`],
-    /// [`Error::PoolExhausted`], and [`Error::NotReady`] with the log of a node that does not
-    /// start.
+    /// - [`Error::ClusterSize`] if the size is not between 1 and 16.
+    /// - [`Error::UnknownBackend`] if `QUORLOCK_BACKEND` is invalid.
+    /// - [`Error::BackendUnavailable`] if the selected backend cannot run on this machine.
+    /// - [`Error::PoolExhausted`] if no pooled cluster becomes free within five minutes.
+    /// - [`Error::NotReady`] if a node fails to start. The error includes the node's log.
+    /// - [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the operating
+    ///   system fails.
     ///
     /// # Cancel safety
     ///
-    /// Safe: servers that were started are ended no later than when this process ends.
+    /// This method is cancel safe. Any servers that were already started are stopped when this
+    /// process exits, at the latest.
     pub async fn start(self) -> Result<Cluster, Error> {
         if !SIZES.contains(&self.size) {
             return Err(Error::ClusterSize(self.size));
         }
-        let backend = self.chosen().await?;
+        let backend = self.choose_backend().await?;
         let _open_files = open_files::reserve().await;
-        let entrance = self.entrance(backend);
+        let access = self.access(backend);
         let lease = if self.pooled {
-            Lease::pooled(backend, entrance, self.size).await?
+            Lease::pooled(backend, access, self.size).await?
         } else {
-            Lease::fresh(backend, entrance, self.size).await?
+            Lease::fresh(backend, access, self.size).await?
         };
         let mut proxies = Vec::new();
         for node in lease.nodes().iter().filter(|_| self.proxied) {
@@ -269,21 +290,21 @@ impl ClusterBuilder {
         Ok(Cluster { backend, proxies, lease, _open_files })
     }
 
-    fn entrance(&self, backend: Backend) -> Entrance {
-        match (self.clients, Tls::from_env()) {
-            _ if backend != Backend::Processes => Entrance::Open,
-            (Clients::AllRights, _) => Entrance::Open,
-            (Clients::LeastRights, Some(tls)) if !self.proxied => Entrance::Tls(tls),
-            (Clients::LeastRights | Clients::LeastRightsInPlain, in_place) => {
-                if in_place.is_some() {
-                    eprintln!("quorlock-testkit: these nodes are logged in to without TLS");
+    fn access(&self, backend: Backend) -> Access {
+        match (self.permissions, Tls::from_env()) {
+            _ if backend != Backend::Processes => Access::Open,
+            (Permissions::Unrestricted, _) => Access::Open,
+            (Permissions::Restricted, Some(tls)) if !self.proxied => Access::Tls(tls),
+            (Permissions::Restricted | Permissions::RestrictedWithoutTls, tls) => {
+                if tls.is_some() {
+                    eprintln!("quorlock-testkit: ignoring QUORLOCK_TLS for this cluster");
                 }
-                Entrance::LeastRights
+                Access::Restricted
             }
         }
     }
 
-    async fn chosen(&self) -> Result<Backend, Error> {
+    async fn choose_backend(&self) -> Result<Backend, Error> {
         match self.backend {
             Some(backend) => backend.check_installed().await.map(|()| backend),
             None => Backend::from_env().await,

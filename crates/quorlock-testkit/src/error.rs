@@ -1,88 +1,88 @@
-//! The errors of clusters, nodes and faults.
+//! Defines the error type for clusters, nodes and faults.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::Backend;
 
-/// Why a cluster did not start, or a command or a fault failed.
+/// An error from starting a cluster, sending a command or injecting a fault.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// `QUORLOCK_BACKEND` has an unknown value.
-    #[error("QUORLOCK_BACKEND={0}: say auto, containers, processes or embedded")]
+    /// `QUORLOCK_BACKEND` has an invalid value.
+    #[error("invalid QUORLOCK_BACKEND={0}: expected auto, containers, processes or embedded")]
     UnknownBackend(String),
 
-    /// This machine cannot run the chosen back end.
-    #[error("{backend} were asked for and cannot be had: {reason}")]
+    /// The selected backend cannot run on this machine.
+    #[error("the {backend} backend is unavailable: {reason}")]
     BackendUnavailable {
-        /// The chosen back end.
+        /// The selected backend.
         backend: Backend,
-        /// What is missing, and how to install it.
+        /// A description of the problem, such as a missing program.
         reason: String,
     },
 
-    /// A cluster needs 1 to 16 nodes.
-    #[error("a cluster of {0} nodes: say 1 to 16")]
+    /// The requested number of nodes is not between 1 and 16.
+    #[error("invalid cluster size {0}: expected 1 to 16 nodes")]
     ClusterSize(usize),
 
-    /// Too many clusters were in use, and none became free in time.
+    /// All pooled clusters were in use, and none became free in time.
     #[error(
-        "no free cluster of {backend} within {waited:?}: a test holds several at once, or never ends"
+        "no cluster of {backend} became free within {waited:?}; check for a test that hangs or holds several clusters"
     )]
     PoolExhausted {
-        /// The back end whose clusters are all in use.
+        /// The backend whose clusters were all in use.
         backend: Backend,
         /// How long `start` waited.
         waited: Duration,
     },
 
-    /// A node did not start, or did not answer in time.
-    #[error("{node}: {problem}\n--- its log ---\n{log}")]
+    /// A node failed to start or did not respond in time.
+    #[error("{node}: {problem}\n--- server log ---\n{log}")]
     NotReady {
-        /// The node's name and place.
+        /// A description of the node, including its address.
         node: String,
-        /// What is wrong with it.
+        /// A description of the failure.
         problem: String,
-        /// The log of the server.
+        /// The server's log.
         log: String,
     },
 
-    /// A node refused a command, or the connection broke before the reply.
+    /// A node rejected a command, or the connection failed before the reply arrived.
     #[error("{node}: {command}: {source}")]
     Command {
-        /// The node's name.
+        /// A description of the node, including its name and address.
         node: String,
         /// The command's name.
         command: String,
-        /// The error of the driver.
+        /// The error from the Redis client.
         source: Box<redis::RedisError>,
     },
 
-    /// The container engine refused a command.
+    /// A container engine command failed.
     #[error("docker {command}: {output}")]
     Engine {
         /// The command's arguments.
         command: String,
-        /// What the engine printed.
+        /// The engine's error output.
         output: String,
     },
 
-    /// This cluster cannot have this fault.
-    #[error("{fault} is not available here: {reason}")]
+    /// The cluster does not support the requested fault.
+    #[error("fault `{fault}` is not available: {reason}")]
     FaultUnavailable {
-        /// The fault's name.
+        /// A description of the fault.
         fault: String,
-        /// What it needs.
+        /// The requirement that the cluster does not meet.
         reason: String,
     },
 
-    /// A file, a folder, a port or a program of this machine could not be used.
+    /// An operation on a local file, directory, port or program failed.
     #[error("{path}: {source}")]
     Io {
-        /// Which one.
+        /// The path, or a description of the resource if it has no path.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }

@@ -1,4 +1,4 @@
-//! Faults as values: inject one into a node of a cluster, and heal it again.
+//! Represents faults as values that a test can inject into a cluster and heal.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,40 +8,46 @@ use crate::embedded::ClockJump;
 use crate::error::Error;
 use crate::proxy::Direction;
 
-/// One fault of one node. The number is that of the node in [`Cluster::node`].
+/// A fault that affects one node of a cluster.
+///
+/// The first field of each variant is the node's index, as in [`Cluster::node`]. Some faults
+/// require a [proxied](crate::ClusterBuilder::proxied) cluster or a particular backend. Use
+/// [`available`](Self::available) to check whether a cluster supports a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
-    /// The node freezes: it receives commands and answers none. Healing makes it execute them.
+    /// Pauses the node, so that it receives commands but does not reply. Healing resumes the node,
+    /// which then executes those commands.
     Pause(usize),
-    /// The node ends and loses everything. Healing starts it again under the same address.
+    /// Kills the node, which loses all its data. Healing restarts it at the same address.
     Crash(usize),
-    /// The node restarts without its data. There is nothing to heal.
+    /// Restarts the node without its data. This fault does not need healing.
     Bounce(usize),
-    /// The node loses all keys and goes on. There is nothing to heal.
+    /// Deletes all keys while the node keeps running. This fault does not need healing.
     Wipe(usize),
-    /// The node loses all scripts and goes on. There is nothing to heal.
+    /// Clears the script cache while the node keeps running. This fault does not need healing.
     FlushScripts(usize),
-    /// Everything between clients and node is lost, and no connection is closed. Needs a proxy or
-    /// containers.
+    /// Drops all traffic between the clients and the node, without closing any connection. Requires
+    /// a proxy or the container backend.
     Partition(usize),
-    /// Everything in one direction is lost. Needs a proxy.
+    /// Drops all traffic in one direction. Requires a proxy.
     PartitionOneway(usize, Direction),
-    /// Everything between clients and node is held back. Healing delivers it. Needs a proxy.
+    /// Buffers all traffic between the clients and the node. Healing delivers it. Requires a proxy.
     Hold(usize),
-    /// Everything between clients and node takes this much longer, each way. Needs a proxy.
+    /// Delays traffic by the given duration in each direction. Requires a proxy.
     Slow(usize, Duration),
-    /// The clock of the node jumps. Healing makes it jump back. Needs embedded nodes.
+    /// Moves the node's clock by the given duration. Healing moves it back. Requires the embedded
+    /// backend.
     JumpClock(usize, ClockJump, Duration),
 }
 
 impl Fault {
-    /// The name of the fault, such as `pause`.
+    /// Returns the name of the fault, such as `pause`.
     pub fn name(&self) -> &'static str {
         self.name_and_node().0
     }
 
-    /// The number of the node.
+    /// Returns the index of the affected node.
     pub fn node(&self) -> usize {
         self.name_and_node().1
     }
@@ -61,17 +67,17 @@ impl Fault {
         }
     }
 
-    /// Whether this cluster can have this fault.
+    /// Returns whether this fault can be injected into `cluster`.
     pub fn available(&self, cluster: &Cluster) -> bool {
         self.check(cluster).is_ok()
     }
 
-    /// Injects the fault. It has taken effect when this returns.
+    /// Injects the fault and waits until it has taken effect.
     ///
     /// # Errors
     ///
-    /// [`Error::FaultUnavailable`], and those of the method of [`Node`](crate::Node) with the same
-    /// name.
+    /// Returns [`Error::FaultUnavailable`] if the cluster does not support the fault, or any error
+    /// from the corresponding [`Node`](crate::Node) method.
     pub async fn inject(&self, cluster: &Cluster) -> Result<(), Error> {
         self.check(cluster)?;
         let node = cluster.node(self.node());
@@ -93,12 +99,15 @@ impl Fault {
         Ok(())
     }
 
-    /// Ends the fault, and returns when the node answers. What was lost stays lost.
+    /// Heals the fault. Lost data and dropped traffic are not recovered.
+    ///
+    /// If this restarts a node or reconnects a container, it waits until the node responds. In a
+    /// proxied cluster, healing a partition also clears all other faults of that node's proxy.
     ///
     /// # Errors
     ///
-    /// [`Error::FaultUnavailable`], and those of the method of [`Node`](crate::Node) that ends the
-    /// fault.
+    /// Returns [`Error::FaultUnavailable`] if the cluster does not support the fault, or any error
+    /// from the [`Node`](crate::Node) method that reverses it.
     pub async fn heal(&self, cluster: &Cluster) -> Result<(), Error> {
         self.check(cluster)?;
         let node = cluster.node(self.node());
@@ -124,17 +133,19 @@ impl Fault {
         };
         let proxied = cluster.is_proxied();
         if self.node() >= cluster.len() {
-            return Err(unavailable("the cluster has fewer nodes"));
+            return Err(unavailable("the node index is out of bounds"));
         }
         match self {
             Self::Partition(_) if !proxied && cluster.backend() != crate::Backend::Containers => {
-                Err(unavailable("it needs containers, or a cluster that is `proxied()`"))
+                Err(unavailable(
+                    "it requires the containers backend or a cluster built with `proxied()`",
+                ))
             }
             Self::PartitionOneway(..) | Self::Hold(_) | Self::Slow(..) if !proxied => {
-                Err(unavailable("it needs a cluster that is `proxied()`"))
+                Err(unavailable("it requires a cluster built with `proxied()`"))
             }
             Self::JumpClock(..) if cluster.backend() != crate::Backend::Embedded => {
-                Err(unavailable("it needs embedded nodes"))
+                Err(unavailable("it requires the embedded backend"))
             }
             _ => Ok(()),
         }

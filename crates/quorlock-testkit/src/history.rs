@@ -1,7 +1,10 @@
-//! What clients did and when: the events that the [`checker`](crate::checker) judges, as values and
-//! as JSON lines.
+//! Records what clients did and when, as input for the [`checker`](crate::checker).
 //!
-//! Nothing here reads a clock. The caller passes every time, and takes all of them from one clock.
+//! Create a [`Recorder`] for each client, and collect its events in a [`History`]. A history can be
+//! saved and loaded as JSON lines.
+//!
+//! This module never reads a clock. The caller supplies every timestamp, and must take all of them
+//! from the same clock.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
@@ -18,51 +21,53 @@ pub struct History {
 }
 
 impl History {
-    /// A history without events.
+    /// Creates an empty history.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds an event. A finished event replaces the open one of the same client, attempt, kind and
-    /// begin.
+    /// Adds an event.
+    ///
+    /// A completed event replaces the open event that has the same client, attempt, kind of action
+    /// and start time, if there is one.
     pub fn push(&mut self, event: Event) {
         let id = (event.client.clone(), event.inv, event.attempt(), discriminant(&event.action));
         if event.ret.is_none() {
             self.open.insert(id, self.events.len());
-        } else if let Some(place) = self.open.remove(&id) {
-            self.events[place] = event;
+        } else if let Some(index) = self.open.remove(&id) {
+            self.events[index] = event;
             return;
         }
         self.events.push(event);
     }
 
-    /// The events, each operation once.
+    /// Returns the events, with one entry per operation.
     #[must_use]
     pub fn events(&self) -> &[Event] {
         &self.events
     }
 
-    /// The latest time in any event.
+    /// Returns the latest start or end time of any event.
     #[must_use]
     pub fn end(&self) -> Duration {
         self.events.iter().map(|event| event.ret.unwrap_or(event.inv)).max().unwrap_or_default()
     }
 
-    /// Writes one line per event.
+    /// Writes each event as one line of JSON.
     ///
     /// # Errors
     ///
-    /// An error of the writer, or an event that is no JSON.
+    /// Returns an error if writing fails or an event cannot be serialized.
     pub fn write_lines(&self, mut to: impl Write) -> io::Result<()> {
         self.events.iter().try_for_each(|event| writeln!(to, "{}", event.to_line()?))
     }
 
-    /// Reads what [`write_lines`](Self::write_lines) wrote.
+    /// Reads a history in the format of [`write_lines`](Self::write_lines).
     ///
     /// # Errors
     ///
-    /// An error of the reader, or a line that is not an event.
+    /// Returns an error if reading fails or a line is not a valid event.
     pub fn read_lines(from: impl BufRead) -> io::Result<Self> {
         from.lines().map(|line| Ok(Event::from_line(&line?)?)).collect()
     }
@@ -82,149 +87,154 @@ impl FromIterator<Event> for History {
     }
 }
 
-/// One operation of one client, or one notice that the client received.
+/// An operation that a client performed, or a notification that it received.
 ///
-/// Times are offsets from one base instant that all clients of a history share: virtual time, or
-/// the host's monotonic clock, which all processes of one machine read alike.
+/// Times are offsets from a base instant that all clients in the history share. They come either
+/// from virtual time or from the host's monotonic clock (see [`HostClock`](crate::HostClock)).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The name of the client, unique in the history.
+    /// The client's name, which must be unique within the history.
     pub client: String,
-    /// When the operation began: the time before the call.
+    /// The invocation time, taken before the call.
     #[serde(with = "nanos")]
     pub inv: Duration,
-    /// When the operation ended: the time after the call. `None` if the outcome is not known: it
-    /// may take effect at any time.
+    /// The return time, taken after the call. If this is `None`, the event is *open*: its outcome
+    /// is unknown, and it may take effect at any time.
     #[serde(with = "optional_nanos", default)]
     pub ret: Option<Duration>,
-    /// What the client did.
+    /// The operation or notification.
     #[serde(flatten)]
     pub action: Action,
 }
 
-/// What happened in an [`Event`]. `attempt` is the number of the acquire that the event belongs to,
-/// counted per client.
+/// The operation or notification that an [`Event`] describes.
+///
+/// Each client numbers its acquisitions. The `attempt` field links an event to the acquisition that
+/// it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase")]
 pub enum Action {
-    /// The client tried to lock a resource. A lock on several resources is one event for each, with
-    /// a number of its own.
+    /// The client tried to lock a resource. A lock on several resources is recorded as one event
+    /// per resource, each with its own attempt number.
     Acquire {
-        /// The number of this acquire.
+        /// The number of this acquisition.
         attempt: u64,
-        /// The resource.
+        /// The name of the resource.
         resource: String,
-        /// How it ended.
+        /// The result of the acquisition.
         outcome: Outcome,
     },
-    /// The client, or its keeper, extended a lease.
+    /// The client tried to renew a lease, either manually or automatically.
     Extend {
-        /// The number of the acquire.
+        /// The number of the acquisition.
         attempt: u64,
-        /// How it ended.
+        /// The result of the renewal.
         outcome: Outcome,
     },
-    /// From now on the client shares the lease with others that do, as a reader.
+    /// From this point on, the client holds the lease as a reader and may share it with other
+    /// readers.
     Shares {
-        /// The number of the acquire.
+        /// The number of the acquisition.
         attempt: u64,
     },
-    /// The client released the resource. The lease ends when this begins, whatever the nodes
-    /// answer.
+    /// The client released the resource. The lease ends when the release starts, regardless of how
+    /// the nodes reply.
     Release {
-        /// The number of the acquire.
+        /// The number of the acquisition.
         attempt: u64,
     },
-    /// The guard reported that the lock is lost.
+    /// The guard reported that the lock was lost.
     Lost {
-        /// The number of the acquire.
+        /// The number of the acquisition.
         attempt: u64,
-        /// How late the machine itself was: the delay of a control timer for the same moment. Zero
-        /// without such a timer.
+        /// The scheduling delay of the host, measured by how late a control timer for the same
+        /// instant fired. This is zero if there was no control timer.
         #[serde(with = "nanos", default)]
         lag: Duration,
     },
-    /// The client wrote to the store that the resource protects.
+    /// The client wrote to the store that the lock protects.
     Write {
-        /// The resource that protects the store.
+        /// The resource whose lock protects the store.
         resource: String,
         /// The fencing token that the write carried, if any.
         token: Option<u64>,
-        /// What the store did with the write.
+        /// The store's response to the write.
         verdict: Verdict,
     },
-    /// The client did something as the leader.
+    /// The client acted as the leader.
     Leads {
-        /// What it leads.
+        /// The resource used for the leader election.
         resource: String,
-        /// Its term: the fencing token.
+        /// The leader's term, which is its fencing token.
         term: u64,
     },
-    /// The process of the client ended, and with it all its leases.
+    /// The client's process exited, which ended all of its leases.
     Died,
 }
 
-/// The outcome of an acquire or an extend.
+/// The result of an acquisition or renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Outcome {
     /// The client holds the lock until the deadline.
     Granted {
-        /// When the validity ends.
+        /// The time at which the lock's validity ends.
         #[serde(with = "nanos")]
         deadline: Duration,
         /// The fencing token, if the lock has one.
         #[serde(default)]
         token: Option<u64>,
     },
-    /// Denied or failed: the client does not hold the lock, or not for longer than before.
+    /// The operation was denied or failed, so the client did not acquire the lock or move its
+    /// deadline.
     Refused,
-    /// Not known, or not known yet.
+    /// The result is unknown, or the operation is still in progress.
     Unknown,
 }
 
-/// What a store did with a write.
+/// A store's response to a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Stored.
+    /// The store applied the write.
     Accepted,
-    /// Refused because of its fencing token.
+    /// The store rejected the write because of its fencing token.
     Refused,
-    /// Not known, or not known yet.
+    /// The result is unknown, or the write is still in progress.
     Unknown,
 }
 
 impl Event {
-    /// Finishes an acquire or extend that was granted. An event of another kind only gets its end.
+    /// Completes a successful acquisition or renewal. For other events, this only sets the return
+    /// time.
     #[must_use]
     pub fn granted(self, ret: Duration, deadline: Duration, token: Option<u64>) -> Self {
         self.returned(ret, Outcome::Granted { deadline, token })
     }
 
-    /// Finishes an acquire or extend that was denied or failed.
+    /// Completes an acquisition or renewal that was denied or failed.
     #[must_use]
     pub fn refused(self, ret: Duration) -> Self {
         self.returned(ret, Outcome::Refused)
     }
 
-    /// Finishes a release or a write.
+    /// Completes a release or write by setting its return time.
     #[must_use]
     pub fn done(mut self, ret: Duration) -> Self {
         self.ret = Some(ret);
         self
     }
 
-    /// Finishes a write with the answer of the store.
+    /// Completes a write with the store's response.
     #[must_use]
-    pub fn answered(mut self, ret: Duration, answer: Verdict) -> Self {
+    pub fn answered(mut self, ret: Duration, response: Verdict) -> Self {
         if let Action::Write { verdict, .. } = &mut self.action {
-            *verdict = answer;
+            *verdict = response;
         }
         self.done(ret)
     }
 
-    /// The same event with all times counted from `begin`.
+    /// Returns the event with all of its times measured from `begin`.
     #[must_use]
     pub fn since(mut self, begin: Duration) -> Self {
         self.inv = self.inv.saturating_sub(begin);
@@ -244,7 +254,8 @@ impl Event {
         self.done(ret)
     }
 
-    /// The acquire that the event belongs to, unless it is a write or the end of the client.
+    /// Returns the number of the acquisition that the event belongs to, or `None` for
+    /// [`Action::Write`], [`Action::Leads`] and [`Action::Died`].
     #[must_use]
     pub fn attempt(&self) -> Option<u64> {
         match &self.action {
@@ -257,30 +268,30 @@ impl Event {
         }
     }
 
-    /// The event as one line of JSON, without a line break.
+    /// Serializes the event as one line of JSON, without a trailing newline.
     ///
     /// # Errors
     ///
-    /// A time of more than 584 years.
+    /// Returns an error if a time exceeds `u64::MAX` nanoseconds (about 584 years).
     pub fn to_line(&self) -> serde_json::Result<String> {
         serde_json::to_string(self)
     }
 
-    /// Reads what [`to_line`](Self::to_line) wrote.
+    /// Parses an event in the format of [`to_line`](Self::to_line).
     ///
     /// # Errors
     ///
-    /// The line is not an event.
+    /// Returns an error if the line is not a valid event.
     pub fn from_line(line: &str) -> serde_json::Result<Self> {
         serde_json::from_str(line)
     }
 }
 
-/// Makes the events of one client, and numbers its acquires.
+/// Creates the events for one client and numbers its acquisitions.
 ///
-/// Most methods return an open event. If the client may end before the outcome is known, add the
-/// open event to the history first, and then the finished one, which replaces it
-/// ([`History::push`]).
+/// Methods that start an operation return an open event, which you complete with a method such as
+/// [`Event::granted`]. If the client might exit before the result is known, add the open event to
+/// the history first. Adding the completed event later replaces it (see [`History::push`]).
 #[derive(Clone, Debug)]
 pub struct Recorder {
     client: String,
@@ -288,12 +299,13 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// A recorder for the client of this name.
+    /// Creates a recorder for the client with this name.
     pub fn new(client: impl Into<String>) -> Self {
         Self { client: client.into(), attempts: 0 }
     }
 
-    /// The client begins to acquire a resource. Later events refer to this one by its attempt.
+    /// Returns an open event for a new acquisition. Later events refer to the acquisition by its
+    /// [`attempt`](Self::attempt) number.
     pub fn acquire(&mut self, resource: &str, now: Duration) -> Event {
         self.attempts += 1;
         let outcome = Outcome::Unknown;
@@ -303,51 +315,51 @@ impl Recorder {
         )
     }
 
-    /// The number of the latest acquire.
+    /// Returns the number of the most recent acquisition.
     #[must_use]
     pub fn attempt(&self) -> u64 {
         self.attempts
     }
 
-    /// The client begins to extend the lease.
+    /// Returns an open event for a renewal.
     #[must_use]
     pub fn extend(&self, attempt: u64, now: Duration) -> Event {
         self.event(now, Action::Extend { attempt, outcome: Outcome::Unknown })
     }
 
-    /// From now on the client only reads.
+    /// Returns an event that marks the client as a reader from `now` on.
     #[must_use]
     pub fn shares(&self, attempt: u64, now: Duration) -> Event {
         self.event(now, Action::Shares { attempt }).done(now)
     }
 
-    /// The client begins to release the lease.
+    /// Returns an open event for a release.
     #[must_use]
     pub fn release(&self, attempt: u64, now: Duration) -> Event {
         self.event(now, Action::Release { attempt })
     }
 
-    /// The guard reports the loss of the lock. `lag` is the delay of a control timer for the same
-    /// moment.
+    /// Returns an event for a guard reporting that its lock was lost. `lag` is how late a control
+    /// timer for the same instant fired.
     #[must_use]
     pub fn lost(&self, attempt: u64, now: Duration, lag: Duration) -> Event {
         self.event(now, Action::Lost { attempt, lag }).done(now)
     }
 
-    /// The client begins to write to the protected store.
+    /// Returns an open event for a write to the protected store.
     #[must_use]
     pub fn write(&self, resource: &str, token: Option<u64>, now: Duration) -> Event {
         let verdict = Verdict::Unknown;
         self.event(now, Action::Write { resource: resource.to_owned(), token, verdict })
     }
 
-    /// The client does something as the leader in this term.
+    /// Returns an event for an action that the client took as the leader in `term`.
     #[must_use]
     pub fn leads(&self, resource: &str, term: u64, now: Duration) -> Event {
         self.event(now, Action::Leads { resource: resource.to_owned(), term }).done(now)
     }
 
-    /// The process of the client has ended.
+    /// Returns an event for the exit of the client's process.
     #[must_use]
     pub fn died(&self, now: Duration) -> Event {
         self.event(now, Action::Died).done(now)
@@ -358,7 +370,7 @@ impl Recorder {
     }
 }
 
-/// A duration as whole nanoseconds, for serde's `with`.
+/// Serializes a `Duration` as whole nanoseconds, for use with `#[serde(with)]`.
 mod nanos {
     use std::time::Duration;
 
@@ -367,7 +379,7 @@ mod nanos {
 
     pub(super) fn serialize<S: Serializer>(time: &Duration, to: S) -> Result<S::Ok, S::Error> {
         u64::try_from(time.as_nanos())
-            .map_err(|_| S::Error::custom("a time of more than 584 years"))?
+            .map_err(|_| S::Error::custom("cannot serialize a time of more than 584 years"))?
             .serialize(to)
     }
 
@@ -376,7 +388,7 @@ mod nanos {
     }
 }
 
-/// The same for a duration that may not be there.
+/// Like [`nanos`], but for an `Option<Duration>`.
 mod optional_nanos {
     use std::time::Duration;
 
@@ -408,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_bring_every_kind_of_event_back() {
+    fn events_round_trip_through_json_lines() {
         let mut client = Recorder::new("a");
         let mut history = History::new();
         history.push(client.acquire("r", ms(1)).granted(ms(2), ms(100), Some(7)));
@@ -425,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_operation_takes_the_place_of_its_begin() {
+    fn a_completed_event_replaces_the_open_event() {
         let mut client = Recorder::new("a");
         let begun = client.acquire("r", ms(1));
         let ended = begun.clone().granted(ms(2), ms(9), None);
@@ -435,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn every_time_of_an_event_can_be_counted_from_another_begin() {
+    fn since_shifts_every_time_in_an_event() {
         let taken = |by: u64| {
             Recorder::new("a").acquire("r", ms(by + 1)).granted(ms(by + 2), ms(by + 9), None)
         };
@@ -451,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_no_event_is_an_error() {
+    fn an_invalid_line_is_an_error() {
         assert!(History::read_lines("{\"client\":\"a\"}\n".as_bytes()).is_err());
     }
 }

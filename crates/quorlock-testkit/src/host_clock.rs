@@ -1,28 +1,32 @@
-//! The host's monotonic clock, which all processes of a machine read alike: the times of a history
-//! that several processes write.
+//! Provides timestamps that are comparable across the processes on one host.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use crate::platform::monotonic;
 
-/// How often the two clocks are read to find a moment at which nothing came between.
+/// The number of times that the two clocks are sampled. The sample that took the least time gives
+/// the most accurate offset.
 const READINGS: usize = 16;
 
-/// Reads the monotonic clock, and says where an [`Instant`] lies on it.
+/// The host's monotonic clock, which is shared by all of its processes.
+///
+/// An [`Instant`] cannot be sent to another process. `HostClock` converts it to a [`Duration`] on
+/// the shared clock, so that several processes can contribute to one
+/// [`History`](crate::history::History).
 #[derive(Clone, Copy, Debug)]
 pub struct HostClock {
     instant: Instant,
-    /// The same moment on the monotonic clock, or a little before it.
+    /// The reading of the host's clock at `instant`, or slightly earlier.
     monotonic: Duration,
 }
 
 impl HostClock {
-    /// Finds the offset between the two clocks, which never changes.
+    /// Measures the constant offset between [`Instant`] and the host's clock.
     ///
     /// # Errors
     ///
-    /// The system has no monotonic clock.
+    /// Returns an error if the system's monotonic clock cannot be read.
     pub fn new() -> io::Result<Self> {
         let mut best = Self::read()?;
         for _ in 1..READINGS {
@@ -34,20 +38,20 @@ impl HostClock {
         Ok(best.1)
     }
 
-    /// The same clock, counted from this time on: a history is easier to read if it begins near
-    /// zero.
+    /// Returns a clock that measures time from `begin`. A history is easier to read if its
+    /// timestamps start near zero.
     #[must_use]
     pub fn since(self, begin: Duration) -> Self {
         Self { monotonic: self.monotonic.saturating_sub(begin), ..self }
     }
 
-    /// The time now.
+    /// Returns the current time.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.at(Instant::now())
     }
 
-    /// The time of an instant.
+    /// Converts `instant` to a time on this clock.
     #[must_use]
     pub fn at(&self, instant: Instant) -> Duration {
         match instant.checked_duration_since(self.instant) {
@@ -71,7 +75,7 @@ mod tests {
     const SLACK: Duration = Duration::from_millis(1);
 
     #[test]
-    fn an_instant_lies_where_the_monotonic_clock_says() {
+    fn converted_instants_match_the_monotonic_clock() {
         let clock = HostClock::new().unwrap();
         let before = monotonic().unwrap();
         let now = clock.now();
@@ -82,11 +86,11 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_begins_later_is_behind_by_as_much() {
+    fn since_shifts_times_by_the_given_offset() {
         let clock = HostClock::new().unwrap();
         let begin = clock.now();
         let at = Instant::now() + Duration::from_secs(1);
-        let behind = clock.at(at) - clock.since(begin).at(at);
-        assert!(behind <= begin && begin <= behind + SLACK, "{behind:?} {begin:?}");
+        let offset = clock.at(at) - clock.since(begin).at(at);
+        assert!(offset <= begin && begin <= offset + SLACK, "{offset:?} {begin:?}");
     }
 }

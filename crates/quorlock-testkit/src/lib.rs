@@ -1,43 +1,26 @@
-//! Test kit of quorlock: clusters of Redis nodes, faults, recorded histories and a checker that
-//! judges them. For tests only.
+//! Test your application against Redis nodes that crash, pause, lose data or become unreachable.
 //!
-//! **Most tests of a program that uses locks need none of this**: `quorlock::InMemory` has locks
-//! without nodes, takes them from their holders, and works in paused time. Use nodes for what
-//! exists only with them: URLs, logins, a minority that is down or slow, restarts with their
-//! quarantine, several processes.
+//! This crate is the test kit for [quorlock]. It starts a [`Cluster`] of independent nodes and lets
+//! a test inject faults into them, so that the code under test sees the same errors as it would in
+//! production. Use it only as a dev-dependency.
 //!
-//! | module or type | what it does |
-//! |---|---|
-//! | [`Cluster`] | starts some independent nodes: containers, server processes, or nodes inside the test process |
-//! | [`Fault`] | injects one fault into a node of a cluster, and heals it |
-//! | [`embedded`] | a node inside the test process, also for tests in paused time |
-//! | [`proxy`] | a proxy in front of a node, for faults of the network |
-//! | [`history`], [`checker`] | record what clients did, and report each promise that was broken |
-//! | [`picture`] | draws a history as an HTML page |
-//! | [`HostClock`] | gives the times of a history that several processes write |
-//! | [`platform`] | what operating systems do differently |
-//! | [`simulation`] | runs the whole library in virtual time, with faults drawn from a seed |
-//! | [`fuzz`] | feeds random bytes to everything that the library reads from outside |
+//! **Most tests do not need this crate.** [`quorlock::InMemory`] provides locks without any nodes,
+//! can simulate the loss of a lock, and works with tokio's paused time. Use the test kit when a
+//! test depends on the nodes themselves (URLs, authentication, a slow or failed minority, restarts)
+//! or involves several processes.
 //!
-//! A cluster prints which kind of nodes it uses, and why not a more realistic one. Environment
-//! variables choose:
+//! # Examples
 //!
-//! | variable | meaning |
-//! |---|---|
-//! | `QUORLOCK_BACKEND` | `containers`, `processes` or `embedded`. The default, `auto`, uses the first of these on which a trial node works. |
-//! | `QUORLOCK_PUBLISH_PORTS` | Set it to `1` to reach containers through published ports, as on Docker Desktop. By default, ports are published only if the container network is not directly reachable. |
-//! | `QUORLOCK_SEED` | The seed for the random choices of handles on a [`PipeNet`](embedded::PipeNet). By default, it is random, and a failed test prints it. |
-//! | `QUORLOCK_REDIS_IMAGE` | the container image. Default: `redis:8`, or `quorlock-node:local` if only that one is present |
-//! | `QUORLOCK_REDIS_SERVER` | the server program. Default: `redis-server` or `valkey-server` from `PATH` |
-//! | `QUORLOCK_TLS` | a folder made by `docs/tls-nodes`: clients with the least rights then use TLS to server processes |
+//! In your own code, each example would be the body of a `#[tokio::test]` function.
 //!
-//! Containers and server processes run in real time, so a test with paused time needs embedded
-//! nodes.
+//! All of them start by *bootstrapping* the nodes. A client cannot tell a new node from one that
+//! has restarted and lost its locks, so a new node is *quarantined*: it refuses new locks for the
+//! client's `max_ttl`, which is one minute by default. Bootstrapping skips that wait.
 //!
-//! # Testing a program that uses locks
+//! ## Test contention, a lost lock and an outage
 //!
-//! The test causes each situation on the nodes, and the program gets the same errors as in
-//! production:
+//! This example uses embedded nodes, which run inside the test process and do not require Redis or
+//! Docker.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -47,43 +30,143 @@
 //! use quorlock::{Error, LostReason, Redlock};
 //! use quorlock_testkit::{Backend, Cluster};
 //!
-//! // Nodes inside the test process. Without `backend`, the most realistic nodes that this machine can run.
 //! let cluster = Cluster::builder(3).backend(Backend::Embedded).start().await?;
 //! let redlock = Redlock::builder(cluster.urls()).build()?;
-//! // New nodes refuse new locks for a minute, unless they are bootstrapped. On real servers this call takes four seconds;
-//! // `Cluster::bootstrap` does the same at once.
 //! redlock.bootstrap().await?;
 //!
-//! // Another client holds the lock.
+//! // While another client holds the lock, `try_lock` returns `None`.
 //! let other = Redlock::builder(cluster.urls()).build()?;
 //! let held = other.lock("invoice:42").await?;
 //! assert!(redlock.try_lock("invoice:42").await?.is_none());
 //! held.release().await?;
 //!
-//! // The lock is lost while it is held.
+//! // To make the holder lose its lock, delete the key on the nodes.
 //! let guard = redlock.lock("invoice:42").await?;
 //! for node in cluster.nodes() {
 //!     node.command(&["DEL", "invoice:42"]).await?;
 //! }
-//! guard.extend().await.unwrap_err(); // Finds the loss at once; the keeper does so after a third of the TTL.
+//! // `extend` detects the loss immediately. Automatic renewal would take a third of the TTL.
+//! guard.extend().await.unwrap_err();
 //! assert_eq!(guard.lost().await, LostReason::MajorityGone);
 //!
-//! // Too few nodes for a quorum.
+//! // With two of the three nodes down, there is no quorum.
 //! cluster.node(0).crash().await?;
 //! cluster.node(1).crash().await?;
-//! let none = redlock.lock("invoice:42").wait_for(Duration::from_millis(100)).await;
-//! assert!(matches!(none, Err(Error::NoQuorum { .. })));
+//! let result = redlock.lock("invoice:42").wait_for(Duration::from_millis(100)).await;
+//! assert!(matches!(result, Err(Error::NoQuorum { .. })));
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! ## Inject network faults in front of real servers
+//!
+//! If you do not choose a [backend](#backends), the cluster uses real servers where it can.
+//! [`proxied`](ClusterBuilder::proxied) puts a proxy in front of each node, which most network
+//! faults require.
+//!
+//! ```no_run
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::time::Duration;
+//!
+//! use quorlock::Redlock;
+//! use quorlock_testkit::{Cluster, Fault};
+//!
+//! let cluster = Cluster::builder(5).proxied().start().await?;
+//! // `Redlock::bootstrap` takes about four seconds on real servers, but this call does not
+//! // wait. Its arguments are the client's key prefix and `max_ttl`, here the defaults.
+//! cluster.bootstrap("", Duration::from_secs(60)).await?;
+//! let redlock = Redlock::builder(cluster.urls()).build()?;
+//!
+//! let faults = [Fault::Partition(0), Fault::Slow(1, Duration::from_secs(2))];
+//! for fault in faults {
+//!     fault.inject(&cluster).await?;
+//! }
+//!
+//! // The other three nodes still form a quorum.
+//! let guard = redlock.lock("invoice:42").await?;
+//! guard.release().await?;
+//!
+//! for fault in faults {
+//!     fault.heal(&cluster).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! ## Let a lock expire without waiting
+//!
+//! Containers and server processes run in real time. To use tokio's paused time
+//! (`#[tokio::test(start_paused = true)]`), connect to embedded nodes through the in-memory pipes
+//! of a [`PipeNet`](embedded::PipeNet). Timeouts and TTLs then elapse instantly.
+//!
+//! ```
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use quorlock::{LostReason, Redlock};
+//! use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+//!
+//! let nodes = ["node-0", "node-1", "node-2"].map(EmbeddedNode::pipe);
+//! EmbeddedNode::bootstrap(&nodes, Duration::from_secs(60));
+//! let net = PipeNet::new(nodes.clone());
+//! // `connector` is a hook for tests, so it is hidden from quorlock's documentation.
+//! let redlock = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
+//!     .connector(Arc::new(net.clone()))
+//!     .build()?;
+//!
+//! let guard = redlock.lock("invoice:42").await?;
+//!
+//! // The client is cut off from a majority, so it cannot renew the lock.
+//! net.partition("node-0");
+//! net.partition("node-1");
+//! assert_eq!(guard.lost().await, LostReason::Expired);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Backends
+//!
+//! A cluster's [`Backend`] determines whether its nodes are containers, local server processes or
+//! embedded test doubles. By default, the test kit starts a trial node with each backend in that
+//! order and uses the first one that works. It prints which backend it chose and why it rejected
+//! the others.
+//!
+//! You can configure the test kit with these environment variables:
+//!
+//! | Variable | Meaning |
+//! |---|---|
+//! | `QUORLOCK_BACKEND` | The backend: `containers`, `processes`, `embedded` or `auto` (the default). |
+//! | `QUORLOCK_PUBLISH_PORTS` | Set it to `1` to reach containers through published ports, as on Docker Desktop. By default, ports are published only if the container network is not directly reachable. |
+//! | `QUORLOCK_REDIS_IMAGE` | The container image. The default is `redis:8`, or `quorlock-node:local` if only that image is present. |
+//! | `QUORLOCK_REDIS_SERVER` | The server executable. The default is `redis-server` or `valkey-server` from `PATH`. |
+//! | `QUORLOCK_SEED` | The random seed for clients that connect through a [`PipeNet`](embedded::PipeNet). By default, a seed is chosen at random and shown in the output of a failed test. |
+//! | `QUORLOCK_TLS` | A directory created by the `docs/tls-nodes` script in the quorlock repository. If it is set, clusters built with [`least_rights`](ClusterBuilder::least_rights) use TLS for server processes. |
+//!
+//! # Overview of the API
+//!
+//! | Item | Purpose |
+//! |---|---|
+//! | [`Cluster`], [`Node`] | Start independent nodes, then inspect, pause, crash or restart them. |
+//! | [`Fault`] | Describe a fault as a value that a test can inject and heal. |
+//! | [`embedded`] | Run nodes inside the test process, optionally in paused time. |
+//! | [`proxy`] | Delay, hold or drop the traffic between clients and a node. |
+//! | [`history`], [`checker`] | Record what clients did, and check the record against quorlock's guarantees. |
+//! | [`picture`] | Render a history as an HTML page. |
+//! | [`HostClock`] | Take timestamps that are comparable across processes. |
+//! | [`platform`] | Pause processes, set resource limits and handle signals. |
+//! | [`simulation`] | Run the whole library in virtual time, with random faults generated from a seed. |
+//! | [`fuzz`] | Feed random bytes to every parser of external input in the library. |
 
+mod access;
 mod backend;
 mod bootstrap;
 pub mod checker;
 mod cluster;
 mod container;
 pub mod embedded;
-mod entrance;
 mod error;
 mod fault;
 pub mod fuzz;
@@ -103,9 +186,9 @@ mod selection;
 pub mod simulation;
 
 pub use self::{
+    access::{NEWER_RIGHTS, Tls, USER, rights},
     backend::Backend,
     cluster::{Cluster, ClusterBuilder},
-    entrance::{NEWER_RIGHTS, Tls, USER, rights},
     error::Error,
     fault::Fault,
     host_clock::HostClock,

@@ -1,37 +1,37 @@
-//! One node of a cluster, whatever its kind: its faults, and what a test can see of it.
+//! Provides one interface for inspecting a node and injecting faults, whatever its backend.
 
 use std::net::SocketAddr;
 
 use redis::{FromRedisValue, Value};
 use tokio::sync::Mutex;
 
+use crate::access::{self, Access, READY_TIMEOUT, query};
 use crate::backend::Backend;
-use crate::bootstrap::is_about_node;
+use crate::bootstrap::is_membership_key;
 use crate::container::ContainerNode;
 use crate::embedded::EmbeddedNode;
-use crate::entrance::{self, Entrance, READY_WITHIN, ask};
 use crate::error::Error;
 use crate::platform;
 use crate::process::ProcessNode;
 use crate::proxy::Proxy;
 
-/// Commands that change more than `FLUSHALL` restores: after one of them, no other test gets the
-/// cluster.
+/// Commands whose effects a reset cannot undo. If a test sends one of them, its cluster is not
+/// reused.
 const ALTERING: [&str; 8] =
     ["CONFIG", "ACL", "REPLICAOF", "SLAVEOF", "FUNCTION", "MODULE", "DEBUG", "SHUTDOWN"];
 
-/// One independent Redis or Valkey server.
+/// One independent Redis or Valkey server in a [`Cluster`](crate::Cluster).
 ///
-/// Every fault has taken effect when its method returns. If the node is in that state already, the
-/// method does nothing.
+/// The methods that inject a fault return only after the fault has taken effect. They do nothing if
+/// the node is already in the requested state.
 #[derive(Debug)]
 pub struct Node {
     index: usize,
     addr: SocketAddr,
-    /// For the test kit, with all rights.
+    /// The URL that the test kit itself uses, with full permissions.
     url: String,
     kind: Kind,
-    condition: Mutex<Condition>,
+    state: Mutex<FaultState>,
     altered: std::sync::atomic::AtomicBool,
 }
 
@@ -43,7 +43,7 @@ pub(crate) enum Kind {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Condition {
+struct FaultState {
     frozen: bool,
     down: bool,
     cut_off: bool,
@@ -55,18 +55,18 @@ impl Node {
             Kind::Container(node) => (node.addr(), format!("redis://{}", node.addr())),
             Kind::Process(node) => (node.addr, node.url()),
             Kind::Embedded(node) => {
-                (node.addr().expect("a node of a cluster listens on loopback"), node.url())
+                (node.addr().expect("embedded nodes in a cluster always use TCP"), node.url())
             }
         };
-        Self { index, addr, url, kind, condition: Mutex::default(), altered: false.into() }
+        Self { index, addr, url, kind, state: Mutex::default(), altered: false.into() }
     }
 
-    /// The name of the node: `node-0` and so on.
+    /// Returns the node's name, such as `node-0`.
     pub fn name(&self) -> String {
         format!("node-{}", self.index)
     }
 
-    /// The kind of the node.
+    /// Returns the backend that the node runs on.
     pub fn backend(&self) -> Backend {
         match self.kind {
             Kind::Container(_) => Backend::Containers,
@@ -75,205 +75,216 @@ impl Node {
         }
     }
 
-    /// The address of the server itself, not of a proxy. It stays the same, also after a restart.
+    /// Returns the address of the server, bypassing any proxy. The address does not change when the
+    /// node restarts.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The address at which the other nodes of the cluster reach this one, for example for
-    /// `REPLICAOF`. It differs from [`addr`](Self::addr) for a container with a published port.
+    /// Returns the address at which the other nodes in the cluster can reach this node, for example
+    /// as an argument to `REPLICAOF`.
+    ///
+    /// This differs from [`addr`](Self::addr) for a container with a published port.
     pub fn peer_addr(&self) -> SocketAddr {
         if let Kind::Container(node) = &self.kind { node.peer_addr() } else { self.addr }
     }
 
-    /// The URL of the server itself, with all rights: for the test. Clients under test use
+    /// Returns a URL with full permissions that bypasses any proxy.
+    ///
+    /// Use it to set up or inspect the node from the test. Clients under test should use
     /// [`Cluster::urls`](crate::Cluster::urls).
     pub fn url(&self) -> String {
         self.url.clone()
     }
 
-    /// The URL of the server itself, with the rights of clients under test.
+    /// Returns a URL that bypasses any proxy and has the permissions of the clients under test.
     pub fn client_url(&self) -> String {
-        self.entrance().url(self.addr)
+        self.access().url(self.addr)
     }
 
-    /// The URL of the server through a proxy in front of it, with the rights of clients under test.
+    /// Returns a URL that connects through `proxy` and has the permissions of the clients under
+    /// test.
     pub fn url_through(&self, proxy: &Proxy) -> String {
-        self.entrance().url(proxy.addr())
+        self.access().url(proxy.addr())
     }
 
-    /// The Unix socket of a server process.
+    /// Returns the path of the server's Unix socket, or `None` if the node is not a server process.
     pub fn socket(&self) -> Option<std::path::PathBuf> {
         if let Kind::Process(node) = &self.kind { Some(node.socket()) } else { None }
     }
 
-    pub(crate) fn entrance(&self) -> Entrance {
-        if let Kind::Process(node) = &self.kind { node.entrance } else { Entrance::Open }
+    pub(crate) fn access(&self) -> Access {
+        if let Kind::Process(node) = &self.kind { node.access } else { Access::Open }
     }
 
-    /// The embedded node, for faults that only this kind has.
+    /// Returns the underlying [`EmbeddedNode`], which supports additional faults, or `None` for
+    /// other backends.
     pub fn embedded(&self) -> Option<&EmbeddedNode> {
         if let Kind::Embedded(node) = &self.kind { Some(node) } else { None }
     }
 
-    /// Freezes the node: it accepts connections and receives commands, but executes and answers
-    /// none.
+    /// Pauses the node. It still accepts connections and receives commands, but does not execute
+    /// them or reply.
     ///
     /// # Errors
     ///
-    /// [`Error::Engine`] or [`Error::Io`] if the container engine or the operating system refuses.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn pause(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if condition.frozen || condition.down {
+        let mut state = self.state.lock().await;
+        if state.frozen || state.down {
             return Ok(());
         }
         match &self.kind {
-            Kind::Container(node) => node.order("pause").await?,
-            Kind::Process(node) => node.tell(platform::freeze)?,
+            Kind::Container(node) => node.control("pause").await?,
+            Kind::Process(node) => node.signal(platform::freeze)?,
             Kind::Embedded(node) => node.pause(),
         }
-        condition.frozen = true;
+        state.frozen = true;
         Ok(())
     }
 
-    /// Ends a [`pause`](Self::pause): the node executes what it has received, also from clients
-    /// that have disconnected.
+    /// Resumes a [paused](Self::pause) node. It executes the commands that it received in the
+    /// meantime, even from clients that have since disconnected.
     ///
     /// # Errors
     ///
-    /// [`Error::Engine`] or [`Error::Io`] if the container engine or the operating system refuses.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn resume(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if !condition.frozen {
+        let mut state = self.state.lock().await;
+        if !state.frozen {
             return Ok(());
         }
         match &self.kind {
-            Kind::Container(node) => node.order("unpause").await?,
-            Kind::Process(node) => node.tell(platform::thaw)?,
+            Kind::Container(node) => node.control("unpause").await?,
+            Kind::Process(node) => node.signal(platform::thaw)?,
             Kind::Embedded(node) => node.resume(),
         }
-        condition.frozen = false;
+        state.frozen = false;
         Ok(())
     }
 
-    /// Kills the node, also when it is frozen. Its data is lost, since no node writes to disk.
+    /// Kills the node, even if it is paused. Persistence is disabled, so all data is lost.
     ///
     /// # Errors
     ///
-    /// [`Error::Engine`] or [`Error::Io`] if the container engine or the operating system refuses.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn crash(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if condition.down {
+        let mut state = self.state.lock().await;
+        if state.down {
             return Ok(());
         }
         match &self.kind {
-            Kind::Container(node) => node.order("kill").await?,
+            Kind::Container(node) => node.control("kill").await?,
             Kind::Process(node) => node.crash()?,
             Kind::Embedded(node) => node.crash(),
         }
-        condition.down = true;
-        condition.frozen = false;
+        state.down = true;
+        state.frozen = false;
         Ok(())
     }
 
-    /// Starts a crashed node again, without data and under the same address. Returns when it
-    /// answers.
+    /// Restarts a crashed node at the same address, with no data, and waits until it responds.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if it does not start, [`Error::Engine`] or [`Error::Io`] if the engine
-    /// or the operating system refuses.
+    /// Returns [`Error::NotReady`] if the node fails to start, and [`Error::Engine`] or
+    /// [`Error::Io`] if a call to the container engine or the operating system fails.
     pub async fn restart(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if !condition.down {
+        let mut state = self.state.lock().await;
+        if !state.down {
             return Ok(());
         }
         match &self.kind {
-            Kind::Container(node) => node.order("start").await?,
+            Kind::Container(node) => node.control("start").await?,
             Kind::Process(node) => node.restart().await?,
             Kind::Embedded(node) => node.restart().map_err(Error::io(self.addr.to_string()))?,
         }
-        condition.down = false;
-        self.until_reachable(*condition).await
+        state.down = false;
+        self.wait_until_reachable(*state).await
     }
 
-    /// Crashes the node and starts it again.
+    /// Crashes the node and restarts it.
     ///
     /// # Errors
     ///
-    /// The errors of [`restart`](Self::restart).
+    /// Returns the same errors as [`restart`](Self::restart).
     pub async fn bounce(&self) -> Result<(), Error> {
         self.crash().await?;
         self.restart().await
     }
 
-    /// Deletes all keys: `FLUSHALL`.
+    /// Deletes all keys with `FLUSHALL`.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if the node does not answer, [`Error::Command`] if it refuses the
-    /// command.
+    /// Returns [`Error::NotReady`] if the node does not respond, and [`Error::Command`] if it
+    /// rejects the command.
     pub async fn wipe(&self) -> Result<(), Error> {
         self.command(&["FLUSHALL"]).await.map(drop)
     }
 
-    /// Deletes all scripts: `SCRIPT FLUSH`.
+    /// Clears the script cache with `SCRIPT FLUSH`.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if the node does not answer, [`Error::Command`] if it refuses the
-    /// command.
+    /// Returns [`Error::NotReady`] if the node does not respond, and [`Error::Command`] if it
+    /// rejects the command.
     pub async fn flush_scripts(&self) -> Result<(), Error> {
         self.command(&["SCRIPT", "FLUSH"]).await.map(drop)
     }
 
-    /// Whether the node answers a `PING` within half a second.
+    /// Returns whether the node replies to a `PING` within half a second.
     pub async fn is_alive(&self) -> bool {
-        entrance::answers(&self.url).await
+        access::responds_to_ping(&self.url).await
     }
 
-    /// Waits until the node answers, then sends one command once, over a connection of its own and
-    /// not through a proxy.
+    /// Waits until the node responds, then sends it a command and returns the reply.
+    ///
+    /// The command uses a new connection that bypasses any proxy, and is never retried.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if the node does not answer within ten seconds. [`Error::Command`] if it
-    /// refuses the command, or if the connection breaks before the reply: then the node may have
-    /// executed the command.
+    /// Returns [`Error::NotReady`] if the node does not respond within ten seconds. Returns
+    /// [`Error::Command`] if the node rejects the command or the connection fails before the reply
+    /// arrives. In the latter case, the command may have been executed.
     pub async fn command(&self, args: &[&str]) -> Result<Value, Error> {
         let name = args.first().copied().unwrap_or_default();
         if ALTERING.iter().any(|altering| altering.eq_ignore_ascii_case(name)) {
             self.altered.store(true, std::sync::atomic::Ordering::Relaxed);
         }
-        self.until_answers().await?;
-        let answer = ask(&self.url, args, READY_WITHIN).await;
-        answer.map_err(|source| self.refused(name, source))
+        self.wait_until_ready().await?;
+        let reply = query(&self.url, args, READY_TIMEOUT).await;
+        reply.map_err(|source| self.command_error(name, source))
     }
 
-    /// The keys of database 0, sorted, without quorlock's membership records.
+    /// Returns the keys in database 0 in sorted order, excluding quorlock's membership records.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if the node does not answer, [`Error::Command`] if it refuses the
-    /// command.
+    /// Returns [`Error::NotReady`] if the node does not respond, and [`Error::Command`] if it
+    /// rejects the command.
     pub async fn keys(&self) -> Result<Vec<String>, Error> {
-        let mut keys: Vec<String> = self.ask(&["KEYS", "*"]).await?;
-        keys.retain(|key| !is_about_node(key));
+        let mut keys: Vec<String> = self.query(&["KEYS", "*"]).await?;
+        keys.retain(|key| !is_membership_key(key));
         keys.sort();
         Ok(keys)
     }
 
-    /// The value of one key.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     ///
     /// # Errors
     ///
-    /// [`Error::NotReady`] if the node does not answer, [`Error::Command`] if it refuses the
-    /// command.
+    /// Returns [`Error::NotReady`] if the node does not respond, and [`Error::Command`] if it
+    /// rejects the command.
     pub async fn get(&self, key: &str) -> Result<Option<String>, Error> {
-        self.ask(&["GET", key]).await
+        self.query(&["GET", key]).await
     }
 
-    /// The log since the first start; of an embedded node, the commands that it received.
+    /// Returns the server's log since it was first started. For an embedded node, returns the most
+    /// recent commands that it received.
     pub fn logs(&self) -> String {
         match &self.kind {
             Kind::Container(node) => node.log(),
@@ -282,31 +293,34 @@ impl Node {
         }
     }
 
-    /// Takes a container out of its network. Other kinds of nodes have no network of their own.
+    /// Disconnects a container from its network. Does nothing for other backends, which have no
+    /// separate network.
     pub(crate) async fn disconnect(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if let (Kind::Container(node), false) = (&self.kind, condition.cut_off) {
+        let mut state = self.state.lock().await;
+        if let (Kind::Container(node), false) = (&self.kind, state.cut_off) {
             node.disconnect().await?;
-            condition.cut_off = true;
+            state.cut_off = true;
         }
         Ok(())
     }
 
     pub(crate) async fn reconnect(&self) -> Result<(), Error> {
-        let mut condition = self.condition.lock().await;
-        if let (Kind::Container(node), true) = (&self.kind, condition.cut_off) {
+        let mut state = self.state.lock().await;
+        if let (Kind::Container(node), true) = (&self.kind, state.cut_off) {
             node.connect().await?;
-            condition.cut_off = false;
+            state.cut_off = false;
         }
-        self.until_reachable(*condition).await
+        self.wait_until_reachable(*state).await
     }
 
-    /// Makes the node as new: running, reachable, without keys, scripts or connections.
+    /// Restores the node to its initial state: running and reachable, with no keys, scripts or
+    /// connections.
     pub(crate) async fn reset(&self) -> Result<(), Error> {
         self.resume().await?;
         self.restart().await?;
         self.reconnect().await?;
-        // First the connections, then the keys: nothing that is still in flight may set one later.
+        // Close the connections before deleting the keys, so that a command in flight cannot create
+        // a key afterward.
         for kind in ["normal", "pubsub"] {
             self.command(&["CLIENT", "KILL", "TYPE", kind]).await?;
         }
@@ -314,50 +328,50 @@ impl Node {
         self.flush_scripts().await?;
         match self.keys().await?.as_slice() {
             [] => Ok(()),
-            left => Err(self.not_ready(&format!("keys after FLUSHALL: {left:?}"))),
+            left => Err(self.not_ready(&format!("keys remain after FLUSHALL: {left:?}"))),
         }
     }
 
-    /// Whether a test has changed more than [`reset`](Self::reset) takes back.
+    /// Returns whether a test may have made changes that [`reset`](Self::reset) cannot undo.
     pub(crate) fn is_altered(&self) -> bool {
         self.altered.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    async fn until_reachable(&self, condition: Condition) -> Result<(), Error> {
-        if condition.frozen || condition.down || condition.cut_off {
+    async fn wait_until_reachable(&self, state: FaultState) -> Result<(), Error> {
+        if state.frozen || state.down || state.cut_off {
             return Ok(());
         }
-        self.until_answers().await
+        self.wait_until_ready().await
     }
 
-    pub(crate) async fn until_answers(&self) -> Result<(), Error> {
-        let answered = entrance::until_answers(&self.url).await;
-        answered.map_err(|error| self.not_ready(&error.to_string()))
+    pub(crate) async fn wait_until_ready(&self) -> Result<(), Error> {
+        let ready = access::wait_until_ready(&self.url).await;
+        ready.map_err(|error| self.not_ready(&error.to_string()))
     }
 
-    async fn ask<T: FromRedisValue>(&self, args: &[&str]) -> Result<T, Error> {
-        let answer = self.command(args).await?;
-        redis::from_redis_value(answer).map_err(|error| self.refused(args[0], error.into()))
+    async fn query<T: FromRedisValue>(&self, args: &[&str]) -> Result<T, Error> {
+        let reply = self.command(args).await?;
+        redis::from_redis_value(reply).map_err(|error| self.command_error(args[0], error.into()))
     }
 
-    fn refused(&self, command: &str, source: redis::RedisError) -> Error {
+    fn command_error(&self, command: &str, source: redis::RedisError) -> Error {
         Error::Command {
-            node: self.described(),
+            node: self.description(),
             command: command.to_owned(),
             source: Box::new(source),
         }
     }
 
     fn not_ready(&self, problem: &str) -> Error {
-        Error::NotReady { node: self.described(), problem: problem.to_owned(), log: self.logs() }
+        Error::NotReady { node: self.description(), problem: problem.to_owned(), log: self.logs() }
     }
 
-    fn described(&self) -> String {
-        let place = match &self.kind {
-            Kind::Container(node) => node.place(),
-            Kind::Process(node) => node.place(),
+    fn description(&self) -> String {
+        let location = match &self.kind {
+            Kind::Container(node) => node.location(),
+            Kind::Process(node) => node.location(),
             Kind::Embedded(_) => format!("{}, embedded", self.addr),
         };
-        format!("{} ({place})", self.name())
+        format!("{} ({location})", self.name())
     }
 }

@@ -13,10 +13,11 @@ use crate::platform;
 
 /// The highest soft limit that every version of macOS accepts.
 const WANTED: u64 = 10_240;
-/// The files reserved for one test. Ten clients of five embedded nodes behind proxies need 220.
+/// The number of file descriptors reserved for one test. Ten clients of five embedded nodes behind
+/// proxies need 220.
 const PER_TEST: u64 = 256;
 /// A test that has waited this long starts anyway, since the others may never drop their clusters.
-const WAIT_AT_MOST: Duration = Duration::from_secs(300);
+const MAX_WAIT: Duration = Duration::from_secs(300);
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// Raises the soft limit on open files, once, and returns the limit in effect.
@@ -25,7 +26,7 @@ pub(crate) fn raise_limit() -> u64 {
     *LIMIT
 }
 
-/// How many tests can use clusters at the same time.
+/// Returns the number of tests that can use clusters at the same time.
 pub(crate) fn concurrent_tests() -> usize {
     usize::try_from(raise_limit() / PER_TEST).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS)
 }
@@ -53,7 +54,7 @@ pub(crate) async fn reserve() -> Option<Arc<Reservation>> {
     thread_local!(static HELD: ThreadReservation = const { ThreadReservation(RefCell::new(Weak::new())) });
     let new = || Some(Arc::new(Reservation(Mutex::new(Some(TESTS.try_acquire().ok()?)))));
     // This is real time even if the test has paused tokio's clock.
-    let deadline = Instant::now() + WAIT_AT_MOST;
+    let deadline = Instant::now() + MAX_WAIT;
     while Instant::now() < deadline {
         if let Some(reservation) = HELD.with(|held| held.0.borrow().upgrade()).or_else(new) {
             HELD.with(|held| held.0.replace(Arc::downgrade(&reservation)));

@@ -1,5 +1,6 @@
-//! What the test kit and its programs ask of the operating system: here of Unix, in `windows.rs`
-//! the same of Windows.
+//! Wraps the operating system calls that the test kit and its programs need.
+//!
+//! This is the Unix implementation. `windows.rs` provides the same interface for Windows.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -14,71 +15,71 @@ use nix::time::{ClockId, clock_gettime};
 use nix::unistd::Pid;
 use tokio::signal::unix::{self, SignalKind};
 
-/// Checks whether servers can be started, and removed when this process is killed. The error says
-/// why not.
-pub(crate) fn has_servers() -> Result<(), String> {
+/// Checks that this platform can start real servers and remove them if this process is killed.
+pub(crate) fn check_server_support() -> Result<(), String> {
     Ok(())
 }
 
-/// A program that waits until its standard input ends, and removes what the process with this id
-/// and folder has left.
-pub(crate) fn reaper(folder: &Path, run: &str, more: &str) -> Command {
+/// Returns a command that waits until its standard input is closed, then cleans up after the test
+/// process with this directory and run ID. See `reaper.sh` for the arguments.
+pub(crate) fn reaper(directory: &Path, run: &str, mode: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", include_str!("reaper.sh"), "quorlock-testkit-reaper"]);
-    command.arg(folder).args([run, more]);
+    command.arg(directory).args([run, mode]);
     command
 }
 
-/// The clock that all processes of the machine read alike.
+/// Reads the monotonic clock, which is shared by all processes on the host.
 pub(crate) fn monotonic() -> io::Result<Duration> {
     Ok(Duration::from(clock_gettime(ClockId::CLOCK_MONOTONIC)?))
 }
 
-/// Whether a process may still be there.
-pub(crate) fn lives(process: u32) -> bool {
+/// Returns whether the process may still exist.
+pub(crate) fn is_alive(process: u32) -> bool {
     pid(process).is_ok_and(|pid| signal::kill(pid, None) != Err(Errno::ESRCH))
 }
 
-/// Keeps Ctrl-C in a terminal from the program that will be started: whoever starts it ends it.
+/// Configures `command` to run in its own process group, so that Ctrl-C in a terminal does not
+/// reach it. The caller is responsible for stopping the process.
 pub fn apart(command: &mut Command) -> &mut Command {
     command.process_group(0)
 }
 
-/// Freezes a process.
+/// Pauses the process with this PID by sending it `SIGSTOP`.
 ///
 /// # Errors
 ///
-/// It has ended, or belongs to somebody else.
+/// Returns an error if the process does not exist or belongs to another user.
 pub fn freeze(process: u32) -> io::Result<()> {
     Ok(signal::kill(pid(process)?, Signal::SIGSTOP)?)
 }
 
-/// Lets a frozen process go on.
+/// Resumes a paused process by sending it `SIGCONT`.
 ///
 /// # Errors
 ///
-/// It has ended, or belongs to somebody else.
+/// Returns an error if the process does not exist or belongs to another user.
 pub fn thaw(process: u32) -> io::Result<()> {
     Ok(signal::kill(pid(process)?, Signal::SIGCONT)?)
 }
 
-/// Limits the memory of this process, in bytes.
+/// Limits the address space of this process to `limit` bytes.
 ///
 /// # Errors
 ///
-/// The system refuses.
-pub fn limit_memory(most: u64) -> io::Result<()> {
-    Ok(setrlimit(Resource::RLIMIT_AS, most, most)?)
+/// Returns an error if the operating system rejects the limit.
+pub fn limit_memory(limit: u64) -> io::Result<()> {
+    Ok(setrlimit(Resource::RLIMIT_AS, limit, limit)?)
 }
 
-/// Limits how many files this process may have open.
+/// Sets this process's soft limit on open files to `limit`, or to the hard limit if that is lower.
 ///
 /// # Errors
 ///
-/// The system refuses.
-pub fn limit_files(most: u64) -> io::Result<()> {
+/// Returns an error if the operating system rejects the limit.
+pub fn limit_files(limit: u64) -> io::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    Ok(setrlimit(Resource::RLIMIT_NOFILE, most.min(hard), hard)?)
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, limit.min(hard), hard)?)
 }
 
 /// Raises the soft limit on open files toward `wanted`, as far as the hard limit allows, and
@@ -89,21 +90,21 @@ pub(crate) fn raise_file_limit(wanted: u64) -> u64 {
     if raised > soft && limit_files(raised).is_ok() { raised } else { soft }
 }
 
-/// Hears from the moment it exists that this process is asked to end: by Ctrl-C, or by SIGTERM.
+/// A listener for Ctrl-C and `SIGTERM`. It captures any signal that arrives after its creation.
 #[derive(Debug)]
 pub struct Interrupt([unix::Signal; 2]);
 
 impl Interrupt {
-    /// Begins to listen.
+    /// Installs the signal handlers.
     ///
     /// # Errors
     ///
-    /// The system gives no handlers.
+    /// Returns an error if a handler cannot be installed.
     pub fn new() -> io::Result<Self> {
         Ok(Self([unix::signal(SignalKind::interrupt())?, unix::signal(SignalKind::terminate())?]))
     }
 
-    /// Resolves each time this process is asked to end.
+    /// Waits for the next Ctrl-C or `SIGTERM`.
     pub async fn heard(&mut self) {
         let [interrupt, terminate] = &mut self.0;
         tokio::select! {

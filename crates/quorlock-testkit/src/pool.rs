@@ -1,8 +1,8 @@
-//! Gives servers to the tests of this process: new ones, or those of finished tests, and only so
-//! many at once.
+//! Reuses servers across the tests in a process, and limits the number of concurrent clusters.
 //!
-//! The tests of one binary run at the same time, each with a cluster of its own, and starting five
-//! containers takes seconds. When the process ends, the reaper removes what is left in the pool.
+//! The tests in a binary run concurrently, each with its own cluster, and starting five containers
+//! takes seconds. When the process exits, the reaper removes the servers that are still in the
+//! pool.
 
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -10,61 +10,62 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::access::Access;
 use crate::backend::{self, Backend};
 use crate::container::{ContainerNode, Network};
 use crate::embedded::EmbeddedNode;
-use crate::entrance::Entrance;
 use crate::error::Error;
 use crate::node::{Kind, Node};
 use crate::process::ProcessNode;
 
-/// Clusters of containers that are alive at once in one process.
+/// The maximum number of pooled container clusters per test process.
 const CONTAINER_CLUSTERS: usize = 4;
-/// Clusters of processes that are alive at once in one process.
+/// The maximum number of pooled clusters of server processes per test process.
 const PROCESS_CLUSTERS: usize = 8;
-/// As long as whole test suites take: a test that waits longer waits for a cluster that it holds
-/// itself.
-const WAIT_AT_MOST: Duration = Duration::from_secs(300);
+/// The timeout for obtaining a cluster. A whole test suite takes about this long, so a test that
+/// waits longer is probably waiting for a cluster that it holds itself.
+const MAX_WAIT: Duration = Duration::from_secs(300);
 
 /// The servers of one cluster, and the permit to use them. Dropping the lease returns both to the
 /// pool.
 #[derive(Debug)]
 pub(crate) struct Lease {
     nodes: Vec<Node>,
-    /// Where the servers go back to. Without a pool they end with this lease.
+    /// The pool that the servers return to. If this is `None`, they stop when the lease is dropped.
     pool: Option<&'static Pool>,
-    // Dropped after the nodes: the servers have ended or are back in the pool when the next test
-    // may start.
+    // This field is dropped after `nodes`, so the servers are stopped or back in the pool before
+    // the next test can start.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Lease {
-    /// Returns used servers that were reset, or new ones. Waits if too many are in use.
+    /// Leases idle servers after resetting them, or starts new ones. Waits if too many clusters are
+    /// in use.
     pub(crate) async fn pooled(
         backend: Backend,
-        entrance: Entrance,
+        access: Access,
         size: usize,
     ) -> Result<Self, Error> {
         match Pool::of(backend) {
-            Some(pool) => pool.lease(backend, entrance, size).await,
-            None => Self::fresh(backend, entrance, size).await,
+            Some(pool) => pool.lease(backend, access, size).await,
+            None => Self::fresh(backend, access, size).await,
         }
     }
 
-    /// Starts servers that no other test uses, before or after.
+    /// Starts new servers that are never shared with another test.
     pub(crate) async fn fresh(
         backend: Backend,
-        entrance: Entrance,
+        access: Access,
         size: usize,
     ) -> Result<Self, Error> {
-        Ok(Self { nodes: start(backend, entrance, size).await?, pool: None, _permit: None })
+        Ok(Self { nodes: start(backend, access, size).await?, pool: None, _permit: None })
     }
 
     pub(crate) fn nodes(&self) -> &[Node] {
         &self.nodes
     }
 
-    /// Makes the servers end with this lease, instead of going back to the pool.
+    /// Marks the servers to be stopped when the lease is dropped, instead of returned to the pool.
     pub(crate) fn discard(&mut self) {
         self.pool = None;
     }
@@ -80,8 +81,8 @@ impl Drop for Lease {
     }
 }
 
-/// Starts `size` servers at the same time, and returns when each of them answers.
-async fn start(backend: Backend, entrance: Entrance, size: usize) -> Result<Vec<Node>, Error> {
+/// Starts `size` servers concurrently and waits until all of them respond.
+async fn start(backend: Backend, access: Access, size: usize) -> Result<Vec<Node>, Error> {
     let kinds: Vec<Kind> = match backend {
         Backend::Containers => {
             let image = backend::image().await?;
@@ -91,7 +92,7 @@ async fn start(backend: Backend, entrance: Entrance, size: usize) -> Result<Vec<
         }
         Backend::Processes => {
             let server = backend::server().await?;
-            let start = |_| ProcessNode::start(&server, entrance);
+            let start = |_| ProcessNode::start(&server, access);
             try_join_all((0..size).map(start)).await?.into_iter().map(Kind::Process).collect()
         }
         Backend::Embedded => {
@@ -103,7 +104,7 @@ async fn start(backend: Backend, entrance: Entrance, size: usize) -> Result<Vec<
     };
     let nodes: Vec<_> = (0..).zip(kinds).map(|(index, kind)| Node::new(index, kind)).collect();
     if backend == Backend::Containers {
-        try_join_all(nodes.iter().map(Node::until_answers)).await?;
+        try_join_all(nodes.iter().map(Node::wait_until_ready)).await?;
     }
     Ok(nodes)
 }
@@ -115,8 +116,8 @@ struct Pool {
 }
 
 impl Pool {
-    /// The pool of a back end. Embedded nodes have none: they start at once, and end with the
-    /// runtime of their test.
+    /// Returns the pool for a backend. Embedded nodes are not pooled, because they start instantly
+    /// and stop with their test's runtime.
     fn of(backend: Backend) -> Option<&'static Self> {
         static CONTAINERS: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONTAINER_CLUSTERS));
         static PROCESSES: LazyLock<Pool> = LazyLock::new(|| Pool::new(PROCESS_CLUSTERS));
@@ -134,47 +135,48 @@ impl Pool {
     async fn lease(
         &'static self,
         backend: Backend,
-        entrance: Entrance,
+        access: Access,
         size: usize,
     ) -> Result<Lease, Error> {
         let permit = self.permit(backend).await?;
-        let nodes = match self.take_reset(entrance, size).await {
+        let nodes = match self.take_reset(access, size).await {
             Some(nodes) => nodes,
-            None => start(backend, entrance, size).await?,
+            None => start(backend, access, size).await?,
         };
         Ok(Lease { nodes, pool: Some(self), _permit: Some(permit) })
     }
 
     async fn permit(&self, backend: Backend) -> Result<OwnedSemaphorePermit, Error> {
-        let waiting =
-            tokio::time::timeout(WAIT_AT_MOST, self.permits.clone().acquire_owned()).await;
-        let exhausted = Error::PoolExhausted { backend, waited: WAIT_AT_MOST };
+        let waiting = tokio::time::timeout(MAX_WAIT, self.permits.clone().acquire_owned()).await;
+        let exhausted = Error::PoolExhausted { backend, waited: MAX_WAIT };
         waiting.ok().and_then(Result::ok).ok_or(exhausted)
     }
 
-    /// Takes idle servers and resets them. Servers that cannot be reset are ended.
-    async fn take_reset(&self, entrance: Entrance, size: usize) -> Option<Vec<Node>> {
-        while let Some(nodes) = self.take(entrance, size) {
+    /// Takes an idle cluster and resets it. Any cluster that cannot be reset is stopped.
+    async fn take_reset(&self, access: Access, size: usize) -> Option<Vec<Node>> {
+        while let Some(nodes) = self.take(access, size) {
             match try_join_all(nodes.iter().map(Node::reset)).await {
                 Ok(_) => return Some(nodes),
-                Err(error) => eprintln!("quorlock-testkit: a used cluster is given up: {error}"),
+                Err(error) => eprintln!(
+                    "quorlock-testkit: discarding a cluster that failed to reset: {error}"
+                ),
             }
         }
         None
     }
 
-    /// Takes idle servers of this kind and number. If there are too many servers in all, idle ones
-    /// of another kind are ended.
-    fn take(&self, entrance: Entrance, size: usize) -> Option<Vec<Node>> {
+    /// Takes an idle cluster with the given size and access mode, if there is one. Also stops other
+    /// idle clusters as needed to keep the total within the pool's limit.
+    fn take(&self, access: Access, size: usize) -> Option<Vec<Node>> {
         let mut idle = self.idle();
-        let fits = |node: &Node| node.entrance().is_like(entrance);
+        let fits = |node: &Node| node.access().is_same_kind(access);
         let fitting = idle.iter().position(|nodes| nodes.len() == size && nodes.iter().all(fits));
         let taken = fitting.map(|at| idle.swap_remove(at));
         let surplus = idle.len().saturating_sub(self.permits.available_permits());
-        let ended: Vec<_> = idle.drain(..surplus).collect();
-        // Ending servers takes a while, so the list is unlocked first.
+        let evicted: Vec<_> = idle.drain(..surplus).collect();
+        // Stopping servers is slow, so release the mutex first.
         drop(idle);
-        drop(ended);
+        drop(evicted);
         taken
     }
 
@@ -191,7 +193,8 @@ mod tests {
 
     const SHORT: Duration = Duration::from_millis(100);
 
-    /// A pool of one cluster of processes, or nothing where there is no server to start.
+    /// Returns a pool that allows one cluster of server processes, or `None` if that backend is
+    /// unavailable.
     async fn pool_of_one() -> Option<&'static Pool> {
         match Backend::Processes.check().await {
             Ok(()) => Some(Box::leak(Box::new(Pool::new(1)))),
@@ -207,9 +210,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_used_cluster_comes_back_as_new() {
+    async fn a_reused_cluster_is_reset() {
         let Some(pool) = pool_of_one().await else { return };
-        let lease = pool.lease(Backend::Processes, Entrance::Open, 3).await.unwrap();
+        let lease = pool.lease(Backend::Processes, Access::Open, 3).await.unwrap();
         let first = addresses(&lease);
         lease.nodes()[0].command(&["SET", "k", "v"]).await.unwrap();
         lease.nodes()[0].pause().await.unwrap();
@@ -217,46 +220,46 @@ mod tests {
         lease.nodes()[2].command(&["SET", "k", "v"]).await.unwrap();
         drop(lease);
 
-        let lease = pool.lease(Backend::Processes, Entrance::Open, 3).await.unwrap();
+        let lease = pool.lease(Backend::Processes, Access::Open, 3).await.unwrap();
         assert_eq!(addresses(&lease), first);
         for node in lease.nodes() {
             assert!(node.is_alive().await);
             assert_eq!(node.keys().await.unwrap(), Vec::<String>::new());
         }
-        drop(pool.take(Entrance::Open, 3));
+        drop(pool.take(Access::Open, 3));
     }
 
     #[tokio::test]
-    async fn a_cluster_of_another_size_makes_room() {
+    async fn an_idle_cluster_of_another_size_is_evicted() {
         let Some(pool) = pool_of_one().await else { return };
-        let lease = pool.lease(Backend::Processes, Entrance::Open, 1).await.unwrap();
+        let lease = pool.lease(Backend::Processes, Access::Open, 1).await.unwrap();
         let first = addresses(&lease)[0];
         drop(lease);
-        drop(pool.lease(Backend::Processes, Entrance::Open, 2).await.unwrap());
-        assert!(!crate::entrance::answers(&format!("redis://{first}")).await);
+        drop(pool.lease(Backend::Processes, Access::Open, 2).await.unwrap());
+        assert!(!crate::access::responds_to_ping(&format!("redis://{first}")).await);
         assert_eq!(pool.idle().len(), 1);
-        drop(pool.take(Entrance::Open, 2));
+        drop(pool.take(Access::Open, 2));
     }
 
     #[tokio::test]
     async fn a_cluster_with_changed_settings_is_not_used_again() {
         let Some(pool) = pool_of_one().await else { return };
-        let lease = pool.lease(Backend::Processes, Entrance::Open, 1).await.unwrap();
+        let lease = pool.lease(Backend::Processes, Access::Open, 1).await.unwrap();
         lease.nodes()[0].command(&["config", "set", "maxmemory", "100mb"]).await.unwrap();
         drop(lease);
         assert!(pool.idle().is_empty());
     }
 
     #[tokio::test]
-    async fn who_finds_all_clusters_in_use_waits_for_one() {
+    async fn leasing_waits_while_all_clusters_are_in_use() {
         let Some(pool) = pool_of_one().await else { return };
-        let first = pool.lease(Backend::Processes, Entrance::Open, 1).await.unwrap();
-        let mut second = std::pin::pin!(pool.lease(Backend::Processes, Entrance::Open, 1));
+        let first = pool.lease(Backend::Processes, Access::Open, 1).await.unwrap();
+        let mut second = std::pin::pin!(pool.lease(Backend::Processes, Access::Open, 1));
         assert!(tokio::time::timeout(SHORT, &mut second).await.is_err());
         drop(first);
         let second = second.await.unwrap();
         assert!(second.nodes()[0].is_alive().await);
         drop(second);
-        drop(pool.take(Entrance::Open, 1));
+        drop(pool.take(Access::Open, 1));
     }
 }

@@ -1,4 +1,4 @@
-//! A node that is a server process on loopback.
+//! Runs a node as a local server process on the loopback interface.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -8,8 +8,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::time::{Instant, sleep};
 
-use crate::entrance::{
-    self, Entrance, NEWER_RIGHTS, PORT_TRIES, READY_WITHIN, USER, ask, free_loopback,
+use crate::access::{
+    self, Access, NEWER_RIGHTS, PORT_TRIES, READY_TIMEOUT, USER, free_loopback, query,
 };
 use crate::error::Error;
 use crate::platform;
@@ -18,14 +18,14 @@ use crate::reaper::Run;
 const SERVERS: [&str; 2] = ["redis-server", "valkey-server"];
 const POLL_EVERY: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// Writes the process id to a file before the process becomes a server: so the reaper finds every
-/// server.
+/// A shell script that writes its PID to a file and then executes the server. Writing the file
+/// first ensures that the reaper finds every server.
 const LAUNCHER: &str = r#"cd "$1" && echo $$ > pid && shift && exec "$@""#;
 
-/// The server program: that of `QUORLOCK_REDIS_SERVER`, or the first on `PATH`. The error says why
-/// there is none.
+/// Returns the server executable from `QUORLOCK_REDIS_SERVER`, or otherwise the first one found on
+/// `PATH`. The error explains why no server is available.
 pub(crate) fn find_server() -> Result<PathBuf, String> {
-    platform::has_servers()?;
+    platform::check_server_support()?;
     let named = std::env::var_os("QUORLOCK_REDIS_SERVER").filter(|value| !value.is_empty());
     if let Some(server) = named.map(PathBuf::from) {
         let problem = match Command::new(&server).arg("--version").output() {
@@ -38,10 +38,10 @@ pub(crate) fn find_server() -> Result<PathBuf, String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     SERVERS
         .iter()
-        .flat_map(|name| std::env::split_paths(&path).map(move |folder| folder.join(name)))
+        .flat_map(|name| std::env::split_paths(&path).map(move |directory| directory.join(name)))
         .find(|candidate| candidate.is_file())
         .ok_or_else(|| {
-            "neither redis-server nor valkey-server is on PATH, install one or name it in QUORLOCK_REDIS_SERVER"
+            "neither redis-server nor valkey-server is on PATH; install one or name it in QUORLOCK_REDIS_SERVER"
                 .to_owned()
         })
 }
@@ -49,83 +49,84 @@ pub(crate) fn find_server() -> Result<PathBuf, String> {
 #[derive(Debug)]
 pub(crate) struct ProcessNode {
     server: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     pub(crate) addr: SocketAddr,
-    pub(crate) entrance: Entrance,
-    /// Rights to commands that only newer servers know, as far as this one does.
-    more: Vec<String>,
+    pub(crate) access: Access,
+    /// The rules from [`NEWER_RIGHTS`] that this server has accepted.
+    extra_rules: Vec<String>,
     child: Mutex<Option<Child>>,
 }
 
 impl ProcessNode {
-    /// Starts a server on a free port and waits until it answers.
-    pub(crate) async fn start(server: &Path, entrance: Entrance) -> Result<Self, Error> {
-        let folder = Run::current()?.new_folder()?;
+    /// Starts a server on a free port and waits until it responds.
+    pub(crate) async fn start(server: &Path, access: Access) -> Result<Self, Error> {
+        let directory = Run::current()?.new_directory()?;
         let mut node = Self {
             server: server.to_owned(),
-            folder,
+            directory,
             addr: ([127, 0, 0, 1], 0).into(),
-            entrance,
-            more: Vec::new(),
+            access,
+            extra_rules: Vec::new(),
             child: Mutex::new(None),
         };
         for _ in 0..PORT_TRIES {
             node.addr =
                 free_loopback().ok_or_else(|| node.not_ready("no loopback port is free"))?;
             if node.try_start().await? {
-                node.give_newer_rights().await;
+                node.grant_newer_commands().await;
                 return Ok(node);
             }
         }
-        Err(node.not_ready("every port that was tried was taken by somebody else"))
+        Err(node.not_ready("every port that was tried was already in use"))
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
-        entrance::socket(&self.folder)
+        access::socket(&self.directory)
     }
 
-    /// Its URL for the test kit, with all rights.
+    /// Returns the URL that the test kit itself uses, with full permissions.
     pub(crate) fn url(&self) -> String {
-        self.entrance.own_url(self.addr, &self.folder)
+        self.access.admin_url(self.addr, &self.directory)
     }
 
-    /// Finds out which of the newer commands this server knows, and grants the right to them. A
-    /// server does not start with a right to an unknown command, so later starts use only the
-    /// rights that this one has accepted.
-    async fn give_newer_rights(&mut self) {
-        if !matches!(self.entrance, Entrance::LeastRights) {
+    /// Grants permission for each of the newer commands that this server supports.
+    ///
+    /// A server refuses to start if its configuration has an ACL rule for an unknown command. The
+    /// rules are therefore tried at run time, and only the accepted ones are used for restarts.
+    async fn grant_newer_commands(&mut self) {
+        if !matches!(self.access, Access::Restricted) {
             return;
         }
-        for right in NEWER_RIGHTS {
-            let give = ["ACL", "SETUSER", USER, right];
-            if ask(&self.url(), &give, READY_WITHIN).await.is_ok() {
-                self.more.push(right.to_owned());
+        for rule in NEWER_RIGHTS {
+            let grant = ["ACL", "SETUSER", USER, rule];
+            if query(&self.url(), &grant, READY_TIMEOUT).await.is_ok() {
+                self.extra_rules.push(rule.to_owned());
             }
         }
     }
 
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         match self.child().as_ref() {
             Some(child) => format!("{}, process {}", self.addr, child.id()),
             None => format!("{}, no process", self.addr),
         }
     }
 
-    /// Kills the process and returns when it has ended.
+    /// Kills the process and waits for it to exit.
     pub(crate) fn crash(&self) -> Result<(), Error> {
         let Some(mut child) = self.child().take() else { return Ok(()) };
         child.kill().and_then(|()| child.wait()).map_err(Error::io(&self.server))?;
         // The file is missing if the server never started.
-        let _ = fs::remove_file(self.folder.join("pid"));
+        let _ = fs::remove_file(self.directory.join("pid"));
         Ok(())
     }
 
-    /// Starts the server again on its port. Waits if another program uses the port for a moment.
+    /// Restarts the server on the same port, retrying if another program is briefly using the port.
     pub(crate) async fn restart(&self) -> Result<(), Error> {
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + READY_TIMEOUT;
         while !self.try_start().await? {
             if Instant::now() >= deadline {
-                return Err(self.not_ready("somebody else took its port"));
+                return Err(self.not_ready("cannot restart: another process is using the port"));
             }
             sleep(POLL_EVERY).await;
         }
@@ -136,13 +137,13 @@ impl ProcessNode {
         fs::read_to_string(self.log_file()).unwrap_or_else(|error| format!("no log: {error}"))
     }
 
-    /// Starts the server and waits until it answers. Returns `false` if its port is taken.
+    /// Starts the server and waits until it responds. Returns `false` if the port is in use.
     async fn try_start(&self) -> Result<bool, Error> {
         let old_length = fs::metadata(self.log_file()).map_or(0, |log| log.len());
         let pid = self.launch()?;
-        let deadline = Instant::now() + READY_WITHIN;
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            if self.has_ended()? {
+            if self.has_exited()? {
                 let log = self.log();
                 let output = log.get(usize::try_from(old_length).unwrap_or(0)..);
                 let is_taken = output.is_some_and(|it| it.contains("Address already in use"));
@@ -150,14 +151,14 @@ impl ProcessNode {
                 return if is_taken {
                     Ok(false)
                 } else {
-                    Err(self.not_ready("the server ended at once"))
+                    Err(self.not_ready("the server exited during startup"))
                 };
             }
-            if self.answers_as(pid).await {
+            if self.is_serving(pid).await {
                 return Ok(true);
             }
             if Instant::now() > deadline {
-                return Err(self.not_ready(&format!("no answer within {READY_WITHIN:?}")));
+                return Err(self.not_ready(&format!("no reply within {READY_TIMEOUT:?}")));
             }
             sleep(POLL_EVERY).await;
         }
@@ -167,13 +168,14 @@ impl ProcessNode {
         let log = File::options().create(true).append(true).open(self.log_file());
         let log = log.map_err(Error::io(self.log_file()))?;
         let errors = log.try_clone().map_err(Error::io(self.log_file()))?;
-        let file = self.folder.join("conf");
-        let text = self.entrance.configuration(self.addr, &self.folder, &self.more);
+        let file = self.directory.join("conf");
+        let text = self.access.configuration(self.addr, &self.directory, &self.extra_rules);
         fs::write(&file, text).map_err(Error::io(&file))?;
-        // Ctrl-C in a terminal ends the tests, and they end the server.
+        // Keep Ctrl-C from reaching the server. It only stops the tests, whose cleanup then stops
+        // the server.
         let child = platform::apart(&mut Command::new("sh"))
             .args(["-c", LAUNCHER, "sh"])
-            .arg(&self.folder)
+            .arg(&self.directory)
             .arg(&self.server)
             .arg(&file)
             .stdin(Stdio::null())
@@ -186,32 +188,32 @@ impl ProcessNode {
         Ok(pid)
     }
 
-    /// Whether this process answers on the port, and not another server.
-    async fn answers_as(&self, pid: u32) -> bool {
-        let answer = ask(&self.url(), &["INFO", "server"], READY_WITHIN).await;
-        let info = answer.and_then(|value| Ok(redis::from_redis_value::<String>(value)?));
+    /// Returns whether the process `pid`, rather than some other server, is responding on the port.
+    async fn is_serving(&self, pid: u32) -> bool {
+        let reply = query(&self.url(), &["INFO", "server"], READY_TIMEOUT).await;
+        let info = reply.and_then(|value| Ok(redis::from_redis_value::<String>(value)?));
         info.is_ok_and(|info| info.lines().any(|line| line == format!("process_id:{pid}")))
     }
 
-    fn has_ended(&self) -> Result<bool, Error> {
+    fn has_exited(&self) -> Result<bool, Error> {
         match self.child().as_mut() {
             Some(child) => Ok(child.try_wait().map_err(Error::io(&self.server))?.is_some()),
             None => Ok(true),
         }
     }
 
-    /// Freezes or thaws the server.
-    pub(crate) fn tell(&self, order: fn(u32) -> std::io::Result<()>) -> Result<(), Error> {
-        let told = self.child().as_ref().map_or(Ok(()), |child| order(child.id()));
-        told.map_err(Error::io(&self.server))
+    /// Pauses or resumes the server by calling `send_signal` with its PID.
+    pub(crate) fn signal(&self, send_signal: fn(u32) -> std::io::Result<()>) -> Result<(), Error> {
+        let sent = self.child().as_ref().map_or(Ok(()), |child| send_signal(child.id()));
+        sent.map_err(Error::io(&self.server))
     }
 
     fn log_file(&self) -> PathBuf {
-        self.folder.join("log")
+        self.directory.join("log")
     }
 
     fn not_ready(&self, problem: &str) -> Error {
-        Error::NotReady { node: self.place(), problem: problem.to_owned(), log: self.log() }
+        Error::NotReady { node: self.location(), problem: problem.to_owned(), log: self.log() }
     }
 
     fn child(&self) -> MutexGuard<'_, Option<Child>> {
@@ -221,8 +223,8 @@ impl ProcessNode {
 
 impl Drop for ProcessNode {
     fn drop(&mut self) {
-        // After an error the reaper kills the server and removes the folder.
+        // If either step fails, the reaper kills the server and removes the directory later.
         let _ = self.crash();
-        let _ = fs::remove_dir_all(&self.folder);
+        let _ = fs::remove_dir_all(&self.directory);
     }
 }

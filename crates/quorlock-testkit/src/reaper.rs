@@ -1,8 +1,9 @@
-//! Removes the servers of a test process after it has ended, also if it was killed.
+//! Removes the servers of a test process after it exits, even if it was killed.
 //!
-//! Rust drops no statics at the end of a process, and nothing at all if it is killed. So a shell
-//! (`reaper.sh`) waits on a pipe from this process. The pipe breaks when this process ends, and the
-//! shell cleans up.
+//! Rust does not drop statics when a process exits, and runs no destructors at all when it is
+//! killed. Cleanup is therefore left to the reaper, a shell script (`reaper.sh`) that reads from a
+//! pipe. The pipe closes when this process exits, and the script then removes everything that is
+//! left.
 
 use std::fs;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,22 +15,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::error::Error;
 use crate::platform;
 
-const FOLDER: &str = "quorlock-testkit-";
+const DIRECTORY_PREFIX: &str = "quorlock-testkit-";
 
-/// This test process: an id that no other process has, and a folder for its servers.
+/// The unique ID of this test process and the directory for its servers.
 #[derive(Debug)]
 pub(crate) struct Run {
     id: RunId,
-    folder: PathBuf,
+    directory: PathBuf,
     serial: AtomicUsize,
-    // Its standard input is the pipe that the shell waits on. It stays open because nothing uses
-    // it.
+    // The child's standard input is the pipe that the reaper waits on. Holding the `Child` keeps
+    // the pipe open.
     _reaper: Child,
 }
 
 impl Run {
-    /// Returns the run of this process. The first call starts the reaper, and removes what is left
-    /// of killed runs.
+    /// Returns the run for this process. The first call starts the reaper and cleans up after
+    /// earlier runs that were killed.
     pub(crate) fn current() -> Result<&'static Self, Error> {
         static RUN: OnceLock<Run> = OnceLock::new();
         static STARTING: std::sync::Mutex<()> = std::sync::Mutex::new(());
@@ -37,32 +38,32 @@ impl Run {
         if let Some(run) = RUN.get() {
             return Ok(run);
         }
-        sweep_folders();
+        sweep_directories();
         let run = Self::start()?;
         Ok(RUN.get_or_init(|| run))
     }
 
-    /// The id of this run: containers and networks have it as the value of the label
-    /// `quorlock-testkit.run`.
+    /// Returns the ID of this run, which is the value of the `quorlock-testkit.run` label on its
+    /// containers and networks.
     pub(crate) fn id(&self) -> String {
         self.id.to_string()
     }
 
-    /// Makes a new folder for one server.
-    pub(crate) fn new_folder(&self) -> Result<PathBuf, Error> {
-        let folder = self.folder.join(self.next_serial().to_string());
-        fs::create_dir(&folder).map_err(Error::io(&folder))?;
-        Ok(folder)
+    /// Creates a directory for one server.
+    pub(crate) fn new_directory(&self) -> Result<PathBuf, Error> {
+        let directory = self.directory.join(self.next_serial().to_string());
+        fs::create_dir(&directory).map_err(Error::io(&directory))?;
+        Ok(directory)
     }
 
-    /// A number that this run has not used yet.
+    /// Returns a number that is unique within this run.
     pub(crate) fn next_serial(&self) -> usize {
         self.serial.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Writes down for the reaper that this run uses the container engine.
+    /// Records that this run uses the container engine, so that the reaper looks for containers.
     pub(crate) fn uses_containers(&self) -> Result<(), Error> {
-        let note = self.folder.join("containers");
+        let note = self.directory.join("containers");
         fs::write(&note, "").map_err(Error::io(note))
     }
 
@@ -70,60 +71,66 @@ impl Run {
         let id = RunId::of_this_process();
         let temp =
             fs::canonicalize(std::env::temp_dir()).map_err(Error::io(std::env::temp_dir()))?;
-        let folder = temp.join(format!("{FOLDER}{id}"));
-        fs::create_dir(&folder).map_err(Error::io(&folder))?;
-        let reaper = reap(&folder, &id, Stdio::piped(), "").map_err(Error::io("sh"))?;
-        Ok(Self { id, folder, serial: AtomicUsize::new(0), _reaper: reaper })
+        let directory = temp.join(format!("{DIRECTORY_PREFIX}{id}"));
+        fs::create_dir(&directory).map_err(Error::io(&directory))?;
+        let reaper = reap(&directory, &id, Stdio::piped(), "").map_err(Error::io("sh"))?;
+        Ok(Self { id, directory, serial: AtomicUsize::new(0), _reaper: reaper })
     }
 }
 
-/// Makes a new folder that is removed after the end of this process, even if it is killed. A
-/// process that works in it, and has written its number to the file `pid` there, is killed before.
+/// Creates a temporary directory that is removed after this process exits, even if it is killed.
+///
+/// To have a child process cleaned up as well, make this directory its working directory and write
+/// its PID to a file named `pid` there. The child is then killed before the directory is removed.
 ///
 /// # Errors
 ///
-/// [`Error::Io`] if the folder cannot be made.
+/// Returns [`Error::Io`] if the directory cannot be created.
 pub fn scratch_folder() -> Result<PathBuf, Error> {
-    Run::current()?.new_folder()
+    Run::current()?.new_directory()
 }
 
-/// Removes what is left of ended runs of this machine whose reaper was killed, too. `seen` are the
-/// ids on existing containers.
+/// Cleans up after finished runs on this machine whose reaper was also killed. `seen` contains the
+/// run IDs found on existing containers and networks.
 pub(crate) fn sweep_containers<'a>(seen: impl Iterator<Item = &'a str>) {
-    for id in seen.filter_map(RunId::parse).filter(RunId::is_over) {
-        let folder = std::env::temp_dir().join(format!("{FOLDER}{id}"));
-        finish(reap(&folder, &id, Stdio::null(), "containers"));
+    for id in seen.filter_map(RunId::parse).filter(RunId::has_exited) {
+        let directory = std::env::temp_dir().join(format!("{DIRECTORY_PREFIX}{id}"));
+        finish(reap(&directory, &id, Stdio::null(), "containers"));
     }
 }
 
-fn sweep_folders() {
+fn sweep_directories() {
     let Ok(temp) = fs::canonicalize(std::env::temp_dir()) else { return };
     for entry in fs::read_dir(temp).into_iter().flatten().flatten() {
         let name = entry.file_name();
-        let id = name.to_str().and_then(|name| name.strip_prefix(FOLDER)).and_then(RunId::parse);
-        if let Some(id) = id.filter(RunId::is_over) {
+        let id = name
+            .to_str()
+            .and_then(|name| name.strip_prefix(DIRECTORY_PREFIX))
+            .and_then(RunId::parse);
+        if let Some(id) = id.filter(RunId::has_exited) {
             finish(reap(&entry.path(), &id, Stdio::null(), ""));
         }
     }
 }
 
-fn reap(folder: &Path, id: &RunId, until: Stdio, more: &str) -> std::io::Result<Child> {
-    // Ctrl-C in a terminal ends the tests, but not the reaper.
-    platform::apart(&mut platform::reaper(folder, &id.to_string(), more))
-        .stdin(until)
+fn reap(directory: &Path, id: &RunId, stdin: Stdio, mode: &str) -> std::io::Result<Child> {
+    // The reaper has to survive a Ctrl-C that stops the tests.
+    platform::apart(&mut platform::reaper(directory, &id.to_string(), mode))
+        .stdin(stdin)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
 }
 
-/// Waits for a cleaning shell in the background, so that it does not stay as a zombie process.
+/// Waits for a cleanup script on a background thread, so that it does not become a zombie.
 fn finish(sweeper: std::io::Result<Child>) {
     if let Ok(mut sweeper) = sweeper {
         std::thread::spawn(move || sweeper.wait());
     }
 }
 
-/// Identifies a process forever: by its machine, its number and its start time.
+/// Identifies a process by its machine, PID and start time, which stays unique even if the PID is
+/// reused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct RunId {
     machine: String,
@@ -147,15 +154,16 @@ impl RunId {
         parts.next().is_none().then_some(id)
     }
 
-    /// Whether the process is known to have ended. Of processes on other machines nothing is known.
-    fn is_over(&self) -> bool {
-        self.machine == machine() && !self.lives()
+    /// Returns whether the process is known to have exited. This is always `false` for a process on
+    /// another machine.
+    fn has_exited(&self) -> bool {
+        self.machine == machine() && !self.is_alive()
     }
 
-    fn lives(&self) -> bool {
+    fn is_alive(&self) -> bool {
         match start_time(self.pid) {
             Some(started) => started == self.started,
-            None => platform::lives(self.pid),
+            None => platform::is_alive(self.pid),
         }
     }
 }
@@ -166,8 +174,8 @@ impl std::fmt::Display for RunId {
     }
 }
 
-/// Identifies this machine, since several may share a container engine or a folder, and use the
-/// same process numbers.
+/// Returns an identifier for this machine. Several machines may share a container engine or a
+/// directory, and their PIDs can collide.
 fn machine() -> String {
     let boot = fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let processes = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
@@ -176,8 +184,10 @@ fn machine() -> String {
     format!("{:08x}", hasher.finish() as u32)
 }
 
-/// When a process started, in ticks since boot: field 22 of its `stat`, which is the 20th behind
-/// the name. The name may contain spaces and brackets.
+/// Returns the start time of a process, in clock ticks since boot.
+///
+/// This is field 22 of `/proc/PID/stat`, or the 20th field after the process name. The name may
+/// contain spaces and parentheses, so fields are counted from the last `)`.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
@@ -188,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_id_survives_being_written_and_read() {
+    fn a_run_id_round_trips_through_a_string() {
         let id = RunId::of_this_process();
         assert_eq!(RunId::parse(&id.to_string()), Some(id));
         for not_an_id in ["", "a-1", "a-1-x", "failed-1-2-3"] {
@@ -197,24 +207,25 @@ mod tests {
     }
 
     #[test]
-    fn only_a_process_of_this_machine_that_has_ended_is_over() {
+    fn only_a_finished_local_process_counts_as_exited() {
         let this = RunId::of_this_process();
-        assert!(!this.is_over());
+        assert!(!this.has_exited());
 
-        let mut child = std::process::Command::new("true").spawn().expect("`true` is everywhere");
+        let mut child =
+            std::process::Command::new("true").spawn().expect("`true` should be on PATH");
         let ended = RunId { pid: child.id(), started: start_time(child.id()).unwrap_or(0), ..this };
-        child.wait().expect("the child was not waited for before");
-        assert!(ended.is_over());
-        assert!(!RunId { machine: "elsewhere".to_owned(), ..ended }.is_over());
+        child.wait().expect("waiting for the child should succeed");
+        assert!(ended.has_exited());
+        assert!(!RunId { machine: "elsewhere".to_owned(), ..ended }.has_exited());
     }
 
     #[test]
-    fn a_number_that_was_given_to_another_process_is_over() {
+    fn a_run_whose_pid_was_reused_counts_as_exited() {
         let this = RunId::of_this_process();
         if start_time(this.pid).is_none() {
-            eprintln!("skipped: no /proc here, start times are not known");
+            eprintln!("skipped: start times are unavailable without /proc");
             return;
         }
-        assert!(RunId { started: this.started + 1, ..this }.is_over());
+        assert!(RunId { started: this.started + 1, ..this }.has_exited());
     }
 }

@@ -1,9 +1,10 @@
-# Cleans up behind one test process, however that ends: waits until the pipe from it breaks, then removes its
-# servers, containers, networks and files.
+# Cleans up after a test process, however it exits. Waits until the pipe from that process is
+# closed, then removes its servers, containers, networks and files.
 #
-# $1  the process's folder: */pid are its servers; a file `containers` is there if it used the container engine
-# $2  the process's run id, the value of the label `quorlock-testkit.run`
-# $3  `containers`: look for containers although the folder does not say so
+# $1  The directory of the test process. Each */pid file holds the PID of a server. A file named
+#     `containers` exists if the process used the container engine.
+# $2  The ID of the run, which is the value of the `quorlock-testkit.run` label.
+# $3  If this is `containers`, look for containers even if the `containers` file does not exist.
 
 trap '' INT TERM HUP
 while read -r _; do :; done
@@ -12,7 +13,7 @@ remove_servers() {
   for file in "$1"/*/pid; do
     [ -f "$file" ] || continue
     pid=$(cat "$file")
-    # The number may have been given to another process since: a server of ours works in its own folder.
+    # The PID may have been reused, so check that the process is running in the server's directory.
     if [ ! -e /proc/self/cwd ] || [ "$(readlink "/proc/$pid/cwd")" = "${file%/pid}" ]; then
       kill -KILL "$pid"
     fi
@@ -26,7 +27,8 @@ remove_containers() {
   [ -z "$ids" ] || docker network rm $ids
 }
 
-# More than once: what the process had begun when it ended may come to life a moment later.
+# Make several passes, because a server that was starting when the test process exited may appear a
+# moment later.
 for pause in 0 0.5 2; do
   sleep "$pause"
   remove_servers "$1"

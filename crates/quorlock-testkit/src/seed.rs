@@ -1,4 +1,4 @@
-//! Seeds for the library's randomness, which make tests in paused time reproducible.
+//! Seeds the library's random number generator, so that tests in paused time are reproducible.
 
 use std::env::VarError;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -37,7 +37,7 @@ mod tests {
 
     use crate::embedded::{EmbeddedNode, PipeNet};
 
-    /// The client IDs of two handles on one network, and of a third on a separate network.
+    /// Returns the client IDs of two handles on one network and a third on a separate network.
     fn client_ids() -> [String; 3] {
         let node = EmbeddedNode::pipe("node");
         let [first, second] = [(); 2].map(|()| PipeNet::new([node.clone()]));

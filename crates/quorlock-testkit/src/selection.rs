@@ -1,9 +1,9 @@
-//! Selects the backend: the one that the user names, or the first one that works on this machine.
+//! Selects the backend that the user requested, or the first one that works on this machine.
 
 use tokio::sync::OnceCell;
 
+use crate::access::Access;
 use crate::backend::Backend;
-use crate::entrance::Entrance;
 use crate::error::Error;
 use crate::notice;
 use crate::pool::Lease;
@@ -11,30 +11,33 @@ use crate::pool::Lease;
 const VARIABLE: &str = "QUORLOCK_BACKEND";
 
 impl Backend {
-    /// Returns the backend that `QUORLOCK_BACKEND` names. With `auto`, the default, returns the
-    /// first of [`ALL`](Self::ALL) that passes [`check`](Self::check). Prints the choice once per
-    /// process, with the error of each backend that was passed over.
+    /// Returns the backend selected by `QUORLOCK_BACKEND`.
+    ///
+    /// With the default value, `auto`, this is the first backend in [`ALL`](Self::ALL) that passes
+    /// [`check`](Self::check). The choice is printed once per process, along with the error from
+    /// each backend that was skipped.
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownBackend`], and [`Error::BackendUnavailable`] if this machine cannot run the
-    /// named one: no other takes its place.
+    /// Returns [`Error::UnknownBackend`] if the value is invalid, and [`Error::BackendUnavailable`]
+    /// if the requested backend cannot run on this machine. An explicit choice never falls back to
+    /// another backend.
     pub async fn from_env() -> Result<Self, Error> {
         static CHOSEN: OnceCell<Backend> = OnceCell::const_new();
         let choosing = async || Self::named(&std::env::var(VARIABLE).unwrap_or_default()).await;
         CHOSEN.get_or_try_init(choosing).await.copied()
     }
 
-    /// The back end for a value that `QUORLOCK_BACKEND` may have: for the command-line option of a
-    /// program.
+    /// Like [`from_env`](Self::from_env), but takes the value as an argument, for example from a
+    /// command-line option.
     ///
     /// # Errors
     ///
-    /// [`Error::UnknownBackend`] and [`Error::BackendUnavailable`].
-    pub async fn named(word: &str) -> Result<Self, Error> {
-        let Some(backend) = Self::parse(word)? else { return most_realistic().await };
+    /// Returns the same errors as [`from_env`](Self::from_env).
+    pub async fn named(name: &str) -> Result<Self, Error> {
+        let Some(backend) = Self::parse(name)? else { return most_realistic().await };
         backend.check_installed().await?;
-        eprintln!("quorlock-testkit: {backend}, as asked for");
+        eprintln!("quorlock-testkit: {backend}, as requested");
         Ok(backend)
     }
 
@@ -43,7 +46,8 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// [`Error::BackendUnavailable`], with the missing program or the first step that failed.
+    /// Returns [`Error::BackendUnavailable`], which names the missing program or the first step
+    /// that failed.
     pub async fn check(self) -> Result<(), Error> {
         static RESULTS: [OnceCell<Result<(), String>>; Backend::ALL.len()] =
             [const { OnceCell::const_new() }; Backend::ALL.len()];
@@ -58,42 +62,42 @@ impl Backend {
 
     async fn try_one_node(self) -> Result<(), Error> {
         // A server older than Redis 6.2 rejects the documented ACL rules and does not start.
-        let entrance = if self == Self::Processes { Entrance::LeastRights } else { Entrance::Open };
-        let lease = Lease::fresh(self, entrance, 1).await?;
+        let access = if self == Self::Processes { Access::Restricted } else { Access::Open };
+        let lease = Lease::fresh(self, access, 1).await?;
         // A rootless engine without cgroup v2 runs containers but cannot pause them.
         lease.nodes()[0].pause().await?;
         lease.nodes()[0].resume().await
     }
 
-    /// Reads the value of `QUORLOCK_BACKEND`. `None` is `auto`.
-    fn parse(word: &str) -> Result<Option<Self>, Error> {
-        let named = Self::ALL.into_iter().find(|backend| backend.to_string() == word);
-        if named.is_none() && !matches!(word, "" | "auto") {
-            return Err(Error::UnknownBackend(word.to_owned()));
+    /// Parses a value of `QUORLOCK_BACKEND`. Returns `None` for `auto` or an empty string.
+    fn parse(name: &str) -> Result<Option<Self>, Error> {
+        let named = Self::ALL.into_iter().find(|backend| backend.to_string() == name);
+        if named.is_none() && !matches!(name, "" | "auto") {
+            return Err(Error::UnknownBackend(name.to_owned()));
         }
         Ok(named)
     }
 }
 
 async fn most_realistic() -> Result<Backend, Error> {
-    let mut why_not_better = Vec::new();
+    let mut skipped = Vec::new();
     for backend in Backend::ALL {
         match backend.check().await {
-            Ok(()) if why_not_better.is_empty() => {
+            Ok(()) if skipped.is_empty() => {
                 eprintln!("quorlock-testkit: {backend}");
                 return Ok(backend);
             }
             Ok(()) => {
-                notice(&format!("{backend} ({})", why_not_better.join("; ")));
+                notice(&format!("{backend} ({})", skipped.join("; ")));
                 return Ok(backend);
             }
             Err(Error::BackendUnavailable { reason, .. }) => {
-                why_not_better.push(format!("{backend}: {reason}"))
+                skipped.push(format!("{backend}: {reason}"))
             }
             Err(error) => return Err(error),
         }
     }
-    unreachable!("embedded nodes need nothing")
+    unreachable!("the embedded backend is always available")
 }
 
 /// Condenses the error of a trial node to one line.
@@ -124,14 +128,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_four_words_are_understood_and_no_others() {
+    fn only_auto_and_the_backend_names_are_accepted() {
         assert_eq!(Backend::parse("").unwrap(), None);
         assert_eq!(Backend::parse("auto").unwrap(), None);
         for backend in Backend::ALL {
             assert_eq!(Backend::parse(&backend.to_string()).unwrap(), Some(backend));
         }
         assert!(
-            matches!(Backend::parse("docker"), Err(Error::UnknownBackend(word)) if word == "docker")
+            matches!(Backend::parse("docker"), Err(Error::UnknownBackend(name)) if name == "docker")
         );
     }
 }

@@ -1,7 +1,8 @@
-//! What the test kit and its programs ask of Windows, under the names that `platform.rs` explains.
-//! It compiles, and has never run.
+//! Implements the operating system interface for Windows.
+//!
+//! The items are documented in `platform.rs`. This code compiles, but has never been run.
 
-#![allow(missing_docs, reason = "one explanation is enough")]
+#![allow(missing_docs, reason = "the items are documented in platform.rs")]
 
 use std::io;
 use std::os::windows::process::CommandExt;
@@ -13,25 +14,26 @@ use tokio::signal::windows::{CtrlC, ctrl_c};
 
 const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
 
-pub(crate) fn has_servers() -> Result<(), String> {
-    Err("needs Linux or macOS".to_owned())
+pub(crate) fn check_server_support() -> Result<(), String> {
+    Err("requires Linux or macOS".to_owned())
 }
 
-pub(crate) fn reaper(folder: &Path, _run: &str, _more: &str) -> Command {
+pub(crate) fn reaper(directory: &Path, _run: &str, _mode: &str) -> Command {
     let mut command = Command::new("cmd");
-    // The name alone needs no quotes. `sort` reads until the pipe breaks.
-    let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    // Using only the file name avoids the need for quoting. `sort` blocks until the pipe is closed.
+    let name = directory.file_name().unwrap_or_default().to_string_lossy();
     command.args(["/C", &format!("sort >nul & rd /s /q {name}")]);
     command.current_dir(std::env::temp_dir());
     command
 }
 
-/// The time of day: the standard library has no other clock that processes share.
+/// Reads the wall clock, because the standard library has no other clock that is shared between
+/// processes.
 pub(crate) fn monotonic() -> io::Result<Duration> {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(io::Error::other)
 }
 
-pub(crate) fn lives(_process: u32) -> bool {
+pub(crate) fn is_alive(_process: u32) -> bool {
     true
 }
 
@@ -47,11 +49,11 @@ pub fn thaw(_process: u32) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-pub fn limit_memory(_most: u64) -> io::Result<()> {
+pub fn limit_memory(_limit: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-pub fn limit_files(_most: u64) -> io::Result<()> {
+pub fn limit_files(_limit: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 

@@ -1,4 +1,4 @@
-//! Runs the `docker` command, which may also be Podman under that name.
+//! Runs the `docker` command, which may be Podman installed under that name.
 
 use std::process::{Output, Stdio};
 use std::time::Duration;
@@ -7,39 +7,39 @@ use crate::error::Error;
 
 const PROGRAM: &str = "docker";
 /// The timeout for every command except an image pull. It is generous even on a slow machine.
-const WITHIN: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs one command and returns what it printed.
+/// Runs a command and returns its output.
 pub(super) async fn run(args: &[&str]) -> Result<String, Error> {
-    run_within(args, WITHIN).await
+    run_within(args, COMMAND_TIMEOUT).await
 }
 
-/// Runs one command, and kills it after `limit`.
+/// Runs a command, and kills it if it takes longer than `limit`.
 pub(super) async fn run_within(args: &[&str], limit: Duration) -> Result<String, Error> {
     let mut command = tokio::process::Command::new(PROGRAM);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     match tokio::time::timeout(limit, command.output()).await {
         Ok(output) => read(args, output),
-        Err(_) => Err(failed(args, format!("nothing within {limit:?}"))),
+        Err(_) => Err(failed(args, format!("timed out after {limit:?}"))),
     }
 }
 
-/// Runs one command and blocks the thread: for code that cannot await.
-pub(super) fn run_now(args: &[&str]) -> Result<String, Error> {
+/// Runs a command synchronously, for callers that cannot await.
+pub(super) fn run_blocking(args: &[&str]) -> Result<String, Error> {
     read(args, std::process::Command::new(PROGRAM).args(args).stdin(Stdio::null()).output())
 }
 
 fn read(args: &[&str], output: std::io::Result<Output>) -> Result<String, Error> {
     let output = output.map_err(Error::io(PROGRAM))?;
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-    let complaint = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if !output.status.success() {
-        return Err(failed(args, complaint));
+        return Err(failed(args, stderr));
     }
-    // `logs` prints errors of the server to standard error. Of other commands, only warnings go
-    // there.
+    // `docker logs` forwards the server's errors to standard error. Other commands only print
+    // warnings there.
     if args.first() == Some(&"logs") {
-        Ok(printed + &complaint)
+        Ok(printed + &stderr)
     } else {
         Ok(printed.trim().to_owned())
     }
@@ -49,7 +49,7 @@ fn failed(args: &[&str], output: String) -> Error {
     Error::Engine { command: args.join(" "), output }
 }
 
-/// Whether the engine's error message contains one of these lowercase phrases.
+/// Returns whether the engine's error message contains one of these lowercase phrases.
 pub(super) fn mentions(error: &Error, phrases: &[&str]) -> bool {
     let Error::Engine { output, .. } = error else { return false };
     let output = output.to_lowercase();

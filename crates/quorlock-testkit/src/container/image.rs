@@ -9,11 +9,11 @@ use super::engine::{run, run_within};
 use crate::error::Error;
 use crate::{notice, platform};
 
-const ENGINE_ANSWERS_WITHIN: Duration = Duration::from_secs(10);
-/// Enough to download the image at about 200 kbit/s. The engine reports an unreachable registry
-/// long before this.
-const PULL_WITHIN: Duration = Duration::from_secs(30 * 60);
-/// A pull is announced after this delay, so that one that fails at once prints nothing.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for a pull, which is long enough to download the image at about 200 kbit/s. The
+/// engine reports an unreachable registry much sooner.
+const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The delay before a pull is announced, so that a pull that fails immediately prints nothing.
 const ANNOUNCE_PULL_AFTER: Duration = Duration::from_secs(1);
 const REPORT_PULL_EVERY: Duration = Duration::from_secs(30);
 
@@ -22,52 +22,56 @@ const PUBLIC: &str = "redis:8";
 /// The image that `docker/node-image` builds.
 const LOCAL: &str = "quorlock-node:local";
 
-/// Returns the image of `QUORLOCK_REDIS_IMAGE`, or the first of these that can be had: the public
-/// image if it is present, the local one if it is present, the public one from its registry. The
-/// error says why there is none, and what to do about it.
+/// Returns the image to run, pulling it if necessary.
+///
+/// `QUORLOCK_REDIS_IMAGE` takes precedence. Otherwise, this uses the official image if it is
+/// present, then the locally built image, and finally tries to pull the official image. The error
+/// explains why no image is available and how to get one.
 pub(crate) async fn find_image() -> Result<String, String> {
-    platform::has_servers()?;
-    engine_answers().await?;
+    platform::check_server_support()?;
+    check_engine().await?;
     let image = std::env::var("QUORLOCK_REDIS_IMAGE").unwrap_or_default();
     if !image.is_empty() {
-        if !is_here(&image).await {
+        if !is_present(&image).await {
             let pulled = pull(&image).await;
-            pulled.map_err(|why| format!("no image: QUORLOCK_REDIS_IMAGE={image}: {why}"))?;
+            pulled.map_err(|why| {
+                format!("no image: QUORLOCK_REDIS_IMAGE={image} is not present and {why}")
+            })?;
         }
         return Ok(image);
     }
     for image in [PUBLIC, LOCAL] {
-        if is_here(image).await {
+        if is_present(image).await {
             return Ok(image.to_owned());
         }
     }
     match pull(PUBLIC).await {
         Ok(()) => Ok(PUBLIC.to_owned()),
         Err(why) => Err(format!(
-            "no image: QUORLOCK_REDIS_IMAGE is not set, {PUBLIC} is not here and {why}; docker/node-image makes {LOCAL}"
+            "no image: {PUBLIC} is not present and {why}; set QUORLOCK_REDIS_IMAGE, or run docker/node-image to build {LOCAL}"
         )),
     }
 }
 
-async fn engine_answers() -> Result<(), String> {
-    let question = ["version", "--format", "{{.Server.Version}}"];
-    match run_within(&question, ENGINE_ANSWERS_WITHIN).await {
+async fn check_engine() -> Result<(), String> {
+    let args = ["version", "--format", "{{.Server.Version}}"];
+    match run_within(&args, ENGINE_TIMEOUT).await {
         Ok(_) => Ok(()),
         Err(Error::Io { .. }) => Err("no docker command on PATH".to_owned()),
         Err(Error::Engine { output, .. }) => {
-            Err(format!("no engine answers: {}", last_line(&output)))
+            Err(format!("cannot reach the container engine: {}", last_line(&output)))
         }
         Err(error) => Err(error.to_string()),
     }
 }
 
-async fn is_here(image: &str) -> bool {
+async fn is_present(image: &str) -> bool {
     run(&["image", "inspect", "--format", "{{.Id}}", image]).await.is_ok()
 }
 
 async fn pull(image: &str) -> Result<(), String> {
     let args = ["pull", "--quiet", image];
-    match with_progress(image, run_within(&args, PULL_WITHIN), notice).await {
+    match with_progress(image, run_within(&args, PULL_TIMEOUT), notice).await {
         Ok(_) => Ok(()),
         Err(Error::Engine { output, .. }) => {
             Err(format!("cannot be pulled ({})", last_line(&output)))
@@ -98,7 +102,7 @@ async fn with_progress<T>(
 }
 
 fn last_line(output: &str) -> &str {
-    output.lines().last().unwrap_or("it said nothing")
+    output.lines().last().unwrap_or("no error output")
 }
 
 #[cfg(test)]
@@ -108,7 +112,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_pull_that_takes_five_minutes_is_reported_and_finishes() {
         let mut reports = Vec::new();
-        let pull = timeout(PULL_WITHIN, tokio::time::sleep(Duration::from_secs(300)));
+        let pull = timeout(PULL_TIMEOUT, tokio::time::sleep(Duration::from_secs(300)));
         with_progress("image", pull, |line| reports.push(line.to_owned())).await.unwrap();
         assert_eq!(reports.len(), 10, "{reports:?}");
         assert!(reports[0].starts_with("pulling image (1 s so far)"), "{reports:?}");

@@ -1,4 +1,4 @@
-//! Nodes that are containers on a private network.
+//! Runs nodes as containers on a private network.
 
 mod engine;
 mod image;
@@ -10,30 +10,31 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use self::engine::{mentions, run, run_now};
+use self::engine::{mentions, run, run_blocking};
 pub(crate) use self::image::find_image;
 pub(crate) use self::network::Network;
-use crate::entrance::{PORT_TRIES, READY_WITHIN, free_loopback};
+use crate::access::{PORT_TRIES, READY_TIMEOUT, free_loopback};
 use crate::error::Error;
 
 const NODE_PORT: u16 = 6379;
-/// How Docker Engine, Docker Desktop and Podman report that a published port is in use.
+/// The phrases with which Docker Engine, Docker Desktop and Podman report that a published port is
+/// in use.
 const PORT_IS_TAKEN: [&str; 3] =
     ["address already in use", "port is already allocated", "ports are not available"];
 const RETRY_PORT_EVERY: Duration = Duration::from_millis(100);
 
-/// A container at a fixed address of its network.
+/// A container with a fixed address on its network.
 #[derive(Debug)]
 pub(crate) struct ContainerNode {
     name: String,
     address: Ipv4Addr,
-    /// The port through which this process reaches the container, if it needs one.
+    /// The published loopback address, if this process cannot reach the container directly.
     published: Option<SocketAddr>,
     network: Arc<Network>,
 }
 
 impl ContainerNode {
-    /// Starts a container at its address in the network. Its server may not answer yet.
+    /// Starts the container for node `index`. Its server may not be ready yet when this returns.
     pub(crate) async fn start(
         image: &str,
         network: Arc<Network>,
@@ -53,26 +54,26 @@ impl ContainerNode {
         node.create(image).await.map(|()| node)
     }
 
-    /// The address at which this process reaches the server.
+    /// Returns the address at which this process reaches the server.
     pub(crate) fn addr(&self) -> SocketAddr {
         self.published.unwrap_or_else(|| self.peer_addr())
     }
 
-    /// The address at which other containers of the network reach the server.
+    /// Returns the address at which other containers on the network reach the server.
     pub(crate) fn peer_addr(&self) -> SocketAddr {
         (self.address, NODE_PORT).into()
     }
 
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn location(&self) -> String {
         format!("{}, container {}", self.addr(), self.name)
     }
 
-    /// Takes the container out of the network: its packets are lost in both directions.
+    /// Disconnects the container from the network, which drops its packets in both directions.
     pub(crate) async fn disconnect(&self) -> Result<(), Error> {
         run(&["network", "disconnect", &self.network.name, &self.name]).await.map(drop)
     }
 
-    /// Puts the container back into the network, at its previous address.
+    /// Reconnects the container to the network at its previous address.
     pub(crate) async fn connect(&self) -> Result<(), Error> {
         let address = self.address.to_string();
         run_when_port_is_free(&[
@@ -87,11 +88,11 @@ impl ContainerNode {
     }
 
     pub(crate) fn log(&self) -> String {
-        run_now(&["logs", &self.name]).unwrap_or_else(|error| format!("no log: {error}"))
+        run_blocking(&["logs", &self.name]).unwrap_or_else(|error| format!("no log: {error}"))
     }
 
-    /// Runs a command of the engine on this container: `pause`, `unpause`, `kill` or `start`.
-    pub(crate) async fn order(&self, verb: &str) -> Result<(), Error> {
+    /// Runs `docker pause`, `unpause`, `kill` or `start` on this container.
+    pub(crate) async fn control(&self, verb: &str) -> Result<(), Error> {
         run_when_port_is_free(&[verb, &self.name]).await
     }
 
@@ -103,7 +104,7 @@ impl ContainerNode {
         let (network, address) = (&self.network, self.address.to_string());
         let mut args = vec!["run", "--detach", "--pull", "never", "--name", &self.name];
         args.extend(["--label", &network.label, "--network", &network.name, "--ip", &address]);
-        // The test kit chooses the port, since the engine would choose another at every start.
+        // Choose the port here, because the engine would pick a different one on every start.
         let publish = self.published.map(|published| format!("{published}:{NODE_PORT}"));
         args.extend(publish.iter().flat_map(|publish| ["--publish", publish]));
         args.extend([image, "redis-server", "--protected-mode", "no"]);
@@ -115,7 +116,7 @@ impl ContainerNode {
 /// Runs a command that may bind a published port again, and retries while the port is in use. A
 /// node keeps its address, so it cannot move to another port.
 async fn run_when_port_is_free(args: &[&str]) -> Result<(), Error> {
-    let deadline = Instant::now() + READY_WITHIN;
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         match run(args).await {
             Err(error) if mentions(&error, &PORT_IS_TAKEN) && Instant::now() < deadline => {

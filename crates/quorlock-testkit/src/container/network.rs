@@ -1,21 +1,22 @@
-//! The private network of one cluster of containers, and the addresses in it.
+//! Creates the private network for a cluster of containers, and assigns their addresses.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, TcpListener};
 
 use serde_json::Value;
 
-use super::engine::{run, run_now};
+use super::engine::{run, run_blocking};
 use crate::error::Error;
 use crate::reaper::{self, Run};
 
-/// The label of every container and network of the test kit; its value is the id of the run.
+/// The label on every container and network that the test kit creates. Its value is the ID of the
+/// run.
 const RUN_LABEL: &str = "quorlock-testkit.run";
 const PUBLISH_PORTS: &str = "QUORLOCK_PUBLISH_PORTS";
 const SUBNET_TRIES: usize = 10;
-const DRAWS: usize = 100;
+const OFFSET_TRIES: usize = 100;
 
-/// A network of the container engine. Dropping it removes the network and its containers.
+/// A container network. Dropping it removes the network and its containers.
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(super) name: String,
@@ -41,7 +42,7 @@ impl Network {
         // With Docker Desktop and rootless engines, the network is in a VM or another namespace.
         network.publishes_ports |= TcpListener::bind((subnet.gateway, 0)).is_err();
         network.hosts = subnet
-            .draw_hosts(size)
+            .pick_hosts(size)
             .ok_or_else(|| network.failed(format!("{subnet} is too small")))?;
         Ok(network)
     }
@@ -50,10 +51,12 @@ impl Network {
         format!("{}-node-{index}", self.name)
     }
 
-    /// Containers get fixed addresses only in a network that was created with an explicit subnet.
-    /// So the engine chooses a subnet for a first network, and the second is created with it. If
-    /// another program takes the subnet in between, this tries again, and reports the first error
-    /// if no attempt succeeds.
+    /// Creates the network with an explicit subnet, which containers need in order to have fixed
+    /// addresses.
+    ///
+    /// To find a free subnet, this lets the engine choose one for a temporary network, then
+    /// recreates the network with that subnet. It retries if another program takes the subnet in
+    /// between, and returns the first error if no attempt succeeds.
     async fn create_with_chosen_subnet(&self) -> Result<Subnet, Error> {
         let mut errors = Vec::new();
         while errors.len() < SUBNET_TRIES {
@@ -78,8 +81,9 @@ impl Network {
         Ok(subnet)
     }
 
-    async fn create_network(&self, more: &[&str]) -> Result<(), Error> {
-        let args = [&["network", "create", "--label", &self.label], more, &[&self.name]].concat();
+    async fn create_network(&self, extra_args: &[&str]) -> Result<(), Error> {
+        let args =
+            [&["network", "create", "--label", &self.label], extra_args, &[&self.name]].concat();
         run(&args).await.map(drop)
     }
 
@@ -93,9 +97,9 @@ impl Drop for Network {
         let containers: Vec<_> = (0..self.size).map(|index| self.container(index)).collect();
         let mut args = vec!["rm", "--force", "--volumes"];
         args.extend(containers.iter().map(String::as_str));
-        // What the engine does not remove now, the reaper removes later.
-        let _ = run_now(&args);
-        let _ = run_now(&["network", "rm", &self.name]);
+        // If either command fails, the reaper cleans up later.
+        let _ = run_blocking(&args);
+        let _ = run_blocking(&["network", "rm", &self.name]);
     }
 }
 
@@ -112,7 +116,7 @@ fn is_publishing_forced() -> Result<bool, Error> {
     }
 }
 
-/// Removes what is left of runs whose process and reaper were both killed. Does so once per
+/// Cleans up after runs whose test process and reaper were both killed. This happens once per
 /// process.
 async fn sweep() {
     static SWEPT: tokio::sync::OnceCell<()> = tokio::sync::OnceCell::const_new();
@@ -158,15 +162,17 @@ impl Subnet {
         (1..=30).contains(&bits).then_some(Self { base, bits, gateway })
     }
 
-    /// Draws neighbouring addresses at random. The engine soon gives the subnet to another network,
-    /// and a client that still looks for the old nodes should not find the new ones.
-    fn draw_hosts(self, count: usize) -> Option<Vec<Ipv4Addr>> {
+    /// Picks `count` consecutive addresses at a random offset in the subnet.
+    ///
+    /// The engine soon reuses the subnet for another network. A random offset makes it unlikely
+    /// that a client that is still looking for the old nodes reaches the new ones.
+    fn pick_hosts(self, count: usize) -> Option<Vec<Ipv4Addr>> {
         let count = u32::try_from(count).ok()?;
         let last_first =
             (1_u32 << (32 - self.bits)).checked_sub(1 + count).filter(|last| *last > 1)?;
         let host = |offset| Ipv4Addr::from_bits(self.base.to_bits() + offset);
         std::iter::repeat_with(|| rand::random_range(1..=last_first))
-            .take(DRAWS)
+            .take(OFFSET_TRIES)
             .map(|first| (first..first + count).map(host).collect::<Vec<_>>())
             .find(|hosts| !hosts.contains(&self.gateway))
     }
@@ -190,7 +196,7 @@ mod tests {
             let subnet = Subnet::parse(range, Some(gateway)).expect("the subnet is valid");
             assert_eq!(subnet.to_string(), range);
             for _ in 0..50 {
-                let hosts = subnet.draw_hosts(5).expect("there is room for five");
+                let hosts = subnet.pick_hosts(5).expect("the subnet has room for five hosts");
                 let network = |host: &Ipv4Addr| host.to_bits() >> (32 - bits);
                 assert!(
                     hosts.iter().all(|host| network(host) == network(&subnet.base)),
@@ -209,10 +215,10 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_without_room_is_noticed() {
+    fn a_subnet_that_is_too_small_is_rejected() {
         let subnet = Subnet::parse("10.1.2.16/30", None).expect("the subnet is valid");
-        assert_eq!(subnet.draw_hosts(5), None);
-        assert_eq!(subnet.draw_hosts(2), None);
+        assert_eq!(subnet.pick_hosts(5), None);
+        assert_eq!(subnet.pick_hosts(2), None);
     }
 
     #[test]
