@@ -1,4 +1,4 @@
-//! A prefix and the names of resources. What must be true of it is the test kit's.
+//! Fuzzes the parsing of key prefixes and resource names. The test kit defines the checks.
 
 #![no_main]
 

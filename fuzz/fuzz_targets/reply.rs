@@ -1,4 +1,4 @@
-//! The bytes of a node's reply. What must be true of it is the test kit's.
+//! Fuzzes the parsing of replies from a node. The test kit defines the checks.
 
 #![no_main]
 

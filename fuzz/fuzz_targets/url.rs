@@ -1,4 +1,4 @@
-//! A node's URL. What must be true of it is the test kit's.
+//! Fuzzes the parsing of node URLs. The test kit defines the checks.
 
 #![no_main]
 

@@ -1,9 +1,9 @@
-//! Jobs that have succeeded: the record of a success, how it is written to all nodes, and how it is
-//! found.
+//! Writes and looks up completion records, which show that a run of a job has succeeded.
 //!
-//! One node that has the record of a success is enough, since only a success writes it. That there
-//! is none takes a quorum of answers, and those of all other nodes that answer in time: the record
-//! may have been forgotten by some.
+//! The two outcomes of a lookup need different evidence. A record on a single node proves success,
+//! because only a successful run writes one. Concluding that there is no record requires replies
+//! from a quorum. The client also waits for the remaining nodes until the request timeout, because
+//! some nodes may have lost the record.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -12,39 +12,41 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::error::NodeError;
 use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::{Access, NodeRequest, Packed, Reply, TRIED_FOR, Verb};
+use crate::quorum::message::{Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, Reply, Verb};
 use crate::quorum::node::WakePolicy;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Nodes};
 use crate::resources::{Keys, RECORDS};
 use crate::runtime::clock::saturating_add;
 
-/// How long the nodes keep a record.
-pub(crate) const KEPT_FOR: Duration = Duration::from_secs(35 * 24 * 60 * 60);
+/// How long the nodes keep a completion record.
+pub(crate) const RECORD_TTL: Duration = Duration::from_secs(35 * 24 * 60 * 60);
 
-/// Stands before the program in a record. No label contains it.
-const BEFORE_PROGRAM: char = '\t';
+/// Precedes the program name in a record. Labels cannot contain this character.
+const PROGRAM_SEPARATOR: char = '\t';
 
-/// The success of a job for a label; see [`Redlock::successes`](crate::Redlock::successes).
+/// A successful run of a job, as returned by [`Redlock::successes`](crate::Redlock::successes).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Success {
-    /// The label that the job has succeeded for.
+    /// The run ID, such as a date or version, for which the job succeeded.
     pub label: String,
-    /// When the job ended, by the clock of its machine. `None` if the record does not say it:
-    /// somebody has written it by hand.
+    /// When the job finished, according to the clock of the host that ran it. This is `None` if the
+    /// completion record has no timestamp, for example because it was written by hand.
     pub at: Option<SystemTime>,
-    /// The [label](crate::Builder::label) of the client, or its [id](crate::Redlock::id) if it has
-    /// none. `None` as for `at`.
+    /// The [label](crate::Builder::label) of the client that ran the job, or its
+    /// [ID](crate::Redlock::id) if it had no label. Like `at`, this is `None` if the record does
+    /// not contain it.
     pub by: Option<String>,
-    /// The [program](crate::Builder::program) of the client, if it has named one.
+    /// The client's [program name](crate::Builder::program), if it set one.
     pub program: Option<String>,
 }
 
 impl Success {
-    /// Reads a record. Any text stands for a success, also one of a later format.
+    /// Parses a completion record. Any string counts as a success, including a record in a future
+    /// format.
     pub(crate) fn read(label: String, record: &str) -> Self {
-        let (run, program) = match record.split_once(BEFORE_PROGRAM) {
+        let (run, program) = match record.split_once(PROGRAM_SEPARATOR) {
             Some((run, program)) => (run, Some(program.to_owned())),
             None => (record, None),
         };
@@ -56,27 +58,29 @@ impl Success {
     }
 }
 
-/// The record of a success: `1 MILLISECONDS CLIENT`, where 1 is the format, and the program behind
-/// it if there is one.
+/// Formats a completion record as `1 MILLISECONDS CLIENT`, where 1 is the format version. If there
+/// is a program name, it follows after a tab.
 pub(crate) fn record(at: SystemTime, by: &str, program: &str) -> Arc<String> {
     let millis = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
     let mut record = format!("1 {millis} {by}");
     if !program.is_empty() {
-        record.push(BEFORE_PROGRAM);
+        record.push(PROGRAM_SEPARATOR);
         record.push_str(program);
     }
     Arc::new(record)
 }
 
-/// The key of the record for `label`: that of the lock between a prefix and the label. Labels have
-/// no blanks, so the last one divides.
+/// Returns the key of the completion record for the run ID `label`.
+///
+/// The key consists of a prefix, the lock key, a space and the run ID. Run IDs cannot contain
+/// whitespace, so the last space always marks the end of the lock key.
 ///
 /// # Errors
 ///
-/// A label that cannot be used, or several names.
+/// Fails if the run ID is invalid or the lock has more than one name.
 pub(crate) fn key_of(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
-    let is_dividing = |char: char| char.is_whitespace() || char.is_control();
-    if !(1..=MAX_LABEL_BYTES).contains(&label.len()) || label.contains(is_dividing) {
+    let is_separator = |char: char| char.is_whitespace() || char.is_control();
+    if !(1..=MAX_LABEL_BYTES).contains(&label.len()) || label.contains(is_separator) {
         return Err(InvalidInput::SuccessLabel { label: label.to_owned() });
     }
     match lock.as_slice() {
@@ -85,34 +89,39 @@ pub(crate) fn key_of(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
     }
 }
 
-/// Between two looks for a record that had no quorum at first.
-const AGAIN: Duration = Duration::from_secs(1);
+/// How often to check on a record that did not reach a quorum when it was first written.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What the nodes have answered to a look.
-struct Looked {
-    /// The latest record.
+/// The nodes' replies to a lookup.
+struct Lookup {
+    /// The most recent record that any node returned.
     record: Option<Arc<String>>,
+    /// The nodes that have a record.
     with: NodeSet,
+    /// The nodes that replied that they have no record.
     without: NodeSet,
-    /// Why nodes did not answer, if those that did are no quorum.
+    /// If fewer than a quorum of nodes replied, an error for each node that did not.
     failures: Option<Vec<NodeError>>,
 }
 
 impl Nodes {
-    /// The record under `key`, if there is one. Nodes that have answered without it get it again.
+    /// Returns the completion record stored at `key`, if any, and copies it to the nodes that
+    /// replied without it.
     ///
     /// # Errors
     ///
-    /// Why nodes did not answer, if none has the record and those that answered are no quorum.
+    /// If no record was found and fewer than a quorum of nodes replied, returns an error for each
+    /// node that did not reply.
     pub(crate) async fn success(
         self: &Arc<Self>,
         key: &Keys,
         time_limit: Duration,
     ) -> Result<Option<Arc<String>>, Vec<NodeError>> {
-        let Looked { record, without, failures, .. } = self.look(key, time_limit).await;
+        let Lookup { record, without, failures, .. } = self.lookup(key, time_limit).await;
         match (&record, failures) {
             (Some(record), _) => {
-                let repair = self.about(Verb::Record, key, Some(Arc::clone(record)), time_limit);
+                let repair =
+                    self.record_request(Verb::Record, key, Some(Arc::clone(record)), time_limit);
                 drop(self.ask(without, repair, WakePolicy::Each));
             }
             (None, Some(failures)) => return Err(failures),
@@ -121,18 +130,18 @@ impl Nodes {
         Ok(record)
     }
 
-    async fn look(self: &Arc<Self>, key: &Keys, time_limit: Duration) -> Looked {
+    async fn lookup(self: &Arc<Self>, key: &Keys, time_limit: Duration) -> Lookup {
         let end = saturating_add(self.clock.now(), time_limit);
         let mut ballot = Ballot::new(self);
         let (mut record, mut with, mut without) = (None, NodeSet::EMPTY, NodeSet::EMPTY);
-        let request = self.about(Verb::Look, key, None, time_limit);
+        let request = self.record_request(Verb::Look, key, None, time_limit);
         let mut replies = self.ask(self.all(), request, WakePolicy::Each);
         replies
             .until(end, |index, reply| {
                 let failure = match reply {
                     Reply::Found(Some(found)) => {
                         with = with.with(index);
-                        // In the usual format, the latest.
+                        // In the standard format, the greatest string is the most recent record.
                         record = record.take().max(Some(found));
                         None
                     }
@@ -142,22 +151,26 @@ impl Nodes {
                     }
                     other => Some(other.into_failure()),
                 };
-                // Not only a quorum is waited for: the record may be on the others.
+                // Keep waiting after a quorum has replied, because another node may have the
+                // record.
                 let _ = ballot.record(index, failure);
                 ControlFlow::Continue(())
             })
             .await;
         let failures = (ballot.close() != Verdict::Won).then(|| ballot.errors(self, end));
-        Looked { record, with, without, failures }
+        Lookup { record, with, without, failures }
     }
 
-    /// Queues the record for every node before it waits, and returns when a quorum has confirmed
-    /// it. Every node is sent it until it has confirmed it, also if the future is dropped.
+    /// Writes a completion record to every node and waits for a quorum to confirm it.
+    ///
+    /// The request is queued for all nodes before the first `await`, and is resent to each node
+    /// until the node confirms it, even if this future is dropped. If no quorum confirms it within
+    /// `time_limit`, this method calls `on_pending` with the nodes' errors and then polls for the
+    /// record.
     ///
     /// # Errors
     ///
-    /// Why nodes have not confirmed it, if that takes longer than [`TRIED_FOR`]. `on_pending` gets
-    /// the same after `time_limit`.
+    /// Returns the same errors if the record has still not reached a quorum after [`RECORD_RETRY_PERIOD`].
     pub(crate) async fn record(
         self: &Arc<Self>,
         key: &Keys,
@@ -165,8 +178,9 @@ impl Nodes {
         time_limit: Duration,
         on_pending: impl FnOnce(&[NodeError]),
     ) -> Result<(), Vec<NodeError>> {
-        let request = self.about(Verb::Record, key, Some(record), time_limit);
-        let [end, last] = [time_limit, TRIED_FOR].map(|span| saturating_add(request.asked, span));
+        let request = self.record_request(Verb::Record, key, Some(record), time_limit);
+        let [end, last] =
+            [time_limit, RECORD_RETRY_PERIOD].map(|span| saturating_add(request.asked, span));
         let mut ballot = Ballot::new(self);
         let wake = WakePolicy::Decided { needed: self.quorum() };
         self.ask(self.all(), request, wake)
@@ -181,15 +195,15 @@ impl Nodes {
         let failures = ballot.errors(self, end);
         on_pending(&failures);
         while self.clock.now() < last {
-            self.clock.sleep_until(saturating_add(self.clock.now(), AGAIN)).await;
-            if self.look(key, time_limit).await.with.len() >= self.quorum() {
+            self.clock.sleep_until(saturating_add(self.clock.now(), POLL_INTERVAL)).await;
+            if self.lookup(key, time_limit).await.with.len() >= self.quorum() {
                 return Ok(());
             }
         }
         Err(failures)
     }
 
-    fn about(
+    fn record_request(
         &self,
         verb: Verb,
         key: &Keys,
@@ -200,9 +214,9 @@ impl Nodes {
             verb,
             access: Access::Exclusive,
             keys: key.clone(),
-            // A record belongs to no lock.
+            // A completion record does not belong to a lock, so this is only a placeholder.
             lock_value: Arc::new(LockValue::new(uuid::Uuid::nil(), [0; 16])),
-            ttl: KEPT_FOR,
+            ttl: RECORD_TTL,
             fence: None,
             record,
             time_limit,
@@ -237,12 +251,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_node_that_has_the_record_is_enough_and_the_others_get_it_again() {
+    async fn a_record_on_one_node_is_found_and_copied_to_the_others() {
         let (nodes, scripted) = nodes(5);
-        // It answers behind a quorum that has nothing, and two are silent.
+        // Two nodes have no record, the third replies late with the record, and two never reply.
         let nothing = after(1, Reply::Found(None));
-        let looks = [nothing.clone(), nothing, after(40, found("1 7 a")), None, None];
-        plan(&scripted, Verb::Look, looks);
+        let lookups = [nothing.clone(), nothing, after(40, found("1 7 a")), None, None];
+        plan(&scripted, Verb::Look, lookups);
         let record = nodes.success(&key(), LIMIT).await.unwrap();
         assert_eq!(record.unwrap().as_str(), "1 7 a");
         let repaired = |node: &Arc<Scripted>| {
@@ -254,13 +268,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn that_there_is_no_record_takes_a_quorum_and_the_time_of_the_others() {
+    async fn finding_no_record_needs_a_quorum_and_waits_for_the_other_nodes() {
         let (nodes, scripted) = nodes(3);
         assert_eq!(nodes.success(&key(), LIMIT).await.unwrap(), None);
-        let begun = nodes.clock.now();
+        let start = nodes.clock.now();
         scripted[2].plan(Verb::Look, [None]);
         assert_eq!(nodes.success(&key(), LIMIT).await.unwrap(), None);
-        assert!(nodes.clock.now() >= begun + LIMIT, "it is waited for");
+        assert!(nodes.clock.now() >= start + LIMIT, "the lookup waits for the silent node");
         scripted[1].plan(Verb::Look, [after(1, Reply::Failed(NodeErrorKind::Refused.into()))]);
         let failures = nodes.success(&key(), LIMIT).await.unwrap_err();
         let kinds: Vec<_> = failures.iter().map(NodeError::kind).collect();
@@ -276,22 +290,22 @@ mod tests {
         let record = || Arc::new("1 7 a".to_owned());
         let reported = Mutex::new(Vec::new());
         let report = |failures: &[NodeError]| *lock(&reported) = failures.to_vec();
-        // The nodes get it in the background, which a look shows.
-        let looks =
+        // The record reaches a second node in the background, and a later lookup finds it there.
+        let lookups =
             |has_it| [found("1 7 a"), has_it, Reply::Found(None)].map(|reply| after(1, reply));
-        plan(&scripted, Verb::Look, looks(found("1 7 a")));
-        let begun = nodes.clock.now();
+        plan(&scripted, Verb::Look, lookups(found("1 7 a")));
+        let start = nodes.clock.now();
         nodes.record(&key(), record(), LIMIT, report).await.unwrap();
-        assert!(nodes.clock.now() < begun + 2 * AGAIN);
+        assert!(nodes.clock.now() < start + 2 * POLL_INTERVAL);
         assert_eq!(lock(&reported).len(), 2);
 
-        plan(&scripted, Verb::Look, looks(Reply::Found(None)));
-        let begun = nodes.clock.now();
+        plan(&scripted, Verb::Look, lookups(Reply::Found(None)));
+        let start = nodes.clock.now();
         assert_eq!(nodes.record(&key(), record(), LIMIT, |_| ()).await.unwrap_err().len(), 2);
-        assert!(nodes.clock.now() >= begun + TRIED_FOR);
+        assert!(nodes.clock.now() >= start + RECORD_RETRY_PERIOD);
         let asked = scripted[1].asked();
         let records = asked.iter().filter(|verb| **verb == Verb::Record);
-        assert_eq!(records.count(), 2, "the connection sends it again, and not this");
+        assert_eq!(records.count(), 2, "resending is left to the connection");
     }
 
     fn key_for(names: &[&str], label: &str) -> Result<String, InvalidInput> {
@@ -312,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_is_a_success() {
+    fn any_string_counts_as_a_completion_record() {
         let read = |record| Success::read("a".to_owned(), record);
         for record in ["", "done", "yes, by hand", "1 99999999999999999999 x"] {
             assert_eq!((read(record).at, read(record).by), (None, None), "{record}");
@@ -322,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_has_the_lock_and_the_label() {
+    fn the_key_contains_the_lock_key_and_the_run_id() {
         assert_eq!(key_for(&["a b"], "2026-12").unwrap(), "quorlock:done:lock:a b 2026-12");
         let longest = "ü".repeat(MAX_LABEL_BYTES / 2);
         assert!(key_for(&["a"], &longest).is_ok());

@@ -1,24 +1,26 @@
-//! Fencing tokens: numbers that grow with every holder of a resource. Each node keeps a counter
-//! beside the lock key; the highest counter of a quorum is the token.
+//! Fencing tokens: numbers that increase with each new holder of a resource.
+//!
+//! Each node stores a counter alongside the lock key and raises it whenever it grants a fenced
+//! lock. The token is the highest counter among the nodes that granted the lock.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use crate::resources::{COUNTERS, Name};
 
-/// How long a node keeps a counter without a new holder: far longer than any late write may take.
-/// Not forever: a program that locks a new resource for each request would fill the nodes.
+/// How long a node keeps an unused counter. This is far longer than any write should be delayed.
+/// Counters must expire eventually, or a program that locks a new resource for every request would
+/// fill the nodes' memory.
 const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Whether a lock has a fencing token.
+/// Whether a lock uses fencing, and its token once it has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fencing {
-    /// It has none.
+    /// The lock does not use fencing.
     Off,
-    /// The acquire is to get one that `certify_on` nodes confirm.
-    Wanted {
-        certify_on: usize,
-    },
+    /// Acquiring the lock must produce a token that `certify_on` nodes confirm.
+    Wanted { certify_on: usize },
+    /// The lock was acquired with this token.
     Has(FencingToken),
 }
 
@@ -30,8 +32,11 @@ impl Fencing {
         }
     }
 
-    /// How many nodes have to grant. With a quorum, two holders share at least one node; with more
-    /// nodes they share more, so that some of them may lose their counter in between.
+    /// Returns how many nodes must grant the lock.
+    ///
+    /// With a quorum, any two holders have at least one node in common, whose counter puts their
+    /// tokens in order. Requiring more nodes enlarges the overlap, so that the order survives even
+    /// if some nodes lose their counters between the two holders.
     pub(crate) fn needed(self, quorum: usize) -> usize {
         match self {
             Self::Wanted { certify_on } => certify_on.max(quorum),
@@ -40,25 +45,27 @@ impl Fencing {
     }
 }
 
-/// How long a counter beside a key with this TTL is kept.
+/// Returns how long to keep the counter of a lock with the given TTL.
 pub(crate) fn retention(ttl: Duration) -> Duration {
     RETENTION.max(ttl.saturating_mul(2))
 }
 
-/// The lowest number that an attempt may get: the time of day in microseconds. It is above nearly
-/// every counter, so that all nodes reply the same number and no second round is needed.
-/// Correctness does not depend on it.
+/// Returns the lowest token that an attempt may receive: the wall-clock time in microseconds.
+///
+/// This number almost always exceeds every counter, so all nodes reply with the same value and no
+/// second round is needed. It is only an optimization: as long as the nodes keep their counters,
+/// tokens increase even if the clock is wrong.
 pub(crate) fn proposal(wall: SystemTime) -> u64 {
     let since_1970 = wall.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_1970.as_micros()).unwrap_or_default()
 }
 
-/// The key of the counter beside a lock key.
+/// Returns the key of the fencing counter for a lock key.
 pub(crate) fn counter_of(key: &Name) -> Name {
     key.behind(COUNTERS)
 }
 
-/// The counters that the nodes replied when they granted an attempt.
+/// The counter values that the nodes returned when they granted an attempt, with each node's index.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counters(Vec<(usize, u64)>);
 
@@ -67,32 +74,37 @@ impl Counters {
         self.0.push((node, counter));
     }
 
-    /// The fencing token, if a quorum has granted: it is above that of every earlier holder, since
-    /// the two quorums share a node.
+    /// Returns the highest counter, which becomes the fencing token once a quorum has granted the
+    /// lock. It exceeds the token of every earlier holder, because the two quorums have a node in
+    /// common.
     pub(crate) fn highest(&self) -> Option<FencingToken> {
         self.0.iter().map(|(_, counter)| *counter).max().map(FencingToken)
     }
 
-    /// The counters below `token`: they have to be raised before their nodes confirm it.
+    /// Returns the nodes whose counters are below `token`, along with those counters. Such a node
+    /// confirms the token only after its counter has been raised.
     pub(crate) fn below(&self, token: FencingToken) -> impl Iterator<Item = (usize, u64)> {
         self.0.iter().copied().filter(move |(_, counter)| *counter < token.0)
     }
 }
 
-/// A number that is larger for every later holder of the same resource (G2, fencing order): a store
-/// that refuses writes with a smaller one than it has seen is safe from holders that do not know
-/// yet that they have lost the lock.
+/// A number that increases with each new holder of a resource (G2, fencing order).
 ///
-/// No clock takes part in that order, so it holds also where the lock itself was held twice:
-/// `docs/fencing.md` in the repository has what it needs, and what the store has to do. At most
-/// 2^53, so it fits into every database's integers.
+/// A client can lose its lock without noticing, for example while its process is paused, and then
+/// write to the protected data anyway. To prevent this, send the token with every write, and have
+/// the data store reject any write whose token is smaller than the highest it has seen.
 ///
-/// A token converts into `u64`. With the `serde` feature, it is serialized as a plain number, and
-/// deserializing rejects a number that no node could have issued.
+/// The order of tokens comes from counters on the nodes rather than from clocks, so it holds even
+/// if two clients held the lock at the same time. See `docs/fencing.md` in the repository for the
+/// conditions, and for what the store must do.
+///
+/// A token is always below 2^53, so it fits in a signed 64-bit integer column. It converts into
+/// `u64`. With the `serde` feature, it is serialized as a plain number, and deserializing rejects a
+/// number that no node could have issued.
 ///
 /// # Examples
 ///
-/// A store in memory:
+/// An in-memory store that rejects stale writes:
 ///
 /// ```
 /// use quorlock::FencingToken;
@@ -104,7 +116,8 @@ impl Counters {
 /// }
 ///
 /// impl Store {
-///     /// Says whether it was written. Compares and writes in one step: behind a mutex, or in a task of its own.
+///     /// Returns whether the write was accepted. The comparison and the write must be
+///     /// atomic, so put a shared store behind a mutex or in its own task.
 ///     fn write(&mut self, value: &str, token: FencingToken) -> bool {
 ///         if self.highest.is_some_and(|highest| token < highest) {
 ///             return false;
@@ -121,11 +134,11 @@ pub struct FencingToken(pub(crate) u64);
 impl FencingToken {
     #[cfg(feature = "serde")]
     pub(crate) fn new(number: u64) -> Option<Self> {
-        // As far as a node's scripts can count.
+        // Tokens stay in the range that the nodes' Lua scripts can count exactly.
         (1..1 << 53).contains(&number).then_some(Self(number))
     }
 
-    /// The number.
+    /// Returns the token as a number.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -177,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_nodes_as_were_configured_have_to_grant_and_never_less_than_a_quorum() {
+    fn a_fenced_lock_needs_certify_on_grants_but_at_least_a_quorum() {
         let needed = |certify_on| Fencing::Wanted { certify_on }.needed(3);
         assert_eq!([needed(1), needed(3), needed(5)], [3, 3, 5]);
         assert_eq!(Fencing::Off.needed(3), 3);
@@ -203,13 +216,13 @@ mod tests {
     }
 
     #[test]
-    fn a_proposal_grows_with_the_time_of_day() {
+    fn the_proposal_follows_the_wall_clock() {
         let at = |us| proposal(SystemTime::UNIX_EPOCH + Duration::from_micros(us));
         assert_eq!([at(0), at(7)], [0, 7]);
     }
 
     #[test]
-    fn only_a_lock_that_has_a_token_shows_one() {
+    fn only_an_acquired_fenced_lock_has_a_token() {
         let token = FencingToken(7);
         assert_eq!(Fencing::Has(token).token(), Some(token));
         assert_eq!(Fencing::Wanted { certify_on: 3 }.token(), None);

@@ -1,5 +1,7 @@
-//! The token: the value of a lock key, which tells the holder's keys from all others. The nodes
-//! compare it.
+//! The lock value: the random secret that a client stores in a lock's keys.
+//!
+//! A node extends or deletes a key only if it contains the expected value. A client whose lock has
+//! expired therefore cannot release or extend the lock of the next holder.
 
 use std::fmt;
 use std::ops::Deref;
@@ -12,13 +14,14 @@ use uuid::fmt::{Hyphenated, Simple};
 use crate::error::invalid_input::{InvalidInput, MAX_LABEL_BYTES};
 use crate::quorum::verdict::NodeSet;
 
-/// The length of a token without a label: client, colon, secret.
+/// The length of a lock value without a label: the client ID, a colon and the secret.
 const LENGTH: usize = Hyphenated::LENGTH + 1 + Simple::LENGTH;
 
-/// The length with the longest label, and the colon before it.
+/// The length of a lock value with the longest possible label and the colon before it.
 const MAX_LENGTH: usize = LENGTH + 1 + MAX_LABEL_BYTES;
 
-/// A token as the nodes store it. In place, since every lock needs it.
+/// An encoded lock value. Every lock needs one, so the bytes are stored inline to avoid an
+/// allocation.
 pub(crate) struct LockValueBytes {
     bytes: [u8; MAX_LENGTH],
     length: usize,
@@ -32,22 +35,25 @@ impl Deref for LockValueBytes {
     }
 }
 
-/// The client's UUID, by which an operator finds the holder, 128 random bits, and the client's
-/// label if it has one: `UUID:secret:label`.
+/// The value of a lock's keys, in the format `UUID:secret` or `UUID:secret:label`.
 ///
-/// Every attempt has a new token (H1, late release), so that a late release of an earlier attempt
-/// deletes nothing of a later one. Once the token is *retired*, no request that sets a key to it is
-/// sent: such a request must not follow the release.
+/// The UUID identifies the client, so that an operator can find the holder. The secret is 128
+/// random bits. The label is the optional client label.
+///
+/// Every attempt uses a new value, so that a delayed release from an earlier attempt cannot delete
+/// the keys of a later one (H1, late release). Before the keys are released, the value is
+/// *retired*. From then on, no request that could set a key to this value is sent, because it would
+/// recreate the key after the release.
 pub(crate) struct LockValue {
     client: Uuid,
     secret: Uuid,
     label: Option<Label>,
     retired: AtomicBool,
-    /// Whether another process or another handle may have set keys to this token.
+    /// Whether another process or handle may have set keys to this value.
     is_from_elsewhere: bool,
-    /// The nodes that do not hold the keys while a quorum does: a [`NodeSet`] as bits.
+    /// The bits of a [`NodeSet`] of the nodes that do not hold the keys although a quorum does.
     gaps: AtomicU64,
-    /// The nodes that granted the lock after the verdict: a [`NodeSet`] as bits.
+    /// The bits of a [`NodeSet`] of the nodes that granted the lock after the verdict.
     late_grants: AtomicU64,
 }
 
@@ -62,7 +68,7 @@ impl LockValue {
         Self { label, ..self }
     }
 
-    /// Reads a token that [`text`](Self::text) has written; `None` for any other string.
+    /// Parses a string produced by [`text`](Self::text). Returns `None` for any other string.
     #[cfg(feature = "serde")]
     pub(crate) fn parse(value: &str) -> Option<Self> {
         let (client, rest) = value.split_once(':')?;
@@ -70,18 +76,19 @@ impl LockValue {
         let [client, secret] = [client, secret].map(Uuid::try_parse);
         let lock_value =
             Self::new(client.ok()?, secret.ok()?.into_bytes()).labelled(Label::parse(label).ok()?);
-        // A UUID can be written in several ways, but the nodes compare bytes.
+        // A UUID has several spellings, but nodes compare bytes, so require the exact one.
         (lock_value.text() == value).then_some(Self { is_from_elsewhere: true, ..lock_value })
     }
 
-    /// A copy for the next holder of the lease. It is not retired when the original is.
+    /// Returns a copy for the next holder of the lease. Retiring the original does not retire the
+    /// copy.
     pub(crate) fn reissue(&self) -> Self {
         let lock_value =
             Self::new(self.client, self.secret.into_bytes()).labelled(self.label.clone());
         Self { is_from_elsewhere: true, ..lock_value }
     }
 
-    /// The client for people: its label, or its id if it has none.
+    /// Returns a display name for the client: its label, or its ID if it has no label.
     pub(crate) fn owner(&self) -> String {
         self.label.as_ref().map_or_else(|| self.client.to_string(), |it| it.as_str().to_owned())
     }
@@ -90,12 +97,13 @@ impl LockValue {
         self.is_from_elsewhere
     }
 
-    /// The token as the nodes store it.
+    /// Returns the value as it is stored on the nodes.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.bytes()).into_owned()
     }
 
-    /// The part of [`text`](Self::text) that no error may show: all but the label.
+    /// Returns the part of [`text`](Self::text) that must never appear in an error, which is
+    /// everything before the label.
     pub(crate) fn secret_text(&self) -> String {
         String::from_utf8_lossy(&self.bytes()[..LENGTH]).into_owned()
     }
@@ -112,19 +120,21 @@ impl LockValue {
         LockValueBytes { bytes, length }
     }
 
-    /// From now on no key is set to this token. This is final.
+    /// Permanently prevents any further request from setting a key to this value.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::SeqCst);
     }
 
-    /// A node reads this under the mutex under which it queues requests. So no request that sets a
-    /// key is queued behind the release, whether it comes from the keeper, a late repair or a
-    /// repetition.
+    /// Returns `true` if the value has been retired.
+    ///
+    /// A node checks this while holding the mutex that guards its request queue. As a result, no
+    /// request that sets a key can be queued after the release, whether it is a renewal, a late
+    /// repair or a retry.
     pub(crate) fn is_retired(&self) -> bool {
         self.retired.load(Ordering::SeqCst)
     }
 
-    /// Notes that a node granted the lock after the verdict.
+    /// Records that `node` granted the lock after the verdict.
     pub(crate) fn note_late_grant(&self, node: usize) {
         self.late_grants.fetch_or(1 << node, Ordering::SeqCst);
     }
@@ -133,7 +143,7 @@ impl LockValue {
         NodeSet::of_bits(self.late_grants.load(Ordering::SeqCst))
     }
 
-    /// Notes that a node does not hold the keys.
+    /// Records that `node` does not hold the keys.
     pub(crate) fn note_gap(&self, node: usize) {
         self.gaps.fetch_or(1 << node, Ordering::SeqCst);
     }
@@ -142,8 +152,7 @@ impl LockValue {
         self.gaps.load(Ordering::SeqCst) != 0
     }
 
-    /// The nodes that were noted, and forgets them. The next extend notes those that still do not
-    /// hold the keys.
+    /// Returns and clears the recorded gaps. The next renewal records any that remain.
     pub(crate) fn take_gaps(&self) -> NodeSet {
         NodeSet::of_bits(self.gaps.swap(0, Ordering::SeqCst))
     }
@@ -151,22 +160,22 @@ impl LockValue {
 
 impl fmt::Debug for LockValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Token").field("client", &self.client).finish_non_exhaustive()
+        f.debug_struct("LockValue").field("client", &self.client).finish_non_exhaustive()
     }
 }
 
-/// Never empty: a client without a label has none.
-// A thin pointer, so that a token without a label needs no more memory.
+/// A client label, which is never empty.
+// `Arc<String>` is a thin pointer, unlike `Arc<str>`, which keeps unlabeled lock values small.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Label(Arc<String>);
 
 impl Label {
-    /// `None` for an empty text.
+    /// Validates a label. Returns `None` if `text` is empty.
     ///
     /// # Errors
     ///
-    /// A text that is too long, or has a control character: a line feed could make one holder look
-    /// like two.
+    /// Fails if `text` is too long or contains a control character. A newline, for example, could
+    /// make one holder look like two.
     pub(crate) fn parse(text: &str) -> Result<Option<Self>, InvalidInput> {
         if text.len() > MAX_LABEL_BYTES || text.contains(char::is_control) {
             return Err(InvalidInput::Label { label: text.to_owned() });
@@ -191,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_retired_once_and_for_all() {
+    fn retiring_a_lock_value_is_permanent() {
         let lock_value = LockValue::new(Uuid::nil(), [0; 16]);
         assert!(!lock_value.is_retired());
         lock_value.retire();
@@ -210,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_stands_behind_the_secret_and_goes_with_every_copy() {
+    fn the_label_follows_the_secret_and_survives_reissuing() {
         let lock_value = LockValue::new(Uuid::nil(), [0xab; 16]);
         let plain = lock_value.text();
         assert_eq!(lock_value.bytes().len(), LENGTH);
@@ -225,7 +234,7 @@ mod tests {
 
     #[cfg(feature = "serde")]
     #[test]
-    fn a_token_is_read_only_from_the_text_that_it_was_written_as() {
+    fn parse_accepts_only_the_exact_stored_format() {
         let lock_value = LockValue::new(Uuid::from_u128(0xc11e47), [0xab; 16]);
         let read = LockValue::parse(&lock_value.text()).unwrap();
         assert_eq!((read.text(), read.client), (lock_value.text(), lock_value.client));

@@ -1,6 +1,8 @@
-//! The membership record, or marker: a key on every node that names all nodes and `max_ttl`.
-//! Clients that disagree about the nodes could each have a quorum of their own, so a client refuses
-//! a node whose record is another (A6, equal settings; H4, different node lists).
+//! The membership record: a key on every node that lists all nodes and their `max_ttl`.
+//!
+//! Clients with different node lists could form quorums that have no node in common, and both
+//! acquire the same lock. A client therefore refuses to use a node whose record differs from its
+//! own configuration (A6, equal settings; H4, different node lists).
 
 use std::fmt;
 use std::time::Duration;
@@ -8,20 +10,22 @@ use std::time::Duration;
 use crate::error::invalid_input::InvalidInput;
 use crate::resources::MEMBERSHIP_KEY_PREFIX;
 
-/// How many characters of an unknown marker an error repeats.
+/// The maximum number of characters of an unreadable record to quote in an error.
 const MAX_SHOWN: usize = 200;
 
-/// The names of all nodes, sorted.
+/// The sorted names of all nodes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Membership(Vec<String>);
 
 impl Membership {
+    /// Validates and sorts the names.
+    ///
     /// # Errors
     ///
-    /// A name that is empty, too long, or given twice.
+    /// Fails if a name is empty, too long or listed twice.
     pub(crate) fn new(names: impl IntoIterator<Item = String>) -> Result<Self, InvalidInput> {
         let mut names: Vec<String> = names.into_iter().collect();
-        if let Some(name) = names.iter().find(|name| !is_name(name)) {
+        if let Some(name) = names.iter().find(|name| !is_valid_name(name)) {
             return Err(InvalidInput::NodeName { name: name.clone() });
         }
         names.sort_unstable();
@@ -32,12 +36,12 @@ impl Membership {
     }
 }
 
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     (1..=crate::error::invalid_input::MAX_NODE_NAME_BYTES).contains(&name.len())
 }
 
-/// As the marker has it: the names separated by commas. Commas and blanks within a name are
-/// escaped.
+/// Formats the names as a comma-separated list, as they appear in the membership record. Commas,
+/// percent signs, whitespace and control characters within a name are percent-encoded.
 impl fmt::Display for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, name) in self.0.iter().enumerate() {
@@ -64,14 +68,14 @@ impl fmt::Debug for Membership {
     }
 }
 
-/// What a client expects of a node when it connects to it: enough to write the marker or to compare
-/// it.
+/// The configuration that a client expects a node to match. The client uses it to write or check
+/// the node's membership record when it connects.
 #[derive(Clone, Debug)]
 pub(crate) struct Assertion {
-    /// The key of the marker.
+    /// The key of the membership record.
     pub(crate) marker: String,
     pub(crate) nodes: Membership,
-    /// The longest TTL of any lock: a quarantine of this length outlasts every lock that the node
+    /// The longest TTL of any lock. A quarantine of this length outlasts every lock that the node
     /// may have forgotten.
     pub(crate) max_ttl: Duration,
     pub(crate) durability: Durability,
@@ -79,7 +83,8 @@ pub(crate) struct Assertion {
 }
 
 impl Assertion {
-    /// The `max_ttl` of a marker in milliseconds, if nothing else in it differs.
+    /// Returns the record's `max_ttl`, in milliseconds, if that is the only setting in which the
+    /// record differs from this client's configuration.
     pub(crate) fn other_max_ttl<'a>(&self, marker: &'a str) -> Option<&'a str> {
         let fields: Vec<_> = marker.split(' ').collect();
         let ["1", _, _, max_ttl, nodes] = fields[..] else { return None };
@@ -87,23 +92,26 @@ impl Assertion {
         (is_other && nodes == self.nodes.to_string()).then_some(max_ttl)
     }
 
-    /// Describes how a marker differs, and what to change: if all clients cannot have the same,
-    /// `instead`, by default to delete it. Names that both have are left out.
+    /// Describes how a record differs from this client's configuration, and how to fix it.
+    ///
+    /// The message lists only the nodes that differ. It first suggests configuring all clients
+    /// alike, and then offers `instead` as an alternative. The default alternative is to delete the
+    /// record.
     pub(crate) fn mismatch(&self, marker: &str, instead: Option<&str>) -> String {
-        // The format is that of `join.lua`.
+        // `join.lua` defines the format of the record.
         let fields: Vec<_> = marker.split(' ').collect();
         let [_, _, _, max_ttl, nodes, ..] = fields[..] else {
             let marker: String =
                 marker.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
             return format!(
-                "its membership record cannot be read, perhaps it is of a later version: {marker}"
+                "its membership record cannot be parsed and may be from a newer version of quorlock: {marker}"
             );
         };
         let mut all = Vec::new();
         let own_ttl = self.max_ttl.as_millis().to_string();
         if max_ttl != own_ttl {
             all.push(format!(
-                "`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record: give all clients the same"
+                "`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record: give all clients the same value"
             ));
         }
         let own = self.nodes.to_string();
@@ -111,7 +119,7 @@ impl Assertion {
             let (own, theirs): (Vec<_>, Vec<_>) =
                 (own.split(',').collect(), nodes.split(',').collect());
             all.push(format!(
-                "{} here, {} in its membership record: give all clients the same URLs, or the same `node_names`",
+                "the node lists differ, with {} here and {} in its membership record: give all clients the same URLs or the same `node_names`",
                 only_in(&own, &theirs),
                 only_in(&theirs, &own)
             ));
@@ -126,34 +134,34 @@ impl Assertion {
     }
 }
 
-/// The names that `others` lacks.
+/// Lists the names that are in `names` but not in `others`.
 fn only_in(names: &[&str], others: &[&str]) -> String {
     let only: Vec<_> = names.iter().copied().filter(|name| !others.contains(name)).collect();
-    if only.is_empty() { "no other node".to_owned() } else { only.join(",") }
+    if only.is_empty() { "no additional nodes".to_owned() } else { only.join(",") }
 }
 
-/// What happens to the keys of a node when it restarts.
+/// What happens to a node's keys when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// Some may be lost, even if others are still there: every restart needs a quarantine (H8,
+    /// Some keys may be lost while others survive, so every restart requires a quarantine (H8,
     /// power failure).
     MayForget,
-    /// All or none are lost, so a marker that is still there proves that the locks are too. The
-    /// operator vouches for this (`appendfsync always`).
+    /// Either all keys survive or none do, so a surviving membership record proves that the locks
+    /// survived too. The operator must ensure this, with `appendfsync always`.
     AllOrNothing,
 }
 
-/// What to do with a node whose server may evict locks to free memory (H9, eviction).
+/// How to treat a node that may evict locks to free memory (H9, eviction).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
-    /// The node grants locks, and an event reports the risk.
+    /// Use the node, and emit an event to warn about the risk.
     Warn,
-    /// The node is refused.
+    /// Refuse to use the node.
     Refuse,
 }
 
-/// The key of the marker. Each key prefix has a marker of its own, since its locks are independent
-/// of all others.
+/// Returns the key of the membership record. Each key prefix has its own record, because locks with
+/// different prefixes are independent of each other.
 pub(crate) fn marker_of(prefix: &str) -> String {
     format!("{MEMBERSHIP_KEY_PREFIX}{prefix}")
 }
@@ -174,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_can_be_read_as_two() {
+    fn separators_in_names_are_escaped() {
         assert_eq!(
             of(&["a,b", "/run/my redis/0", "x%2C"]).to_string(),
             "/run/my%20redis/0,a%2Cb,x%252C"
@@ -183,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_neither_empty_nor_endless_nor_given_twice() {
+    fn empty_overlong_and_duplicate_names_are_rejected() {
         let names = |names: &[&str]| Membership::new(names.iter().map(|name| (*name).to_owned()));
         assert!(matches!(names(&["a", ""]), Err(InvalidInput::NodeName { .. })));
         assert!(matches!(names(&[&"x".repeat(256)]), Err(InvalidInput::NodeName { .. })));
@@ -191,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mismatch_names_both_spellings_and_the_way_out() {
+    fn a_mismatch_reports_both_values_and_the_fix() {
         let assertion = Assertion {
             marker: marker_of(""),
             nodes: of(&["localhost:7001/0", "b:1/0"]),
@@ -199,35 +207,35 @@ mod tests {
             durability: Durability::MayForget,
             eviction: Eviction::Warn,
         };
-        for (marker, said) in [
+        for (marker, expected) in [
             (
                 "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
-                "localhost:7001/0 here, 127.0.0.1:7001/0 in its membership record: give all clients the same URLs, \
-                 or the same `node_names`",
+                "the node lists differ, with localhost:7001/0 here and 127.0.0.1:7001/0 in its membership \
+                 record: give all clients the same URLs or the same `node_names`",
             ),
             (
                 "1 run:id 5 60000 b:1/0",
-                "localhost:7001/0 here, no other node in its membership record: give all clients the same URLs, or \
-                 the same `node_names`",
+                "the node lists differ, with localhost:7001/0 here and no additional nodes in its membership \
+                 record: give all clients the same URLs or the same `node_names`",
             ),
             (
                 "1 run:id 5 30000 b:1/0,localhost:7001/0",
-                "`max_ttl` is 60000 ms here and 30000 ms in its membership record: give all clients the same",
+                "`max_ttl` is 60000 ms here and 30000 ms in its membership record: give all clients the same value",
             ),
             (
                 "2\nx",
-                "its membership record cannot be read, perhaps it is of a later version: 2\\nx",
+                "its membership record cannot be parsed and may be from a newer version of quorlock: 2\\nx",
             ),
         ] {
             let remedy = "; or stop all clients, wait for the longest `max_ttl`, and delete the key `quorlock:marker:` on every node";
             let mismatch = assertion.mismatch(marker, None);
-            assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), said);
+            assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
             assert_eq!(mismatch.ends_with(remedy), marker.starts_with("1 "), "{mismatch}");
         }
     }
 
     #[test]
-    fn every_prefix_has_a_marker_of_its_own() {
+    fn each_prefix_has_its_own_membership_record() {
         assert_eq!(marker_of(""), "quorlock:marker:");
         assert_eq!(marker_of("app/"), "quorlock:marker:app/");
         assert_eq!(format!("{:?}", of(&["b", "a"])), "a,b");

@@ -1,7 +1,8 @@
-//! The messages between a client and a node: a [`NodeRequest`], and the [`Reply`] to it.
+//! The requests that a client sends to a node ([`NodeRequest`]) and the replies to them
+//! ([`Reply`]).
 //!
-//! Three verbs remove lock keys. A *release* ends a lease that was held, an *undo* cleans up after
-//! an attempt that failed, and an *expire* is a release that takes effect later.
+//! Three verbs remove lock keys. `Release` ends a lease that the client held, `Undo` rolls back a
+//! failed attempt, and `Expire` is a release that takes effect after a delay.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -11,59 +12,65 @@ use crate::quorum::lock_value::LockValue;
 use crate::resources::{BARS, Keys, Name};
 use crate::runtime::opaque_debug;
 
-/// How long a record without a quorum is waited for, and sent again to a node that refuses it.
-pub(crate) const TRIED_FOR: Duration = Duration::from_secs(10 * 60);
+/// How long a client keeps trying to write a completion record. This limits both the wait for a
+/// quorum and the resending to a node that rejects the record.
+pub(crate) const RECORD_RETRY_PERIOD: Duration = Duration::from_secs(10 * 60);
 
-/// What a node is to do with the keys of a lock.
+/// The operation that a request performs on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Set every key, or none: `SET key lock_value NX PX ttl`; for several keys, a script.
+    /// Sets all of the lock's keys or none of them. A single key usually needs only
+    /// `SET key value NX PX ttl`, while several keys need a script.
     Acquire,
-    /// Raise the fence counters of a granted attempt, unless a later holder has raised them.
+    /// Raises the fencing counters to the fencing token on a node that granted the attempt, unless
+    /// another client has acquired the lock there in the meantime.
     Certify,
-    /// Extend every key that holds the token, or none. No expiry gets shorter.
+    /// Extends all keys if they all contain the lock value. This never shortens a key's TTL.
     Extend,
-    /// Set the keys again on a node that has lost them, while a quorum is proven to hold the lease.
+    /// Restores the keys on a node that does not have them. This is sent only after a quorum has
+    /// confirmed the lease.
     Repair,
-    /// Delete every key of a lease that holds the token.
+    /// Deletes every key of the lease that still contains the lock value.
     Release,
-    /// Delete the keys of a failed attempt, some of which may never have been set. The reply says
-    /// what else is there.
+    /// Rolls back a failed attempt by deleting its keys, some of which may never have been set. The
+    /// reply reports who holds the keys instead.
     Undo,
-    /// Release a lease that other clients may not get yet: every key that holds the token expires
-    /// by itself.
+    /// Releases a lease that other clients must not acquire yet. Instead of being deleted, each key
+    /// that contains the lock value is left to expire.
     Expire {
-        /// How many milliseconds the keys may still last. No expiry gets later. A number, since a
-        /// `Duration` in here makes each comparison of a verb slower.
+        /// The maximum remaining lifetime of the keys, in milliseconds. A key that would expire
+        /// sooner is left unchanged.
+        // Not a `Duration`, which would make every comparison of verbs slower.
         within_ms: u64,
     },
-    /// Take a place at the end of the queue of those that wait for a lock, or keep it. The key is
-    /// that of the queue.
+    /// Adds an entry to the end of a lock's wait queue, or refreshes the client's existing entry.
+    /// The request's key is the queue's key.
     Enqueue {
-        /// The number of the place, or 0 for a new one.
+        /// The number of the existing queue entry, or 0 to create a new one.
         place: u64,
     },
-    /// Give up that place.
+    /// Removes the client's entry from a lock's wait queue.
     Dequeue {
-        /// Its number as the node last reported it, or 0. The token decides where they differ.
+        /// The entry's number as last reported by the node, or 0 if it is unknown. If the number is
+        /// out of date, the node finds the entry by its lock value.
         place: u64,
-        /// Whether those ahead lose their places: the client has had the lock although they did
-        /// not leave, so they are gone, or will ask by themselves.
+        /// Whether to remove the entries ahead of this one as well. If the client acquired the lock
+        /// while they were still queued, their clients are either gone or will retry on their own.
         evicts_ahead: bool,
     },
-    /// Let no new reader in for the TTL, since a writer waits. The reply does not matter.
+    /// Sets the writer-intent key, which blocks new readers for the request's TTL while a writer is
+    /// waiting. The reply is ignored.
     HoldBack,
-    /// Take that back: this writer does not wait any more.
+    /// Removes this writer from the writer-intent key, because it has stopped waiting.
     LetIn,
-    /// Read the record of a success: `GET key`.
+    /// Reads a completion record with `GET key`.
     Look,
-    /// Write the record of a success: `SET key record PX ttl`.
+    /// Writes a completion record with `SET key record PX ttl`.
     Record,
 }
 
 impl Verb {
-    /// Whether it gives up keys: deletes them, or lets them expire. It is sent until the node has
-    /// confirmed it.
+    /// Returns `true` if the request gives up keys, by deleting them or letting them expire.
     pub fn is_release(self) -> bool {
         matches!(
             self,
@@ -71,45 +78,47 @@ impl Verb {
         )
     }
 
-    /// Whether it is sent until the node has confirmed it.
+    /// Returns `true` if the request is resent until the node confirms it. This applies to releases
+    /// and to writes of completion records.
     pub fn needs_confirmation(self) -> bool {
         self.is_release() || self == Self::Record
     }
 }
 
-/// Whether other clients may hold the lock at the same time.
+/// Whether a lock can be held by several clients concurrently.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Access {
-    /// No other client.
+    /// Only one client can hold the lock.
     #[default]
     Exclusive,
-    /// Other clients that share it as well: readers.
+    /// Several readers can hold the lock at the same time.
     Shared,
 }
 
-/// The key that keeps new readers from a lock key; see `hold_back.lua`.
+/// Returns the writer-intent key for a lock key. It blocks new readers; see `hold_back.lua`.
 pub(crate) fn bar_of(key: &Name) -> Name {
     key.behind(BARS)
 }
 
-/// What a node is to do with the fence counters, which it keeps beside the keys.
+/// How a request updates the fencing counters, which a node stores alongside the lock keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
-    /// With an acquire: set every counter to a number above all of them, and to at least this one.
+    /// Sets every counter to one new value that exceeds all of their current values and is at least
+    /// this number. Used with [`Verb::Acquire`].
     Count(u64),
-    /// With a certify: raise the counters to `to`, if they are still at `granted`.
+    /// Raises the counters to `to` if they still equal `granted`. Used with [`Verb::Certify`].
     Raise {
-        /// The counter that the node replied to the acquire.
+        /// The counter value that the node returned when it granted the lock.
         granted: u64,
         /// The fencing token.
         to: u64,
     },
-    /// With an extend or a repair of a fenced lease: raise the counters to at least its fencing
-    /// token.
+    /// Raises the counters to at least this fencing token. Used with [`Verb::Extend`] and
+    /// [`Verb::Repair`] for a fenced lease.
     Lift(u64),
 }
 
-/// The content of a request, the same for all nodes.
+/// A request, which is identical for every node in a round.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeRequest {
     pub(crate) verb: Verb,
@@ -118,23 +127,23 @@ pub(crate) struct NodeRequest {
     pub(crate) lock_value: Arc<LockValue>,
     pub(crate) ttl: Duration,
     pub(crate) fence: Option<Fence>,
-    /// The record of a success that is to be written.
+    /// The completion record to write, for [`Verb::Record`].
     pub(crate) record: Option<Arc<String>>,
     pub(crate) time_limit: Duration,
-    /// When the request was made. The `ttl` of a release counts from then.
+    /// When the request was created. The `ttl` of a release is measured from this time.
     pub(crate) asked: Instant,
-    /// The command as most nodes receive it. The first of them packs it, the others copy the bytes.
+    /// The encoded command, cached because most nodes receive the same bytes.
     pub(crate) packed: Packed,
 }
 
-/// An encoded command, and a number that identifies its variant. `Debug` shows neither, since the
-/// lock value is secret.
+/// An encoded command, and a number that identifies its variant. The `Debug` output is opaque
+/// because the command contains the secret lock value.
 #[derive(Clone, Default)]
 pub(crate) struct Packed(OnceLock<(u8, Box<[u8]>)>);
 
 impl Packed {
-    /// Returns the command, which the first caller encodes with `pack`. Returns `None` if the first
-    /// caller asked for a different variant.
+    /// Returns the cached command, encoding it with `pack` on the first call. Returns `None` if the
+    /// cached command is a different variant.
     #[inline]
     pub(crate) fn get_or_pack(&self, variant: u8, pack: impl FnOnce() -> Vec<u8>) -> Option<&[u8]> {
         let (cached, bytes) = self.0.get_or_init(|| (variant, pack().into()));
@@ -145,13 +154,13 @@ impl Packed {
 opaque_debug!(Packed);
 
 impl NodeRequest {
-    /// The lock keys.
+    /// Returns the keys that the request operates on.
     pub(crate) fn keys(&self) -> &[Name] {
         self.keys.as_slice()
     }
 
-    /// The value that the keys get or have to have. That of a lock key is secret: only the node may
-    /// see it.
+    /// Returns the value to store in the keys or compare them with: the completion record if there
+    /// is one, and otherwise the lock value. A lock value is secret and must only be sent to nodes.
     pub(crate) fn lock_value(&self) -> String {
         self.record.as_ref().map_or_else(|| self.lock_value.text(), |record| record.to_string())
     }
@@ -160,75 +169,81 @@ impl NodeRequest {
         self.verb.is_release()
     }
 
-    /// For how long it matters that the node has not confirmed it: until the keys of a release have
-    /// expired.
+    /// Returns how long the request is worth resending to a node that has not confirmed it. For a
+    /// release, this is the time until its keys expire anyway.
     pub(crate) fn pending_for(&self) -> Duration {
-        if self.verb == Verb::Record { TRIED_FOR } else { self.ttl }
+        if self.verb == Verb::Record { RECORD_RETRY_PERIOD } else { self.ttl }
     }
 
-    /// Whether the request must not be sent any more: it sets keys, and their release is already
-    /// queued.
+    /// Returns `true` if the request must not be sent because the release of its lock has already
+    /// been queued. Sending it after the release could set the keys again.
     pub(crate) fn is_revoked(&self) -> bool {
         !self.is_release() && self.lock_value.is_retired()
     }
 }
 
-/// What a node replied.
+/// A node's reply to a request.
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// To an acquire or a repair: every key holds the token. To a certify: every counter is at the
-    /// fencing token, too. To a record: it is written.
+    /// The request succeeded. After an acquire or a repair, every key contains the lock value.
+    /// After [`Verb::Certify`], every counter also equals the fencing token. After
+    /// [`Verb::Record`], the completion record is stored.
     Granted,
-    /// To an acquire with fencing: every key holds the token, and every counter is at this number.
+    /// A fenced acquire succeeded. Every key contains the lock value, and every fencing counter
+    /// equals this number.
     Counted(u64),
-    /// To an acquire of readers: no new one is let in, since a writer waits.
+    /// A reader's acquire was denied because a writer is waiting.
     HeldBack {
-        /// For how long.
+        /// How much longer new readers are blocked.
         left: Duration,
     },
-    /// To an acquire or a repair: another client holds a key. To a certify: another client holds
-    /// the lock, or has held it since.
+    /// An acquire or a repair was denied because another client holds one of the keys. After
+    /// [`Verb::Certify`], this means that another client holds the lock, or has held it since the
+    /// node granted it.
     Denied,
-    /// To an extend: every key holds the token and lasts for at least the TTL from now on.
+    /// An extension succeeded. Every key contains the lock value and will last for at least the
+    /// TTL.
     Kept {
-        /// The shortest time that a key had left before.
+        /// The shortest remaining TTL among the keys before they were extended.
         found: Duration,
     },
-    /// To an extend: a key is gone, and no other client holds one.
+    /// An extension failed because a key is missing. No other client holds any of the keys.
     Missing,
-    /// To an extend: a key has another value.
+    /// An extension failed because a key contains a different value.
     HeldByAnother,
-    /// To an enqueue.
+    /// The client has an entry in the wait queue, in reply to [`Verb::Enqueue`].
     Queued {
-        /// The number of the place.
+        /// The number of the client's entry.
         place: u64,
-        /// How many are ahead of it; at most so many, if they are more than two.
+        /// How many entries are ahead of it. A value above two is only an upper bound.
         ahead: u64,
-        /// The numbers of the nearest and the second nearest ahead; 0 where there is none.
+        /// The numbers of the nearest and second-nearest entries ahead, or 0 if there is no such
+        /// entry.
         nearest: [u64; 2],
     },
-    /// To a release, an undo, an expire or a dequeue.
+    /// The node processed a [release](Verb::is_release) of any kind.
     Released {
-        /// How many keys were deleted, or are left to expire.
+        /// How many keys were deleted or left to expire.
         deleted: usize,
-        /// How many keys have another value.
+        /// How many keys contain a different value.
         others: usize,
     },
-    /// To an undo that found none of its keys: another client has one.
+    /// A rollback ([`Verb::Undo`]) found no keys from its attempt, and another client holds at least
+    /// one of them.
     Occupied {
-        /// Who has the first of them: the part of its value before the secret.
+        /// The holder of the first such key, identified by the part of its value before the secret.
         by: Vec<u8>,
-        /// Whether one has no expiry, so that it is no lock.
+        /// Whether any of these keys has no expiry, which means that it is not a lock.
         is_foreign: bool,
     },
-    /// To a look: the record, if there is one.
+    /// The completion record if it exists, in reply to [`Verb::Look`].
     Found(Option<Arc<String>>),
-    /// No reply, or an error.
+    /// The node returned an error or did not reply.
     Failed(Failure),
 }
 
 impl Reply {
-    /// Whether the node did what was requested.
+    /// Returns `true` if the reply counts as a successful vote.
     pub(crate) fn is_success(&self) -> bool {
         matches!(
             self,
@@ -241,12 +256,14 @@ impl Reply {
         )
     }
 
-    /// Whether the node has the key of another client, or lets one in first.
+    /// Returns `true` if the node denied the lock because another client holds it or a waiting
+    /// writer has priority.
     pub(crate) fn is_denial(&self) -> bool {
         matches!(self, Self::Denied | Self::HeldBack { .. })
     }
 
-    /// The failure that this reply means for a request that it does not satisfy.
+    /// Converts a reply that does not satisfy its request into a failure. A success of the wrong
+    /// kind becomes [`NodeErrorKind::Unclear`].
     pub(crate) fn into_failure(self) -> Failure {
         match self {
             Self::Failed(failure) => failure,

@@ -1,11 +1,15 @@
-//! Sends one request to all nodes at once, and counts their replies as votes.
+//! Sends a request to all nodes concurrently and counts their replies as votes.
 //!
-//! Every round, whether it acquires, extends or releases, has the same three steps:
+//! Redlock never relies on a single node. An operation succeeds only if a quorum (a majority of the
+//! nodes) agrees, and since any two quorums have a node in common, two clients cannot both win. One
+//! such exchange with all nodes is called a round. Whether it acquires, renews or releases a lock,
+//! a round has the same three steps:
 //!
-//! 1. [`Nodes::ask`] queues the request for each node, and returns a [`Broadcast`].
-//! 2. [`Broadcast::until`] passes each reply to a closure of the round, in the order of arrival. In
-//!    between, replies wait in an [`Inbox`], which wakes the task only when they may decide.
-//! 3. The closure records the reply in a [`Ballot`], and ends the wait once that has a [`Verdict`].
+//! 1. [`Nodes::ask`] queues the request for each node and returns a [`Broadcast`].
+//! 2. [`Broadcast::until`] passes each reply to a closure, in order of arrival. Replies are
+//!    buffered in an [`Inbox`], which wakes the task only when they might decide the round.
+//! 3. The closure records the reply in a [`Ballot`] and stops waiting as soon as the ballot has a
+//!    [`Verdict`]. A slow or dead minority therefore does not delay the round.
 
 pub(crate) mod completion;
 pub(crate) mod fencing;
@@ -37,17 +41,17 @@ use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::WriteCoalescer;
 
-/// All configured nodes, with what every round needs.
+/// The configured nodes, along with the clock and other services that every round needs.
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) list: Vec<Box<dyn Node>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) spawner: Arc<dyn Spawner>,
     pub(crate) events: EventSink,
-    /// Shared with the task that serves the connections.
+    /// Batches the writes of concurrent rounds. It is shared with the event loop.
     pub(crate) coalescer: WriteCoalescer,
     pub(crate) names: Arc<[Arc<str>]>,
-    /// Has the keeper repair a lease on the nodes that do not hold it.
+    /// Tells the renewal task to repair a lease on the nodes that do not hold it.
     pub(crate) on_gap: Option<OnGap>,
 }
 
@@ -75,7 +79,7 @@ impl Nodes {
         NodeSet::first(self.list.len())
     }
 
-    /// Reports that a node does not hold the lease of `lock_value` while a quorum does.
+    /// Reports a gap: node `index` does not hold the lease of `lock_value`, although a quorum does.
     pub(crate) fn report_gap(&self, lock_value: &LockValue, index: usize) {
         lock_value.note_gap(index);
         if let Some(OnGap(notify)) = &self.on_gap {
@@ -83,7 +87,10 @@ impl Nodes {
         }
     }
 
-    /// Queues the request for each of `which` before it returns.
+    /// Starts a round by queuing `request` for each node in `which`.
+    ///
+    /// The request is queued before this method returns, not when a future is polled. This keeps a
+    /// release after its acquire on the connection, and lets `Drop` send requests.
     pub(crate) fn ask(
         self: &Arc<Self>,
         which: NodeSet,
@@ -98,21 +105,23 @@ impl Nodes {
         }
         let is_awaited = matches!(wake, WakePolicy::Decided { .. });
         if is_awaited {
-            // While several operations wait for replies, their requests leave together.
+            // While several operations are waiting for replies, their requests are written
+            // together.
             self.coalescer.begin_operation();
         }
         Broadcast { nodes: Arc::clone(self), inbox, is_awaited }
     }
 
-    /// Whether the first attempt to connect has ended for every node.
+    /// Returns `true` once the first connection attempt has succeeded or failed for every node.
     pub(crate) fn are_settled(&self) -> bool {
         self.list.iter().all(|node| node.is_settled())
     }
 
-    /// Waits until `needed` nodes are connected or every first attempt to connect has ended, for
-    /// [`FIRST_CONNECTIONS`] at most.
+    /// Waits until `needed` nodes are connected or all initial connection attempts have finished,
+    /// but no longer than [`FIRST_CONNECTIONS`].
     ///
-    /// Called before a round starts, so that a short TTL is not used up by connecting.
+    /// Call this before starting a round, so that the time spent connecting does not use up a short
+    /// TTL.
     pub(crate) async fn connect(&self, needed: usize) {
         if !self.are_settled() {
             let end = saturating_add(self.clock.now(), FIRST_CONNECTIONS);
@@ -127,8 +136,10 @@ impl Nodes {
         }
     }
 
-    /// Waits until `needed` nodes `of` a set are connected. Returns `false` when too few are after
-    /// the attempts that are under way, or at `end`.
+    /// Waits until `needed` nodes from the set `of` are connected.
+    ///
+    /// Returns `false` if the connection attempts in progress finish with too few nodes connected,
+    /// or if `end` is reached first.
     pub(crate) async fn connected(&self, of: NodeSet, needed: usize, end: Instant) -> bool {
         let nodes = self.list.iter().enumerate().filter(|(index, _)| of.contains(*index));
         let mut attempts: FuturesUnordered<_> = nodes.map(|(_, node)| node.connected()).collect();
@@ -149,11 +160,11 @@ impl Nodes {
         }
     }
 
-    /// Who holds `keys`, as all nodes report it that answer by `end`.
+    /// Queries every node for the holders of `keys`, and collects the replies that arrive by `end`.
     ///
     /// # Errors
     ///
-    /// Why nodes did not answer, if those that did are no quorum.
+    /// If fewer than a quorum of nodes reply, returns an error for each node that did not.
     pub(crate) async fn holders(
         &self,
         keys: &[Name],
@@ -161,17 +172,17 @@ impl Nodes {
     ) -> Result<Reports, Vec<NodeError>> {
         let (mut ballot, mut reports) = (Ballot::new(self), Reports::default());
         let ask = async |index: usize| (index, self.list[index].holders(keys).await);
-        let mut answers: FuturesUnordered<_> = (0..self.len()).map(ask).collect();
+        let mut replies: FuturesUnordered<_> = (0..self.len()).map(ask).collect();
         let mut timer = self.clock.sleep_until(end);
         loop {
-            let answer = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                answer = answers.next() => answer,
+                reply = replies.next() => reply,
                 () = &mut timer => None,
             };
-            let Some((index, answer)) = answer else { break };
-            // Not only a quorum is waited for: the others have keys as well.
-            let _ = match answer {
+            let Some((index, reply)) = reply else { break };
+            // Keep waiting after a quorum has replied, because the other nodes hold keys too.
+            let _ = match reply {
                 Ok(found) => {
                     reports.holders.extend(found);
                     reports.answered += 1;
@@ -187,36 +198,38 @@ impl Nodes {
     }
 }
 
-/// The wait for the replies to a request that was sent to many nodes. Dropping it ends the wait:
-/// the nodes still receive the request.
+/// Receives the replies to a request that was sent to several nodes.
+///
+/// Dropping a `Broadcast` does not cancel the request. The nodes still receive it.
 #[derive(Debug)]
 pub(crate) struct Broadcast {
     nodes: Arc<Nodes>,
     inbox: Arc<Inbox>,
-    /// Whether an operation waits for the verdict.
+    /// Whether this round counts as a waiting operation in the [`WriteCoalescer`].
     is_awaited: bool,
 }
 
 impl Broadcast {
-    /// Ends the wait. `handler` receives all replies that have not been taken.
+    /// Stops waiting, and passes all buffered and future replies to `handler`.
     pub(crate) fn forward_to(self, handler: OnReply) {
         self.inbox.forward_to(handler);
     }
 
-    /// Sends one more request to one node. Its reply arrives among the others.
+    /// Sends a follow-up request to one node. Its reply arrives through this broadcast.
     pub(crate) fn ask_one(&mut self, index: usize, request: NodeRequest) {
         let inbox = Arc::new(self.inbox.for_follow_up(request));
         self.nodes.list[index].ask(ReplyTo::inbox(&inbox, index));
     }
 
-    /// Sends the same request again to some nodes. Replies that are still to come are not lost.
+    /// Resends the original request to the nodes in `which`. Outstanding replies to earlier
+    /// requests are still delivered.
     pub(crate) fn ask_again(&mut self, which: NodeSet) {
         for index in (0..self.nodes.len()).filter(|index| which.contains(*index)) {
             self.ask_one(index, self.inbox.request().clone());
         }
     }
 
-    /// Whether every reply has arrived and has been taken.
+    /// Returns `true` if every reply has arrived and been consumed.
     pub(crate) fn is_done(&self) -> bool {
         self.inbox.is_done()
     }
@@ -225,17 +238,20 @@ impl Broadcast {
         Arc::clone(&self.nodes.clock)
     }
 
-    /// The next reply in the order of arrival; `None` after the last.
+    /// Waits for the next reply and returns it with its node's index, or `None` if no replies
+    /// remain.
     pub(crate) async fn next(&mut self) -> Option<(usize, Reply)> {
         poll_fn(|cx| self.inbox.poll_next(cx)).await
     }
 
-    /// Passes replies to `handle` until it breaks with a verdict, all have arrived, or `end` has
-    /// passed. After a verdict other than won it also passes on the replies that have arrived by
-    /// then, so that the error of a failed round names every node that is known to be down.
+    /// Passes replies to `handle` until it breaks with a verdict, all replies have arrived, or
+    /// `end` has passed.
     ///
-    /// A reply that has arrived is passed on even after `end`: the caller judges whether it came in
-    /// time.
+    /// If the verdict is not [`Verdict::Won`], the replies that are already buffered are passed on
+    /// too, so that the error can name every node that is known to be down.
+    ///
+    /// Buffered replies are passed on even after `end`. The caller must check whether the verdict
+    /// came in time.
     pub(crate) fn until(
         &mut self,
         end: Instant,
@@ -243,8 +259,8 @@ impl Broadcast {
     ) -> impl Future<Output = ()> {
         let Self { nodes, inbox, .. } = &*self;
         let mut timer = None;
-        // An `async fn` would store each of these twice, and they are most of the size of a lock's
-        // future.
+        // This is not an `async fn`, which would store each captured value twice. These values make
+        // up most of the size of a lock's future.
         poll_fn(move |cx| {
             loop {
                 let Poll::Ready(reply) = inbox.poll_next(cx) else {
@@ -258,11 +274,11 @@ impl Broadcast {
                     ControlFlow::Break(_) => break,
                 }
             }
-            // The round has failed. Takes the replies that are there, and waits for no more.
+            // The round has failed. Drain the buffered replies without waiting for more.
             let no_wake = Context::from_waker(Waker::noop());
             while let Poll::Ready(Some((index, reply))) = inbox.poll_next(&no_wake) {
-                // What failed stays failed. These replies add reasons, and may turn a denial into a
-                // missing quorum.
+                // These replies cannot rescue the round. They add reasons to the error, and may
+                // change the verdict from `Denied` to `NoQuorum`.
                 let _ = handle(index, reply);
             }
             Poll::Ready(())
@@ -279,26 +295,27 @@ impl Drop for Broadcast {
     }
 }
 
-/// The votes of one round: which nodes have granted, and why the others have not.
+/// The votes of one round: the nodes that granted the request, and the reasons why the others did
+/// not.
 pub(crate) struct Ballot {
     pub(crate) tally: Tally,
-    /// The nodes that have not voted.
+    /// The nodes that have not voted yet.
     pub(crate) awaited: NodeSet,
-    /// The nodes that have granted so far.
+    /// The nodes that have granted the request so far.
     pub(crate) granted: NodeSet,
     failures: Vec<(usize, Failure)>,
-    /// The nodes that had not voted when the time limit ended. A node that the round did not wait
-    /// for is not blamed.
+    /// The nodes that had not voted when the request timed out. This is empty if the round was
+    /// decided early, so that errors do not blame nodes that the round did not wait for.
     silent: NodeSet,
 }
 
 impl Ballot {
-    /// A ballot that is won by a quorum.
+    /// Creates a ballot that needs grants from a quorum.
     pub(crate) fn new(nodes: &Nodes) -> Self {
         Self::needing(nodes.quorum(), nodes)
     }
 
-    /// A ballot that is won by `needed` grants.
+    /// Creates a ballot that needs `needed` grants.
     pub(crate) fn needing(needed: usize, nodes: &Nodes) -> Self {
         Self {
             tally: Tally::new(needed, nodes.len()),
@@ -309,14 +326,15 @@ impl Ballot {
         }
     }
 
-    /// Drops the grant of a node that votes again.
+    /// Withdraws a node's grant so that the node can vote again.
     pub(crate) fn take_back_grant(&mut self, index: usize) {
         self.tally.take_back_grant();
         self.granted = self.granted.without(index);
         self.awaited = self.awaited.with(index);
     }
 
-    /// Counts a vote, which is a grant without `failure`. Breaks as soon as the votes decide.
+    /// Records a node's vote, which is a grant if `failure` is `None`. Breaks with the verdict as
+    /// soon as the round is decided.
     pub(crate) fn record(
         &mut self,
         index: usize,
@@ -340,12 +358,12 @@ impl Ballot {
         }
     }
 
-    /// How many more nodes could have failed without a change of the verdict.
+    /// Returns how many more nodes could have failed without losing the round.
     pub(crate) fn margin(&self, nodes: &Nodes) -> usize {
         nodes.len().saturating_sub(self.failures.len()).saturating_sub(self.tally.needed())
     }
 
-    /// The final verdict. If the votes have not decided, those that are missing count as failed.
+    /// Returns the final verdict. If the round is still undecided, missing votes count as failures.
     pub(crate) fn close(&mut self) -> Verdict {
         if self.tally.verdict() == Verdict::Pending {
             self.silent = self.awaited;
@@ -354,11 +372,12 @@ impl Ballot {
         self.tally.verdict()
     }
 
-    /// Why each node did not grant, in the order of the list. `end` is when the time limit of the
-    /// round ended.
+    /// Returns an error for each node that denied the request, failed or timed out, in the order of
+    /// the node list. `end` is the time at which the round was due to time out.
     pub(crate) fn errors(self, nodes: &Nodes, end: Instant) -> Vec<NodeError> {
         let late = nodes.clock.now().saturating_duration_since(end);
-        // After a pause of this process the replies may have arrived without being read.
+        // If this process was paused, a silent node's reply may be waiting unread. Mention the
+        // pause.
         let silence = pause(late).map_or_else(
             || NodeErrorKind::NoAnswer.into(),
             |span| Failure::with_source(NodeErrorKind::NoAnswer, describe_pause(span)),

@@ -1,5 +1,4 @@
-//! The interface to one node, and the inbox where the replies to one request wait for the task that
-//! sent it.
+//! The interface to a single node, and the inbox that carries replies back to the requesting task.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,109 +18,111 @@ use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
 use crate::runtime::{lock, opaque_debug};
 
-/// How long one attempt to connect may take: the stream, the login and the handshake together.
+/// The timeout for one connection attempt, including opening the stream, authentication and the
+/// handshake.
 pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
-/// How long a call may wait in all for the first connections of its handle. It ends the wait also
-/// where the runtime that connects is blocked, or where another client is about to end a
-/// quarantine.
+/// The total time that a call may wait for its handle's initial connections. This limit applies
+/// even if the runtime that makes the connections is blocked, or if another client is about to end
+/// a quarantine.
 pub(crate) const FIRST_CONNECTIONS: Duration = Duration::from_millis(2500);
 
-/// Called when held locks should be renewed at once; see [`Node::on_data_loss`].
+/// A callback that renews all held locks immediately. See [`Node::on_data_loss`].
 pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
 
-/// How quickly a node has to reconnect because a held lock cannot be renewed.
+/// A faster reconnection schedule, used while a held lock cannot be renewed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Urgency {
-    /// The time between the starts of two connection attempts.
+    /// The time from the start of one connection attempt to the start of the next.
     pub(crate) interval: Duration,
-    /// When the usual backoff applies again.
+    /// When to return to the normal backoff.
     pub(crate) until: Instant,
 }
 
-/// One node, as the rounds see it.
+/// The interface through which rounds communicate with one node.
 pub(crate) trait Node: fmt::Debug + Send + Sync {
-    /// `host:port/db`, without credentials.
+    /// Returns the node's name, such as `host:port/db`. It never contains credentials.
     fn name(&self) -> &Arc<str>;
 
-    /// Queues [the request](ReplyTo::request) for the node before it returns. Requests for the same
-    /// keys are sent in the order of the calls. A
-    /// [revoked](crate::quorum::message::NodeRequest::is_revoked) request is not sent; a release is
-    /// sent until the node has confirmed it.
+    /// Queues [the request](ReplyTo::request) for this node before returning.
+    ///
+    /// Requests for the same keys are sent in the order of the calls. A
+    /// [revoked](crate::quorum::message::NodeRequest::is_revoked) request is never sent, and a
+    /// release is resent until the node confirms it.
     fn ask(&self, to: ReplyTo);
 
-    /// Whether the first attempt to connect has ended.
+    /// Returns `true` once the first connection attempt has succeeded or failed.
     fn is_settled(&self) -> bool;
 
-    /// Resolves once the first attempt to connect has ended, with whether the node is connected
-    /// then.
+    /// Waits for the first connection attempt to finish, and returns whether the node is connected.
     fn connected(&self) -> BoxFuture<'static, bool>;
 
-    /// Whether the node grants new locks.
+    /// Returns the node's status, which determines whether it may grant new locks.
     fn status(&self) -> NodeStatus {
         NodeStatus::Voting
     }
 
-    /// Resolves with whether the node has kept its data for at least `max_ttl`, up to a moment after
-    /// all replies that have been received so far.
+    /// Checks whether the node has kept its data for at least `max_ttl`. The result covers the time
+    /// up to and including every reply received before this call.
     fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(matches!(self.status(), NodeStatus::Voting)))
     }
 
-    /// Makes the node reconnect without the usual backoff if it is, or becomes, disconnected.
+    /// Makes the node reconnect without the normal backoff if it is, or becomes, disconnected.
     fn urge(&self, _urgency: Urgency) {}
 
-    /// Reads `keys` and has the node notify this client when one of them changes. `None` where the
-    /// node does not notify or does not reply.
+    /// Reads `keys` and subscribes to their next change. Returns `None` if the node does not
+    /// support notifications or does not reply.
     fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Reports the holder of each of `keys` that the node has, without a secret. Its `resource` is
-    /// the key, and `nodes` is 1.
+    /// Returns the holder of each of `keys` that exists on this node, without revealing secrets. In
+    /// each [`Holder`], `resource` is the key and `nodes` is 1.
     fn holders(&self, _keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
-    /// Counts the quarantine of the node from the start of its server process instead of from its
-    /// first client, if this client may: it has written the node's membership record, and did not
-    /// know the node before. Only for when no client could get a lock otherwise
+    /// Measures the node's quarantine from the start of its server process instead of from its
+    /// first client's connection.
+    ///
+    /// This has an effect only if this client wrote the node's membership record and had not seen
+    /// the node before. Call it only when no client could acquire a lock otherwise
     /// (`nobody_can_lock`).
     ///
-    /// Resolves with whether this client wrote the record. If it did not, the client that did may
-    /// still end the quarantine.
+    /// Returns whether this client wrote the record. If it did not, the client that did may still
+    /// end the quarantine.
     fn count_from_start(&self) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 
-    /// Ends the quarantine of a brand-new node at once. The node has to be connected.
+    /// Ends the quarantine of a brand-new node immediately. The node must be connected.
     fn bootstrap(&self, _mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
         Box::pin(std::future::ready(Ok(Acted::Unchanged)))
     }
 
-    /// Sends a command of an operator's tool, and resolves with the texts of the answer. The node
-    /// has to be connected, and may be one that is refused.
+    /// Sends an arbitrary command for an operator's tool, and returns the reply as strings. The
+    /// node must be connected, but it may be one that the client refuses to use for locks.
     fn raw_command(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
-    /// Calls `callback` whenever the node is connected again after a restart or without its data:
-    /// held locks can be repaired then. It is also called when the node reconnects after it was
-    /// [urged](Self::urge) to.
+    /// Registers a callback to run whenever the node reconnects after a restart or data loss, so
+    /// that held locks can be repaired. The callback also runs when the node reconnects after a
+    /// call to [`urge`](Self::urge).
     fn on_data_loss(&self, _callback: OnDataLoss) {}
 
-    /// How many releases are pending: the node has not confirmed them, so their keys may still
-    /// exist.
+    /// Returns the number of releases that the node has not confirmed. Their keys may still exist.
     fn pending_releases(&self) -> usize;
 
-    /// Resolves when no release is pending.
+    /// Waits until no releases are pending.
     fn drained(&self) -> BoxFuture<'static, ()>;
 }
 
-/// What a node says about the keys of a lock.
+/// The current state of a lock's keys on one node, and a subscription to their next change.
 pub(crate) struct Listening {
-    /// The keys as they are now, in the order in which they were given.
+    /// The state of each key, in the order in which the keys were given.
     pub found: Vec<Found>,
-    /// Resolves when a key that was held has changed since, or may have. The key may have changed
+    /// Resolves when a key that was held has changed, or may have changed. The key may have changed
     /// back by then. Changes to keys that were missing or had no expiry may go unreported.
     pub changed: BoxFuture<'static, ()>,
 }
@@ -132,19 +133,19 @@ impl fmt::Debug for Listening {
     }
 }
 
-/// The client that holds a lock: the part of the key's value before the secret.
+/// Identifies the client that holds a lock by the part of the lock value before the secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HolderId(Vec<u8>);
 
 impl HolderId {
-    /// Takes the client's UUID from the value of a lock key, or as many bytes of what another
-    /// library has written.
+    /// Extracts the client's UUID from the value of a lock key. If another library wrote the value,
+    /// the same number of leading bytes serves as the ID.
     pub(crate) fn of_value(value: &[u8]) -> Self {
         Self(value.iter().copied().take(uuid::fmt::Hyphenated::LENGTH).collect())
     }
 
-    /// Whether it stands for readers, who share the lock. Their value is described in
-    /// `readers.lua`.
+    /// Returns `true` for the nil UUID, which marks a lock that is shared by readers. See
+    /// `readers.lua` for the format of their value.
     pub(crate) fn are_readers(&self) -> bool {
         uuid::Uuid::try_parse_ascii(&self.0).is_ok_and(|client| client.is_nil())
     }
@@ -153,29 +154,29 @@ impl HolderId {
 /// The state of a lock key on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Found {
-    /// It does not exist.
+    /// The key does not exist.
     Free,
-    /// It exists.
+    /// The key exists.
     Held {
-        /// Its holder.
+        /// The client that holds the key.
         by: HolderId,
-        /// How long until it expires; `None` if it has no expiry.
+        /// The key's remaining TTL, or `None` if it has no expiry.
         left: Option<Duration>,
     },
 }
 
 impl Found {
-    /// Whether readers share the key.
+    /// Returns `true` if the key is held by readers.
     pub(crate) fn has_readers(&self) -> bool {
         matches!(self, Self::Held { by, .. } if by.are_readers())
     }
 
-    /// The key among these that lasts longest: a lock on all of them is free when that one is.
+    /// Returns the key that expires last. A lock on all of the keys is not free until then.
     pub(crate) fn longest(all: impl IntoIterator<Item = Self>) -> Self {
         all.into_iter().max_by_key(Self::order).unwrap_or(Self::Free)
     }
 
-    /// The one among these that lasts shortest.
+    /// Returns the key that expires first, or `Free` if any key is free.
     pub(crate) fn shortest(all: impl IntoIterator<Item = Self>) -> Self {
         all.into_iter().min_by_key(Self::order).unwrap_or(Self::Free)
     }
@@ -189,88 +190,90 @@ impl Found {
     }
 }
 
-/// Whether a change is made or only tried out.
+/// Whether to apply a change or only preview it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// The node says what would happen and changes nothing.
+    /// Reports what would happen, without changing anything.
     DryRun,
-    /// The node makes the change.
+    /// Applies the change.
     Apply,
 }
 
-/// The outcome of a change.
+/// The outcome of a requested change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Acted {
-    /// The change was made, or would be.
+    /// The change was applied or, in a dry run, would have been.
     Done,
-    /// Nothing was to be changed.
+    /// There was nothing to change.
     Unchanged,
 }
 
-/// When the waiting task is woken.
+/// Determines which replies wake the waiting task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WakePolicy {
-    /// By every reply.
+    /// Every reply wakes the task.
     Each,
-    /// Once enough nodes have succeeded, or too many have not; by every reply from then on.
+    /// The task is first woken when enough nodes have succeeded or too many have failed. After
+    /// that, every reply wakes it.
     Decided {
-        /// How many nodes have to succeed.
+        /// How many nodes must succeed.
         needed: usize,
     },
 }
 
-/// Receives replies that no task waits for. The task that reads the connections calls it, so it
-/// must not block. A task for late replies would be a good part of what an extend costs.
+/// A callback for replies that no task is waiting for. It runs on the event loop, so it must not
+/// block. Spawning a task for late replies instead would add considerably to the cost of a renewal.
 pub(crate) type OnReply = Arc<dyn Fn(usize, Reply) + Send + Sync>;
 
-/// Called when a node does not hold a lease that a quorum holds. The task that reads the
-/// connections calls it, so it must not block.
+/// A callback for gaps. A gap is a node that does not hold a lease although a quorum does. The
+/// callback runs on the event loop, so it must not block.
 #[derive(Clone)]
 pub(crate) struct OnGap(pub(crate) Arc<dyn Fn(&LockValue) + Send + Sync>);
 
 opaque_debug!(OnGap Inbox);
 
-/// One request and the replies to it, in the order of arrival. All nodes share it, so that a
-/// request is one allocation.
+/// A request and its replies, in order of arrival. All nodes share the inbox, so a request needs
+/// only one allocation.
 pub(crate) struct Inbox {
     request: NodeRequest,
     replies: Replies,
 }
 
-#[expect(clippy::large_enum_variant, reason = "the small one is rare")]
+#[expect(clippy::large_enum_variant, reason = "the small variant is rarely used")]
 enum Replies {
     Own(Mutex<InboxState>),
-    /// The replies go into the inbox of an earlier request.
+    /// Replies are delivered to the inbox of an earlier request.
     Forwarded(Arc<Inbox>),
 }
 
 struct InboxState {
     arrived: SmallVec<[(usize, Reply); USUAL_NODES]>,
-    /// How many replies are still to come.
+    /// The number of replies that have not arrived yet.
     outstanding: usize,
-    /// Decides when the waiting task is woken; `None` where every reply wakes it.
+    /// Decides when to wake the waiting task, so that it is not woken for replies that cannot
+    /// decide the round. If this is `None`, every reply wakes it.
     ///
-    /// It decides nothing else. The verdict is the task's, by a `Ballot`: a success here can be a
-    /// failure there, for a wrong clock or a low fence counter. Without it, the task would be woken
-    /// for replies that cannot decide.
+    /// This tally does not produce the verdict. The task does that with its own `Ballot`, which may
+    /// reject a reply that counts as a success here, for example because the node's clock is wrong
+    /// or its fencing counter is too low.
     tally: Option<Tally>,
     waiter: Option<Waker>,
     recipient: Recipient,
 }
 
-/// Who receives the replies that arrive from now on.
+/// The destination of future replies.
 enum Recipient {
     /// The waiting task.
     Waiter,
     Handler(OnReply),
-    /// The token, since the lock may have been acquired without these nodes; see
-    /// [`Inbox::note_late`].
+    /// The round has ended, but the lock may have been acquired without the remaining nodes. Their
+    /// replies are recorded in the lock value; see [`Inbox::note_late`].
     OnGap(OnGap),
     Nobody,
 }
 
 impl Inbox {
-    /// For the replies of `count` nodes.
+    /// Creates an inbox that expects replies from `count` nodes.
     pub(crate) fn new(request: NodeRequest, count: usize, wake: WakePolicy) -> Self {
         let tally = match wake {
             WakePolicy::Each => None,
@@ -281,8 +284,8 @@ impl Inbox {
         Self { request, replies: Replies::Own(Mutex::new(state)) }
     }
 
-    /// For one more request to one node, whose reply arrives in this inbox. From now on every reply
-    /// wakes the waiting task.
+    /// Creates the inbox for a follow-up request to one node, which forwards its reply to `self`.
+    /// From then on, every reply wakes the waiting task.
     pub(crate) fn for_follow_up(self: &Arc<Self>, request: NodeRequest) -> Self {
         let mut state = self.state();
         state.outstanding += 1;
@@ -302,13 +305,14 @@ impl Inbox {
         }
     }
 
-    /// Whether every reply has arrived and has been taken.
+    /// Returns `true` if every reply has arrived and been consumed.
     pub(crate) fn is_done(&self) -> bool {
         let state = self.state();
         state.outstanding == 0 && state.arrived.is_empty()
     }
 
-    /// The next reply, also one that has woken no task; `None` when all have been taken.
+    /// Polls for the next reply, whether or not its arrival woke the task. Returns `None` once all
+    /// replies have been consumed.
     pub(crate) fn poll_next(&self, cx: &Context<'_>) -> Poll<Option<(usize, Reply)>> {
         let mut state = self.state();
         if !state.arrived.is_empty() {
@@ -324,9 +328,11 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// Ends the wait. Replies that are still to come are dropped, unless
-    /// [`forward_to`](Self::forward_to) has given them to a handler; `on_gap` is called for
-    /// denials.
+    /// Stops waiting for replies.
+    ///
+    /// Later replies are dropped, unless [`forward_to`](Self::forward_to) has redirected them to a
+    /// handler. If `on_gap` is given, they are first recorded in the lock value, and `on_gap` is
+    /// called for each denial.
     pub(crate) fn close(&self, on_gap: Option<&OnGap>) {
         let mut state = self.state();
         if matches!(state.recipient, Recipient::Waiter) {
@@ -335,18 +341,18 @@ impl Inbox {
                 _ => Recipient::Nobody,
             };
         }
-        // A pending release may keep the inbox for long.
+        // Free these now, because a pending release can keep the inbox alive for a long time.
         let (arrived, waiter) = (std::mem::take(&mut state.arrived), state.waiter.take());
         drop(state);
         for (index, reply) in &arrived {
-            // `on_gap` need not be called: the keeper looks for gaps when it takes over the new
-            // lease.
+            // There is no need to call `on_gap`: the renewal task checks for gaps when it takes
+            // over the new lease.
             self.note_late(*index, reply);
         }
         drop(waiter);
     }
 
-    /// Notes in the token whether a node that replied after the verdict has the keys.
+    /// Records in the lock value whether a node that replied after the verdict holds the keys.
     fn note_late(&self, index: usize, reply: &Reply) {
         let NodeRequest { verb, lock_value, .. } = &self.request;
         if reply.is_denial() {
@@ -356,8 +362,7 @@ impl Inbox {
         }
     }
 
-    /// Ends the wait. `handler` receives the replies that have arrived and those that are still to
-    /// come.
+    /// Stops waiting, and passes all buffered and future replies to `handler`.
     pub(crate) fn forward_to(&self, handler: OnReply) {
         let mut state = self.state();
         if state.outstanding > 0 {
@@ -379,7 +384,7 @@ impl Inbox {
             Recipient::Handler(handler) => {
                 let handler = Arc::clone(handler);
                 if state.outstanding == 0 {
-                    // Frees the handler after the last reply.
+                    // Free the handler after the last reply.
                     state.recipient = Recipient::Nobody;
                 }
                 drop(state);
@@ -409,10 +414,12 @@ impl Inbox {
     }
 }
 
-/// A request to one node, and the way back for its reply. Dropped without a reply, it reports that
-/// the connection is broken.
+/// A request to one node, together with the destination of its reply.
+///
+/// If it is dropped without a reply, it delivers a `Disconnected` failure, so that the waiting task
+/// always receives a reply from every node.
 #[derive(Debug)]
-#[must_use = "a task may wait for the reply"]
+#[must_use = "a task may be waiting for the reply"]
 pub(crate) struct ReplyTo {
     inbox: Arc<Inbox>,
     index: usize,
@@ -420,12 +427,12 @@ pub(crate) struct ReplyTo {
 }
 
 impl ReplyTo {
-    /// For the reply of node `index`.
+    /// Creates a `ReplyTo` that delivers the reply of node `index` to `inbox`.
     pub(crate) fn inbox(inbox: &Arc<Inbox>, index: usize) -> Self {
         Self { inbox: Arc::clone(inbox), index, is_awaited: true }
     }
 
-    /// For the same request, sent again. Its reply is dropped.
+    /// Creates a `ReplyTo` that discards the reply, for resending the request in `inbox`.
     pub(crate) fn nobody(inbox: Arc<Inbox>) -> Self {
         Self { inbox, index: 0, is_awaited: false }
     }
@@ -434,12 +441,11 @@ impl ReplyTo {
         &self.inbox
     }
 
-    /// The request.
     pub(crate) fn request(&self) -> &NodeRequest {
         self.inbox.request()
     }
 
-    /// Delivers the reply.
+    /// Delivers `reply` to the inbox.
     pub(crate) fn send(mut self, reply: Reply) {
         self.deliver(reply);
     }

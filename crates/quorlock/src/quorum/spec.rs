@@ -1,5 +1,4 @@
-//! The terms of a lock: what every request for it to the nodes has in common, and for how long it
-//! is valid. Pure.
+//! The parameters that all requests for a lock share, and the calculation of its validity.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,31 +10,33 @@ use crate::quorum::message::{Access, Fence, NodeRequest, Packed, Verb};
 use crate::resources::Keys;
 use crate::runtime::clock::{millis, saturating_add};
 
-/// Lua on the nodes counts in doubles, which above this limit cannot represent single milliseconds.
+/// Lua scripts use doubles, which cannot represent every whole millisecond above this limit.
 const MAX_TTL_MILLIS: u128 = 1 << 53;
-/// Covers the rounding of expiry to whole milliseconds on the nodes (H36, rounded expiry).
+/// The fixed part of the drift allowance. It covers the nodes' rounding of expiry times to whole
+/// milliseconds (H36, rounded expiry).
 const DRIFT_FLOOR: Duration = Duration::from_millis(2);
-/// The share of the TTL by which clocks may differ, as the published algorithm has it: 1%.
+/// The fraction of the TTL by which clocks may drift apart. The published algorithm uses 1%.
 pub(crate) const DEFAULT_DRIFT_FACTOR: f64 = 0.01;
 const NOTICE_FLOOR: Duration = Duration::from_millis(5);
 const TIME_LIMIT_FLOOR: Duration = Duration::from_millis(5);
 const TIME_LIMIT_CAP: Duration = Duration::from_millis(500);
 
+/// The parameters of a lock, from which each of its requests is built.
 #[derive(Clone, Debug)]
 pub(crate) struct LockSpec {
     pub(crate) keys: Keys,
     pub(crate) access: Access,
     pub(crate) validity: Validity,
-    /// For how long other clients do not get the lock, counted from the start of the round, even if
-    /// it is released earlier.
+    /// The minimum time for which other clients are kept out, even if the lock is released sooner.
+    /// It is measured from the start of the round.
     pub(crate) hold_at_least: Duration,
     pub(crate) fencing: Fencing,
-    /// How long the replies of one round may take.
+    /// The request timeout, which limits how long a round waits for replies.
     pub(crate) time_limit: Duration,
 }
 
 impl LockSpec {
-    /// How long the nodes keep the keys if nothing else is sent.
+    /// Returns how long the nodes keep the keys if the lock is neither renewed nor released.
     pub(crate) fn key_ttl(&self) -> Duration {
         self.validity.covering(self.hold_at_least).ttl()
     }
@@ -47,7 +48,7 @@ impl LockSpec {
         asked: Instant,
     ) -> NodeRequest {
         let lift = match verb {
-            // A node that has lost its fence counters gets them back from the holder.
+            // This restores the fencing counters on a node that has lost them.
             Verb::Extend | Verb::Repair => self.fencing.token(),
             _ => None,
         };
@@ -66,11 +67,15 @@ impl LockSpec {
     }
 }
 
-/// A TTL in whole milliseconds, and the clock drift that is subtracted from it:
-/// `validity = ttl - drift`.
+/// A TTL in whole milliseconds, and the allowance for clock drift that is subtracted from it.
 ///
-/// The formula of <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>, steps
-/// 3 and 4: `deadline = start + ttl - drift`, where `start` is read before the first byte is sent.
+/// Each node expires keys by its own clock, which may run faster than the client's. The client
+/// therefore relies on the lock only for `validity = ttl - drift`.
+///
+/// This follows steps 3 and 4 of
+/// <https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/>:
+/// `deadline = start + ttl - drift`. The client reads `start` before it sends the first byte, so no
+/// node can have started counting down the TTL earlier.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Validity {
     ttl: Duration,
@@ -79,11 +84,12 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// Cuts `ttl` to whole milliseconds. The drift is `ttl * drift_factor + 2 ms`.
+    /// Truncates `ttl` to whole milliseconds and calculates the drift as
+    /// `ttl * drift_factor + 2 ms`.
     ///
     /// # Errors
     ///
-    /// A TTL below a millisecond, above 2^53 ms, or not longer than its drift.
+    /// Fails if the TTL is below 1 ms, above 2^53 ms, or not longer than its drift.
     pub(crate) fn new(ttl: Duration, drift_factor: f64) -> Result<Self, InvalidInput> {
         let millis = ttl.as_millis();
         if millis == 0 {
@@ -92,7 +98,7 @@ impl Validity {
         if millis > MAX_TTL_MILLIS {
             return Err(InvalidInput::TtlTooLong { ttl });
         }
-        // At most 2^53, so it fits.
+        // The value is at most 2^53, so the conversion cannot fail.
         let whole = Duration::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
         let drift = whole.mul_f64(drift_factor) + DRIFT_FLOOR;
         if whole <= drift {
@@ -101,40 +107,42 @@ impl Validity {
         Ok(Self { ttl: whole, drift, drift_factor })
     }
 
-    /// How long the nodes keep the keys.
+    /// Returns how long the nodes keep the keys.
     pub(crate) fn ttl(self) -> Duration {
         self.ttl
     }
 
-    /// The TTL in milliseconds of keys that keep others out for `left`.
+    /// Returns the TTL, in milliseconds, that keys need in order to keep other clients out for
+    /// `left` despite clock drift.
     pub(crate) fn ttl_for(self, left: Duration) -> u64 {
         millis(self.zero().covering(left).ttl)
     }
 
-    /// How long the holder may trust the lease, from the start of the round.
+    /// Returns how long the holder may rely on the lease, measured from the start of the round.
     pub(crate) fn length(self) -> Duration {
         self.ttl - self.drift
     }
 
-    /// Zero, so that [`covering`](Self::covering) a lease extends it no further than its present
-    /// deadline.
+    /// Returns a validity of zero with the same drift factor. Using it to [cover](Self::covering)
+    /// the remainder of a lease renews the lease only up to its current deadline.
     pub(crate) fn zero(self) -> Self {
         Self { ttl: Duration::ZERO, drift: Duration::ZERO, ..self }
     }
 
-    /// `self`, or the shortest validity of at least `left`, whichever is longer.
+    /// Returns `self` if it lasts for at least `left`, and otherwise the shortest validity that
+    /// does.
     pub(crate) fn covering(self, left: Duration) -> Self {
         if self.length() >= left {
             return self;
         }
         let ttl = (left + DRIFT_FLOOR).div_f64(1.0 - self.drift_factor);
         let of = |ttl| Self::new(ttl, self.drift_factor).ok();
-        // `new` cuts the quotient to whole milliseconds, so it may take one more.
+        // `new` truncates the TTL to whole milliseconds, so one more millisecond may be needed.
         let shortest = of(ttl).filter(|validity| validity.length() >= left);
         shortest.or_else(|| of(ttl + Duration::from_millis(1))).unwrap_or(self)
     }
 
-    /// `self`, or the validity of `ttl`, whichever is longer.
+    /// Returns `self` or the validity for `ttl`, whichever is longer.
     pub(crate) fn at_least(self, ttl: Duration) -> Self {
         if self.ttl >= ttl {
             return self;
@@ -142,38 +150,42 @@ impl Validity {
         Self::new(ttl, self.drift_factor).unwrap_or(self)
     }
 
-    /// When a lease ends whose round started at `start`.
+    /// Returns the deadline of a lease whose round started at `start`.
     pub(crate) fn deadline(self, start: Instant) -> Instant {
         saturating_add(start, self.length())
     }
 
-    /// When the loss of a lease that ends at `deadline` is reported (G5, loss reported in time):
-    /// `max(5 ms, ttl / 100)` before it, but no more than half of the validity, so that a very
-    /// short lease is not lost from the beginning.
+    /// Returns when to report the loss of a lease that ends at `deadline` (G5, loss reported in
+    /// time).
+    ///
+    /// The loss is reported `max(5 ms, ttl / 100)` before the deadline. This margin is capped at
+    /// half of the validity, so that a very short lease is not lost as soon as it is acquired.
     pub(crate) fn notice(self, deadline: Instant) -> Instant {
         let margin = NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2);
         deadline.checked_sub(margin).unwrap_or(deadline)
     }
 
-    /// A third of the TTL. The keeper extends a lease that long after its start, and a verdict
-    /// counts only within that time after the start of its round: a longer one could rest on a node
-    /// that has lost its data since (`crates/quorlock-model`).
+    /// Returns a third of the TTL.
+    ///
+    /// The renewal task renews a lease after this much time. It is also the longest that a round
+    /// may take for its verdict to count, because a slower round could rely on the vote of a node
+    /// that has since lost its data (see `crates/quorlock-model`).
     pub(crate) fn third(self) -> Duration {
         self.ttl / 3
     }
 
-    /// Until when the verdict of a round counts that started at `start`.
+    /// Returns the time by which a round that started at `start` must reach its verdict.
     pub(crate) fn verdict_by(self, start: Instant) -> Instant {
         saturating_add(start, self.third().min(self.length()))
     }
 
-    /// The default time limit of a round: small compared with the TTL.
+    /// Returns the default request timeout: a twentieth of the TTL, but between 5 and 500 ms.
     pub(crate) fn default_time_limit(self) -> Duration {
         (self.ttl / 20).clamp(TIME_LIMIT_FLOOR, TIME_LIMIT_CAP)
     }
 }
 
-/// Refuses a share of the TTL that is negative, not a number, or 1 or more.
+/// Rejects a drift factor that is negative, NaN, or 1 or more.
 pub(crate) fn check_drift_factor(factor: f64) -> Result<f64, InvalidInput> {
     if (0.0..1.0).contains(&factor) {
         return Ok(factor);
@@ -189,7 +201,7 @@ mod tests {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "any instant will do, and there is no other way to have one"
+        reason = "any instant will do, and there is no other way to create one"
     )]
     fn some_instant() -> Instant {
         Instant::now()
@@ -200,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_seconds_are_trusted_for_9898_ms() {
+    fn a_ttl_of_ten_seconds_is_valid_for_9898_ms() {
         assert_eq!(millis(10_000).length(), Duration::from_millis(9_898));
     }
 
@@ -219,21 +231,21 @@ mod tests {
     }
 
     #[test]
-    fn the_time_limit_is_a_twentieth_within_its_bounds() {
+    fn the_default_request_timeout_is_a_clamped_twentieth_of_the_ttl() {
         assert_eq!(millis(50).default_time_limit(), Duration::from_millis(5));
         assert_eq!(millis(2_000).default_time_limit(), Duration::from_millis(100));
         assert_eq!(millis(60_000).default_time_limit(), Duration::from_millis(500));
     }
 
     #[test]
-    fn what_the_platform_cannot_say_is_about_a_century_away() {
+    fn an_overflowing_instant_saturates_at_about_a_century() {
         let year = Duration::from_secs(365 * 24 * 3600);
         let (now, far) = (some_instant(), saturating_add(some_instant(), Duration::MAX));
         assert!(far > now + 99 * year && far < now + 101 * year);
     }
 
     #[test]
-    fn a_loss_is_reported_by_the_promised_margin_before_the_deadline() {
+    fn a_loss_is_reported_the_guaranteed_margin_before_the_deadline() {
         let deadline = some_instant() + Duration::from_secs(3_600);
         let margin = |ms| deadline - millis(ms).notice(deadline);
         assert_eq!(margin(60_000), Duration::from_millis(600));
@@ -244,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_of_the_ttl_is_at_least_nothing_and_less_than_all() {
+    fn the_drift_factor_must_be_at_least_zero_and_below_one() {
         for bad in [-0.1, 1.0, f64::NAN, f64::INFINITY] {
             assert!(check_drift_factor(bad).is_err(), "{bad}");
         }
@@ -267,7 +279,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_set_already_is_not_shortened(
+        fn at_least_returns_the_longer_ttl(
             ms in 3u64..100_000, set in 0u64..200_000, factor in 0.0..0.3f64,
         ) {
             let Ok(validity) = Validity::new(Duration::from_millis(ms), factor) else { return Ok(()) };
@@ -286,7 +298,7 @@ mod tests {
             let covering = validity.covering(left);
             prop_assert!(covering.length() >= left);
             prop_assert!(covering == validity || covering.length() <= left + Duration::from_millis(2));
-            // So that the longest `hold_at_least` needs no TTL above `max_ttl`.
+            // This ensures that the longest `hold_at_least` does not need a TTL above `max_ttl`.
             prop_assert_eq!(validity.zero().covering(validity.length()), validity);
         }
     }

@@ -1,34 +1,37 @@
-//! Decides by votes whether an attempt, an extend or a release is won or lost. Pure.
+//! Counts the nodes' votes to decide whether a round has succeeded or failed.
 
-/// One node's reply in a round.
+/// One node's vote in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Vote {
     Granted,
     Denied,
-    /// No reply, or an error. It counts neither as a grant nor as a denial.
+    /// The node returned an error or did not reply. This is neither a grant nor a denial.
     Failed,
 }
 
-/// What the votes so far decide.
+/// The outcome of a round, based on the votes so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// A quorum granted.
+    /// Enough nodes granted the request.
     Won,
-    /// No quorum is possible any more, and denials are part of the reason: another client holds the
-    /// lock or competes for it.
+    /// The round cannot succeed, at least partly because of denials. Another client holds the lock
+    /// or is competing for it.
     Denied,
-    /// Failures alone make a quorum impossible.
+    /// So many nodes failed that the round could not have succeeded even without any denials.
     NoQuorum,
-    /// The missing votes can still decide either way.
+    /// The outcome still depends on the missing votes.
     Pending,
 }
 
-/// `n / 2 + 1` of all configured nodes, also when some are down: any two quorums share a node.
+/// Returns the size of a majority of `nodes`.
+///
+/// Always pass the number of configured nodes, including those that are down. Only then do any two
+/// quorums have a node in common, which is what prevents two clients from holding the same lock.
 pub(crate) const fn quorum(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// How many nodes have voted how, and the verdict that follows.
+/// The vote counts of a round.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tally {
     nodes: usize,
@@ -39,12 +42,12 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// For a round of `nodes` that is won by `needed` grants.
+    /// Creates a tally for a round in which `needed` out of `nodes` nodes must grant the request.
     pub(crate) fn new(needed: usize, nodes: usize) -> Self {
         Self { nodes, needed, granted: 0, denied: 0, failed: 0 }
     }
 
-    /// Drops one grant, of a node that votes again.
+    /// Withdraws one grant so that its node can vote again.
     pub(crate) fn take_back_grant(&mut self) {
         self.granted = self.granted.saturating_sub(1);
     }
@@ -55,15 +58,15 @@ impl Tally {
             Vote::Denied => self.denied += 1,
             Vote::Failed => self.failed += 1,
         }
-        debug_assert!(self.granted + self.denied + self.failed <= self.nodes, "a node votes once");
+        debug_assert!(self.granted + self.denied + self.failed <= self.nodes, "a node voted twice");
     }
 
-    /// Counts every missing vote as failed.
+    /// Counts every missing vote as a failure.
     pub(crate) fn close(&mut self) {
         self.failed = self.nodes - self.granted - self.denied;
     }
 
-    /// How many grants win the round.
+    /// Returns the number of grants needed to win the round.
     pub(crate) fn needed(&self) -> usize {
         self.needed
     }
@@ -85,13 +88,14 @@ impl Tally {
         }
     }
 
-    /// Whether so many nodes have denied that the others are fewer than `needed`.
+    /// Returns `true` if the denials alone make it impossible to get `needed` grants, even if every
+    /// failed or silent node had granted the request.
     pub(crate) fn is_denied_for_good(&self) -> bool {
         self.denied > self.nodes - self.needed
     }
 }
 
-/// Nodes by their index in the configured list.
+/// A set of nodes, stored as one bit per index in the configured node list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NodeSet(u64);
 
@@ -102,7 +106,7 @@ impl NodeSet {
         Self(bits)
     }
 
-    /// The first `count` nodes of the list.
+    /// Returns the set of the first `count` nodes.
     pub(crate) fn first(count: usize) -> Self {
         (0..count).fold(Self::EMPTY, Self::with)
     }
@@ -165,7 +169,7 @@ mod tests {
         ballot.iter().filter(|v| **v == vote).count()
     }
 
-    /// The same rule, written in another way: by what the missing votes could still be.
+    /// Derives the verdict independently of `Tally`, from the best case for the missing votes.
     fn expected(ballot: &[Option<Vote>]) -> Verdict {
         let majority = |votes: usize| 2 * votes > ballot.len();
         let (granted, open) = (count(ballot, Some(Vote::Granted)), count(ballot, None));
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_votes_that_are_missing_when_a_ballot_is_closed_count_as_failed() {
+    fn closing_a_tally_counts_missing_votes_as_failures() {
         for ballot in every_ballot(5) {
             let mut tally = Tally::new(3, 5);
             ballot.iter().flatten().for_each(|vote| tally.record(*vote));
@@ -223,11 +227,11 @@ mod tests {
         tally.record(Vote::Granted);
         assert_eq!(tally.verdict(), Verdict::Won);
         tally.take_back_grant();
-        assert_eq!(tally.verdict(), Verdict::Pending, "that node votes again");
+        assert_eq!(tally.verdict(), Verdict::Pending, "the withdrawn vote is pending again");
     }
 
     #[test]
-    fn half_of_an_even_number_is_no_quorum() {
+    fn half_of_the_nodes_is_not_a_quorum() {
         let mut tally = Tally::new(3, 4);
         tally.record(Vote::Granted);
         tally.record(Vote::Granted);
@@ -239,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ballot_is_denied_for_good_once_the_nodes_that_did_not_deny_are_too_few() {
+    fn a_round_is_definitely_denied_once_denials_alone_prevent_a_win() {
         for (needed, nodes) in (1..=5).map(|needed| (needed, 5)).chain([(3, 4), (1, 1)]) {
             for ballot in every_ballot(nodes) {
                 let mut tally = Tally::new(needed, nodes as usize);

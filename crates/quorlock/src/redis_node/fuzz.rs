@@ -1,5 +1,4 @@
-//! Entry points for fuzzing: answers, URLs and names from outside, read by the library's own
-//! readers.
+//! Entry points for fuzzing the parsers that handle external input: replies, URLs and lock names.
 
 use std::io;
 use std::pin::Pin;
@@ -22,29 +21,29 @@ use crate::resources::{Keys, Resources};
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::settings::Settings;
 
-/// The bytes of a node, read as the answer to one request.
+/// The result of interpreting a node's bytes as the reply to one kind of request.
 #[derive(Debug)]
 pub struct Read {
-    /// What was requested.
+    /// The operation that was requested.
     pub verb: Verb,
     /// Whether the request was for a fenced lock.
     pub fenced: bool,
-    /// Whether it was for a lock that readers share.
+    /// Whether the request was for a read lock.
     pub shared: bool,
-    /// How it was sent.
+    /// How the request was sent.
     pub way: Way,
-    /// What the bytes mean; `None` if the request would be sent again in another form.
+    /// The decoded reply, or `None` if the request would be resent in a different form.
     pub reply: Option<Reply>,
 }
 
 /// How a request is sent to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// By itself, in a form that all servers know.
+    /// As its own command, in a form that every server supports.
     Alone,
-    /// As the server's own compare-and-delete command.
+    /// As the server's native compare-and-delete command.
     Natively,
-    /// In one script call with others.
+    /// In a script call shared with other releases.
     Together,
 }
 
@@ -58,15 +57,15 @@ impl From<Form> for Way {
     }
 }
 
-/// A request, what it does with fence counters, and whether the lock is shared.
+/// The verb, fencing operation and access mode of a request.
 type Request = (Verb, Option<Fence>, Access);
 
-/// What the bytes of a node mean as the answer to each request for a lock on one resource, in every
-/// form.
+/// Interprets `bytes` as the reply to each request for an exclusive lock on one resource or for a
+/// completion record, in every form in which that request can be sent.
 ///
 /// # Errors
 ///
-/// None: the name of the resource is valid.
+/// Never fails in practice, because the resource name is fixed and valid.
 pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let expire = Verb::Expire { within_ms: 1 };
     let held = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo, expire];
@@ -82,11 +81,11 @@ pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     read(bytes, requests.chain(releases))
 }
 
-/// The same for requests of readers, and of clients that wait.
+/// Like [`replies`], but for the requests that readers and waiting clients send.
 ///
 /// # Errors
 ///
-/// None: the name of the resource is valid.
+/// Never fails in practice, because the resource name is fixed and valid.
 pub fn replies_to_readers(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let shared = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo];
     let shared = shared.map(|verb| (verb, None, Access::Shared));
@@ -108,10 +107,10 @@ fn read(
     let spec = Settings::default().spec("a".into(), None)?;
     let lock_value = Arc::new(LockValue::new(Uuid::nil(), [0; 16]));
     let mut request = spec.request(Verb::Acquire, &lock_value, SystemClock.now());
-    let answer = redis::parse_redis_value(bytes);
+    let parsed = redis::parse_redis_value(bytes);
     let read = requests.map(|((verb, fence, access), form)| {
         (request.verb, request.fence, request.access) = (verb, fence, access);
-        let reply = match reply::read(&request, form, None, answer.clone()) {
+        let reply = match reply::read(&request, form, None, parsed.clone()) {
             Outcome::Reply(reply) => Some(reply),
             Outcome::TryNextForm | Outcome::FormRefused => None,
         };
@@ -121,40 +120,41 @@ fn read(
     Ok(read.collect())
 }
 
-/// The names of the nodes in a comma-separated list of URLs.
+/// Parses a comma-separated list of URLs and returns the names of the nodes.
 ///
 /// # Errors
 ///
-/// A URL is not valid, or two lead to the same server.
+/// Fails if a URL is invalid or two URLs refer to the same server.
 pub fn nodes(text: &str) -> Result<Vec<String>, InvalidInput> {
     let all = parse_addresses(&[text.to_owned()])?;
     Ok(all.iter().map(super::Address::name).collect())
 }
 
-/// The lock keys of these resources.
+/// Returns the lock keys for the resources in `names`.
 ///
 /// # Errors
 ///
-/// A name is not valid, or there are too few or too many.
+/// Fails if a name is invalid, or if there are no names or too many.
 pub fn keys(names: &[&str], prefix: &str) -> Result<Vec<String>, InvalidInput> {
     let keys = Keys::parse(Resources::from(names), prefix)?;
     Ok(keys.as_slice().iter().map(|key| key.as_str().to_owned()).collect())
 }
 
-/// The first answer in `bytes` if they arrive in pieces of `size`; `None` if there is no answer.
+/// Decodes the first reply in `bytes`, feeding them to the decoder in chunks of `size` bytes.
+/// Returns `None` if they do not start with a complete, valid reply.
 pub fn first_answer(bytes: &[u8], size: usize) -> Option<Value> {
     let mut stream = Stream { rest: bytes, size: size.max(1), is_pending: true };
     let mut decoder = Decoder::new();
     loop {
-        if let Poll::Ready(answer) =
+        if let Poll::Ready(parsed) =
             decoder.poll_next(&mut stream, &mut Context::from_waker(Waker::noop()))
         {
-            return answer.ok();
+            return parsed.ok();
         }
     }
 }
 
-/// Delivers a piece at every second poll.
+/// A stream that alternates between returning a chunk and returning `Pending`.
 struct Stream<'a> {
     rest: &'a [u8],
     size: usize,

@@ -1,16 +1,21 @@
-//! Runs many services in one task: the connections of a handle, whose replies mostly arrive
-//! together.
+//! Drives all of a handle's connections from a single task.
 //!
-//! When several are woken at once, the runtime schedules only that task, which polls each service
-//! that was woken. Each connection has its own queue of requests. One queue for all, which this
-//! task would distribute, was no faster.
+//! Each connection is a future, called a service. Replies from different nodes usually arrive at
+//! about the same time, so the runtime only has to schedule one task, which then polls every
+//! service that was woken. Each connection has its own request queue; a single shared queue
+//! distributed by this task was no faster in measurements.
 //!
-//! Requests of several operations leave in fewer writes. tokio runs a task that was just woken
-//! before all others, so nearly each request would leave in a system call of its own. While more
-//! than one operation waits for replies, this task works in turns of two halves. In the first it
-//! reads all replies that have arrived. Then the operations that received them run and send their
-//! next requests, and in the second half it writes all of these together. To give them more time
-//! than that was slower.
+//! # Write coalescing
+//!
+//! tokio runs a newly woken task before any others, so nearly every request would normally be
+//! written with its own system call. To avoid this, an iteration of the loop has two phases
+//! whenever more than one operation is waiting for replies:
+//!
+//! 1. In the read phase, the connections read all available replies and defer their writes. The
+//!    task then yields, so that the operations that received replies can queue their next requests.
+//! 2. In the write phase, each connection writes all of its queued requests together.
+//!
+//! Waiting any longer between the phases was slower in measurements.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -27,18 +32,19 @@ use crate::runtime::{Home, lock, opaque_debug};
 
 type Service = BoxFuture<'static, ()>;
 
-/// The task starts with the first service and ends after the last one. The next service starts it
-/// again.
+/// Runs services on one shared task. The task starts with the first service, exits when the last
+/// one finishes, and is started again if another service is added.
 pub(crate) struct EventLoop {
     spawner: Arc<dyn Spawner>,
     arrivals: Arc<Mutex<Arrivals>>,
     coalescer: WriteCoalescer,
 }
 
+/// Services that have been added but not yet picked up by the task.
 #[derive(Default)]
 struct Arrivals {
     services: Vec<Service>,
-    /// Wakes the task; `None` while there is no task.
+    /// The task's waker, or `None` if no task is running.
     task: Option<Waker>,
 }
 
@@ -51,7 +57,8 @@ impl EventLoop {
         &self.coalescer
     }
 
-    /// Runs `service` until it ends or panics, or the runtime of the task ends.
+    /// Runs `service` in the background until it completes or panics, or the task's runtime shuts
+    /// down.
     pub(crate) fn run(&self, service: Service) {
         let mut arrivals = lock(&self.arrivals);
         arrivals.services.push(service);
@@ -79,9 +86,9 @@ struct Task {
     services: Vec<Option<Running>>,
     woken: Arc<Woken>,
     coalescer: WriteCoalescer,
-    /// See [`WriteCoalescer`].
-    is_second_half: bool,
-    is_over: bool,
+    /// Whether the next poll is the write phase of an iteration. See the module documentation.
+    is_write_phase: bool,
+    is_finished: bool,
 }
 
 struct Running {
@@ -89,14 +96,14 @@ struct Running {
     waker: Waker,
 }
 
-/// Which services were woken: a bit for each index.
+/// The set of services that have been woken, with one bit per index.
 #[derive(Default)]
 struct Woken {
     services: AtomicU64,
     task: AtomicWaker,
 }
 
-/// Wakes one service.
+/// The waker of a single service.
 struct ServiceWaker {
     woken: Arc<Woken>,
     bit: u64,
@@ -108,7 +115,7 @@ impl Wake for ServiceWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        // With another bit set, the task is already being woken.
+        // If any bit was already set, the task has already been woken.
         if self.woken.services.fetch_or(self.bit, Ordering::SeqCst) == 0 {
             self.woken.task.wake();
         }
@@ -118,14 +125,14 @@ impl Wake for ServiceWaker {
 impl Task {
     fn new(arrivals: Arc<Mutex<Arrivals>>, coalescer: WriteCoalescer) -> Self {
         let (services, woken) = (Vec::new(), Arc::default());
-        Self { arrivals, services, woken, coalescer, is_second_half: false, is_over: false }
+        Self { arrivals, services, woken, coalescer, is_write_phase: false, is_finished: false }
     }
 
     fn is_empty(&self) -> bool {
         self.services.iter().all(Option::is_none)
     }
 
-    /// Takes over new services. Ready when there are neither new nor old ones.
+    /// Picks up newly added services. Returns `Ready` if there are no services left to run.
     fn take_arrivals(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut arrivals = lock(&self.arrivals);
         let arrived = std::mem::take(&mut arrivals.services);
@@ -133,7 +140,7 @@ impl Task {
             arrivals.task = None;
             self.coalescer.home().leave();
             drop(arrivals);
-            self.is_over = true;
+            self.is_finished = true;
             return Poll::Ready(());
         }
         match &mut arrivals.task {
@@ -147,7 +154,7 @@ impl Task {
             let woken = Arc::clone(&self.woken);
             let waker = Waker::from(Arc::new(ServiceWaker { woken, bit: bit(index) }));
             waker.wake_by_ref();
-            // A panic, for example of an observer, ends one service and not the others.
+            // Catch panics, for example from an observer, so that they end only this service.
             let service = AssertUnwindSafe(service).catch_unwind().map(drop).boxed();
             let running = Some(Running { service, waker });
             match self.services.get_mut(index) {
@@ -158,7 +165,7 @@ impl Task {
         Poll::Pending
     }
 
-    /// Polls each service that was woken, once.
+    /// Polls each woken service once.
     fn poll_services(&mut self) {
         let woken = self.woken.services.swap(0, Ordering::SeqCst);
         for (index, service) in self.services.iter_mut().enumerate() {
@@ -176,16 +183,15 @@ impl Future for Task {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // A forked process shares the sockets of its parent: it must not read the parent's replies,
-        // nor write.
+        // A forked child shares its parent's sockets. It must not read the parent's replies or
+        // write to the sockets.
         if self.coalescer.home().is_forked_child() {
             return Poll::Pending;
         }
-        if self.is_second_half {
-            // The services that are woken here are polled below, so the task need not be woken for
-            // them.
+        if self.is_write_phase {
+            // The services woken here are polled below, so they do not need to wake the task.
             drop(self.woken.task.take());
-            self.coalescer.begin_second_half();
+            self.coalescer.begin_write_phase();
         } else {
             self.coalescer.begin_turn();
         }
@@ -194,70 +200,72 @@ impl Future for Task {
             return Poll::Ready(());
         }
         self.poll_services();
-        self.is_second_half = !self.is_second_half && self.coalescer.has_second_half();
-        if self.is_second_half || self.is_empty() {
+        self.is_write_phase = !self.is_write_phase && self.coalescer.needs_write_phase();
+        if self.is_write_phase || self.is_empty() {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 }
 
-/// There is one service for each node, so none share a bit. If they did, they would be polled more
-/// often than necessary.
+/// Returns the bit for the service at `index`. There is one service per node and at most 64 nodes,
+/// so services do not share bits. If they did, they would only be polled more often than necessary.
 fn bit(index: usize) -> u64 {
     1 << (index % u64::BITS as usize)
 }
 
 impl Drop for Task {
     fn drop(&mut self) {
-        if self.is_over {
-            // Services that have arrived since belong to the next task.
+        if self.is_finished {
+            // Any services added since the task finished belong to the next task.
             return;
         }
         if self.coalescer.home().is_forked_child() {
-            // Closing the sockets would remove them from the parent's epoll set, which a forked
-            // process shares.
+            // Leak the sockets. Dropping them would remove them from the epoll set, which a forked
+            // child shares with its parent.
             return std::mem::forget(std::mem::take(&mut self.services));
         }
         let mut arrivals = lock(&self.arrivals);
         arrivals.task = None;
         self.coalescer.home().leave();
-        let never_begun = std::mem::take(&mut arrivals.services);
+        let never_started = std::mem::take(&mut arrivals.services);
         drop(arrivals);
-        drop(never_begun);
+        drop(never_started);
     }
 }
 
-/// CoalescerState by the operations and the task that serves the connections.
+/// Decides when connections write their requests, so that concurrent operations share system calls.
+/// The operations and the event loop share this state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
 
 #[derive(Debug, Default)]
 struct CoalescerState {
     home: Home,
-    /// How many operations wait for a verdict. To count the replies that are still to come would
-    /// not do: the last ones of a lock would delay its release by a turn.
+    /// The number of operations that are waiting for a verdict. Counting outstanding replies
+    /// instead would not work: the late replies to an acquire would delay its release by one
+    /// iteration.
     operations: AtomicUsize,
-    turn: Mutex<Turn>,
+    iteration: Mutex<Iteration>,
 }
 
 #[derive(Debug, Default)]
-struct Turn {
-    is_first_half: bool,
-    /// Replies have arrived, so operations may send new requests.
+struct Iteration {
+    is_read_phase: bool,
+    /// Whether replies arrived during the read phase, so operations may queue new requests.
     has_replies: bool,
-    /// The connections that wait for the second half to write.
+    /// The connections that are waiting for the write phase.
     deferred: Vec<Waker>,
 }
 
 impl WriteCoalescer {
-    /// The process that serves the connections.
+    /// Returns the process that serves the connections.
     pub(crate) fn home(&self) -> &Home {
         &self.0.home
     }
 
-    /// A caller has queued requests and waits for the verdict, until
-    /// [`end_operation`](Self::end_operation).
+    /// Records that a caller has queued requests and is waiting for the verdict. Each call must be
+    /// paired with [`end_operation`](Self::end_operation).
     pub(crate) fn begin_operation(&self) {
         self.0.operations.fetch_add(1, Ordering::Relaxed);
     }
@@ -266,44 +274,46 @@ impl WriteCoalescer {
         self.0.operations.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Whether any caller is waiting for a verdict.
+    /// Returns `true` if any caller is waiting for a verdict.
     pub(crate) fn has_operations(&self) -> bool {
         self.0.operations.load(Ordering::Relaxed) > 0
     }
 
-    /// Begins a turn. It has two halves only if several operations wait.
+    /// Starts an iteration. It has separate read and write phases only if several operations are
+    /// waiting.
     pub(crate) fn begin_turn(&self) {
-        let is_first_half = self.0.operations.load(Ordering::Relaxed) > 1;
-        *lock(&self.0.turn) = Turn { is_first_half, ..Turn::default() };
+        let is_read_phase = self.0.operations.load(Ordering::Relaxed) > 1;
+        *lock(&self.0.iteration) = Iteration { is_read_phase, ..Iteration::default() };
     }
 
-    /// Whether there is something to write in a second half, or may be soon.
-    pub(crate) fn has_second_half(&self) -> bool {
-        let turn = lock(&self.0.turn);
-        turn.has_replies || !turn.deferred.is_empty()
+    /// Returns `true` if a write phase is needed, because writes were deferred or new requests are
+    /// likely.
+    pub(crate) fn needs_write_phase(&self) -> bool {
+        let iteration = lock(&self.0.iteration);
+        iteration.has_replies || !iteration.deferred.is_empty()
     }
 
-    /// Begins the second half: wakes the connections whose writes were deferred.
-    pub(crate) fn begin_second_half(&self) {
-        let turn = std::mem::take(&mut *lock(&self.0.turn));
-        turn.deferred.into_iter().for_each(Waker::wake);
+    /// Starts the write phase by waking the connections whose writes were deferred.
+    pub(crate) fn begin_write_phase(&self) {
+        let iteration = std::mem::take(&mut *lock(&self.0.iteration));
+        iteration.deferred.into_iter().for_each(Waker::wake);
     }
 
-    /// Notes that replies have arrived, so that operations may send new requests.
+    /// Records that replies have arrived, so operations may queue new requests.
     pub(crate) fn note_replies(&self) {
-        let mut turn = lock(&self.0.turn);
-        turn.has_replies = turn.is_first_half;
+        let mut iteration = lock(&self.0.iteration);
+        iteration.has_replies = iteration.is_read_phase;
     }
 
-    /// Whether a connection must write only in the second half. If it `has_some` requests to write,
-    /// it is woken then.
+    /// Returns `true` if a connection must defer writing until the write phase. In that case, if
+    /// `has_output` returns `true`, `waker` is woken when the write phase starts.
     #[inline]
-    pub(crate) fn defers_write(&self, has_some: impl FnOnce() -> bool, waker: &Waker) -> bool {
-        let mut turn = lock(&self.0.turn);
-        if turn.is_first_half && has_some() {
-            turn.deferred.push(waker.clone());
+    pub(crate) fn defers_write(&self, has_output: impl FnOnce() -> bool, waker: &Waker) -> bool {
+        let mut iteration = lock(&self.0.iteration);
+        if iteration.is_read_phase && has_output() {
+            iteration.deferred.push(waker.clone());
         }
-        turn.is_first_half
+        iteration.is_read_phase
     }
 }
 
@@ -318,22 +328,23 @@ mod tests {
 
     use super::*;
 
-    /// Counts what it starts.
+    /// A spawner that counts the tasks it spawns.
     #[derive(Debug, Default)]
-    struct Counting(TokioSpawner, AtomicUsize);
+    struct CountingSpawner(TokioSpawner, AtomicUsize);
 
-    impl Spawner for Counting {
+    impl Spawner for CountingSpawner {
         fn spawn(&self, task: BoxFuture<'static, ()>) {
             self.1.fetch_add(1, Ordering::SeqCst);
             self.0.spawn(task);
         }
     }
 
-    /// A service that ends when the sender is dropped. The receiver resolves when it is gone.
-    fn service(one: &EventLoop) -> (oneshot::Sender<()>, oneshot::Receiver<()>) {
+    /// Starts a service that runs until the returned sender is dropped. The returned receiver
+    /// resolves once the service has been dropped.
+    fn service(event_loop: &EventLoop) -> (oneshot::Sender<()>, oneshot::Receiver<()>) {
         let (stop, stopped) = oneshot::channel();
         let (running, gone) = oneshot::channel();
-        one.run(Box::pin(async move {
+        event_loop.run(Box::pin(async move {
             let _running = running;
             stopped.await.unwrap_or_default();
         }));
@@ -341,22 +352,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services_share_a_task_and_the_next_one_starts_after_the_last_has_ended() {
-        let spawner = Arc::new(Counting::default());
-        let one =
+    async fn services_share_one_task_that_is_restarted_on_demand() {
+        let spawner = Arc::new(CountingSpawner::default());
+        let event_loop =
             EventLoop::new(Arc::clone(&spawner) as Arc<dyn Spawner>, WriteCoalescer::default());
-        let (stop_a, gone_a) = service(&one);
-        let (stop_b, gone_b) = service(&one);
+        let (stop_a, gone_a) = service(&event_loop);
+        let (stop_b, gone_b) = service(&event_loop);
         drop(stop_a);
         assert!(gone_a.await.is_err());
-        let (stop_c, gone_c) = service(&one);
+        let (stop_c, gone_c) = service(&event_loop);
         drop((stop_b, stop_c));
         assert!(gone_b.await.is_err() && gone_c.await.is_err());
         assert_eq!(spawner.1.load(Ordering::SeqCst), 1);
-        while lock(&one.arrivals).task.is_some() {
+        while lock(&event_loop.arrivals).task.is_some() {
             tokio::task::yield_now().await;
         }
-        let (stop, gone) = service(&one);
+        let (stop, gone) = service(&event_loop);
         drop(stop);
         assert!(gone.await.is_err());
         assert_eq!(spawner.1.load(Ordering::SeqCst), 2);
@@ -367,10 +378,10 @@ mod tests {
         for (operations, order) in [(1, ["write", "other"]), (2, ["other", "write"])] {
             let coalescer = WriteCoalescer::default();
             (0..operations).for_each(|_| coalescer.begin_operation());
-            let one = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
+            let event_loop = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
             let ran = Arc::<Mutex<Vec<&str>>>::default();
             let writes = Arc::clone(&ran);
-            one.run(Box::pin(poll_fn(move |cx| {
+            event_loop.run(Box::pin(poll_fn(move |cx| {
                 if coalescer.defers_write(|| true, cx.waker()) {
                     return Poll::Pending;
                 }
@@ -387,14 +398,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services_that_were_held_back_write_together_even_if_they_are_woken_in_between() {
+    async fn deferred_services_write_together_even_if_they_are_woken_in_between() {
         let coalescer = WriteCoalescer::default();
         (0..2).for_each(|_| coalescer.begin_operation());
-        let one = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
+        let event_loop = EventLoop::new(Arc::new(TokioSpawner::default()), coalescer.clone());
         let ran = Arc::<Mutex<Vec<&str>>>::default();
         for _ in 0..5 {
             let (coalescer, writes) = (coalescer.clone(), Arc::clone(&ran));
-            one.run(Box::pin(poll_fn(move |cx| {
+            event_loop.run(Box::pin(poll_fn(move |cx| {
                 if coalescer.defers_write(|| true, cx.waker()) {
                     lock(&writes).push("waits");
                 } else {
@@ -409,29 +420,35 @@ mod tests {
             tokio::task::yield_now().await;
         }
         let ran = lock(&ran).clone();
-        let turns = ran.split(|what| *what == "waits").map(<[_]>::len).filter(|writes| *writes > 0);
-        assert!(turns.clone().count() > 1 && turns.clone().all(|writes| writes >= 5), "{ran:?}");
+        let iterations =
+            ran.split(|what| *what == "waits").map(<[_]>::len).filter(|writes| *writes > 0);
+        assert!(
+            iterations.clone().count() > 1 && iterations.clone().all(|writes| writes >= 5),
+            "{ran:?}"
+        );
     }
 
     #[tokio::test]
-    async fn a_panic_ends_one_service_and_not_its_neighbour() {
-        let one = EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
-        one.run(Box::pin(async { panic!("a service that panics") }));
-        let (stop, mut gone) = service(&one);
+    async fn a_panic_in_one_service_does_not_affect_the_others() {
+        let event_loop =
+            EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
+        event_loop.run(Box::pin(async { panic!("a service that panics") }));
+        let (stop, mut gone) = service(&event_loop);
         tokio::task::yield_now().await;
-        assert!(gone.try_recv().is_ok(), "it goes on");
+        assert!(gone.try_recv().is_ok(), "the other service keeps running");
         drop(stop);
         assert!(gone.await.is_err());
     }
 
     #[test]
-    fn a_service_of_a_runtime_that_has_ended_is_dropped_and_the_next_one_begins_a_task() {
-        let one = EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
+    fn runtime_shutdown_drops_services_and_the_next_service_starts_a_new_task() {
+        let event_loop =
+            EventLoop::new(Arc::new(TokioSpawner::default()), WriteCoalescer::default());
         let runtime = || tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let (_stop, gone) = runtime().block_on(async { service(&one) });
+        let (_stop, gone) = runtime().block_on(async { service(&event_loop) });
         runtime().block_on(async {
             assert!(gone.await.is_err());
-            let (stop, gone) = service(&one);
+            let (stop, gone) = service(&event_loop);
             drop(stop);
             assert!(gone.await.is_err());
         });

@@ -1,5 +1,5 @@
-//! What the library needs from the operating system and the runtime: mutexes, a flag to wait for,
-//! randomness, and the id of the process.
+//! Utilities that wrap the operating system and the async runtime: mutexes, a close signal, fork
+//! detection and randomness.
 
 pub(crate) mod clock;
 pub(crate) mod event_loop;
@@ -12,10 +12,11 @@ use rand::rngs::{StdRng, SysRng};
 use rand::{Rng, RngExt, SeedableRng, TryRng};
 use tokio::sync::Notify;
 
-/// The id of no process.
-const NONE: u32 = 0;
+/// A placeholder for the process ID when no process is serving the connections.
+const NO_PROCESS: u32 = 0;
 
-/// Shows the name of each type, whose parts cannot be shown.
+/// Implements `Debug` by printing only the type's name, for types whose fields cannot or must not
+/// be shown.
 macro_rules! opaque_debug {
     ($($type:ident)+) => {$(
         impl std::fmt::Debug for $type {
@@ -27,13 +28,13 @@ macro_rules! opaque_debug {
 }
 pub(crate) use opaque_debug;
 
-/// Locks `mutex`, even after another thread has panicked while it held it: every critical section
-/// of this crate keeps its data consistent at each step.
+/// Locks `mutex`, ignoring poisoning. This is safe because every critical section in this crate
+/// keeps its data consistent at each step.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Whether a handle is closed. Final.
+/// Signals that a handle has been closed. A closed handle never reopens.
 #[derive(Debug, Default)]
 pub(crate) struct Closing {
     is_closed: AtomicBool,
@@ -50,9 +51,10 @@ impl Closing {
         self.is_closed.load(Ordering::SeqCst)
     }
 
-    /// The result of `work`; `None` as soon as the handle is closed.
+    /// Runs `work` and returns its output, or cancels it and returns `None` as soon as the handle
+    /// is closed.
     pub(crate) async fn unless<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        // Registered before the flag is read, so that no `close` falls between the two.
+        // Register before checking the flag, so that a concurrent `close` cannot be missed.
         let closed = self.waiting.notified();
         if self.is_closed() {
             return None;
@@ -65,80 +67,84 @@ impl Closing {
     }
 }
 
-/// The id of the process that serves the connections of a handle, or `NONE`.
+/// The ID of the process that serves a handle's connections, or `NO_PROCESS`. It is used to detect forks.
 #[derive(Debug, Default)]
 pub(crate) struct Home(AtomicU32);
 
 impl Home {
-    /// From now on this process serves the connections.
+    /// Records that the current process is serving the connections.
     pub(crate) fn enter(&self) {
         self.0.store(process::id(), Ordering::Relaxed);
     }
 
-    /// As in a process that was forked from the one that serves the connections.
+    /// Simulates being in a forked child of the process that serves the connections.
     #[cfg(test)]
     pub(crate) fn fork(&self) {
         self.0.store(process::id() + 1, Ordering::Relaxed);
     }
 
-    /// From now on no process serves the connections, so any process may begin to.
+    /// Records that no process is serving the connections, so any process may take over.
     pub(crate) fn leave(&self) {
-        self.0.store(NONE, Ordering::Relaxed);
+        self.0.store(NO_PROCESS, Ordering::Relaxed);
     }
 
-    /// Whether another process serves the connections: then this one was forked from it.
+    /// Returns `true` if another process serves the connections, which means that the current
+    /// process was forked from it.
     ///
-    /// Reads the process id with a system call, since nothing else shows a fork without unsafe
-    /// code. The call is cheap, and it is made only where dearer ones follow: for each lock, each
-    /// dropped guard, and each turn that reads and writes sockets.
+    /// This reads the process ID with a system call, the only way to detect a fork without unsafe
+    /// code. The call is cheap compared with the ones that follow it: it is made for each lock,
+    /// each dropped guard and each iteration of the event loop.
     pub(crate) fn is_forked_child(&self) -> bool {
         let home = self.0.load(Ordering::Relaxed);
-        home != NONE && home != process::id()
+        home != NO_PROCESS && home != process::id()
     }
 
-    /// The owner of a lock that this process has just acquired. Needs no system call while the
-    /// connections are served.
+    /// Returns the owner to record for a lock that this process has just acquired. This needs no
+    /// system call while the connections are being served.
     pub(crate) fn owner(&self) -> Owner {
         match self.0.load(Ordering::Relaxed) {
-            NONE => Owner(process::id()),
+            NO_PROCESS => Owner(process::id()),
             home => Owner(home),
         }
     }
 }
 
-/// The process that has acquired a lock.
+/// The process that acquired a lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Owner(u32);
 
 impl Owner {
-    /// Whether that is another process than this one.
+    /// Returns `true` if the current process is not the one that acquired the lock.
     pub(crate) fn is_forked_child(self) -> bool {
         self.0 != process::id()
     }
 }
 
-/// Draws from the operating system, or from a seed in a simulation.
+/// A source of random numbers: the operating system, or a seeded generator in simulations.
 pub(crate) struct Entropy {
     from_system: bool,
     seeded: Mutex<StdRng>,
 }
 
 impl Entropy {
-    /// Every token is drawn from the operating system, so that a forked process does not repeat its
-    /// parent's tokens. None is drawn in advance: a machine that is resumed twice from one snapshot
-    /// would use it twice.
+    /// Creates a source that gets every lock value directly from the operating system.
+    ///
+    /// With a generator in memory, a forked process would repeat its parent's lock values. Nothing
+    /// is generated in advance either, because a virtual machine that is resumed twice from the
+    /// same snapshot would use those values twice.
     pub(crate) fn system() -> Result<Self, rand::rngs::SysError> {
-        // Unit tests always get the same jitter, so that those in paused time are reproducible.
+        // Unit tests use a fixed seed for jitter, so that tests with paused time are reproducible.
         let rng =
             if cfg!(test) { StdRng::seed_from_u64(1) } else { StdRng::try_from_rng(&mut SysRng)? };
         Ok(Self { from_system: true, seeded: Mutex::new(rng) })
     }
 
-    /// Draws the same values for the same seed.
+    /// Creates a source that always produces the same sequence for the same seed.
     pub(crate) fn seeded(seed: u64) -> Self {
         Self { from_system: false, seeded: Mutex::new(StdRng::seed_from_u64(seed)) }
     }
 
+    /// Returns 128 random bits. Falls back to the seeded generator if the operating system's fails.
     pub(crate) fn bytes(&self) -> [u8; 16] {
         let mut bytes = [0; 16];
         if !self.from_system || SysRng.try_fill_bytes(&mut bytes).is_err() {
@@ -147,7 +153,8 @@ impl Entropy {
         bytes
     }
 
-    /// A number in `0.0..1.0` for jitter. It is not secret, so the seeded generator will do.
+    /// Returns a number in `0.0..1.0` for jitter. Jitter is not secret, so the seeded generator is
+    /// good enough.
     pub(crate) fn unit(&self) -> f64 {
         lock(&self.seeded).random()
     }
@@ -165,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_belong_to_the_process_that_serves_them_and_otherwise_to_any() {
+    fn a_fork_is_detected_only_while_another_process_serves_the_connections() {
         let home = Home::default();
         assert!(!home.is_forked_child() && !home.owner().is_forked_child());
         home.enter();
@@ -177,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn one_seed_draws_the_same_and_the_system_never_does() {
+    fn seeded_entropy_is_reproducible_and_system_entropy_is_not() {
         assert_eq!(Entropy::seeded(7).bytes(), Entropy::seeded(7).bytes());
         let system = Entropy::system().unwrap();
         assert_ne!(system.bytes(), system.bytes());

@@ -1,4 +1,4 @@
-//! Tests of `quorum/node.rs`.
+//! Tests for key states and for the delivery of replies through an inbox.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -10,7 +10,7 @@ use crate::scripted::request;
 use super::*;
 
 #[test]
-fn of_several_keys_the_one_that_lasts_longest_counts() {
+fn longest_returns_the_key_that_expires_last() {
     let held = |by: &str, secs: Option<u64>| Found::Held {
         by: HolderId::of_value(by.as_bytes()),
         left: secs.map(Duration::from_secs),
@@ -23,25 +23,25 @@ fn of_several_keys_the_one_that_lasts_longest_counts() {
 }
 
 #[derive(Default)]
-struct Bell(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl ArcWake for Bell {
-    fn wake_by_ref(bell: &Arc<Self>) {
-        bell.0.fetch_add(1, Ordering::SeqCst);
+impl ArcWake for WakeCounter {
+    fn wake_by_ref(counter: &Arc<Self>) {
+        counter.0.fetch_add(1, Ordering::SeqCst);
     }
 }
 
-/// Which of the replies wake a task that takes all replies whenever it is woken.
+/// Returns, for each reply, whether it wakes a task that drains the inbox every time it is woken.
 fn woken(count: usize, wake: WakePolicy, replies: &[Reply]) -> Vec<bool> {
     let inbox = Arc::new(Inbox::new(request(Verb::Acquire), count, wake));
-    let bell = Arc::new(Bell::default());
-    let wakes = waker(Arc::clone(&bell));
+    let counter = Arc::new(WakeCounter::default());
+    let wakes = waker(Arc::clone(&counter));
     let cx = Context::from_waker(&wakes);
     let take_all = || while let Poll::Ready(Some(_)) = inbox.poll_next(&cx) {};
     take_all();
     let woken = replies.iter().enumerate().map(|(index, reply)| {
         ReplyTo::inbox(&inbox, index).send(reply.clone());
-        let is_woken = bell.0.swap(0, Ordering::SeqCst) > 0;
+        let is_woken = counter.0.swap(0, Ordering::SeqCst) > 0;
         if is_woken {
             take_all();
         }
@@ -51,7 +51,7 @@ fn woken(count: usize, wake: WakePolicy, replies: &[Reply]) -> Vec<bool> {
 }
 
 #[test]
-fn the_waiting_task_is_woken_when_the_replies_may_decide_and_not_before() {
+fn the_task_is_woken_only_when_the_replies_may_decide_the_round() {
     let decided = WakePolicy::Decided { needed: 3 };
     let yes = || Reply::Granted;
     let no = || Reply::Denied;
@@ -59,12 +59,16 @@ fn the_waiting_task_is_woken_when_the_replies_may_decide_and_not_before() {
     assert_eq!(woken(5, decided, &[no(), yes(), yes(), no()]), [false; 4]);
     assert_eq!(woken(5, decided, &[no(), no(), no(), yes()]), [false, false, true, true]);
     assert!(woken(5, decided, &[yes(), no(), no(), yes(), no()])[4]);
-    assert_eq!(woken(2, decided, &[yes(), yes()]), [false, true], "more are needed than there are");
+    assert_eq!(
+        woken(2, decided, &[yes(), yes()]),
+        [false, true],
+        "`needed` is capped at the node count"
+    );
     assert_eq!(woken(5, WakePolicy::Each, &[no(), yes()]), [true, true]);
 }
 
 #[test]
-fn a_reply_that_has_woken_no_task_can_be_taken() {
+fn a_reply_is_available_even_if_it_did_not_wake_the_task() {
     let inbox = Arc::new(Inbox::new(request(Verb::Acquire), 2, WakePolicy::Decided { needed: 2 }));
     let cx = Context::from_waker(Waker::noop());
     assert!(inbox.poll_next(&cx).is_pending());
@@ -85,11 +89,11 @@ fn a_reply_that_has_woken_no_task_can_be_taken() {
 #[test]
 fn a_handler_receives_all_replies_and_is_freed_after_the_last() {
     let inbox = Arc::new(Inbox::new(request(Verb::Extend), 3, WakePolicy::Each));
-    let bell = Arc::new(Bell::default());
-    let wakes = waker(Arc::clone(&bell));
+    let counter = Arc::new(WakeCounter::default());
+    let wakes = waker(Arc::clone(&counter));
     assert!(inbox.poll_next(&Context::from_waker(&wakes)).is_pending());
     ReplyTo::inbox(&inbox, 2).send(Reply::Granted);
-    bell.0.store(0, Ordering::SeqCst);
+    counter.0.store(0, Ordering::SeqCst);
     let notes = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&notes);
     inbox.forward_to(Arc::new(move |index, _| lock(&noted).push(index)));
@@ -98,7 +102,7 @@ fn a_handler_receives_all_replies_and_is_freed_after_the_last() {
     ReplyTo::inbox(&inbox, 0).send(Reply::Granted);
     assert_eq!(Arc::strong_count(&notes), 2);
     drop(ReplyTo::inbox(&inbox, 1));
-    assert_eq!(*lock(&notes), [2, 0, 1], "a broken connection is a reply as well");
+    assert_eq!(*lock(&notes), [2, 0, 1], "a dropped request counts as a reply");
     assert_eq!(Arc::strong_count(&notes), 1);
-    assert_eq!(bell.0.load(Ordering::SeqCst), 0, "no task waits");
+    assert_eq!(counter.0.load(Ordering::SeqCst), 0, "the task must not be woken");
 }

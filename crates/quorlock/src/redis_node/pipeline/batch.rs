@@ -1,13 +1,15 @@
-//! The commands that wait to be sent, in their order, and the batch in which releases share one
-//! command.
+//! The queue of commands that are waiting to be sent, in which releases are combined into batches.
 //!
-//! Releases that leave at the same moment share one script call, because beginning and ending a
-//! script is half of what a release costs a server. They do not wait for one another: the batch
-//! leaves when the driver takes what is queued, behind all other requests, because a caller waits
-//! for an acquire in order to begin, and for a release only in order to continue. It is closed
-//! earlier if it is full, or if a request follows for one of its keys. Acquires do not share a
-//! command: with a fencing token, nearly all that one costs a server is the commands inside of the
-//! script.
+//! Releases that are sent at the same time share one script call, because starting and finishing a
+//! script accounts for half of what a release costs the server. A release never waits for others to
+//! join it: the batch is sent as soon as the driver drains the queue.
+//!
+//! The batch goes after all other queued requests, because acquires are more urgent: their callers
+//! cannot start working until the reply arrives. A batch is closed early if it is full, or if a
+//! later request uses one of its keys and must not overtake it.
+//!
+//! Acquires are not batched. Nearly all of the server's cost for a fenced acquire comes from the
+//! commands inside the script, so there would be little to gain.
 
 use std::collections::VecDeque;
 
@@ -16,66 +18,69 @@ use redis::{Cmd, RedisResult, Value};
 
 use crate::redis_node::pipeline::decoder::MAX_NUMBERS;
 
-/// The most requests in a batch: the decoder's fast path reads as many answers, and a server runs
-/// nothing else during a script.
+/// The maximum number of requests in a batch. The decoder's fast path handles replies up to this
+/// size, and the server cannot run anything else while the script is running.
 pub(crate) const MAX_BATCH: usize = MAX_NUMBERS;
-/// Buffers that have grown beyond this in a burst are shrunk to it when the connection is idle:
-/// bytes to send, and answers to wait for.
+/// The capacity, in bytes, to which the send buffers shrink when the connection is idle after a
+/// burst.
 pub(crate) const KEPT_BYTES: usize = 64 << 10;
-pub(crate) const KEPT_ANSWERS: usize = 256;
+/// The capacity to which the queues of awaited replies shrink at the same time.
+pub(crate) const KEPT_REPLIES: usize = 256;
 
-/// A request that is queued as a command, and comes back with the answer to it.
+/// A request that can be encoded as a command, either alone or in a batch.
 pub(crate) trait Batchable: Sized {
-    /// Appends its command.
+    /// Appends the request's command to `out`.
     fn pack(&self, out: &mut Vec<u8>);
 
-    /// How many answers the server gives to that.
-    fn answers(&self) -> usize {
+    /// Returns how many replies the server sends for this request.
+    fn reply_count(&self) -> usize {
         1
     }
 
-    /// Whether it may share a command with others.
+    /// Returns `true` if the request may share a command with others.
     fn is_batchable(&self) -> bool;
 
-    /// Called before `pack` for a batchable request that leaves by itself.
+    /// Prepares a batchable request to be sent alone. This is called before `pack`.
     fn unbatch(&mut self);
 
-    /// Appends one command for the whole batch. The server answers with a list of one answer each,
-    /// with 1 for all, or with an error.
+    /// Appends one command for the whole batch to `out`. The server replies with an array that has
+    /// one element per request, with the integer 1 if all requests succeeded, or with an error.
     fn pack_batch(batch: &[Self], out: &mut Vec<u8>);
 
-    /// Whether the two have to reach the server in their order.
+    /// Returns `true` if the two requests have a key in common, so they must reach the server in
+    /// order.
     fn shares_key_with(&self, other: &Self) -> bool;
 
-    /// A bit for each of its keys. Two requests that share no bit share no key.
-    fn key_marks(&self) -> u64;
+    /// Returns a mask with one bit set for each key. Requests whose masks do not overlap have no
+    /// key in common.
+    fn key_mask(&self) -> u64;
 }
 
-/// What has been queued since the driver took the last.
+/// The commands that have been queued since the driver last drained the queue.
 pub(crate) struct SendQueue<R> {
-    /// Packed commands.
+    /// The encoded commands.
     out: Vec<u8>,
-    /// What the answers to them belong to, in the order of the commands.
+    /// The recipients of the replies, in the same order as the commands.
     awaited: VecDeque<Awaited<R>>,
-    /// The open batch: its command will be behind `out`.
+    /// The open batch, whose command will be sent after `out`.
     batch: Vec<R>,
-    /// The key marks of the whole batch. Most requests share none of them, and need not be compared
-    /// with each release: with 64 tasks that saves a lock a tenth of its instructions.
-    waiter_keys: u64,
-    /// A burst has enlarged the buffers.
+    /// The combined key masks of the open batch. Most requests do not overlap it and need not be
+    /// compared with each release. With 64 tasks, this saves a tenth of the instructions per lock.
+    key_mask: u64,
+    /// Whether a burst has enlarged the buffers.
     is_large: bool,
-    /// The driver is to shrink the buffers.
-    shrinks: bool,
+    /// Whether the next drain should shrink the buffers.
+    should_shrink: bool,
     is_closed: bool,
 }
 
-/// What the next answer belongs to.
+/// The recipient of an upcoming reply.
 pub(crate) enum Awaited<R> {
     Command(oneshot::Sender<RedisResult<Value>>),
     Request(R),
-    /// One answer belongs to this many requests, which follow.
+    /// A header: this many requests follow, and they share one reply.
     Batch(usize),
-    /// This many answers belong to the one request that follows.
+    /// A header: one request follows, and it receives this many replies.
     Several(usize),
 }
 
@@ -85,9 +90,9 @@ impl<R: Batchable> SendQueue<R> {
             out: Vec::new(),
             awaited: VecDeque::new(),
             batch: Vec::new(),
-            waiter_keys: 0,
+            key_mask: 0,
             is_large: false,
-            shrinks: false,
+            should_shrink: false,
             is_closed: false,
         }
     }
@@ -97,7 +102,7 @@ impl<R: Batchable> SendQueue<R> {
         self.out.is_empty() && self.batch.is_empty()
     }
 
-    /// Whether the connection has ended: nothing may be pushed any more.
+    /// Returns `true` if the connection is closed, in which case nothing may be pushed.
     pub(crate) fn is_closed(&self) -> bool {
         self.is_closed
     }
@@ -105,14 +110,14 @@ impl<R: Batchable> SendQueue<R> {
     #[inline]
     pub(crate) fn push(&mut self, request: R) {
         if request.is_batchable() {
-            self.waiter_keys |= request.key_marks();
+            self.key_mask |= request.key_mask();
             self.batch.push(request);
             if self.batch.len() == MAX_BATCH {
                 self.close_batch();
             }
             return;
         }
-        if self.waiter_keys & request.key_marks() != 0
+        if self.key_mask & request.key_mask() != 0
             && self.batch.iter().any(|earlier| request.shares_key_with(earlier))
         {
             self.close_batch();
@@ -122,27 +127,27 @@ impl<R: Batchable> SendQueue<R> {
 
     fn push_alone(&mut self, request: R) {
         request.pack(&mut self.out);
-        let answers = request.answers();
-        if answers > 1 {
-            self.awaited.push_back(Awaited::Several(answers));
+        let replies = request.reply_count();
+        if replies > 1 {
+            self.awaited.push_back(Awaited::Several(replies));
         }
         self.awaited.push_back(Awaited::Request(request));
     }
 
-    /// Queues a command whose answer goes to `answered`.
+    /// Queues a command whose reply is sent to `sender`.
     pub(crate) fn push_command(
         &mut self,
         command: &Cmd,
-        answered: oneshot::Sender<RedisResult<Value>>,
+        sender: oneshot::Sender<RedisResult<Value>>,
     ) {
         self.close_batch();
         command.write_packed_command(&mut self.out);
-        self.awaited.push_back(Awaited::Command(answered));
+        self.awaited.push_back(Awaited::Command(sender));
     }
 
-    /// Queues the open batch as it is. Whatever is pushed from now on leaves behind it.
+    /// Moves the open batch into the queue, so that later requests are sent after it.
     pub(crate) fn close_batch(&mut self) {
-        self.waiter_keys = 0;
+        self.key_mask = 0;
         if self.batch.len() > 1 {
             R::pack_batch(&self.batch, &mut self.out);
             self.awaited.push_back(Awaited::Batch(self.batch.len()));
@@ -153,22 +158,22 @@ impl<R: Batchable> SendQueue<R> {
         }
     }
 
-    /// Moves everything that is queued into `sending`, which is empty, and behind what is
-    /// `awaited`. Returns whether there was anything.
+    /// Moves the queued commands into `sending`, which must be empty, and appends their recipients
+    /// to `awaited`. Returns `false` if the queue was empty.
     #[inline]
     pub(crate) fn drain_into(
         &mut self,
         sending: &mut Vec<u8>,
         awaited: &mut VecDeque<Awaited<R>>,
     ) -> bool {
-        if self.shrinks {
-            self.shrinks = false;
+        if self.should_shrink {
+            self.should_shrink = false;
             [&mut *sending, &mut self.out]
                 .into_iter()
                 .for_each(|bytes| bytes.shrink_to(KEPT_BYTES));
             [&mut *awaited, &mut self.awaited]
                 .into_iter()
-                .for_each(|all| all.shrink_to(KEPT_ANSWERS));
+                .for_each(|all| all.shrink_to(KEPT_REPLIES));
         }
         if self.is_empty() {
             return false;
@@ -180,18 +185,18 @@ impl<R: Batchable> SendQueue<R> {
         } else {
             awaited.append(&mut self.awaited);
         }
-        self.is_large |= sending.capacity() > KEPT_BYTES || awaited.capacity() > KEPT_ANSWERS;
+        self.is_large |= sending.capacity() > KEPT_BYTES || awaited.capacity() > KEPT_REPLIES;
         true
     }
 
-    /// Has the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged
-    /// them. Returns whether it has to.
+    /// Makes the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged
+    /// them. Returns `true` if there is anything to shrink.
     pub(crate) fn shrink(&mut self) -> bool {
-        self.shrinks |= std::mem::take(&mut self.is_large);
-        self.shrinks
+        self.should_shrink |= std::mem::take(&mut self.is_large);
+        self.should_shrink
     }
 
-    /// Returns what was queued and will never be sent.
+    /// Closes the queue and returns the entries that will never be sent.
     pub(crate) fn close(&mut self) -> impl Iterator<Item = Awaited<R>> + use<R> {
         self.is_closed = true;
         self.out = Vec::new();

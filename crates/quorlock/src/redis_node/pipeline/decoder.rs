@@ -1,8 +1,8 @@
-//! Splits what a server sends into answers. The usual ones are read by a fast path, all others by
-//! the parser of `redis`.
+//! Decodes the bytes from a server into RESP replies.
 //!
-//! The fast path reads all that healthy nodes answer to a lock: `+OK`, nil, a number, and a short
-//! array of numbers. Parsing was a third of the client's instructions without it.
+//! A fast path handles the replies that healthy nodes send for lock operations: `+OK`, nil, an
+//! integer, or a short array of integers. Everything else goes to the `redis` crate's parser.
+//! Without the fast path, parsing accounted for a third of the client's instructions.
 
 use std::io::{self, Read};
 use std::pin::Pin;
@@ -11,23 +11,23 @@ use std::task::{Context, Poll, ready};
 use redis::{Parser, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The bytes that are read at a time, and the longest line that is kept until it is complete.
-const BUFFER: usize = 8 << 10;
-/// An answer that the parser gets in more pieces is a long one. A piece is mostly a line, and a
-/// handshake has a few dozen.
+/// The size of the read buffer. A line that is longer than this is passed to the parser in parts.
+const BUFFER_SIZE: usize = 8 << 10;
+/// The number of pieces at which a reply counts as long. A piece is usually one line, and the
+/// handshake's replies have a few dozen.
 const MAX_PIECES: usize = 256;
-/// The most lines of a list. No command of this library is answered with as many, and each takes
-/// more memory than it has bytes.
+/// The maximum number of lines in an aggregate reply, such as an array or map. No command that this
+/// library sends returns that many, and each element takes more memory than its encoded size.
 const MAX_LINES: usize = 4096;
-/// The longest line. The parser reads an incomplete line from its beginning each time that more of
-/// it arrives, so a line of 4 MB would keep the runtime busy for seconds.
+/// The maximum length of a line. The parser rescans an incomplete line whenever more of it arrives,
+/// so a 4 MB line would block the runtime for seconds.
 const MAX_LINE: usize = 64 << 10;
-/// The longest array that the fast path reads.
+/// The maximum length of an array that the fast path handles.
 pub(crate) const MAX_NUMBERS: usize = 64;
 
-/// The fast path: the answer that `bytes` begin with, and its length. `None` if it is another one,
-/// or incomplete.
-fn usual(bytes: &[u8]) -> Option<(usize, Value)> {
+/// Decodes the reply at the start of `bytes` and returns it with its encoded length. Returns `None`
+/// if the reply is incomplete or needs the full parser.
+fn fast_path(bytes: &[u8]) -> Option<(usize, Value)> {
     match bytes {
         [b'+', b'O', b'K', b'\r', b'\n', ..] => Some((5, Value::Okay)),
         [b':', ..] => number(b':', bytes).map(|(length, number)| (length, Value::Int(number))),
@@ -47,16 +47,16 @@ fn usual(bytes: &[u8]) -> Option<(usize, Value)> {
     }
 }
 
-/// The length of the first line of an array, and how many elements follow, if the fast path reads
-/// as many.
+/// Parses an array header, and returns its encoded length and the number of elements. Returns
+/// `None` if the array is empty or too long for the fast path.
 fn array_header(bytes: &[u8]) -> Option<(usize, usize)> {
     let (length, count) = number(b'*', bytes)?;
     let count = usize::try_from(count).ok()?;
     (1..=MAX_NUMBERS).contains(&count).then_some((length, count))
 }
 
-/// The length of a line, and the number in it, if that has no sign and at most 18 digits, so that
-/// it cannot overflow.
+/// Parses a line that consists of the byte `kind` and a number, and returns the line's length and
+/// the number. The number must be unsigned and have at most 18 digits, so that it cannot overflow.
 fn number(kind: u8, bytes: &[u8]) -> Option<(usize, i64)> {
     let rest = bytes.strip_prefix(&[kind])?;
     let digits = &rest[..rest.iter().take_while(|byte| byte.is_ascii_digit()).count()];
@@ -67,49 +67,51 @@ fn number(kind: u8, bytes: &[u8]) -> Option<(usize, i64)> {
     })
 }
 
-/// The first bytes of all kinds of answers.
+/// The bytes that a RESP reply can start with.
 const KINDS: &[u8] = b"+-:$*%|~_,#!=(>";
-/// The first bytes of answers that have elements.
+/// The bytes that an aggregate reply can start with.
 const LISTS: &[u8] = b"*%|~>";
-/// The first byte of a TLS alert: a server that expects TLS sends one.
+/// The first byte of a TLS alert, which a TLS server sends when it receives plaintext.
 const TLS_ALERT: u8 = 0x15;
 
-/// Takes answers out of a stream, one after the other.
+/// Reads replies from a stream, one at a time.
 ///
-/// The parser does not say how much of its input it has consumed, and it skips a last byte that
-/// begins no answer. So it gets complete lines only, and none that belong to the next answer. Once
-/// a connection has brought a long answer, the parser gets everything from then on.
+/// The `redis` parser does not report how much input it has consumed, and it skips a trailing byte
+/// that does not start a reply. To keep track of where each reply ends, the decoder feeds it only
+/// complete lines that belong to the current reply. After a long reply (see `MAX_PIECES`), the
+/// decoder gives up on this and sends all further input on the connection to the parser.
 pub(crate) struct Decoder {
-    /// What has been read and not been parsed is in `start..end`.
+    /// The read buffer. The range `start..end` has been read but not yet parsed.
     buffer: Box<[u8]>,
     start: usize,
     end: usize,
     parser: Parser,
-    /// How many pieces of an incomplete answer the parser has.
+    /// How many pieces of the current reply the parser has received.
     pieces: usize,
-    /// Whether the first long answer was a list: then later ones may be lists, too.
+    /// Whether the current reply is an aggregate. After the first long reply, this keeps its value,
+    /// and determines whether `MAX_LINES` applies to later replies.
     is_list: bool,
-    /// How many lines of a long list have arrived.
+    /// How many lines of a long aggregate reply have arrived.
     lines: usize,
-    /// How many bytes of an incomplete line the parser has.
+    /// How many bytes of an incomplete line the parser has received.
     line: usize,
 }
 
 impl Decoder {
     pub(crate) fn new() -> Self {
-        let (buffer, parser) = (vec![0; BUFFER].into(), Parser::new());
+        let (buffer, parser) = (vec![0; BUFFER_SIZE].into(), Parser::new());
         Self { buffer, start: 0, end: 0, parser, pieces: 0, is_list: false, lines: 0, line: 0 }
     }
 
-    /// The next answer that arrives on `wire`.
+    /// Polls for the next reply from `wire`.
     pub(crate) fn poll_next(
         &mut self,
         wire: &mut (impl AsyncRead + Unpin),
         cx: &mut Context<'_>,
     ) -> Poll<RedisResult<Value>> {
         loop {
-            if let Some(answer) = self.next() {
-                return Poll::Ready(answer);
+            if let Some(reply) = self.next() {
+                return Poll::Ready(reply);
             }
             if self.start > 0 {
                 self.buffer.copy_within(self.start..self.end, 0);
@@ -125,22 +127,22 @@ impl Decoder {
         }
     }
 
-    /// The next answer in the buffer; `None` if it is incomplete.
+    /// Decodes the next reply from the buffer. Returns `None` if more input is needed.
     fn next(&mut self) -> Option<RedisResult<Value>> {
         loop {
             let is_long = self.pieces >= MAX_PIECES;
-            // The parser may have all of a long answer.
+            // After a long reply, the parser's own buffer may contain a complete reply.
             if self.start == self.end && !is_long {
                 return None;
             }
             let rest = &self.buffer[self.start..self.end];
             let is_first = self.pieces == 0;
-            if is_first && let Some((length, answer)) = usual(rest) {
+            if is_first && let Some((length, reply)) = fast_path(rest) {
                 self.start += length;
-                return Some(Ok(answer));
+                return Some(Ok(reply));
             }
             if is_first && rest.first().is_some_and(|kind| !KINDS.contains(kind)) {
-                return Some(Err(no_answer(rest)));
+                return Some(Err(invalid_reply(rest)));
             }
             let length = if is_long { rest.len() } else { piece_length(rest, is_first)? };
             if is_first {
@@ -149,13 +151,15 @@ impl Decoder {
                 self.lines += rest.iter().filter(|byte| **byte == b'\n').count();
                 if self.lines > MAX_LINES {
                     return Some(Err(invalid(
-                        "it sent more than it was asked for, in too many parts",
+                        "the server sent more than it was asked for: a reply has too many elements",
                     )));
                 }
             }
             self.line = incomplete_line(self.line, &rest[..length]);
             if self.line > MAX_LINE {
-                return Some(Err(invalid("it sent more than it was asked for, in one line")));
+                return Some(Err(invalid(
+                    "the server sent more than it was asked for: a line is too long",
+                )));
             }
             let mut piece = Piece { rest: &rest[..length], is_exhausted: false };
             let parsed = self.parser.parse_value(&mut piece);
@@ -174,10 +178,10 @@ impl Decoder {
     }
 }
 
-fn no_answer(bytes: &[u8]) -> RedisError {
+fn invalid_reply(bytes: &[u8]) -> RedisError {
     invalid(match bytes {
-        [TLS_ALERT, ..] => "it answers in TLS: then its URL begins with `rediss://`",
-        _ => "the answer is not that of a Redis or Valkey server",
+        [TLS_ALERT, ..] => "the server expects TLS; use `rediss://` in its URL",
+        _ => "invalid reply; this does not appear to be a Redis or Valkey server",
     })
 }
 
@@ -185,8 +189,8 @@ fn invalid(why: &str) -> RedisError {
     io::Error::new(io::ErrorKind::InvalidData, why).into()
 }
 
-/// How many of the bytes are complete lines that surely belong to one answer; `None` if there are
-/// no such lines.
+/// Returns the length of the complete lines at the start of `bytes` that are certain to belong to
+/// the current reply, or `None` if more input is needed.
 fn piece_length(bytes: &[u8], is_first: bool) -> Option<usize> {
     let lines = match bytes {
         // Each element of the array has at least one line.
@@ -195,21 +199,21 @@ fn piece_length(bytes: &[u8], is_first: bool) -> Option<usize> {
     };
     let ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
     let complete = ends.take(lines).last().map(|(at, _)| at + 1);
-    // A line that is longer than the buffer goes in parts.
-    complete.or_else(|| (bytes.len() == BUFFER).then_some(BUFFER))
+    // A line that does not fit in the buffer is passed on in parts.
+    complete.or_else(|| (bytes.len() == BUFFER_SIZE).then_some(BUFFER_SIZE))
 }
 
-/// The length of the line that is still incomplete behind `piece`, of which `before` bytes have
-/// come in earlier pieces.
+/// Returns the length of the incomplete line at the end of `piece`. `before` is the length of the
+/// incomplete line that earlier pieces ended with.
 fn incomplete_line(before: usize, piece: &[u8]) -> usize {
     let end = piece.iter().rposition(|byte| *byte == b'\n');
     end.map_or(before + piece.len(), |end| piece.len() - end - 1)
 }
 
-/// The input of the parser.
+/// A piece of input for the parser.
 struct Piece<'a> {
     rest: &'a [u8],
-    /// The parser wanted more than there is.
+    /// Whether the parser tried to read past the end of the piece.
     is_exhausted: bool,
 }
 

@@ -1,9 +1,8 @@
-//! The commands and answers of one connection: commands leave in the order in which they were
-//! pushed, and each answer goes to the request that waits for it.
+//! Pipelines commands over one connection and matches each reply to its request.
 //!
-//! A caller only leaves its command in the [`Pipeline`]. The [`Driver`] does the input and output:
-//! the task that serves all connections of a handle polls it, and it sends everything that is
-//! queued at once.
+//! A server replies to commands in the order in which it receives them, so matching only needs a
+//! queue. Callers add their commands to the [`Pipeline`] without performing any I/O. The event loop
+//! polls the [`Driver`], which writes all queued commands together and reads the replies.
 
 mod batch;
 pub(crate) mod decoder;
@@ -20,7 +19,7 @@ use futures::task::AtomicWaker;
 use redis::{Cmd, PushInfo, RedisError, RedisResult, Value};
 use tokio::io::AsyncWrite;
 
-use self::batch::{Awaited, Batchable, KEPT_ANSWERS, MAX_BATCH, SendQueue};
+use self::batch::{Awaited, Batchable, KEPT_REPLIES, MAX_BATCH, SendQueue};
 use self::decoder::Decoder;
 use crate::error::NodeErrorKind;
 use crate::quorum::message::Reply;
@@ -33,11 +32,12 @@ use crate::redis_node::transport::ReadLimited;
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::runtime::lock;
 
-/// After this many answers a poll returns, though more may have arrived. With the requests of one
-/// more batch they fit into the room that is kept.
-pub(crate) const ANSWERS_PER_POLL: usize = KEPT_ANSWERS - MAX_BATCH;
+/// The number of completed requests after which a poll returns, even if more replies are available.
+/// The last reply may complete an entire batch, so the total stays within `KEPT_REPLIES`.
+pub(crate) const ANSWERS_PER_POLL: usize = KEPT_REPLIES - MAX_BATCH;
 
-/// Where commands are queued. `R` is a request that comes back with its answer.
+/// The sending half of a connection. `R` is the request type; each request is handed back along
+/// with its reply.
 pub(crate) struct Pipeline<R> {
     queue: Mutex<SendQueue<R>>,
     /// Wakes the driver.
@@ -45,7 +45,7 @@ pub(crate) struct Pipeline<R> {
 }
 
 impl<R: Batchable> Pipeline<R> {
-    /// Queues `request`, or returns it if the connection has ended.
+    /// Queues `request`, or returns it if the connection is closed.
     pub(crate) fn push(&self, request: R) -> Result<(), R> {
         let mut queue = lock(&self.queue);
         if queue.is_closed() {
@@ -54,53 +54,55 @@ impl<R: Batchable> Pipeline<R> {
         let is_first = queue.is_empty();
         queue.push(request);
         drop(queue);
-        // One wake-up is enough: the driver sends everything that is queued by then.
+        // One wake-up is enough, because the driver sends everything that is queued when it runs.
         if is_first {
             self.driver.wake();
         }
         Ok(())
     }
 
-    /// Queues one command and ignores the answer.
+    /// Queues a command and ignores its reply.
     pub(crate) fn send(&self, command: &Cmd) {
         drop(self.push_commands(std::slice::from_ref(command)));
     }
 
-    /// Queues one command and waits for its answer.
+    /// Queues a command and waits for its reply.
     pub(crate) async fn ask(&self, command: Cmd) -> RedisResult<Value> {
-        let mut answers = self.ask_all(&[command]).await;
-        answers.pop().unwrap_or_else(|| Err(broken()))
+        let mut replies = self.ask_all(&[command]).await;
+        replies.pop().unwrap_or_else(|| Err(broken()))
     }
 
-    /// Queues commands with nothing between them, and waits for their answers.
+    /// Queues several commands back to back, with no other command between them, and waits for
+    /// their replies.
     pub(crate) async fn ask_all(&self, commands: &[Cmd]) -> Vec<RedisResult<Value>> {
-        let answers = self.push_commands(commands).into_iter();
-        let answers = answers.map(async |answer| answer.await.unwrap_or_else(|_| Err(broken())));
-        join_all(answers).await.into_iter().map(|answer| answer?.extract_error()).collect()
+        let replies = self.push_commands(commands).into_iter();
+        let replies = replies.map(async |reply| reply.await.unwrap_or_else(|_| Err(broken())));
+        join_all(replies).await.into_iter().map(|reply| reply?.extract_error()).collect()
     }
 
     fn push_commands(&self, commands: &[Cmd]) -> Vec<oneshot::Receiver<RedisResult<Value>>> {
         let mut queue = lock(&self.queue);
         let push = |command| {
-            let (answered, answer) = oneshot::channel();
+            let (sender, reply) = oneshot::channel();
             if !queue.is_closed() {
-                queue.push_command(command, answered);
+                queue.push_command(command, sender);
             }
-            answer
+            reply
         };
-        let answers = commands.iter().map(push).collect();
+        let replies = commands.iter().map(push).collect();
         drop(queue);
         self.driver.wake();
-        answers
+        replies
     }
 
-    /// Whatever is pushed from now on leaves behind everything that is queued, releases included.
+    /// Closes the current batch of releases, so that everything queued so far is sent before
+    /// anything that is queued later.
     pub(crate) fn close_batch(&self) {
         lock(&self.queue).close_batch();
     }
 
-    /// Gives back the memory that a burst has taken. For an idle connection: a busy one would take
-    /// it again at once.
+    /// Frees the extra memory that a burst of requests allocated. Call this only on an idle
+    /// connection, since a busy one would allocate the memory again immediately.
     pub(crate) fn shrink(&self) {
         if lock(&self.queue).shrink() {
             self.driver.wake();
@@ -112,28 +114,30 @@ fn broken() -> RedisError {
     io::Error::from(io::ErrorKind::BrokenPipe).into()
 }
 
-/// Reads and writes. Dropping it closes the connection, and whatever still waits for an answer gets
-/// an error.
+/// Performs the I/O for a [`Pipeline`]. Dropping the driver closes the connection and fails
+/// everything that is still waiting for a reply.
 pub(crate) struct Driver<R: Batchable> {
     wire: ReadLimited,
     pipeline: Arc<Pipeline<R>>,
     decoder: Decoder,
-    /// The commands that are being written, and how many of their bytes have been.
+    /// The bytes being written. The first `sent` of them have been written already.
     sending: Vec<u8>,
     sent: usize,
-    /// What the next answers belong to, in their order.
+    /// The recipients of the upcoming replies, in order.
     awaited: VecDeque<Awaited<R>>,
-    /// The first answers to a request that gets several.
+    /// The replies received so far for a request that expects several.
     parts: Vec<Value>,
     is_flushed: bool,
-    /// The server takes no more bytes. What it sent before can still be read.
+    /// Whether the server has stopped accepting data. Replies that it already sent can still be
+    /// read.
     is_write_closed: bool,
     coalescer: WriteCoalescer,
     on_push: Box<dyn Fn(PushInfo) + Send>,
 }
 
 impl<R: Batchable> Driver<R> {
-    /// For a new connection. `on_push` receives what the server sends without a request.
+    /// Creates the pipeline and driver for a new connection. `on_push` receives the server's push
+    /// messages.
     pub(crate) fn new(
         wire: ReadLimited,
         coalescer: WriteCoalescer,
@@ -157,22 +161,24 @@ impl<R: Batchable> Driver<R> {
         (pipeline, driver)
     }
 
-    /// Writes what is queued, and gives the requests whose answers have arrived to `receive`. Ready
-    /// when there was at least one. After fewer than [`ANSWERS_PER_POLL`] the task is woken by the
-    /// next bytes; after more it has to poll again.
+    /// Writes the queued commands, and calls `receive` for each request whose reply has arrived.
+    ///
+    /// Returns `Ready` if at least one request was completed. If fewer than [`ANSWERS_PER_POLL`]
+    /// were, the task is woken when more data arrives. Otherwise, the caller must poll again.
     ///
     /// # Errors
     ///
-    /// The connection has ended, and `receive` was given all other requests with that error.
+    /// Fails when the connection closes, after passing the error to `receive` for every remaining
+    /// request.
     pub(crate) fn poll_answers(
         &mut self,
         cx: &mut Context<'_>,
         receive: &mut impl FnMut(R, RedisResult<Value>),
     ) -> Poll<RedisResult<()>> {
-        // Before the queue is looked at: whatever is pushed later wakes the task.
+        // Register before checking the queue, so that any later push wakes the task.
         self.pipeline.driver.register(cx.waker());
-        // While several callers wait for replies, all requests are written together, a moment later
-        // (`runtime/event_loop.rs`).
+        // While several callers are waiting for replies, writes are deferred briefly so that they
+        // can be combined (see `runtime/event_loop.rs`).
         if !self.coalescer.defers_write(|| self.has_output(), cx.waker()) {
             self.write(cx);
         }
@@ -191,21 +197,21 @@ impl<R: Batchable> Driver<R> {
                 Poll::Ready(Ok(Value::Push { kind, data })) => {
                     (self.on_push)(PushInfo { kind, data });
                 }
-                Poll::Ready(Ok(answer)) => match self.awaited.pop_front() {
+                Poll::Ready(Ok(reply)) => match self.awaited.pop_front() {
                     Some(Awaited::Request(request)) => {
                         received += 1;
-                        receive(request, Ok(answer));
+                        receive(request, Ok(reply));
                     }
                     Some(Awaited::Batch(count)) => {
                         received += count;
-                        self.receive_batch(count, answer, receive);
+                        self.receive_batch(count, reply, receive);
                     }
                     Some(Awaited::Several(count)) => {
-                        received += self.receive_part(count, answer, receive);
+                        received += self.receive_part(count, reply, receive);
                     }
                     // The caller may have stopped waiting.
-                    Some(Awaited::Command(caller)) => drop(caller.send(Ok(answer))),
-                    None => break unrequested(),
+                    Some(Awaited::Command(caller)) => drop(caller.send(Ok(reply))),
+                    None => break unsolicited_reply(),
                 },
                 Poll::Ready(Err(error)) => break error,
             }
@@ -215,22 +221,22 @@ impl<R: Batchable> Driver<R> {
             match awaited {
                 Awaited::Request(request) => receive(request, Err(end.clone())),
                 Awaited::Command(caller) => drop(caller.send(Err(end.clone()))),
-                // The requests follow, and each gets the error.
+                // These are only headers. Their requests follow, and each one gets the error.
                 Awaited::Batch(_) | Awaited::Several(_) => {}
             }
         }
         Poll::Ready(Err(end))
     }
 
-    /// Takes one of `count` answers to the next request. Returns how many requests are answered by
-    /// that.
+    /// Handles one of the `count` replies to the next request. Returns 1 if this completes the
+    /// request, and otherwise 0.
     fn receive_part(
         &mut self,
         count: usize,
-        answer: Value,
+        reply: Value,
         receive: &mut impl FnMut(R, RedisResult<Value>),
     ) -> usize {
-        self.parts.push(answer);
+        self.parts.push(reply);
         if self.parts.len() < count {
             self.awaited.push_front(Awaited::Several(count));
             return 0;
@@ -238,23 +244,23 @@ impl<R: Batchable> Driver<R> {
         let parts = std::mem::take(&mut self.parts);
         match self.awaited.pop_front() {
             Some(Awaited::Request(request)) => receive(request, Ok(Value::Array(parts))),
-            // Never: the request was queued right behind the count.
+            // Unreachable, because a request is always queued directly after its header.
             _ => return 0,
         }
         1
     }
 
-    /// Takes the answer to the batch of the next `count` requests.
+    /// Distributes the reply to a batch among the next `count` requests.
     fn receive_batch(
         &mut self,
         count: usize,
-        answer: Value,
+        reply: Value,
         receive: &mut impl FnMut(R, RedisResult<Value>),
     ) {
-        let (each, all) = match answer {
+        let (each, all) = match reply {
             Value::Array(each) if each.len() == count => (each, Value::Nil),
             all @ (Value::Int(1) | Value::ServerError(_)) => (Vec::new(), all),
-            // Anything else answers none of them.
+            // Any other reply is malformed, so each request gets nil.
             _ => (Vec::new(), Value::Nil),
         };
         let mut each = each.into_iter();
@@ -265,7 +271,7 @@ impl<R: Batchable> Driver<R> {
         }
     }
 
-    /// The handshake is over: from now on the server may send as much as the requests call for.
+    /// Replaces the handshake's read limit with the normal one, which grows with each request.
     pub(crate) fn has_joined(&mut self) {
         self.wire.end_handshake();
     }
@@ -274,7 +280,7 @@ impl<R: Batchable> Driver<R> {
         self.sent < self.sending.len() || !self.is_flushed || !lock(&self.pipeline.queue).is_empty()
     }
 
-    /// Writes everything that is queued, as far as the server takes it.
+    /// Writes as much of the queued data as the stream accepts.
     fn write(&mut self, cx: &mut Context<'_>) {
         while !self.is_write_closed && (self.sent < self.sending.len() || self.take_queued()) {
             match Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]) {
@@ -304,35 +310,35 @@ impl<R: Batchable> Driver<R> {
 
 impl<R: Batchable> Drop for Driver<R> {
     fn drop(&mut self) {
-        // Not under the mutex: dropping a request sends its caller a reply, and the caller may do
-        // anything.
+        // Drop the requests outside the mutex. Dropping a request delivers a reply to its caller,
+        // which may run arbitrary code.
         let never_sent = lock(&self.pipeline.queue).close();
         drop(never_sent);
     }
 }
 
-fn unrequested() -> RedisError {
-    io::Error::new(io::ErrorKind::InvalidData, "it sent an answer without a request").into()
+fn unsolicited_reply() -> RedisError {
+    io::Error::new(io::ErrorKind::InvalidData, "the server sent an unsolicited reply").into()
 }
 
 pub(crate) type NodePipeline = Pipeline<InFlight>;
 pub(crate) type NodeDriver = Driver<InFlight>;
 
-/// A request that waits for its answer.
+/// A request that is waiting for its reply.
 pub(crate) struct InFlight {
     pub(crate) to: ReplyTo,
     pub(crate) form: Form,
-    /// Of a release: its number in the outbox.
+    /// The request's number in the outbox, if it is a pending release.
     pub(crate) release: Option<u64>,
-    /// Of an acquire.
+    /// The check to apply to the reply, if the request is an acquire.
     pub(crate) check: Option<GrantCheck>,
 }
 
 impl InFlight {
-    /// Reads the server's answer to it.
-    pub(crate) fn read(self, answer: RedisResult<Value>) -> (Self, Outcome) {
-        let answer = reply::read(self.to.request(), self.form, self.compared(), answer);
-        (self, answer)
+    /// Interprets the server's raw reply to this request.
+    pub(crate) fn read(self, raw: RedisResult<Value>) -> (Self, Outcome) {
+        let outcome = reply::read(self.to.request(), self.form, self.compared(), raw);
+        (self, outcome)
     }
 
     fn compared(&self) -> Option<&ExpectedRecord> {
@@ -345,7 +351,7 @@ impl Batchable for InFlight {
         command::pack(self.to.request(), self.form, self.compared(), out);
     }
 
-    fn answers(&self) -> usize {
+    fn reply_count(&self) -> usize {
         match self.compared() {
             Some(compared) if compared.info_follows => command::ANSWERS_WITH_INFO,
             _ => 1,
@@ -368,62 +374,71 @@ impl Batchable for InFlight {
         self.to.request().keys.meet(&other.to.request().keys)
     }
 
-    fn key_marks(&self) -> u64 {
+    fn key_mask(&self) -> u64 {
         self.to.request().keys.waiter_keys()
     }
 }
 
-/// The connection on which an answer has arrived.
+/// The connection on which a reply arrived.
 pub(crate) struct Origin {
-    /// Connections to a node are numbered from 1.
+    /// The connection's sequence number. Each node's connections are numbered from 1.
     pub(crate) number: u64,
     pub(crate) invalidations: Arc<Invalidations>,
 }
 
-/// What this client knows about a node's membership record since it last read it.
+/// The state of a node's membership record when this client last read it.
 #[derive(Debug, Default)]
 pub(crate) struct RecordView {
-    /// How many changes of the record the server had reported by then.
+    /// The number of changes to the record that the server had reported at that time.
     pub(crate) changes: u64,
     /// Whether the server will report the next change.
     pub(crate) is_tracked: bool,
-    /// The record, for acquires to compare; `None` where the node has none.
+    /// The record that acquires compare against, or `None` if the node has no record.
     pub(crate) record: Option<Arc<ExpectedRecord>>,
 }
 
 impl RecordView {
-    /// Whether each acquire has to compare the record, because the server does not report its
-    /// changes.
+    /// Returns `true` if every acquire must compare the record because the server does not report
+    /// changes to it.
     pub(crate) fn is_untracked(&self) -> bool {
         !self.is_tracked && self.record.is_some()
     }
 
-    /// The check for an acquire that is sent now. The node compares its record where the server
-    /// does not report changes, and after it has reported one: that may have been in another
-    /// database, which is unknown until the record is read again.
+    /// Returns the check for an acquire that is about to be sent.
+    ///
+    /// The acquire must compare the record on the node if the server does not report changes, or if
+    /// it has reported one. A reported change may have been in a different database, but the client
+    /// cannot tell until it reads the record again.
     pub(crate) fn grant_check(&self, invalidations: &Invalidations) -> GrantCheck {
         let is_current = self.is_current(invalidations) && !invalidations.must_compare();
         let compared = if is_current { None } else { self.record.clone() };
         GrantCheck { changes: self.changes, compared }
     }
 
-    /// Whether the server reports changes of the record, and has reported none since the check.
+    /// Returns `true` if the server reports changes to the record and has reported none since the
+    /// record was read.
     pub(crate) fn is_current(&self, invalidations: &Invalidations) -> bool {
         self.is_tracked && invalidations.changes() == self.changes
     }
 }
 
-/// Decides whether a grant counts: only if the node has forgotten nothing since before the acquire
-/// was sent (invariant 5 of `redis_node/mod.rs`).
+/// Decides whether a node's grant counts as a vote.
+///
+/// A node that lost its data may have forgotten another client's lock. Its grant therefore counts
+/// only if it has lost nothing since before the acquire was sent (invariant 5 in
+/// `redis_node/mod.rs`).
 pub(crate) struct GrantCheck {
-    /// How many changes of the membership record had been reported when the acquire was sent.
+    /// The number of changes to the membership record that had been reported when the acquire was
+    /// sent.
     changes: u64,
-    /// What the node compares its record with before it grants.
+    /// The record that the node must still have in order to grant the lock, if the acquire compares
+    /// it.
     compared: Option<Arc<ExpectedRecord>>,
 }
 
 impl GrantCheck {
-    /// Returns `reply`, or a failure in the place of a grant that does not count.
+    /// Returns `reply` unchanged, unless it is a grant that does not count, which becomes a
+    /// failure.
     pub(crate) fn apply(&self, reply: Reply, invalidations: &Invalidations) -> Reply {
         match &reply {
             Reply::Failed(failure) if failure.kind() == NodeErrorKind::Forgot => {

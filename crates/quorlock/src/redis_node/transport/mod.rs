@@ -1,11 +1,12 @@
-//! How a stream of bytes to a server is opened, limited and closed. Tests replace the
-//! [`Connector`].
+//! Opens, limits and closes the byte streams that connect to servers. Tests can substitute their
+//! own [`Connector`].
 //!
-//! Addresses of names and certificates are fetched anew for every connection, by a thread for
-//! blocking work. All of these threads may be busy or stuck, so the last good value is used when
-//! fetching takes too long. A stream fails when the server sends far more than the client has
-//! requested: the parser keeps each answer until it is complete, so an answer without end would
-//! fill the memory.
+//! Host names are resolved and certificates are loaded again for every connection, on tokio's
+//! blocking thread pool. All of its threads may be busy or stuck, so the last good result is used
+//! if this takes too long.
+//!
+//! A stream fails if the server sends far more data than the client's requests justify. The parser
+//! buffers each reply until it is complete, so an endless reply would otherwise exhaust memory.
 
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
@@ -31,36 +32,36 @@ use crate::redis_node::protocol::address::Server;
 use crate::runtime::clock::{Clock, SystemClock, saturating_add};
 use crate::runtime::lock;
 
-/// The most common reason why a connection is accepted and then closed without a reply.
+/// A hint for the most common reason why a connection is accepted and then closed without a reply.
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
 
-/// After how long a silent server is probed, and how long sent bytes may stay unacknowledged.
+/// The idle time before each TCP keepalive probe, and how long sent data may remain unacknowledged.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// How long one address is tried alone before the next one is tried as well.
+/// How long to try one address before also trying the next.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// How long a fetch is waited for where there is an older value. An attempt to connect has time for
-/// two of these.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long to wait for a fetch before falling back to the previous value. A connection attempt has
+/// enough time for two such waits, one for DNS and one for certificates.
+const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most bytes that may come during the handshake, whose answers are a few kilobytes.
-const HANDSHAKE: usize = 64 << 10;
-/// The most bytes that may come without a request after the handshake. Replies about locks have a
-/// few bytes.
-const WITHOUT_REQUEST: usize = 4 << 20;
-/// How many bytes more may come for each byte that is sent after the handshake.
-const FOR_EACH_BYTE: usize = 64;
+/// The maximum number of bytes to accept during the handshake, whose replies total a few kilobytes.
+const HANDSHAKE_ALLOWANCE: usize = 64 << 10;
+/// The maximum number of bytes to accept after the handshake without sending another request.
+/// Replies to lock operations are only a few bytes long.
+const MAX_ALLOWANCE: usize = 4 << 20;
+/// How much each byte sent after the handshake adds to the read allowance.
+const ALLOWANCE_PER_BYTE: usize = 64;
 
-/// A stream of bytes to a server.
+/// A byte stream to a server.
 pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Wire for T {}
 
-/// Opens streams.
+/// Opens streams to servers.
 pub trait Connector: fmt::Debug + Send + Sync + 'static {
-    /// Opens a stream to `server`. Once `abort` is set, closing the stream discards all that the
-    /// server has not acknowledged.
+    /// Opens a stream to `server`. If `abort` has been set by the time the stream is closed, any
+    /// data that the server has not acknowledged must be discarded.
     fn connect(
         &self,
         server: Server,
@@ -74,8 +75,11 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// Whether a stream has to be closed with linger 0: the commands that are still on their way on an
-/// abandoned connection must not arrive after those of a newer one (H5, late delivery).
+/// A flag that makes a stream reset its connection when it is closed, by setting `SO_LINGER` to 0.
+///
+/// After a normal close, the kernel keeps trying to deliver buffered data. A `SET` on an abandoned
+/// connection could then arrive after the release on its replacement, and leave the key behind (H5,
+/// late delivery).
 #[derive(Clone, Debug, Default)]
 pub struct Abort {
     is_set: Arc<AtomicBool>,
@@ -91,8 +95,8 @@ impl Abort {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    /// Whether the server still has to answer the TLS handshake. A server without TLS waits for the
-    /// end of a line instead.
+    /// Returns `true` while the client is waiting for the server's side of the TLS handshake. A
+    /// plaintext server never responds to it, because it is waiting for the end of a line.
     pub(crate) fn awaits_tls(&self) -> bool {
         self.awaits_tls.load(Ordering::SeqCst)
     }
@@ -103,10 +107,10 @@ impl Abort {
     }
 }
 
-/// Sockets of the operating system.
+/// The default connector, which uses the operating system's sockets.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sockets {
-    pub(crate) names: Names,
+    pub(crate) names: DnsCache,
     #[cfg(feature = "tls")]
     pub(crate) certificates: tls::Certificates,
 }
@@ -135,7 +139,7 @@ impl Connector for Sockets {
                 }
                 #[cfg(unix)]
                 Server::Unix { path } => Box::new(tokio::net::UnixStream::connect(path).await?),
-                #[allow(unreachable_patterns, reason = "which kinds are left depends on features")]
+                #[allow(unreachable_patterns, reason = "reachable only in some builds")]
                 other => {
                     let what = format!("{other:?} is not supported by this build");
                     return Err(io::Error::new(io::ErrorKind::Unsupported, what));
@@ -146,11 +150,11 @@ impl Connector for Sockets {
     }
 }
 
-/// Connects to one of these addresses, in their order. A silent address does not delay the next one
-/// for long (RFC 8305).
+/// Connects to the first reachable address, trying them in order. Attempts overlap, so an
+/// unresponsive address delays the next one only briefly (RFC 8305, "Happy Eyeballs").
 async fn dial(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = FuturesUnordered::new();
-    let mut error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
     loop {
         let next = addresses.next();
         let head_start = match next {
@@ -170,14 +174,14 @@ async fn dial(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Tcp
     }
 }
 
-/// A TCP stream that is reset when it is dropped, once its [`Abort`] is set.
+/// A TCP stream that resets its connection on drop if its [`Abort`] flag is set.
 pub(crate) struct TcpWire {
     stream: TcpStream,
     abort: Abort,
 }
 
 impl TcpWire {
-    async fn open(names: &Names, host: &str, port: u16, abort: Abort) -> io::Result<Self> {
+    async fn open(names: &DnsCache, host: &str, port: u16, abort: Abort) -> io::Result<Self> {
         let stream = dial(names.addresses(host, port).await?.into_iter()).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
@@ -193,8 +197,8 @@ impl TcpWire {
 impl Drop for TcpWire {
     fn drop(&mut self) {
         if self.abort.is_set() {
-            // If this fails, the next connection still has the server close this one
-            // (`CLIENT KILL`).
+            // If this fails, the next connection still closes this one on the server with
+            // `CLIENT KILL`.
             drop(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)));
         }
     }
@@ -228,20 +232,21 @@ impl AsyncWrite for TcpWire {
     }
 }
 
-/// The last addresses of each name that a handle has looked up.
+/// The most recently resolved addresses of each host name that a handle uses.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Names(Arc<Mutex<BTreeMap<String, Addresses>>>);
+pub(crate) struct DnsCache(Arc<Mutex<BTreeMap<String, Addresses>>>);
 
-/// The addresses of one name. Their port is that of the node that was looked up last.
+/// The addresses of one host name. They carry the port of whichever node was resolved last.
 type Addresses = Arc<LastGood<Vec<SocketAddr>>>;
 
-impl Names {
-    /// Looks a name up. If that fails or takes too long, returns the last addresses: every new
-    /// connection checks which server answers before that may grant locks.
+impl DnsCache {
+    /// Resolves `host`, and falls back to its previous addresses if the lookup fails or takes too
+    /// long. Stale addresses are safe to use, because every new connection checks which server it
+    /// has reached before that server may grant locks.
     ///
     /// # Errors
     ///
-    /// The lookup has failed, and the name never had an address.
+    /// Fails if the lookup fails and the name has never been resolved before.
     pub(crate) async fn addresses(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         if let Ok(address) = host.parse::<IpAddr>() {
             return Ok(vec![(address, port).into()]);
@@ -260,7 +265,8 @@ impl Names {
 
 type Fetch<T> = Shared<BoxFuture<'static, Result<T, Arc<io::Error>>>>;
 
-/// A value that one thread at a time fetches: all who need it meanwhile wait for the same fetch.
+/// Remembers the last successful result of a fetch. Only one fetch runs at a time, and concurrent
+/// callers share it.
 pub(crate) struct LastGood<T: Clone>(Mutex<Cache<T>>);
 
 struct Cache<T: Clone> {
@@ -284,19 +290,19 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
         lock(&self.0).last.clone()
     }
 
-    /// Fetches the value, or waits for the fetch that is running. If that takes too long and there
-    /// is an older value, returns the older one, and the fetch goes on.
+    /// Fetches the value, or joins the fetch that is in progress. If that takes too long and a
+    /// previous value exists, returns the previous value and leaves the fetch running.
     ///
     /// # Errors
     ///
-    /// `fetch` has failed.
+    /// Returns the error if the fetch fails.
     pub(crate) async fn get(
         &self,
         fetch: impl FnOnce() -> BoxFuture<'static, io::Result<T>>,
     ) -> io::Result<T> {
         let (fetching, last) = self.begin(fetch);
         let too_long = match last {
-            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), PATIENCE)),
+            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), FETCH_TIMEOUT)),
             None => Box::pin(pending()),
         };
         tokio::select! {
@@ -314,7 +320,8 @@ impl<T: Clone + Send + Sync + 'static> LastGood<T> {
         fetch: impl FnOnce() -> BoxFuture<'static, io::Result<T>>,
     ) -> (Fetch<T>, Option<T>) {
         let mut state = lock(&self.0);
-        // A fetch whose callers have all stopped waiting may have ended long ago.
+        // If all of its callers stopped waiting, the fetch may have finished long ago. Start a new
+        // one in that case.
         if let Some(left) = state.fetching.clone()
             && let Some(fetched) = left.clone().now_or_never()
         {
@@ -337,22 +344,23 @@ impl<T: Clone> fmt::Debug for LastGood<T> {
     }
 }
 
-/// A stream that counts how many bytes may still come.
+/// A stream that fails when the server exceeds its read allowance.
 pub(crate) struct ReadLimited {
     wire: Box<dyn Wire>,
     allowed: usize,
-    /// How many bytes more may come for each byte that is sent: none during the handshake.
-    for_each_byte: usize,
+    /// How much each byte sent adds to `allowed`. This is 0 during the handshake.
+    allowance_per_byte: usize,
 }
 
 impl ReadLimited {
     pub(crate) fn new(wire: Box<dyn Wire>) -> Self {
-        Self { wire, allowed: HANDSHAKE, for_each_byte: 0 }
+        Self { wire, allowed: HANDSHAKE_ALLOWANCE, allowance_per_byte: 0 }
     }
 
-    /// Ends the handshake: from now on each request allows more bytes.
+    /// Switches to the limits that apply after the handshake, where each request raises the
+    /// allowance.
     pub(crate) fn end_handshake(&mut self) {
-        (self.allowed, self.for_each_byte) = (WITHOUT_REQUEST, FOR_EACH_BYTE);
+        (self.allowed, self.allowance_per_byte) = (MAX_ALLOWANCE, ALLOWANCE_PER_BYTE);
     }
 }
 
@@ -364,15 +372,15 @@ impl AsyncRead for ReadLimited {
     ) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.wire).poll_read(cx, buf);
-        let came = buf.filled().len() - before;
-        match self.allowed.checked_sub(came) {
+        let received = buf.filled().len() - before;
+        match self.allowed.checked_sub(received) {
             Some(left) => {
                 self.allowed = left;
                 read
             }
             None => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "it sent far more than it was asked for",
+                "the server sent far more than it was asked for",
             ))),
         }
     }
@@ -386,8 +394,8 @@ impl AsyncWrite for ReadLimited {
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.wire).poll_write(cx, buf);
         if let Poll::Ready(Ok(bytes)) = &written {
-            self.allowed = WITHOUT_REQUEST
-                .min(self.allowed.saturating_add(bytes.saturating_mul(self.for_each_byte)));
+            self.allowed = MAX_ALLOWANCE
+                .min(self.allowed.saturating_add(bytes.saturating_mul(self.allowance_per_byte)));
         }
         written
     }

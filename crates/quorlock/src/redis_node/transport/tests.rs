@@ -1,4 +1,4 @@
-//! Tests of `redis_node/transport/mod.rs`.
+//! Tests for socket options, connection attempts, cached fetches and read limits.
 
 use std::future::ready;
 
@@ -9,10 +9,10 @@ use tokio::net::TcpListener;
 use super::*;
 
 #[tokio::test]
-async fn a_stream_sends_at_once_and_notices_a_dead_server() {
+async fn a_tcp_stream_enables_nodelay_and_keepalive() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
-    let names = Names::default();
+    let names = DnsCache::default();
     let wire = TcpWire::open(&names, "127.0.0.1", port, Abort::default()).await.unwrap();
     let socket = SockRef::from(&wire.stream);
     assert!(socket.tcp_nodelay().unwrap() && socket.keepalive().unwrap());
@@ -20,34 +20,34 @@ async fn a_stream_sends_at_once_and_notices_a_dead_server() {
     assert_eq!(socket.tcp_user_timeout().unwrap(), Some(KEEPALIVE));
 }
 
-/// What the server reads when the stream is dropped.
+/// Drops a stream, optionally aborting it first, and returns the result of the server's next read.
 async fn end_of_a_stream(abort: bool) -> io::Result<usize> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
-    let given_up = Abort::default();
+    let abort_flag = Abort::default();
     let server = Server::Tcp { host: "127.0.0.1".to_owned(), port };
-    let wire = Sockets::default().connect(server, given_up.clone()).await?;
+    let wire = Sockets::default().connect(server, abort_flag.clone()).await?;
     let (mut peer, _) = listener.accept().await?;
     if abort {
-        given_up.set();
+        abort_flag.set();
     }
     drop(wire);
     peer.read(&mut [0; 8]).await
 }
 
-/// The address of a server that answers no connection, since its queue is full. Other systems than
-/// Linux refuse instead.
+/// Creates a listener that ignores connection attempts because its backlog is full. This works only
+/// on Linux; other systems refuse the connection instead.
 #[cfg(target_os = "linux")]
 async fn silent() -> (socket2::Socket, Vec<TcpStream>, SocketAddr) {
     let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
-    let socket = socket.expect("there are sockets");
+    let socket = socket.expect("failed to create a socket");
     let any: SocketAddr = ([127, 0, 0, 1], 0).into();
-    socket.bind(&any.into()).expect("there are ports");
-    socket.listen(0).expect("it listens");
-    let address = socket.local_addr().ok().and_then(|it| it.as_socket()).expect("it has one");
+    socket.bind(&any.into()).expect("failed to bind");
+    socket.listen(0).expect("failed to listen");
+    let address = socket.local_addr().ok().and_then(|it| it.as_socket()).expect("no local address");
     let mut queued = Vec::new();
     while let Ok(stream) = tokio::time::timeout(HEAD_START, TcpStream::connect(address)).await {
-        queued.push(stream.expect("it is queued"));
+        queued.push(stream.expect("failed to fill the backlog"));
     }
     (socket, queued, address)
 }
@@ -63,9 +63,9 @@ async fn a_silent_or_refusing_address_does_not_delay_the_next_one() {
         gone.local_addr().unwrap()
     };
     for first in [silent, refusing] {
-        // The operating system gives up only after two minutes.
+        // On its own, the operating system would take two minutes to give up.
         let attempts = tokio::time::timeout(KEEPALIVE, dial([first, good].into_iter())).await;
-        let stream = attempts.expect("the next one is tried beside it").unwrap();
+        let stream = attempts.expect("the next address should be tried in parallel").unwrap();
         assert_eq!(stream.peer_addr().unwrap(), good);
     }
     let error = dial([refusing; 2].into_iter()).await.unwrap_err();
@@ -74,14 +74,14 @@ async fn a_silent_or_refusing_address_does_not_delay_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_given_up_is_reset_and_any_other_is_closed() {
+async fn only_an_aborted_stream_is_reset_on_drop() {
     assert_eq!(end_of_a_stream(false).await.unwrap(), 0);
     let error = end_of_a_stream(true).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_a_fetch_hangs_the_last_value_is_used_and_no_other_fetch_begins() {
+async fn a_hanging_fetch_falls_back_to_the_last_value_and_is_not_duplicated() {
     let latest = LastGood::default();
     assert_eq!(latest.get(|| ready(Ok(1)).boxed()).await.unwrap(), 1);
     let (end, ended) = oneshot::channel();
@@ -91,7 +91,7 @@ async fn while_a_fetch_hangs_the_last_value_is_used_and_no_other_fetch_begins() 
         assert_eq!(latest.get(|| panic!("another fetch is running")).await.unwrap(), 1);
     }
     end.send(2).unwrap();
-    // The running fetch has ended since.
+    // The slow fetch has finished, so this call starts a new one.
     assert_eq!(latest.get(|| ready(Ok(3)).boxed()).await.unwrap(), 3);
     let failed = latest.get(|| ready(Err(io::Error::other("no such file"))).boxed()).await;
     assert_eq!(failed.unwrap_err().to_string(), "no such file");
@@ -102,7 +102,7 @@ async fn while_a_fetch_hangs_the_last_value_is_used_and_no_other_fetch_begins() 
 async fn all_callers_wait_for_the_first_value() {
     let latest = LastGood::default();
     let slow = || {
-        let done = SystemClock.sleep_until(saturating_add(SystemClock.now(), 9 * PATIENCE));
+        let done = SystemClock.sleep_until(saturating_add(SystemClock.now(), 9 * FETCH_TIMEOUT));
         done.map(|()| Ok(1)).boxed()
     };
     let (one, another) =
@@ -110,7 +110,7 @@ async fn all_callers_wait_for_the_first_value() {
     assert_eq!((one.unwrap(), another.unwrap()), (1, 1));
 }
 
-/// Reads `count` bytes that the server sends.
+/// Has the server send `count` bytes, and reads them through `limited`.
 async fn read(
     limited: &mut ReadLimited,
     server: &mut (impl AsyncWrite + Unpin),
@@ -124,24 +124,27 @@ async fn read(
 }
 
 #[tokio::test]
-async fn only_more_than_was_requested_ends_the_stream() {
-    let (mut server, client) = duplex(WITHOUT_REQUEST);
+async fn the_stream_fails_only_when_the_read_allowance_is_exceeded() {
+    let (mut server, client) = duplex(MAX_ALLOWANCE);
     let mut limited = ReadLimited::new(Box::new(client));
     limited.end_handshake();
-    assert_eq!(read(&mut limited, &mut server, WITHOUT_REQUEST).await.unwrap(), WITHOUT_REQUEST);
+    assert_eq!(read(&mut limited, &mut server, MAX_ALLOWANCE).await.unwrap(), MAX_ALLOWANCE);
     limited.write_all(b"0123456789").await.unwrap();
-    let answer = 10 * FOR_EACH_BYTE;
-    assert_eq!(read(&mut limited, &mut server, answer).await.unwrap(), answer);
+    let allowed = 10 * ALLOWANCE_PER_BYTE;
+    assert_eq!(read(&mut limited, &mut server, allowed).await.unwrap(), allowed);
     let error = read(&mut limited, &mut server, 1).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 }
 
 #[tokio::test]
 async fn requests_do_not_raise_the_limit_of_the_handshake() {
-    let (mut server, client) = duplex(2 * HANDSHAKE);
+    let (mut server, client) = duplex(2 * HANDSHAKE_ALLOWANCE);
     let mut limited = ReadLimited::new(Box::new(client));
-    limited.write_all(&[b'x'; HANDSHAKE]).await.unwrap();
-    assert_eq!(read(&mut limited, &mut server, HANDSHAKE).await.unwrap(), HANDSHAKE);
+    limited.write_all(&[b'x'; HANDSHAKE_ALLOWANCE]).await.unwrap();
+    assert_eq!(
+        read(&mut limited, &mut server, HANDSHAKE_ALLOWANCE).await.unwrap(),
+        HANDSHAKE_ALLOWANCE
+    );
     let error = read(&mut limited, &mut server, 1).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
 }

@@ -1,4 +1,4 @@
-//! TLS around a TCP stream: which certificates a node may show, and which one the client shows.
+//! Wraps a TCP stream in TLS, using the configured root certificates and client certificate.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -13,18 +13,19 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as Refusal, RootCertStore};
+use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError, RootCertStore};
 
 use crate::redis_node::transport::DOWN_BEHIND_PROXY;
 use crate::redis_node::transport::{LastGood, TcpWire};
 
-/// The files of the certificates. They are read anew for every connection, since certificates are
-/// renewed while a process runs.
+/// The paths of the certificate files. The files are read again for every connection, because
+/// certificates may be rotated while the process is running.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Certificates {
-    /// The certificates that may have signed that of a node. `None`: those that the system trusts.
+    /// The root certificates used to verify nodes, or `None` to use the system's trust store.
     pub(crate) roots: Option<PathBuf>,
-    /// The certificates that the client shows to nodes that request one, and their key.
+    /// The client's certificate chain and private key, for nodes that require client
+    /// authentication.
     pub(crate) identity: Option<(PathBuf, PathBuf)>,
     pub(crate) preloaded: Preloaded,
     read: Arc<LastGood<Arc<ClientConfig>>>,
@@ -67,27 +68,29 @@ pub(crate) async fn wrap(
 
 /// Adds the likely causes to the error of a failed TLS handshake.
 fn with_hint(error: io::Error) -> io::Error {
-    let refusal = error.get_ref().and_then(|error| error.downcast_ref());
-    let hint = match (error.kind(), refusal) {
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref());
+    let hint = match (error.kind(), tls_error) {
         (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => &format!(
             "the connection was closed during the TLS handshake: {DOWN_BEHIND_PROXY}, \
              have too many clients, or not support TLS (`redis://`)"
         ),
-        (_, Some(Refusal::InvalidMessage(_))) => {
-            "it speaks no TLS; then its URL begins with `redis://`"
+        (_, Some(TlsError::InvalidMessage(_))) => {
+            "the server does not appear to support TLS; use `redis://` in its URL"
         }
         (
             _,
-            Some(Refusal::InvalidCertificate(
+            Some(TlsError::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
             )),
-        ) => "if it is the right server, its URL needs `?tls_server_name=` and the name there",
+        ) => {
+            "if this is the right server, add `?tls_server_name=` and the name in its certificate to its URL"
+        }
         _ => return error,
     };
     io::Error::new(error.kind(), format!("{error}: {hint}"))
 }
 
-/// Reads the files.
+/// Builds the TLS configuration from the certificate files. This blocks while it reads them.
 fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
     let files = &certificates.preloaded;
     let config = ClientConfig::builder_with_provider(provider())
@@ -97,20 +100,22 @@ fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
     let config = match &certificates.identity {
         None => config.with_no_client_auth(),
         Some((chain, key)) => {
-            let shown = read_certificates(files, chain)?;
+            let client_chain = read_certificates(files, chain)?;
             let secret = PrivateKeyDer::from_pem_reader(files.open(key)?)
                 .map_err(|error| in_file(key, error))?;
-            config.with_client_auth_cert(shown, secret).map_err(|error| in_file(key, error))?
+            config
+                .with_client_auth_cert(client_chain, secret)
+                .map_err(|error| in_file(key, error))?
         }
     };
     Ok(Arc::new(config))
 }
 
-/// The cryptography that the program has installed for all of its TLS, else that of ring, which
-/// needs only a C compiler to build.
+/// Returns the process's default crypto provider if one is installed. Otherwise, returns ring,
+/// which needs only a C compiler to build.
 #[allow(
     deprecated,
-    reason = "ring lacks post-quantum algorithms; a program that wants them installs another provider"
+    reason = "ring lacks post-quantum algorithms, but a program can install another provider"
 )]
 fn provider() -> Arc<CryptoProvider> {
     CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
@@ -122,7 +127,9 @@ fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
         let found = rustls_native_certs::load_native_certs();
         let (added, _) = roots.add_parsable_certificates(found.certs);
         return match added {
-            0 => Err(io::Error::other("the system trusts no certificate that can be read")),
+            0 => Err(io::Error::other(
+                "the system trusts no certificates: its trust store is empty or unreadable",
+            )),
             _ => Ok(roots),
         };
     };
@@ -136,7 +143,7 @@ fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<Certifica
     let all: Result<Vec<_>, _> = CertificateDer::pem_reader_iter(files.open(file)?).collect();
     let all = all.map_err(|error| in_file(file, error))?;
     if all.is_empty() {
-        return Err(in_file(file, "there is no certificate in it"));
+        return Err(in_file(file, "the file contains no certificates"));
     }
     Ok(all)
 }
@@ -150,11 +157,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cryptography_that_the_program_has_installed_is_used() {
+    fn the_installed_crypto_provider_is_used() {
         let mut chosen = CryptoProvider::clone(&provider());
-        assert!(chosen.kx_groups.len() > 1, "ring's own");
+        assert!(chosen.kx_groups.len() > 1, "ring should provide several groups");
         chosen.kx_groups.truncate(1);
-        chosen.install_default().expect("no other test installs one");
+        chosen.install_default().expect("no other test should install a provider");
         assert_eq!(provider().kx_groups.len(), 1);
     }
 }

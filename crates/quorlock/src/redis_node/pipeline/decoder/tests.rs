@@ -1,4 +1,4 @@
-//! Answers in pieces of every size, long answers, and bytes that are none.
+//! Tests for decoding fragmented, long and invalid replies.
 
 use futures::FutureExt;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use tokio::io::{AsyncWriteExt, duplex};
 
 use super::*;
 
-const USUAL: [&str; 11] = [
+const FAST_PATH_REPLIES: [&str; 11] = [
     "+OK\r\n",
     ":0\r\n",
     ":1\r\n",
@@ -20,9 +20,10 @@ const USUAL: [&str; 11] = [
     "$-1\r\n",
 ];
 
-/// The answers in `bytes` if they arrive in pieces of these sizes, and the stream ends after them.
+/// Decodes `bytes`, delivered in chunks that cycle through `sizes` and followed by the end of the
+/// stream.
 fn decoded(bytes: &[u8], sizes: &[usize]) -> Vec<RedisResult<Value>> {
-    let (mut near, mut far) = duplex(64 << 10);
+    let (mut client, mut server) = duplex(64 << 10);
     let mut decoder = Decoder::new();
     let mut cx = Context::from_waker(std::task::Waker::noop());
     let mut all = Vec::new();
@@ -31,23 +32,28 @@ fn decoded(bytes: &[u8], sizes: &[usize]) -> Vec<RedisResult<Value>> {
     while !rest.is_empty() {
         let (piece, left) = rest.split_at(sizes.next().unwrap().clamp(1, rest.len()));
         rest = left;
-        far.write_all(piece).now_or_never().expect("there is room").unwrap();
-        while let Poll::Ready(answer) = decoder.poll_next(&mut near, &mut cx) {
-            let is_over = answer.is_err();
-            all.push(answer);
+        server.write_all(piece).now_or_never().expect("the stream should have room").unwrap();
+        while let Poll::Ready(reply) = decoder.poll_next(&mut client, &mut cx) {
+            let is_over = reply.is_err();
+            all.push(reply);
             if is_over {
                 return all;
             }
         }
     }
-    drop(far);
-    let Poll::Ready(end) = decoder.poll_next(&mut near, &mut cx) else { panic!("it has ended") };
+    drop(server);
+    let Poll::Ready(end) = decoder.poll_next(&mut client, &mut cx) else {
+        panic!("expected the end of the stream")
+    };
     assert!(end.is_err());
     all
 }
 
 fn values(bytes: &[u8], sizes: &[usize]) -> Vec<Value> {
-    decoded(bytes, sizes).into_iter().map(|answer| answer.expect("it is an answer")).collect()
+    decoded(bytes, sizes)
+        .into_iter()
+        .map(|reply| reply.expect("the reply should be valid"))
+        .collect()
 }
 
 fn bulk(lines: usize) -> Vec<u8> {
@@ -56,29 +62,37 @@ fn bulk(lines: usize) -> Vec<u8> {
 }
 
 #[test]
-fn the_fast_path_reads_what_the_parser_reads() {
-    for sent in USUAL.map(str::as_bytes) {
-        let (length, answer) = usual(sent).expect("it is known");
-        assert_eq!((length, redis::parse_redis_value(sent)), (sent.len(), Ok(answer)));
-        let parts = (0..length).map(|some| usual(&sent[..some]));
-        assert!(parts.into_iter().all(|part| part.is_none()), "it is incomplete");
+fn the_fast_path_agrees_with_the_parser() {
+    for sent in FAST_PATH_REPLIES.map(str::as_bytes) {
+        let (length, reply) = fast_path(sent).expect("the fast path should handle this reply");
+        assert_eq!((length, redis::parse_redis_value(sent)), (sent.len(), Ok(reply)));
+        let parts = (0..length).map(|some| fast_path(&sent[..some]));
+        assert!(
+            parts.into_iter().all(|part| part.is_none()),
+            "a partial reply must not be decoded"
+        );
     }
     let numbers = |count| format!("*{count}\r\n{}", ":1\r\n".repeat(count));
     let longest = numbers(MAX_NUMBERS);
-    let (length, answer) = usual(longest.as_bytes()).expect("it is known");
-    assert_eq!((length, redis::parse_redis_value(longest.as_bytes())), (longest.len(), Ok(answer)));
-    assert_eq!(usual(numbers(MAX_NUMBERS + 1).as_bytes()), None);
+    let (length, reply) =
+        fast_path(longest.as_bytes()).expect("the fast path should handle this reply");
+    assert_eq!((length, redis::parse_redis_value(longest.as_bytes())), (longest.len(), Ok(reply)));
+    assert_eq!(fast_path(numbers(MAX_NUMBERS + 1).as_bytes()), None);
     for sent in ["+O\r\n", "+OK\n\n", "$-2\r\n", "-OK\r\n", "*1\r\n+OK\r\n", "*0\r\n", "*-1\r\n"] {
-        assert_eq!(usual(sent.as_bytes()), None, "{sent}");
+        assert_eq!(fast_path(sent.as_bytes()), None, "{sent}");
     }
     for number in [":\r\n", ":-2\r\n", ":+2\r\n", ":1:\r\n", ":1\n\n", ":9223372036854775808\r\n"] {
         let array = format!("*2\r\n:1\r\n{number}");
-        assert_eq!([number, &array].map(|sent| usual(sent.as_bytes())), [None, None], "{number}");
+        assert_eq!(
+            [number, &array].map(|sent| fast_path(sent.as_bytes())),
+            [None, None],
+            "{number}"
+        );
     }
 }
 
 #[test]
-fn answers_behind_a_long_one_are_read_too() {
+fn replies_after_a_long_reply_are_decoded() {
     for lines in [MAX_PIECES - 2, MAX_PIECES - 1, MAX_PIECES, 3 * MAX_PIECES] {
         let long = bulk(lines);
         let sent = [&b":1\r\n"[..], &long, b"+OK\r\n*2\r\n:1\r\n:7\r\n", &long, b"_\r\n"].concat();
@@ -92,13 +106,13 @@ fn answers_behind_a_long_one_are_read_too() {
 }
 
 #[test]
-fn what_is_no_answer_is_an_error_in_whatever_pieces_it_comes() {
+fn invalid_input_is_an_error_however_it_is_fragmented() {
     let stray: [&[u8]; 5] =
         [b"hello\r\n", b":one\r\n", b"*2\r\n:1\r\n?\r\n:2\r\n", b"\r\n+OK\r\n", b"x+OK\r\n"];
     for sent in stray.map(|stray| [b"+OK\r\n", stray].concat()) {
         for size in 1..=sent.len() {
-            let answers = decoded(&sent, &[size]);
-            assert!(matches!(&answers[..], [Ok(Value::Okay), Err(_)]), "{size}: {answers:?}");
+            let replies = decoded(&sent, &[size]);
+            assert!(matches!(&replies[..], [Ok(Value::Okay), Err(_)]), "{size}: {replies:?}");
         }
     }
 }
@@ -106,18 +120,26 @@ fn what_is_no_answer_is_an_error_in_whatever_pieces_it_comes() {
 #[test]
 fn a_line_that_is_longer_than_the_buffer_is_read_too() {
     let line = |length: usize| format!("+{}\r\n", "x".repeat(length)).into_bytes();
-    for length in [BUFFER - 4, BUFFER - 3, BUFFER - 2, BUFFER - 1, BUFFER, 3 * BUFFER] {
+    for length in [
+        BUFFER_SIZE - 4,
+        BUFFER_SIZE - 3,
+        BUFFER_SIZE - 2,
+        BUFFER_SIZE - 1,
+        BUFFER_SIZE,
+        3 * BUFFER_SIZE,
+    ] {
         let sent = [&b":1\r\n"[..], &line(length), b"+OK\r\n"].concat();
         let long = redis::parse_redis_value(&line(length)).unwrap();
-        for size in [1000, BUFFER, sent.len()] {
+        for size in [1000, BUFFER_SIZE, sent.len()] {
             assert_eq!(values(&sent, &[size]), [Value::Int(1), long.clone(), Value::Okay]);
         }
     }
 }
 
-/// The bytes of an answer.
-fn answer() -> impl Strategy<Value = Vec<u8>> {
-    let usual = proptest::sample::select(USUAL.map(|sent| sent.as_bytes().to_vec()).to_vec());
+/// Generates an encoded reply.
+fn reply() -> impl Strategy<Value = Vec<u8>> {
+    let fast_path =
+        proptest::sample::select(FAST_PATH_REPLIES.map(|sent| sent.as_bytes().to_vec()).to_vec());
     let number = any::<i64>().prop_map(|number| format!(":{number}\r\n").into_bytes());
     let line = proptest::sample::select(vec![
         b":12345\r\n".to_vec(),
@@ -130,7 +152,7 @@ fn answer() -> impl Strategy<Value = Vec<u8>> {
         b"*12\r\n:0\r\n:1\r\n:2\r\n:3\r\n:4\r\n:5\r\n:6\r\n:7\r\n:8\r\n:9\r\n:10\r\n:11\r\n"
             .to_vec(),
     ]);
-    let one = prop_oneof![usual, number, line, (0..40usize).prop_map(bulk)].boxed();
+    let one = prop_oneof![fast_path, number, line, (0..40usize).prop_map(bulk)].boxed();
     let several = proptest::collection::vec(one.clone(), 0..5)
         .prop_map(|parts| [format!("*{}\r\n", parts.len()).into_bytes(), parts.concat()].concat());
     prop_oneof![one, several]
@@ -138,8 +160,8 @@ fn answer() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn answers_are_the_same_in_pieces_of_any_sizes(
-        sent in proptest::collection::vec(answer(), 1..12),
+    fn fragmentation_does_not_change_the_decoded_replies(
+        sent in proptest::collection::vec(reply(), 1..12),
         sizes in proptest::collection::vec(1..60usize, 1..6),
     ) {
         let expected: Vec<_> = sent.iter().map(|one| redis::parse_redis_value(one).unwrap()).collect();
@@ -150,25 +172,25 @@ proptest! {
 }
 
 #[test]
-fn a_list_without_end_is_an_error_long_before_its_bytes_are_many() {
+fn an_endless_array_is_rejected_early() {
     let endless = format!("*2147483647\r\n{}", ":1\r\n".repeat(2 * MAX_LINES));
     for sizes in [&[7][..], &[8 << 10]] {
-        let answers = decoded(endless.as_bytes(), sizes);
-        let error = answers.into_iter().next().expect("there is an error").unwrap_err();
-        assert!(error.to_string().contains("too many parts"), "{error}");
+        let replies = decoded(endless.as_bytes(), sizes);
+        let error = replies.into_iter().next().expect("decoding should fail").unwrap_err();
+        assert!(error.to_string().contains("too many elements"), "{error}");
     }
-    // A string may have as many.
+    // The limit on lines does not apply to a bulk string.
     assert_eq!(decoded(&bulk(2 * MAX_LINES), &[8 << 10]).len(), 1);
 }
 
 #[test]
-fn a_line_without_end_is_an_error_long_before_it_takes_time() {
+fn an_endless_line_is_rejected_early() {
     for start in ["+", "-ERR ", "*2\r\n:1\r\n+", "$1000000000\r\n"] {
         let endless = [start.as_bytes(), &vec![b'x'; 2 * MAX_LINE]].concat();
         let error = decoded(&endless, &[8 << 10]).remove(0).unwrap_err();
-        assert!(error.to_string().contains("in one line"), "{start}: {error}");
+        assert!(error.to_string().contains("a line is too long"), "{start}: {error}");
     }
-    // Many long lines are fine.
+    // A reply may exceed the limit in total, as long as no single line does.
     let text = format!("{}\n", "x".repeat(MAX_LINE / 2)).repeat(5);
     let long = format!("${}\r\n{text}\r\n", text.len());
     assert_eq!(values(long.as_bytes(), &[8 << 10]).len(), 1);
