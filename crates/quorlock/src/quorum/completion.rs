@@ -170,7 +170,8 @@ impl Nodes {
     ///
     /// # Errors
     ///
-    /// Returns the same errors if the record has still not reached a quorum after [`RECORD_RETRY_PERIOD`].
+    /// Returns the same errors if the record has still not reached a quorum after
+    /// [`RECORD_RETRY_PERIOD`].
     pub(crate) async fn record(
         self: &Arc<Self>,
         key: &Keys,

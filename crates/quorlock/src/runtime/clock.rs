@@ -232,8 +232,8 @@ impl SuspensionTracker {
         Self { last: first, total: 0 }
     }
 
-    /// Processes a new reading and returns the total time spent suspended, in nanoseconds. `reread_timer`
-    /// reads the timer clock a second time.
+    /// Processes a new reading and returns the total time spent suspended, in nanoseconds.
+    /// `reread_timer` reads the timer clock a second time.
     ///
     /// The clock that has advanced the most since the previous reading is taken as correct. Setting
     /// the wall clock forward therefore counts as a suspension, which is safe because it only

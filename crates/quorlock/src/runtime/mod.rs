@@ -67,7 +67,8 @@ impl Closing {
     }
 }
 
-/// The ID of the process that serves a handle's connections, or `NO_PROCESS`. It is used to detect forks.
+/// The ID of the process that serves a handle's connections, or `NO_PROCESS`. It is used to detect
+/// forks.
 #[derive(Debug, Default)]
 pub(crate) struct Home(AtomicU32);
 
