@@ -1,92 +1,227 @@
-//! Redlock for Rust: a distributed lock held on a majority of independent Redis or Valkey nodes.
+//! A distributed lock for async Rust, built on Redis or Valkey.
+//!
+//! quorlock implements the [Redlock] algorithm: a client holds a lock once it has acquired it on a
+//! majority of independent servers, called *nodes*. Locks keep working while a minority of the
+//! nodes is down. A lock is renewed automatically while you hold it, and your work is canceled if
+//! the lock is lost.
+//!
+//! The crate also provides read-write locks, semaphores, leader election, fencing tokens, and jobs
+//! that succeed once across several hosts. It runs on [tokio](https://tokio.rs).
+//!
+//! If you are new to Redlock, start with [`concepts`]. Before you rely on a lock, read
+//! [`guarantees`].
+//!
+//! [Redlock]: https://redis.io/docs/latest/develop/clients/patterns/distributed-locks/
+//!
+//! # Examples
+//!
+//! Only the first example needs servers. The others use [`Redlock::in_memory`], which locks within
+//! one process, so you can run them as they are.
+//!
+//! ## Run work under a lock
+//!
+//! Build one [`Redlock`] for the whole program, and clone it wherever you need it.
+//! [`run`](LockRequest::run) waits for the lock, runs a future while the lock is held, and then
+//! releases the lock.
 //!
 //! ```no_run
-//! # async fn charge() -> Result<(), std::io::Error> { Ok(()) }
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use std::time::Duration;
+//!
 //! use quorlock::Redlock;
 //!
-//! let redlock = Redlock::builder(["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"]).build()?;
+//! # async fn charge() -> std::io::Result<()> { Ok(()) }
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let nodes = ["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"];
+//! let redlock = Redlock::builder(nodes).build()?;
 //!
-//! // Waits up to 5 s for the lock, runs `charge` while it is held, and releases it.
-//! redlock.lock("invoice:42").wait_for(Duration::from_secs(5)).run(charge()).await??;
+//! // The first `?` handles errors of the lock, and the second handles errors of `charge`.
+//! redlock.lock("invoice:42").wait_for(Duration::from_secs(90)).run(charge()).await??;
+//!
+//! // Before the program exits, wait until the nodes have received every release.
+//! redlock.close(Duration::from_secs(5)).await?;
 //! # Ok(()) }
 //! ```
 //!
-//! # Where to look
+//! The timeout is 90 seconds because **a server that has just started refuses locks for its first
+//! minute**. It may have forgotten locks that are still held, and quorlock waits until those have
+//! expired. If the timeout is too short for that, the call fails with [`Error::Quarantined`]. When
+//! you know that the servers are new, [`Redlock::bootstrap`] skips the wait.
 //!
-//! | you want to | see |
+//! ## Hold a lock across several steps
+//!
+//! Awaiting a request returns a [`Guard`]. The lock is held until you release or drop the guard.
+//! [`try_lock`](Redlock::try_lock) returns `None` instead of waiting.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! let guard = redlock.lock("invoice:42").await?;
+//! assert!(redlock.try_lock("invoice:42").await?.is_none());
+//!
+//! // This fails if the lock was lost in the meantime.
+//! guard.release().await?;
+//! # Ok(()) }
+//! ```
+//!
+//! ## Lock several resources together
+//!
+//! A request for several [`Resources`] acquires all of them or none. Their order does not matter,
+//! so two such requests cannot deadlock.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! # async fn transfer() {}
+//! redlock.lock(["account:1", "account:2"]).run(transfer()).await?;
+//! # Ok(()) }
+//! ```
+//!
+//! ## Reject writes from a paused process
+//!
+//! A process that is paused for longer than its lock lasts may write after another client has
+//! acquired the lock. To prevent this, send a [`FencingToken`] with each write, and have your data
+//! store reject tokens that are lower than the highest one it has seen.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! let first = redlock.lock("invoice:42").fenced().run(async |token| token).await?;
+//! let second = redlock.lock("invoice:42").fenced().run(async |token| token).await?;
+//! assert!(second > first);
+//! # Ok(()) }
+//! ```
+//!
+//! ## Run a job once across several hosts
+//!
+//! [`run_once`](LockRequest::run_once) records on the nodes that a run has succeeded, and skips
+//! the work from then on. If the work fails or its host dies, another host runs it, so the work
+//! must be safe to retry.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! # async fn backup() -> std::io::Result<()> { Ok(()) }
+//! let first = redlock.lock("backup").run_once("2026-12-24", backup()).await?;
+//! assert!(matches!(first, Some(Ok(()))));
+//!
+//! let second = redlock.lock("backup").run_once("2026-12-24", backup()).await?;
+//! assert!(second.is_none());
+//! # Ok(()) }
+//! ```
+//!
+//! ## Use a read-write lock
+//!
+//! Any number of clients can hold a [`read`](Redlock::read) lock at the same time. A writer uses
+//! `lock` with the same name.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! let _first = redlock.read("catalog").await?;
+//! let _second = redlock.read("catalog").await?;
+//! assert!(redlock.try_lock("catalog").await?.is_none());
+//! # Ok(()) }
+//! ```
+//!
+//! ## Limit concurrency with a semaphore
+//!
+//! [`any_of`](Redlock::any_of) acquires whichever of several locks is free. With two names, at most
+//! two clients work at the same time.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! let slots = ["export#0", "export#1"];
+//! let _first = redlock.any_of(slots).await?;
+//! let _second = redlock.any_of(slots).await?;
+//! assert!(redlock.try_any_of(slots).await?.is_none());
+//! # Ok(()) }
+//! ```
+//!
+//! ## Elect a leader
+//!
+//! Every candidate calls [`lead`](Redlock::lead), and one of them runs the closure. If the leader
+//! loses its lock, its work is canceled and it becomes a candidate again.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # let redlock = quorlock::Redlock::in_memory();
+//! # async fn run_scheduler(_: quorlock::FencingToken) {}
+//! redlock.lead("scheduler", |term| run_scheduler(term.fencing_token())).await?;
+//! # Ok(()) }
+//! ```
+//!
+//! ## Test how your code handles a lost lock
+//!
+//! [`InMemory`] provides ordinary `Redlock` handles, and lets a test inject faults.
+//!
+//! ```
+//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! let memory = quorlock::InMemory::new();
+//! let guard = memory.redlock().lock("invoice:42").await?;
+//!
+//! memory.lose("invoice:42");
+//! guard.lost().await;
+//! assert!(!guard.is_valid());
+//! # Ok(()) }
+//! ```
+//!
+//! # Other tasks
+//!
+//! | To do this | See |
 //! |---|---|
-//! | run work under a lock | [`LockRequest::run`] |
-//! | run it only if no other client does | [`TryLockRequest::run`](TryLockRequest#method.run) |
-//! | run it until it has succeeded once, on whichever machine | [`LockRequest::run_once`] |
-//! | run it in one of several processes, always | [`Redlock::lead`] |
-//! | hold a lock across several calls | [`Redlock::lock`], [`Guard`] |
-//! | lock several names at once | [`Resources`] |
-//! | let several clients in at a time | [`Redlock::any_of`], [`Redlock::read`] |
-//! | change a setting | [`Builder`] |
-//! | handle a failure | [`Error`], [`Error::is_worth_retrying`] |
-//! | let your store refuse late writes | [`FencingToken`], [`Fenced`] |
-//! | check the nodes when a program starts | [`Redlock::connect`], [`Redlock::has_quorum`] |
-//! | find out who holds a lock | [`Redlock::holders`] |
-//! | log or count what happens | [`Observer`], [`Event`] |
-//! | move a lock to another process | [`Lease`] |
-//! | write a tool that looks after the nodes | [`tools`], [`Redlock::raw_command`] |
-//! | end a program | [`Redlock::close`] |
-//! | test a program, or run one without servers | [`Redlock::in_memory`], [`InMemory`] |
+//! | Change the TTL, key prefix or other settings | [`Builder`] |
+//! | Handle an error | [`Error`], [`Error::is_worth_retrying`] |
+//! | Check the nodes at startup | [`Redlock::connect`], [`Redlock::has_quorum`] |
+//! | Find out who holds a lock | [`Redlock::holders`] |
+//! | Log events or export metrics | [`Observer`], [`Event`] |
+//! | Transfer a lock to another process | [`Lease`] |
+//! | Write an administration tool | [`tools`], [`Redlock::raw_command`] |
 //!
-//! # New and restarted servers
+//! # Crate features
 //!
-//! A server that has just started may have forgotten locks, so it refuses new ones for one
-//! [`Builder::max_ttl`] (60 s). If too many servers do, [`Redlock::lock`] fails with
-//! [`Error::Quarantined`]. Servers that have been running for a minute grant locks at once. For
-//! servers that you have started yourself, in a test or for a first deployment,
-//! [`Redlock::bootstrap`] ends the wait.
+//! No feature is enabled by default.
 //!
-//! # Guarantees
+//! - `blocking` adds the `blocking` module, a synchronous API for code that is not async.
+//! - `metrics` adds `MetricsObserver`, which records events with the `metrics` crate.
+//! - `redis-1` adds `Redlock::builder_from_clients`, which takes the nodes from redis-rs 1 clients.
+//! - `serde` implements serialization for [`Lease`] and [`FencingToken`].
+//! - `tls` adds support for `rediss://` URLs. Certificates are verified against the system's roots,
+//!   or against those given to `Builder::tls_roots`. quorlock uses rustls's default
+//!   `CryptoProvider` if the program has installed one, and otherwise uses ring.
+//! - `tracing` adds `TracingObserver`, which logs events with the `tracing` crate.
 //!
-//! At most one client holds a lock at a time, as long as nodes do not forget locks without a
-//! restart and clocks run about equally fast. A minority of nodes that are down or frozen costs no
-//! waiting. Nothing stays behind after an error or a cancelled call. A guard reports the loss of
-//! its lock before the validity ends. `docs/guarantees.md` in the repository has the exact
-//! conditions.
+//! # The manual
 //!
-//! Not guaranteed: **a process that stands still does not notice that its lock expires**, and may
-//! write late. A [`FencingToken`] lets the store refuse such a write.
-//!
-//! # Features
-//!
-//! - `blocking`: the module `blocking`, for code that is not async.
-//! - `metrics`: `MetricsObserver`, which counts and times every event.
-//! - `redis-1`: `Redlock::builder_from_clients`, for programs that have clients of redis-rs 1.
-//! - `serde`: [`Lease`] and [`FencingToken`] can be serialized and deserialized.
-//! - `tls`: `rediss://` nodes, verified against the system's certificates or `Builder::tls_roots`.
-//!   Uses the `CryptoProvider` that the program has installed as rustls's default, or else ring's.
-//! - `tracing`: `TracingObserver`, which logs every event.
+//! The `docs` directory of the repository, which is also included in this crate's package, contains
+//! tutorials, guides to setting up and monitoring the servers, and the documentation of the
+//! `quorlock` CLI.
 
-// The way of one free lock, from the call to the queue of a connection:
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
+// This is the path of an uncontended lock through the source, from the call to the socket:
 //
-// 1. `redlock.rs`: `Redlock::lock` makes a request.
-// 2. `request.rs`: awaiting it calls `RequestOptions::send`, which checks its settings.
-// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If that fails, it waits (`wait/`) and makes
-//    the next one.
-// 4. `acquire/attempt.rs`: `Client::attempt_direct` draws a token and starts a round.
-// 5. `acquire/round.rs`: `acquire` is the published algorithm. It makes one `NodeRequest`.
-// 6. `quorum/mod.rs`: `Nodes::ask` hands that to each node.
-// 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if there is none.
-// 8. `redis_node/exchange.rs`: `submit` lets the request pass if the node grants new locks.
-// 9. `redis_node/pipeline/mod.rs`: `Pipeline::push` queues it, and wakes the task that writes.
-// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds it as bytes, `SET a TOKEN NX PX 10000`,
-//     packed by `redis_node/protocol/command.rs`.
+// 1. `redlock/`: `Redlock::lock` creates a request.
+// 2. `request/`: awaiting the request validates its options.
+// 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If the attempt fails, it waits (`wait/`)
+//    and tries again.
+// 4. `acquire/attempt.rs`: the attempt generates a lock value and starts a round.
+// 5. `acquire/round.rs`: `acquire` implements the published algorithm. It builds one `NodeRequest`.
+// 6. `quorum/mod.rs`: `Nodes::ask` passes that request to every node.
+// 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if necessary.
+// 8. `redis_node/exchange.rs`: `submit` forwards the request if the node may grant new locks.
+// 9. `redis_node/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing task.
+// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX 10000`,
+//     as `redis_node/protocol/command.rs` has encoded it.
 //
-// And back: `drive` (`redis_node/connection.rs`) writes and reads the bytes.
-// `redis_node/protocol/reply.rs` turns each answer into a `Reply`, step 8 puts that into the
-// `Inbox` (`quorum/node.rs`), and step 5 counts it. With a quorum of grants in time, `hold/` keeps
-// the lease, and the caller gets a guard. Else, or if the future is dropped, the `Undo` of step 5
-// deletes the keys.
+// The replies travel back as follows. `drive` in `redis_node/connection.rs` reads the bytes, and
+// `redis_node/protocol/reply.rs` decodes each `Reply`. Step 8 puts the reply into the `Inbox`
+// (`quorum/node.rs`), and step 5 counts it as a vote. If a quorum grants the lock in time, `hold/`
+// takes over the lease and the caller receives a guard. Otherwise, or if the future is dropped,
+// step 5 rolls the attempt back by deleting its keys.
 //
-// Comments cite guarantees (G1 to G9) and assumptions (A1 to A7) by their numbers in
-// `docs/guarantees.md`, and hazards (H1 to H36) by those in `docs/how-it-works.md`.
+// Comments refer to the guarantees (G1 to G9) and assumptions (A1 to A7) in `docs/guarantees.md`,
+// and to the hazards (H1, H2 and so on) in `docs/how-it-works.md`.
 
 mod acquire;
 #[cfg(feature = "blocking")]
@@ -143,9 +278,47 @@ pub use crate::retry::Retry;
 pub use crate::node_status::NodeStatus as Standing;
 pub use crate::work::Term;
 
-/// For operators' tools: what the URLs of the nodes say, and which keys quorlock keeps on them.
+// The next two modules render pages of the manual. Markdown uses the first definition of a link, so
+// the definitions here replace the pages' links to files, which rustdoc cannot follow.
+
+/// The ideas behind quorlock: quorums, TTLs, renewal, quarantine and fencing.
 ///
-/// [`Redlock::raw_command`] asks a server what the tool wants to know.
+/// [guarantees]: crate::guarantees
+///
+#[cfg(doc)]
+#[doc = include_str!("../docs/concepts.md")]
+pub mod concepts {}
+
+/// What quorlock guarantees, and under which assumptions.
+///
+/// [anomalies]: crate::Event::ClockAnomaly
+/// [concepts]: crate::concepts
+/// [counters]: crate::Builder::certify_on
+/// [errors]: crate::Error
+/// [failover]: crate#the-manual
+/// [fencing]: crate::FencingToken
+/// [fencing-design]: crate#the-manual
+/// [jobs]: crate::LockRequest::run_once
+/// [limits]: crate#the-manual
+/// [name-returns]: crate#the-manual
+/// [one-server]: crate#the-manual
+/// [payment]: crate#the-manual
+/// [persistence]: crate#the-manual
+/// [quarantine]: crate::concepts#restarted-nodes-are-quarantined
+/// [replace]: crate#the-manual
+/// [shared]: crate#the-manual
+/// [simulation]: crate#the-manual
+/// [timing]: crate::concepts#locks-expire-unless-they-are-renewed
+/// [wait]: crate#the-manual
+/// [waiting]: crate::Builder::wait_for
+///
+#[cfg(doc)]
+#[doc = include_str!("../docs/guarantees.md")]
+pub mod guarantees {}
+
+/// Building blocks for administration tools: parsing node URLs, and the keys that quorlock stores.
+///
+/// Use [`Redlock::raw_command`] to query a server.
 pub mod tools {
     pub use crate::redis_node::{Address, parse_addresses};
     pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, key_patterns};
@@ -155,12 +328,12 @@ pub mod tools {
     pub const MARKERS: &str = MEMBERSHIP_KEY_PREFIX;
 }
 
-/// The examples of the manual, compiled.
+/// Compiles the examples in the manual as doctests.
 #[cfg(doctest)]
 mod manual {
     #[doc = include_str!("../README.md")]
     mod readme {}
-    // Where `docs` is a link, that of the repository.
+    // In the repository `docs` is a symbolic link, so this path leads to the top-level README.
     #[doc = include_str!("../docs/../README.md")]
     mod readme_of_the_repository {}
     #[doc = include_str!("../docs/alternatives.md")]
@@ -169,8 +342,6 @@ mod manual {
     mod errors {}
     #[doc = include_str!("../docs/fencing.md")]
     mod fencing {}
-    #[doc = include_str!("../docs/guarantees.md")]
-    mod guarantees {}
     #[doc = include_str!("../docs/how-it-works.md")]
     mod how_it_works {}
     #[doc = include_str!("../docs/maintenance.md")]
@@ -189,8 +360,8 @@ mod manual {
     mod servers {}
 }
 
-/// The interface for the test kit, which replaces the clock, the connections and the nodes. No
-/// promise of stability.
+/// Hooks with which the test kit replaces the clock, the connections and the nodes. This module is
+/// not covered by the compatibility policy.
 #[doc(hidden)]
 pub mod seam {
     pub use crate::error::Failure;
@@ -203,7 +374,7 @@ pub mod seam {
     pub use crate::runtime::clock::{Clock, Spawner};
     pub use crate::settings::DEFAULT_MAX_TTL;
 
-    /// The parsers of replies, URLs and names, for fuzzing.
+    /// Entry points for fuzzing the parsers of replies, URLs and names.
     pub mod fuzz {
         pub use crate::redis_node::fuzz::{
             Read, Way, first_answer, keys, nodes, replies, replies_to_readers,
