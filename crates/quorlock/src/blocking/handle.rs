@@ -1,5 +1,4 @@
-//! The interface for code that is not async: the same calls, which block the thread while a runtime
-//! on a thread of its own serves them.
+//! The blocking handle, and the background thread whose runtime does its I/O.
 
 use std::ops::Deref;
 use std::sync::{Arc, mpsc};
@@ -26,34 +25,38 @@ use crate::resources::Resources;
 use crate::runtime::Home;
 use crate::runtime::clock::Spawner;
 
-/// An async handle, request or guard whose calls block the thread.
+/// A wrapper that gives an async handle, request or guard a blocking API.
 ///
-/// It has a name for each `T`, where its methods are listed: [`Redlock`](BlockingRedlock),
-/// [`Guard`](BlockingGuard) and the others of this module.
-#[must_use = "a lock is given back as soon as its guard is dropped, by `let _ = ..` at once: write `let guard = ..`; a request does nothing until `acquire` or `run`"]
+/// The methods are documented on the type aliases in this module, such as
+/// [`Redlock`](BlockingRedlock) and [`Guard`](BlockingGuard).
+#[must_use = "a request does nothing until you call `acquire` or `run`, and a lock is released as soon as its guard is dropped; use `let guard = ..`, not `let _ = ..`"]
 #[derive(Clone)]
 pub struct Blocking<T> {
     pub(super) plain: T,
-    pub(super) thread: Arc<OwnThread>,
+    pub(super) thread: Arc<RuntimeThread>,
 }
 
-/// A distributed lock client whose calls block the thread. Made by [`Builder::build_blocking`].
+/// A distributed lock client with a blocking API. Created by [`Builder::build_blocking`].
 ///
-/// Build one for the whole program and clone it. Its calls work on every thread, also inside of a
-/// tokio runtime, where they block the tasks of that thread like any blocking call. One thread
-/// serves all connections and renews all locks; it ends with the last handle and guard, when every
-/// release has been sent.
+/// Build one handle for the whole program and clone it as needed. You can call its methods from any
+/// thread. That includes the threads of a tokio runtime, although, like any blocking call, this
+/// stalls the other tasks on that thread.
 ///
-/// It dereferences to the [async handle](Redlock) on the same connections, for `id`, `nodes` and
-/// `has_quorum`, and for programs that are async in part. A process that forks has to build its
-/// handles after the fork ([`Error::Forked`]).
+/// A single background thread serves all connections and renews all locks. It exits once the last
+/// handle and guard have been dropped and every release has been sent.
+///
+/// The handle dereferences to an [async handle](Redlock) that uses the same connections. This
+/// provides `id`, `nodes` and `has_quorum`, and lets a program mix blocking and async code.
+///
+/// A process that forks must build its handles after the fork. See [`Error::Forked`].
 pub type BlockingRedlock = Blocking<Redlock>;
 
-/// A held lock, released when it is dropped. The lock is renewed while your thread works.
+/// A guard for a held lock. The lock is renewed in the background, and released when the guard is
+/// dropped.
 ///
-/// Nothing can stop a thread that works, so check [`is_valid`](Guard::is_valid) between the parts
-/// of long work. It dereferences to the [async guard](Guard), which has that method and others that
-/// do not wait.
+/// Your thread cannot be interrupted if the lock is lost, so long-running work should check
+/// [`is_valid`](Guard::is_valid) between steps. This type dereferences to the [async guard](Guard),
+/// which provides `is_valid` and the other methods that never wait.
 ///
 /// # Examples
 ///
@@ -64,50 +67,59 @@ pub type BlockingRedlock = Blocking<Redlock>;
 ///     if !guard.is_valid() {
 ///         break;
 ///     }
-///     // one part of the work
+///     // Do one part of the work.
 /// }
-/// guard.release()?; // `Lost` if the lock ended before the work
+/// guard.release()?; // Returns `Error::Lost` if the lock was lost during the work.
 /// # Ok(()) }
 /// ```
 pub type BlockingGuard = Blocking<Guard>;
 
-/// A lock that is held for reading, released when it is dropped. It dereferences to the [async
-/// guard](ReadGuard), for the methods that do not wait.
+/// A guard for a shared read lock. The lock is released when the guard is dropped.
+///
+/// This type dereferences to the [async guard](ReadGuard), which provides the methods that never
+/// wait.
 pub type BlockingReadGuard = Blocking<ReadGuard>;
 
-/// A request for a lock that waits while another client holds it. Made by `lock`, sent by
-/// [`acquire`](BlockingLockRequest#method.acquire) or [`run`](BlockingLockRequest#method.run).
+/// A request for a lock that waits while another client holds it.
+///
+/// Create it with `lock`, and send it with [`acquire`](BlockingLockRequest#method.acquire) or
+/// [`run`](BlockingLockRequest#method.run).
 pub type BlockingLockRequest = Blocking<LockRequest>;
 
-/// A request for a lock that does not wait. Made by `try_lock`, sent by
-/// [`acquire`](BlockingTryLockRequest#method.acquire) or
-/// [`run`](BlockingTryLockRequest#method.run).
+/// A request for a lock that does not wait if another client holds it.
+///
+/// Create it with `try_lock`, and send it with [`acquire`](BlockingTryLockRequest#method.acquire)
+/// or [`run`](BlockingTryLockRequest#method.run).
 pub type BlockingTryLockRequest = Blocking<TryLockRequest>;
 
-/// A request to read that waits while another client holds the lock alone. Made by `read`, sent by
-/// [`acquire`](BlockingReadRequest#method.acquire) or [`run`](BlockingReadRequest#method.run).
+/// A request for a read lock that waits while another client holds the exclusive lock.
+///
+/// Create it with `read`, and send it with [`acquire`](BlockingReadRequest#method.acquire) or
+/// [`run`](BlockingReadRequest#method.run).
 pub type BlockingReadRequest = Blocking<ReadRequest>;
 
-/// A request to read that does not wait. Made by `try_read`, sent by
-/// [`acquire`](BlockingTryReadRequest#method.acquire) or
-/// [`run`](BlockingTryReadRequest#method.run).
+/// A request for a read lock that does not wait if another client holds the exclusive lock.
+///
+/// Create it with `try_read`, and send it with [`acquire`](BlockingTryReadRequest#method.acquire)
+/// or [`run`](BlockingTryReadRequest#method.run).
 pub type BlockingTryReadRequest = Blocking<TryReadRequest>;
 
-/// Waits for a call of the async interface.
+/// Blocks until an async call completes. Returns [`Error::Forked`] in a forked process.
 pub(super) fn wait<T>(
-    thread: &OwnThread,
+    thread: &RuntimeThread,
     call: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     thread.block_on(call).unwrap_or(Err(Error::Forked))
 }
 
 impl<T> Blocking<T> {
-    /// What a call has returned, on the same thread.
+    /// Wraps `plain` so that it shares this value's background thread.
     fn with<U>(&self, plain: U) -> Blocking<U> {
         Blocking { plain, thread: Arc::clone(&self.thread) }
     }
 
-    /// Waits for a call that takes the async value, and wraps what it returns.
+    /// Passes the inner value to an async function, blocks until it completes, and wraps the
+    /// result.
     pub(super) fn then<U, F: Future<Output = Result<U, Error>>>(
         self,
         call: impl FnOnce(T) -> F,
@@ -134,13 +146,14 @@ impl<T: Fenceable> Fenceable for Blocking<T> {
 }
 
 impl Builder {
-    /// Checks every setting and creates a handle for code that is not async, with a thread for its
-    /// connections.
+    /// Validates the settings and creates a handle with a [blocking API](crate::blocking).
+    ///
+    /// This starts a background thread that serves the handle's connections.
     ///
     /// # Errors
     ///
-    /// The errors of [`build`](Self::build); [`Error::NoThread`] if the operating system starts no
-    /// thread.
+    /// Returns [`Error::NoThread`] if the thread cannot be started, and otherwise the same errors
+    /// as [`build`](Self::build).
     ///
     /// # Examples
     ///
@@ -153,28 +166,31 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn build_blocking(self) -> Result<BlockingRedlock, Error> {
-        let thread =
-            OwnThread::start().map_err(|source| Error::NoThread { source: Arc::new(source) })?;
-        let plain = self.spawner(Arc::<OwnThread>::clone(&thread)).build()?;
+        let thread = RuntimeThread::start()
+            .map_err(|source| Error::NoThread { source: Arc::new(source) })?;
+        let plain = self.spawner(Arc::<RuntimeThread>::clone(&thread)).build()?;
         Ok(Blocking { plain, thread })
     }
 }
 
 impl BlockingRedlock {
-    /// Requests a lock on one or several names, and waits while another client holds it. Configure
-    /// the request by chaining, then call [`acquire`](BlockingLockRequest::acquire) or
-    /// [`run`](BlockingLockRequest::run). See [`Redlock::lock`].
+    /// Creates a request to lock one or more resources, waiting while another client holds them.
+    ///
+    /// Configure the request with its builder methods, then call
+    /// [`acquire`](BlockingLockRequest::acquire) or [`run`](BlockingLockRequest::run). See
+    /// [`Redlock::lock`].
     pub fn lock(&self, resources: impl Into<Resources>) -> BlockingLockRequest {
         self.with(self.plain.lock(resources))
     }
 
-    /// Requests a lock that is acquired only if it is free. See [`Redlock::try_lock`].
+    /// Creates a request that acquires a lock only if it is free. See [`Redlock::try_lock`].
     pub fn try_lock(&self, resources: impl Into<Resources>) -> BlockingTryLockRequest {
         self.with(self.plain.try_lock(resources))
     }
 
-    /// Requests one of several locks, and waits while all of them are held. See
+    /// Creates a request for any one of several locks, waiting while all of them are held. See
     /// [`Redlock::any_of`].
+    #[doc(alias = "semaphore")]
     pub fn any_of(
         &self,
         locks: impl IntoIterator<Item = impl Into<Resources>>,
@@ -182,7 +198,8 @@ impl BlockingRedlock {
         self.with(self.plain.any_of(locks))
     }
 
-    /// Requests one of several locks, if one is free. See [`Redlock::try_any_of`].
+    /// Creates a request that acquires any one of several locks, only if one is free. See
+    /// [`Redlock::try_any_of`].
     pub fn try_any_of(
         &self,
         locks: impl IntoIterator<Item = impl Into<Resources>>,
@@ -190,30 +207,36 @@ impl BlockingRedlock {
         self.with(self.plain.try_any_of(locks))
     }
 
-    /// Requests a lock for reading, and waits while another client holds it alone. See
-    /// [`Redlock::read`].
+    /// Creates a request for a shared read lock, waiting while another client holds the exclusive
+    /// lock. See [`Redlock::read`].
+    #[doc(alias = "rwlock")]
     pub fn read(&self, resources: impl Into<Resources>) -> BlockingReadRequest {
         self.with(self.plain.read(resources))
     }
 
-    /// Requests a lock for reading, if no other client holds it alone. See [`Redlock::try_read`].
+    /// Creates a request that acquires a shared read lock only if no other client holds the
+    /// exclusive lock. See [`Redlock::try_read`].
     pub fn try_read(&self, resources: impl Into<Resources>) -> BlockingTryReadRequest {
         self.with(self.plain.try_read(resources))
     }
 
-    /// Calls `work` on one of all processes that call this: the leader. The others wait, and one of
-    /// them takes over when the leader ends, dies or loses the lock.
+    /// Takes part in a leader election, and calls `work` whenever this process is the leader.
     ///
-    /// Nothing can stop `work` when its term is over, so it checks the guard between its parts, and
-    /// returns when that is not [valid](crate::Guard::is_valid) any more. It is called again if
-    /// this process is elected again. When it returns while it leads, the leader resigns, and the
-    /// call ends with its output, also if that is an error. See
+    /// Of all the processes that call `lead` with the same resources, one becomes the leader. The
+    /// others wait, and one of them takes over when the leader resigns, crashes or loses the lock.
+    ///
+    /// `work` cannot be interrupted if the lock is lost. It should check
+    /// [`is_valid`](crate::Guard::is_valid) between steps, and return once that is `false`. It is
+    /// called again if this process is reelected.
+    ///
+    /// If `work` returns while this process is still the leader, the process resigns and `lead`
+    /// returns the output of `work`, even if that output is an error. See
     /// [`Redlock::lead`](crate::Redlock::lead).
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lead`](crate::Redlock::lead). To end a candidate that waits,
-    /// [`close`](Self::close) the handle.
+    /// Returns the same errors as [`Redlock::lead`](crate::Redlock::lead). To stop a candidate that
+    /// is waiting, [`close`](Self::close) the handle.
     ///
     /// # Examples
     ///
@@ -221,12 +244,13 @@ impl BlockingRedlock {
     /// # fn example(redlock: quorlock::blocking::Redlock) -> Result<(), quorlock::Error> {
     /// redlock.lead("scheduler", |term| {
     ///     while term.is_valid() {
-    ///         // Start the jobs that are due, with `term.fencing_token()`.
+    ///         // Start the jobs that are due, and pass them `term.fencing_token()`.
     ///         std::thread::sleep(std::time::Duration::from_secs(1));
     ///     }
     /// })
     /// # }
     /// ```
+    #[doc(alias = "leader_election")]
     pub fn lead<T>(
         &self,
         resources: impl Into<Resources>,
@@ -240,7 +264,8 @@ impl BlockingRedlock {
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::resume_lease`].
+    /// Returns the same errors as [`Redlock::resume_lease`].
+    #[doc(alias = "take_up")]
     pub fn resume_lease(&self, lease: &Lease) -> Result<BlockingGuard, Error> {
         Ok(self.with(wait(&self.thread, self.plain.resume_lease(lease))?))
     }
@@ -250,12 +275,13 @@ impl BlockingRedlock {
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::release_lease`].
+    /// Returns the same errors as [`Redlock::release_lease`].
+    #[doc(alias = "give_back")]
     pub fn release_lease(&self, lease: &Lease) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release_lease(lease))
     }
 
-    /// Turns this handle into one whose `lock` and `try_lock` always give a fencing token. See
+    /// Converts this handle into one whose `lock` and `try_lock` always return a fencing token. See
     /// [`Redlock::fenced`].
     pub fn fenced(self) -> Fenced<Self> {
         Fenced { plain: self, token: () }
@@ -265,26 +291,27 @@ impl BlockingRedlock {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] and [`Error::Forked`].
+    /// Returns [`Error::Closed`] if the handle is closed, and [`Error::Forked`] in a forked
+    /// process.
     pub fn connect(&self) -> Result<Vec<(String, NodeStatus)>, Error> {
         wait(&self.thread, self.plain.connect())
     }
 
-    /// Asks the nodes who holds one or several locks. See [`Redlock::holders`].
+    /// Queries the nodes for the current holders of one or more locks. See [`Redlock::holders`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::holders`].
+    /// Returns the same errors as [`Redlock::holders`].
     pub fn holders(&self, resources: impl Into<Resources>) -> Result<Holders, Error> {
         wait(&self.thread, self.plain.holders(resources))
     }
 
-    /// Looks up for which of `labels` the job of this name has succeeded. See
+    /// Returns the completion records of the job `name` for the run IDs in `labels`. See
     /// [`Redlock::successes`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::successes`].
+    /// Returns the same errors as [`Redlock::successes`].
     pub fn successes<L: Into<String>>(
         &self,
         name: impl Into<Resources>,
@@ -293,32 +320,34 @@ impl BlockingRedlock {
         wait(&self.thread, self.plain.successes(name, labels))
     }
 
-    /// Lets servers that you have just started grant locks at once. See [`Redlock::bootstrap`].
+    /// Lets newly started servers grant locks immediately, by skipping their quarantine. See
+    /// [`Redlock::bootstrap`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::bootstrap`].
+    /// Returns the same errors as [`Redlock::bootstrap`].
     pub fn bootstrap(&self) -> Result<(), Error> {
         wait(&self.thread, self.plain.bootstrap())
     }
 
-    /// Closes the handle and its clones, and waits until the nodes have confirmed all releases, for
-    /// `limit` at most. See [`Redlock::close`].
+    /// Closes the handle and its clones, and waits up to `limit` for the nodes to confirm all
+    /// releases. See [`Redlock::close`].
     ///
-    /// Call it at the end of `main`: the end of the process also ends the thread, and with it the
-    /// releases of guards that were dropped just before. If a guard is still alive, this waits up
-    /// to one second for another thread to drop it.
+    /// Call this at the end of `main`. The background thread stops when the process exits, so
+    /// otherwise the releases of recently dropped guards may never be sent. If a guard still
+    /// exists, this method waits up to one second for another thread to drop it.
     ///
     /// # Errors
     ///
-    /// [`Error::Undrained`] with the nodes that have not confirmed every release.
+    /// Returns [`Error::Undrained`] if some nodes have not confirmed every release in time.
     pub fn close(&self, limit: Duration) -> Result<(), Error> {
         // A forked process has nothing to close.
         self.thread.block_on(self.plain.close(limit)).unwrap_or(Ok(()))
     }
 }
 
-// Not for every `Blocking<T>`: rustdoc shows on the page of this name what it leads to.
+// `Deref` is implemented for each alias instead of for every `Blocking<T>`, so that rustdoc lists
+// the target's methods on the alias's page.
 impl Deref for BlockingRedlock {
     type Target = Redlock;
 
@@ -328,44 +357,47 @@ impl Deref for BlockingRedlock {
 }
 
 impl Fenced<BlockingRedlock> {
-    /// Requests a lock with a fencing token. See [`Redlock::lock`].
+    /// Creates a request for a lock with a fencing token. See [`Redlock::lock`].
     pub fn lock(&self, resources: impl Into<Resources>) -> Fenced<BlockingLockRequest> {
         self.plain.lock(resources).fenced()
     }
 
-    /// Requests a lock with a fencing token, if it is free. See [`Redlock::try_lock`].
+    /// Creates a request that acquires a lock with a fencing token only if it is free. See
+    /// [`Redlock::try_lock`].
     pub fn try_lock(&self, resources: impl Into<Resources>) -> Fenced<BlockingTryLockRequest> {
         self.plain.try_lock(resources).fenced()
     }
 
-    /// Resumes a lock of another process. Its fencing token stays the same.
+    /// Resumes a lock that another process has transferred, keeping its fencing token.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::resume_lease`].
+    /// Returns the same errors as [`Redlock::resume_lease`].
+    #[doc(alias = "take_up")]
     pub fn resume_lease(&self, lease: &Fenced<Lease>) -> Result<Fenced<BlockingGuard>, Error> {
         Ok(Fenced { plain: self.plain.resume_lease(&lease.plain)?, token: lease.token })
     }
 }
 
-/// Runs the connections of a handle, and renews its locks.
+/// The background thread that serves a handle's connections and renews its locks.
 ///
-/// The tasks on the thread refer to it as well. So it ends when the handle and its guards are gone,
-/// and every release has been sent.
+/// The thread's tasks also hold references to this value. The thread therefore keeps running until
+/// the handle and its guards have been dropped and every release has been sent.
 #[derive(Debug)]
-pub(crate) struct OwnThread {
+pub(crate) struct RuntimeThread {
     runtime: Handle,
-    /// A forked process has a copy of this, but not the thread.
+    /// Detects a fork. A forked child has a copy of this struct, but not the thread.
     home: Home,
-    /// The thread ends when this is dropped.
+    /// Dropping this sender stops the thread.
     _end: oneshot::Sender<()>,
 }
 
-impl OwnThread {
+impl RuntimeThread {
     pub(crate) fn start() -> io::Result<Arc<Self>> {
         let (end, ended) = oneshot::channel();
         let (started, starting) = mpsc::channel();
-        // The runtime is built and dropped on the thread, since neither is allowed everywhere.
+        // The runtime is built and dropped on the new thread, because tokio does not allow that in
+        // every context that the caller might be in.
         let run =
             move || match RuntimeBuilder::new_current_thread().enable_io().enable_time().build() {
                 Ok(runtime) => {
@@ -381,22 +413,24 @@ impl OwnThread {
         Ok(Arc::new(Self { runtime, home, _end: end }))
     }
 
-    /// Blocks the calling thread until `future` is ready. `None` in a forked process, where it may
-    /// never be.
+    /// Blocks the calling thread until `future` completes. Returns `None` in a forked process,
+    /// where the future might never complete.
     ///
-    /// Works on every thread, also on one that runs tasks: the future is polled here, and all that
-    /// it waits for happens on the other thread.
+    /// This works on any thread, including a runtime's worker thread. The future is polled on the
+    /// calling thread, but the I/O and timers that it waits for are driven by the background
+    /// thread.
     pub(crate) fn block_on<F: Future>(&self, future: F) -> Option<F::Output> {
         if self.home.is_forked_child() {
             return None;
         }
         let _timers = self.runtime.enter();
-        // Inside of a task, tokio would have the future pause until that task has returned.
+        // Opt out of tokio's cooperative scheduling. Inside a task, an exhausted budget would
+        // suspend the future until the task yields, which it cannot do while it is blocked here.
         Some(pollster::block_on(unconstrained(future)))
     }
 }
 
-impl Spawner for OwnThread {
+impl Spawner for RuntimeThread {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         drop(self.runtime.spawn(task));
     }

@@ -1,4 +1,8 @@
-//! Locks for code that is not async: the same calls, which block the thread.
+//! A blocking API for synchronous code.
+//!
+//! The types in this module mirror the async API, but their methods block the calling thread.
+//! Create a handle with [`Builder::build_blocking`](crate::Builder::build_blocking). You do not
+//! need a tokio runtime, because the handle runs its own on a background thread.
 //!
 //! ```no_run
 //! # fn main() -> Result<(), quorlock::Error> {

@@ -1,4 +1,4 @@
-//! The requests and guards for callers that block their thread.
+//! The methods of the blocking requests and guards.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -36,33 +36,35 @@ impl BlockingLockRequest {
         Fenced { plain: self, token: () }
     }
 
-    /// Acquires the lock, and blocks this thread until then.
+    /// Blocks the current thread until the lock is acquired.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lock`](crate::Redlock::lock).
+    /// Returns the same errors as [`Redlock::lock`](crate::Redlock::lock).
     pub fn acquire(self) -> Result<BlockingGuard, Error> {
         self.then(LockRequest::into_future)
     }
 
     /// Acquires the lock, calls `work`, releases the lock, and returns the output of `work`.
     ///
-    /// The lock is renewed while `work` runs, and released if it panics. Nothing can stop `work`
-    /// when the lock is lost: long work checks the guard that it gets.
+    /// The lock is renewed while `work` runs, and is released if `work` panics. `work` cannot be
+    /// interrupted if the lock is lost, so long-running work should check the guard that it
+    /// receives.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. What `work` has done stays
-    ///   done, and its output is dropped.
-    /// - Every other error is one of [`Redlock::lock`](crate::Redlock::lock): `work` was never
-    ///   called.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` returns. The output of `work` is
+    /// dropped, but its effects are not rolled back.
+    ///
+    /// Any other error comes from [`Redlock::lock`](crate::Redlock::lock), and means that `work`
+    /// was not called.
     ///
     /// # Examples
     ///
     /// ```no_run
     /// # fn example(redlock: quorlock::blocking::Redlock) -> Result<(), quorlock::Error> {
     /// let done = redlock.lock("report").run(|guard| {
-    ///     (0..100).take_while(|_part| guard.is_valid()).count() // one part of the work each
+    ///     (0..100).take_while(|_part| guard.is_valid()).count() // Check before each part.
     /// })?;
     /// # let _ = done; Ok(()) }
     /// ```
@@ -72,14 +74,16 @@ impl BlockingLockRequest {
         guard.release().map(|_| output)
     }
 
-    /// Calls `work` under the lock, unless it has succeeded for `label` before. See
-    /// [`LockRequest::run_once`](crate::LockRequest::run_once).
+    /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
+    /// `label`. See [`LockRequest::run_once`](crate::LockRequest::run_once).
+    ///
+    /// `work` cannot be interrupted if the lock is lost, so long-running work should check the
+    /// guard that it receives.
     ///
     /// # Errors
     ///
-    /// The errors of [`LockRequest::run_once`](crate::LockRequest::run_once). Nothing can stop
-    /// `work` when the lock is lost: long work checks the guard that it gets. [`Error::Lost`] is
-    /// returned even if `work` returns `Ok` after the loss.
+    /// Returns the same errors as [`LockRequest::run_once`](crate::LockRequest::run_once). If the
+    /// lock is lost, the result is [`Error::Lost`] even if `work` goes on to return `Ok`.
     ///
     /// # Examples
     ///
@@ -101,13 +105,15 @@ impl BlockingLockRequest {
         wait(&guard.thread, once.end(guard.plain, output))
     }
 
-    /// Calls `work` whenever this process is the leader, until it returns in time:
-    /// [`lead`](super::BlockingRedlock::lead) of the handle, with the settings of this request.
-    /// Those mean what they do for [`LockRequest::lead`](crate::LockRequest::lead).
+    /// Takes part in a leader election with the settings of this request, and calls `work` whenever
+    /// this process is the leader.
+    ///
+    /// This behaves like the handle's [`lead`](super::BlockingRedlock::lead) method. See
+    /// [`LockRequest::lead`](crate::LockRequest::lead) for the effect of each setting.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lead`](crate::Redlock::lead).
+    /// Returns the same errors as [`Redlock::lead`](crate::Redlock::lead).
     pub fn lead<T>(self, mut work: impl FnMut(&Fenced<BlockingGuard>) -> T) -> Result<T, Error> {
         let campaign = self.wait_for(Duration::MAX).fenced();
         loop {
@@ -128,21 +134,23 @@ impl BlockingTryLockRequest {
         Fenced { plain: self, token: () }
     }
 
-    /// Acquires the lock if it is free; `None` if another client holds it.
+    /// Acquires the lock if it is free. Returns `None` if another client holds it.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::try_lock`](crate::Redlock::try_lock).
+    /// Returns the same errors as [`Redlock::try_lock`](crate::Redlock::try_lock).
     pub fn acquire(self) -> Result<Option<BlockingGuard>, Error> {
         self.then(TryLockRequest::into_future).map(Blocking::transpose)
     }
 
-    /// Calls `work` while the lock is held, if it is free, and returns the output. `None` if
-    /// another client holds the lock: `work` was not called.
+    /// Calls `work` while holding the lock if it is free, and returns the output of `work`.
+    ///
+    /// If another client holds the lock, this returns `None` without calling `work`.
     ///
     /// # Errors
     ///
-    /// The errors of [`run`](BlockingLockRequest::run) with `lock`, except [`Error::Held`].
+    /// Returns the same errors as [`LockRequest::run`](BlockingLockRequest::run), except for
+    /// [`Error::Held`].
     pub fn run<T>(self, work: impl FnOnce(&BlockingGuard) -> T) -> Result<Option<T>, Error> {
         let Some(guard) = self.acquire()? else { return Ok(None) };
         let output = work(&guard);
@@ -154,24 +162,27 @@ impl BlockingReadRequest {
     common_setters!();
     wait_for_setter!();
 
-    /// Acquires the lock for reading, and blocks this thread until then.
+    /// Blocks the current thread until the read lock is acquired.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::read`](crate::Redlock::read).
+    /// Returns the same errors as [`Redlock::read`](crate::Redlock::read).
     pub fn acquire(self) -> Result<BlockingReadGuard, Error> {
         self.then(ReadRequest::into_future)
     }
 
-    /// Acquires the lock for reading, calls `work`, releases the lock, and returns the output of
-    /// `work`. Nothing can stop `work` when the lock is lost: long work checks the guard that it
-    /// gets.
+    /// Acquires the read lock, calls `work`, releases the lock, and returns the output of `work`.
+    ///
+    /// `work` cannot be interrupted if the lock is lost, so long-running work should check the
+    /// guard that it receives.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lock was lost before `work` had ended. Its output is dropped.
-    /// - Every other error is one of [`Redlock::read`](crate::Redlock::read): `work` was never
-    ///   called.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` returns. The output of `work` is
+    /// dropped.
+    ///
+    /// Any other error comes from [`Redlock::read`](crate::Redlock::read), and means that `work`
+    /// was not called.
     pub fn run<T>(self, work: impl FnOnce(&BlockingReadGuard) -> T) -> Result<T, Error> {
         let guard = self.acquire()?;
         let output = work(&guard);
@@ -182,21 +193,25 @@ impl BlockingReadRequest {
 impl BlockingTryReadRequest {
     common_setters!();
 
-    /// Acquires the lock for reading if no other client holds it alone; else `None`.
+    /// Acquires the read lock without waiting. Returns `None` if another client holds the exclusive
+    /// lock.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::try_read`](crate::Redlock::try_read).
+    /// Returns the same errors as [`Redlock::try_read`](crate::Redlock::try_read).
     pub fn acquire(self) -> Result<Option<BlockingReadGuard>, Error> {
         self.then(TryReadRequest::into_future).map(Blocking::transpose)
     }
 
-    /// Calls `work` while the lock is held for reading, if no other client holds it alone, and
-    /// returns the output. Else `None`: `work` was not called.
+    /// Calls `work` while holding the read lock if it is available, and returns the output of
+    /// `work`.
+    ///
+    /// If another client holds the exclusive lock, this returns `None` without calling `work`.
     ///
     /// # Errors
     ///
-    /// The errors of [`run`](BlockingReadRequest#method.run) with `read`, except [`Error::Held`].
+    /// Returns the same errors as [`ReadRequest::run`](BlockingReadRequest#method.run), except for
+    /// [`Error::Held`].
     pub fn run<T>(self, work: impl FnOnce(&BlockingReadGuard) -> T) -> Result<Option<T>, Error> {
         let Some(guard) = self.acquire()? else { return Ok(None) };
         let output = work(&guard);
@@ -215,33 +230,34 @@ impl Fenced<BlockingLockRequest> {
     hold_at_least_setter!();
     wait_for_setter!();
 
-    /// Acquires the lock with a fencing token, and blocks this thread until then.
+    /// Blocks the current thread until the lock is acquired, and returns a guard with a fencing
+    /// token.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::lock`](crate::Redlock::lock).
+    /// Returns the same errors as [`Redlock::lock`](crate::Redlock::lock).
     pub fn acquire(self) -> Result<Fenced<BlockingGuard>, Error> {
         self.plain.then(|request| request.fenced().into_future()).map(Fenced::blocking)
     }
 
-    /// Acquires the lock, calls `work` with the guard, which has the fencing token, and releases
-    /// the lock.
+    /// Acquires the lock, calls `work` with a guard that has the fencing token, releases the lock,
+    /// and returns the output of `work`.
     ///
     /// # Errors
     ///
-    /// The errors of [`run`](BlockingLockRequest::run) without a fencing token.
+    /// Returns the same errors as the unfenced [`run`](BlockingLockRequest::run).
     pub fn run<T>(self, work: impl FnOnce(&Fenced<BlockingGuard>) -> T) -> Result<T, Error> {
         let guard = self.acquire()?;
         let output = work(&guard);
         guard.release().map(|_| output)
     }
 
-    /// Calls `work` with the guard, which has the fencing token, unless it has succeeded for
-    /// `label` before.
+    /// Calls `work` with a guard that has the fencing token, unless the job has already succeeded
+    /// for the run ID `label`.
     ///
     /// # Errors
     ///
-    /// The errors of [`run_once`](BlockingLockRequest::run_once) without a fencing token.
+    /// Returns the same errors as the unfenced [`run_once`](BlockingLockRequest::run_once).
     pub fn run_once<T, E>(
         self,
         label: impl Into<String>,
@@ -260,22 +276,26 @@ impl Fenced<BlockingTryLockRequest> {
     common_setters!();
     hold_at_least_setter!();
 
-    /// Acquires the lock with a fencing token if it is free; `None` if another client holds it.
+    /// Acquires the lock with a fencing token if it is free. Returns `None` if another client holds
+    /// it.
     ///
     /// # Errors
     ///
-    /// The errors of [`Redlock::try_lock`](crate::Redlock::try_lock).
+    /// Returns the same errors as [`Redlock::try_lock`](crate::Redlock::try_lock).
     pub fn acquire(self) -> Result<Option<Fenced<BlockingGuard>>, Error> {
         let guard = self.plain.then(|request| request.fenced().into_future())?;
         Ok(guard.transpose().map(Fenced::blocking))
     }
 
-    /// Calls `work` with the guard, which has the fencing token, if the lock is free. `None` if
-    /// another client holds the lock: `work` was not called.
+    /// Calls `work` with a guard that has the fencing token if the lock is free, and returns the
+    /// output of `work`.
+    ///
+    /// If another client holds the lock, this returns `None` without calling `work`.
     ///
     /// # Errors
     ///
-    /// The errors of [`run`](BlockingLockRequest::run) with `lock`, except [`Error::Held`].
+    /// Returns the same errors as [`LockRequest::run`](BlockingLockRequest::run), except for
+    /// [`Error::Held`].
     pub fn run<T>(
         self,
         work: impl FnOnce(&Fenced<BlockingGuard>) -> T,
@@ -287,55 +307,56 @@ impl Fenced<BlockingTryLockRequest> {
 }
 
 impl BlockingGuard {
-    /// Waits until the lock has ended, and returns why. For another thread than the one that works.
-    /// See [`Guard::lost`].
+    /// Blocks until the lock ends, and returns the reason.
+    ///
+    /// Call this from a different thread than the one that does the work. See [`Guard::lost`].
     pub fn lost(&self) -> LostReason {
         self.thread.block_on(self.plain.lost()).unwrap_or(LostReason::Forked)
     }
 
-    /// Extends the lock by its TTL, counted from now. See [`Guard::extend`].
+    /// Extends the lock so that its TTL starts again from now. See [`Guard::extend`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Guard::extend`].
+    /// Returns the same errors as [`Guard::extend`].
     pub fn extend(&self) -> Result<(), Error> {
         wait(&self.thread, self.plain.extend())
     }
 
-    /// Extends the lock by another TTL, counted from now. See [`Guard::extend_for`].
+    /// Extends the lock to `ttl` from now. See [`Guard::extend_for`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Guard::extend_for`].
+    /// Returns the same errors as [`Guard::extend_for`].
     pub fn extend_for(&self, ttl: Duration) -> Result<(), Error> {
         wait(&self.thread, self.plain.extend_for(ttl))
     }
 
-    /// Records on the nodes that the job of this lock has succeeded for `label`. See
-    /// [`Guard::record_success`].
+    /// Stores a completion record, which states that the job protected by this lock has succeeded
+    /// for the run ID `label`. See [`Guard::record_success`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Guard::record_success`].
+    /// Returns the same errors as [`Guard::record_success`].
     pub fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
         wait(&self.thread, self.plain.record_success(label))
     }
 
-    /// Turns the lock into one for reading without giving it up in between. See
+    /// Downgrades this exclusive lock to a read lock without releasing it. See
     /// [`Guard::downgrade`](crate::Guard::downgrade).
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more.
+    /// Returns [`Error::Lost`] if the lock is no longer valid.
     pub fn downgrade(self) -> Result<BlockingReadGuard, Error> {
         self.then(Guard::downgrade)
     }
 
-    /// Turns the lock into data without releasing it. See [`Guard::into_lease`].
+    /// Converts the guard into a [`Lease`] without releasing the lock. See [`Guard::into_lease`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Its keys are deleted.
+    /// Returns [`Error::Lost`] if the lock is no longer valid. In that case, its keys are deleted.
     pub fn into_lease(self) -> Result<Lease, Error> {
         self.plain.into_lease()
     }
@@ -344,18 +365,18 @@ impl BlockingGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
-    /// the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have held the
+    /// lock during the last part of your work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release())
     }
 
-    /// Releases the lock at once, even if it was requested with `hold_at_least`. See
+    /// Releases the lock immediately, even if it was requested with `hold_at_least`. See
     /// [`Guard::release_now`].
     ///
     /// # Errors
     ///
-    /// The errors of [`release`](Self::release).
+    /// Returns the same errors as [`release`](Self::release).
     pub fn release_now(self) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release_now())
     }
@@ -370,16 +391,18 @@ impl Deref for BlockingGuard {
 }
 
 impl BlockingReadGuard {
-    /// Waits until the lock has ended, and returns why. For another thread than the one that works.
+    /// Blocks until the lock ends, and returns the reason.
+    ///
+    /// Call this from a different thread than the one that does the work.
     pub fn lost(&self) -> LostReason {
         self.thread.block_on(self.plain.lost()).unwrap_or(LostReason::Forked)
     }
 
-    /// Extends the lock by its TTL, counted from now. See [`ReadGuard::extend`].
+    /// Extends the lock so that its TTL starts again from now. See [`ReadGuard::extend`].
     ///
     /// # Errors
     ///
-    /// The errors of [`ReadGuard::extend`].
+    /// Returns the same errors as [`ReadGuard::extend`].
     pub fn extend(&self) -> Result<(), Error> {
         wait(&self.thread, self.plain.extend())
     }
@@ -388,8 +411,8 @@ impl BlockingReadGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have written during
-    /// the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have written to
+    /// the resource during the last part of your work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         wait(&self.thread, self.plain.release())
     }
@@ -409,18 +432,18 @@ impl Fenced<BlockingGuard> {
         Self { plain: Blocking { plain, thread }, token }
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing
-    /// order).
+    /// Returns the fencing token, which is larger than the token of every earlier holder of these
+    /// resources (G2, fencing order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
 
-    /// Turns the lock into data without releasing it, with its fencing token. See
+    /// Converts the guard into a lease with the same fencing token, without releasing the lock. See
     /// [`Guard::into_lease`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Its keys are deleted.
+    /// Returns [`Error::Lost`] if the lock is no longer valid. In that case, its keys are deleted.
     pub fn into_lease(self) -> Result<Fenced<Lease>, Error> {
         let token = self.token;
         Ok(Fenced { plain: self.plain.into_lease()?, token })
@@ -430,18 +453,18 @@ impl Fenced<BlockingGuard> {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
-    /// the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have held the
+    /// lock during the last part of your work.
     pub fn release(self) -> Result<ReleaseReport, Error> {
         self.plain.release()
     }
 
-    /// Releases the lock at once, even if it was requested with `hold_at_least`. See
+    /// Releases the lock immediately, even if it was requested with `hold_at_least`. See
     /// [`Guard::release_now`].
     ///
     /// # Errors
     ///
-    /// The errors of [`release`](Self::release).
+    /// Returns the same errors as [`release`](Self::release).
     pub fn release_now(self) -> Result<ReleaseReport, Error> {
         self.plain.release_now()
     }

@@ -95,7 +95,7 @@ struct Detail(String);
 
 /// A string or an error that explains a [`Failure`].
 ///
-/// `Marker` is always inferred. It only keeps the blanket implementation for errors from overlapping
+/// `Marker` is always inferred. It keeps the blanket implementation for errors from overlapping
 /// with the other implementations.
 pub(crate) trait IntoSource<Marker> {
     fn into_source(self) -> Arc<dyn StdError + Send + Sync>;

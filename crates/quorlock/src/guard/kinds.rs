@@ -1,7 +1,7 @@
-//! The guards that can do more or less than that of a plain lock: with a fencing token, and for
-//! reading.
+//! The variants of a guard: [`Fenced`], which adds a fencing token, and [`ReadGuard`].
 //!
-//! Only a [`Fenced`] guard can be asked for a token, so a store can demand it by its type.
+//! Only a [`Fenced`] guard has a token, so a storage API can require one through its parameter
+//! type.
 
 use std::fmt;
 use std::ops::Deref;
@@ -14,13 +14,17 @@ use crate::quorum::fencing::FencingToken;
 use crate::release_report::ReleaseReport;
 use crate::resources::Resources;
 
-/// Adds a [`FencingToken`] to what it wraps: a held lock (`Fenced<Guard>`), a lease, a request
-/// ([`LockRequest::fenced`](crate::LockRequest::fenced)), or a handle
-/// ([`Redlock::fenced`](crate::Redlock::fenced)). It dereferences to the plain one.
+/// A wrapper that adds a [`FencingToken`] to a guard, lease, request or handle.
 ///
-/// A fenced lock takes one round trip like any other. It takes a second one if the nodes have
-/// counted its holder differently, mostly because other clients request the lock at the same
-/// moment. The call may then end one time limit after [`wait_for`](crate::LockRequest::wait_for).
+/// A `Fenced<Guard>` or `Fenced<Lease>` carries a token. A fenced request
+/// ([`LockRequest::fenced`](crate::LockRequest::fenced)) or handle
+/// ([`Redlock::fenced`](crate::Redlock::fenced)) acquires locks that have one. `Fenced<T>`
+/// dereferences to `T`.
+///
+/// Acquiring a fenced lock normally takes one round trip, like any other lock. It takes a second if
+/// the nodes' fencing counters disagree, which usually means that other clients requested the lock
+/// at the same time. The call may then exceed [`wait_for`](crate::LockRequest::wait_for) by up to
+/// one request timeout.
 ///
 /// # Examples
 ///
@@ -29,22 +33,22 @@ use crate::resources::Resources;
 /// # impl Store { async fn write(&self, row: &str, token: u64) -> Result<(), quorlock::Error> { Ok(()) } }
 /// # async fn example(redlock: quorlock::Redlock, store: Store) -> Result<(), quorlock::Error> {
 /// let guard = redlock.lock("invoice:42").fenced().await?;
-/// // The store refuses the write if it has seen a larger token: another client has held the lock since.
+/// // The store rejects the write if it has already seen a larger token from a later holder.
 /// store.write("paid", guard.fencing_token().get()).await?;
 /// guard.release().await?;
 /// # Ok(()) }
 /// ```
-#[must_use = "a request does nothing until it is awaited, and a lock is given back as soon as its guard is dropped"]
+#[must_use = "a request does nothing until it is awaited, and a lock is released as soon as its guard is dropped"]
 #[derive(Clone)]
 pub struct Fenced<T: Fenceable> {
     pub(crate) plain: T,
     pub(crate) token: T::Token,
 }
 
-/// Types that can have a fencing token.
-#[expect(unnameable_types, reason = "sealed: nothing else can")]
+/// A type that [`Fenced`] can wrap.
+#[expect(unnameable_types, reason = "the trait is sealed")]
 pub trait Fenceable {
-    /// The token if the lock is held, and `()` before that.
+    /// [`FencingToken`] for guards and leases, and `()` for requests and handles.
     type Token: Copy + fmt::Debug + Send + Sync + Unpin + 'static;
 }
 
@@ -71,14 +75,14 @@ impl<T: Fenceable + fmt::Debug> fmt::Debug for Fenced<T> {
 }
 
 impl Fenced<Guard> {
-    /// `None` if the lock has no fencing token.
+    /// Wraps `plain`, or returns `None` if its lock has no fencing token.
     pub(crate) fn new(plain: Guard) -> Option<Self> {
         let token = plain.fencing()?;
         Some(Self { plain, token })
     }
 
-    /// The fencing token: larger than that of every earlier holder of these names (G2, fencing
-    /// order).
+    /// Returns the fencing token, which is larger than the token of every earlier holder of these
+    /// resources (G2, fencing order).
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
@@ -87,43 +91,45 @@ impl Fenced<Guard> {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more: another client may have held it during
-    /// the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid. Another client may have held the
+    /// lock during the last part of your work.
     ///
     /// # Cancel safety
     ///
-    /// Safe: the lock is released in the background if the future is dropped.
+    /// This method is cancel safe. If the future is dropped, the lock is released in the
+    /// background.
     pub async fn release(self) -> Result<ReleaseReport, Error> {
         self.plain.release().await
     }
 
-    /// Releases the lock at once, even if it was requested with
+    /// Releases the lock immediately, even if it was requested with
     /// [`hold_at_least`](crate::LockRequest::hold_at_least). See [`Guard::release_now`].
     ///
     /// # Errors
     ///
-    /// The errors of [`release`](Self::release).
+    /// Returns the same errors as [`release`](Self::release).
     ///
     /// # Cancel safety
     ///
-    /// That of [`Guard::release_now`].
+    /// Dropping the future has the same effect as for [`Guard::release_now`].
     pub async fn release_now(self) -> Result<ReleaseReport, Error> {
         self.plain.release_now().await
     }
 
-    /// Turns the lock into data without releasing it, with its fencing token. See
+    /// Converts the guard into a lease with the same fencing token, without releasing the lock. See
     /// [`Guard::into_lease`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Its keys are deleted.
+    /// Returns [`Error::Lost`] if the lock is no longer valid. In that case, its keys are deleted.
     pub fn into_lease(self) -> Result<Fenced<Lease>, Error> {
         let token = self.token;
         Ok(Fenced { plain: self.plain.into_lease()?, token })
     }
 }
 
-/// Drops the fencing token for callers that take any guard. The nodes still count it.
+/// Discards the fencing token, for use with code that accepts any guard. The nodes' fencing
+/// counters are not affected.
 impl From<Fenced<Self>> for Guard {
     fn from(guard: Fenced<Self>) -> Self {
         guard.plain
@@ -137,14 +143,14 @@ impl From<Fenced<Self>> for Lease {
 }
 
 impl Fenced<Lease> {
-    /// The fencing token of the lock, which stays the same when the lease is resumed.
+    /// Returns the lock's fencing token, which does not change when the lease is resumed.
     pub fn fencing_token(&self) -> FencingToken {
         self.token
     }
 }
 
 #[cfg(feature = "serde")]
-mod written {
+mod serde_impls {
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
     use super::Fenced;
@@ -165,69 +171,77 @@ mod written {
     }
 }
 
-/// A lock that is held for reading: other clients may read as well, and none has the
-/// [lock](crate::Redlock::lock) itself.
+/// A guard for a shared read lock. The lock is released when the guard is dropped.
 ///
-/// It is extended in the background, lost and released as a [`Guard`] is. It is a type of its own,
-/// so that a function that takes a `&Guard` can rely on being alone.
-#[must_use = "the lock is given back as soon as the guard is dropped, by `let _ = ..` at once: write `let guard = ..`, or `read(..).run(work)`"]
+/// While this guard is valid, other clients can also acquire read locks, but no client can acquire
+/// the [exclusive lock](crate::Redlock::lock).
+///
+/// A read lock is renewed, lost and released in the same way as an exclusive lock. `ReadGuard` is a
+/// separate type from [`Guard`] so that a function that takes a `&Guard` can rely on exclusive
+/// access.
+#[must_use = "the lock is released as soon as the guard is dropped, which `let _ = ..` does immediately; use `let guard = ..` or `read(..).run(work)`"]
 #[clippy::has_significant_drop]
 pub struct ReadGuard(pub(crate) Guard);
 
 impl ReadGuard {
-    /// The names that are read.
+    /// Returns the names of the locked resources.
     pub fn resources(&self) -> &Resources {
         self.0.resources()
     }
 
-    /// How long the lock is still valid if it is not extended. Zero once it is lost.
+    /// Returns how long the lock remains valid if it is not renewed, or zero if it has been lost.
     pub fn valid_for(&self) -> Duration {
         self.0.valid_for()
     }
 
-    /// The deadline of the lock on this process's monotonic clock; `None` once the lock is lost.
-    /// See [`Guard::valid_until`].
+    /// Returns the lock's deadline on this process's monotonic clock, or `None` if the lock has
+    /// been lost. See [`Guard::valid_until`].
     pub fn valid_until(&self) -> Option<Instant> {
         self.0.valid_until()
     }
 
-    /// Whether the lock is valid now. Reads the clock and sends nothing.
+    /// Returns `true` if the lock is currently valid.
+    ///
+    /// This only checks local state and the clock. It does not contact the nodes.
     pub fn is_valid(&self) -> bool {
         self.0.is_valid()
     }
 
-    /// Waits for the end of the lock. See [`Guard::lost`].
+    /// Returns a future that completes when the lock ends, and yields the reason. See
+    /// [`Guard::lost`].
     ///
     /// # Cancel safety
     ///
-    /// Safe: call it again for another one.
+    /// This method is cancel safe. If you drop the future, you can call `lost` again without
+    /// missing the end of the lock.
     pub fn lost(&self) -> Lost {
         self.0.lost()
     }
 
-    /// Runs `work` while the lock is held, and drops it if the lock is lost. See [`Guard::run`].
+    /// Runs `work` while the lock is held, and cancels it by dropping it if the lock is lost. See
+    /// [`Guard::run`].
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost before `work` had ended.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` completes.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`. The guard keeps the lock.
+    /// Dropping the future drops `work`, but does not release the lock.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, Error> {
         self.0.run(work).await
     }
 
-    /// Extends the lock by its TTL, counted from now. See [`Guard::extend`].
+    /// Extends the lock so that its TTL starts again from now. See [`Guard::extend`].
     ///
     /// # Errors
     ///
-    /// The errors of [`Guard::extend`].
+    /// Returns the same errors as [`Guard::extend`].
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the lock for
-    /// longer.
+    /// If the future is dropped, the deadline is unchanged, although the nodes may keep the lock
+    /// for longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.0.extend().await
     }
@@ -236,32 +250,36 @@ impl ReadGuard {
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may
-    /// have written during the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid when this method was called. Another
+    /// client may have written to the resource during the last part of your work.
     ///
     /// # Cancel safety
     ///
-    /// Safe: the lock is released in the background if the future is dropped.
+    /// This method is cancel safe. If the future is dropped, the lock is released in the
+    /// background.
     pub async fn release(self) -> Result<ReleaseReport, Error> {
         self.0.release().await
     }
 }
 
 impl Guard {
-    /// Turns the lock into one for [reading](crate::Redlock::read) without giving it up in between:
-    /// other readers are let in, and no client can write before this guard is released.
+    /// Downgrades this exclusive lock to a [read lock](crate::Redlock::read) without releasing it.
     ///
-    /// The deadline is the same. A reader has no [fencing token](crate::FencingToken), so do not
-    /// write with that of the writer. [`hold_at_least`](crate::LockRequest::hold_at_least) goes on:
-    /// until its end no client can write.
+    /// Other readers can then acquire the lock, but no writer can until the returned guard is
+    /// released. The deadline does not change. If the lock was requested with
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least), writers also remain excluded until
+    /// that time has elapsed.
     ///
-    /// There is no way back: two readers that both wait to write would wait for each other forever.
-    /// Release the lock, [`lock`](crate::Redlock::lock) again, and look at the data again.
+    /// A read lock has no [fencing token](crate::FencingToken). Do not write with the token of the
+    /// exclusive lock after downgrading.
+    ///
+    /// A read lock cannot be upgraded, because two readers that both tried would deadlock. To write
+    /// again, release the read lock, call [`lock`](crate::Redlock::lock), and reread the data.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Nodes that cannot be reached are no
-    /// error: they go on refusing other clients until an extend reaches them.
+    /// Returns [`Error::Lost`] if the lock is no longer valid. An unreachable node is not an error.
+    /// It continues to treat the lock as exclusive until a later renewal reaches it.
     ///
     /// # Cancel safety
     ///
@@ -271,10 +289,10 @@ impl Guard {
     ///
     /// ```no_run
     /// # async fn example(redlock: quorlock::Redlock) -> Result<(), quorlock::Error> {
-    /// let writing = redlock.lock("catalogue").await?;
-    /// // Change the catalogue.
+    /// let writing = redlock.lock("catalog").await?;
+    /// // Update the catalog.
     /// let reading = writing.downgrade().await?;
-    /// // Export what was written, while other clients read it as well.
+    /// // Export the catalog. Other clients can read it at the same time.
     /// reading.release().await?;
     /// # Ok(()) }
     /// ```
@@ -282,13 +300,13 @@ impl Guard {
         let reading = ReadGuard(self.into_reader()?);
         match reading.0.confirm().await {
             Err(lost @ Error::Lost { .. }) => Err(lost),
-            // The keeper tells the other nodes.
+            // Later renewals downgrade the lock on the remaining nodes.
             _ => Ok(reading),
         }
     }
 }
 
-/// The guard behind that of a reader: for `seam`.
+/// Returns the guard inside a read guard. Exported only through `seam`.
 pub fn guard_of(guard: ReadGuard) -> Guard {
     guard.0
 }

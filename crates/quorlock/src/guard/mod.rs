@@ -1,4 +1,4 @@
-//! The guard that callers hold while they have a lock.
+//! The guard that represents a held lock and releases it on drop.
 
 pub(crate) mod kinds;
 
@@ -21,29 +21,37 @@ use crate::resources::Resources;
 use crate::runtime::Owner;
 use crate::settings::Settings;
 
-/// A held lock, released when it is dropped.
+/// A guard for a held lock. The lock is released when the guard is dropped.
 ///
-/// For work that is a single future use [`lock(..).run(work)`](crate::LockRequest::run), which has
-/// no guard that could be dropped too early.
+/// If the work under the lock is a single future, consider
+/// [`lock(..).run(work)`](crate::LockRequest::run) instead. It manages the guard for you, so the
+/// guard cannot be dropped too early.
 ///
-/// The lock is extended in the background while the guard exists, unless the request was made
-/// [`without_auto_renew`](crate::LockRequest::without_auto_renew). It can be lost nevertheless, if too few
-/// nodes can be reached for too long. [`lost`](Self::lost) resolves before the validity ends, and
-/// [`run`](Self::run) drops its work then. **A process that stands still does not notice that its
-/// lock expires**: what must never happen twice needs a [fencing token](crate::FencingToken) as
-/// well.
+/// # Losing the lock
+///
+/// The lock is renewed in the background for as long as the guard exists, unless it was requested
+/// [`without_auto_renew`](crate::LockRequest::without_auto_renew). Unlike a local mutex, it can
+/// still be lost, for example if a quorum of nodes is unreachable for too long. In that case,
+/// [`lost`](Self::lost) completes shortly before the lock expires, and [`run`](Self::run) cancels
+/// its work.
+///
+/// **A process that is paused cannot notice that its lock has expired.** If a late write from a
+/// former holder would cause harm, also protect the resource with a [fencing
+/// token](crate::FencingToken). See [`guarantees`](crate::guarantees) for details.
 ///
 /// # Dropping
 ///
-/// `drop` puts the release onto the queue of every node before it returns, so the same task can
-/// lock the name again at once. [`release`](Self::release) does the same and reports the outcome.
-/// Declare the guard before a database transaction, so that the lock is released after the commit.
-/// A lock that was requested with [`hold_at_least`](crate::LockRequest::hold_at_least) is free only
-/// after that time.
+/// Dropping the guard queues the release for the nodes before `drop` returns, so the same task can
+/// immediately lock the same name again. Use [`release`](Self::release) to also wait for the
+/// outcome. A lock that was requested with [`hold_at_least`](crate::LockRequest::hold_at_least)
+/// does not become available to others until that time has elapsed.
 ///
-/// Bind it to a named variable. The compiler warns about `redlock.lock("a").await?;`, but not about
-/// `let _ = redlock.lock("a").await?;` or `redlock.try_lock("a").await?;`, which release the lock
-/// at once. Two lints that are off by default find both; in `Cargo.toml`:
+/// If the lock protects a database transaction, declare the guard before the transaction, so that
+/// the lock is released after the commit.
+///
+/// Always bind the guard to a named variable. The compiler warns about `redlock.lock("a").await?;`,
+/// but not about `let _ = redlock.lock("a").await?;` or `redlock.try_lock("a").await?;`, both of
+/// which release the lock immediately. To catch these too, enable two lints in `Cargo.toml`:
 ///
 /// ```toml
 /// [lints.rust]
@@ -51,18 +59,20 @@ use crate::settings::Settings;
 /// unused_results = "warn"
 /// ```
 ///
-/// A leaked guard ([`std::mem::forget`], a reference cycle) is never released: its lock is extended
-/// until its runtime ends or its [`max_hold`](crate::LockRequest::max_hold) is over. In a forked
-/// process the guard of the parent is not valid ([`LostReason::Forked`]), and dropping it sends
-/// nothing.
-#[must_use = "the lock is given back as soon as the guard is dropped, by `let _ = ..` at once: write `let guard = ..`, or `lock(..).run(work)`"]
+/// If the guard is leaked, for example through [`std::mem::forget`] or a reference cycle, the lock
+/// is never released. It is renewed until the runtime shuts down or
+/// [`max_hold`](crate::LockRequest::max_hold) is reached.
+///
+/// After a fork, the child's copy of the guard is not valid and reports [`LostReason::Forked`].
+/// Dropping it does not release the parent's lock.
+#[must_use = "the lock is released as soon as the guard is dropped, which `let _ = ..` does immediately; use `let guard = ..` or `lock(..).run(work)`"]
 #[clippy::has_significant_drop]
 pub struct Guard {
     registration: Registration,
     settings: Arc<Settings>,
-    /// A forked process has a copy of the guard, but not the lock.
+    /// The process that holds the lock. A forked child has a copy of the guard, but not the lock.
     owner: Owner,
-    /// Whether this guard has still to give the lease up.
+    /// Whether `drop` still has to detach this guard from the lease.
     armed: bool,
 }
 
@@ -75,7 +85,8 @@ impl Guard {
         Arc::downgrade(self.held())
     }
 
-    /// Gives the lease up. Returns whether no other guard has it: then it has to be released.
+    /// Detaches this guard from the lease. Returns `true` if no other guard shares the lease, in
+    /// which case the caller is responsible for releasing it.
     fn leave(&mut self) -> bool {
         self.armed = false;
         self.registration.leave()
@@ -85,24 +96,20 @@ impl Guard {
         &self.registration.held
     }
 
-    /// # Errors
-    ///
-    /// `Lost` in a process that was forked from the holder.
+    /// Returns [`Error::Lost`] if this process was forked from the holder.
     fn check_owner(&self) -> Result<(), Error> {
         let is_ours = !self.owner.is_forked_child();
         if is_ours { Ok(()) } else { Err(self.held().life.error_of(LostReason::Forked)) }
     }
 
-    /// # Errors
-    ///
-    /// `Lost` if the lock is not valid any more.
+    /// Returns [`Error::Lost`] if the lock is no longer valid.
     pub(crate) fn check_valid(&self) -> Result<(), Error> {
         self.check_owner()?;
         let life = &self.held().life;
         if life.is_valid() { Ok(()) } else { Err(life.lost_error()) }
     }
 
-    /// The locked names.
+    /// Returns the names of the locked resources.
     pub fn resources(&self) -> &Resources {
         self.held().life.resources()
     }
@@ -111,34 +118,41 @@ impl Guard {
         self.held().spec.fencing.token()
     }
 
-    /// How long the lock is still valid if it is not extended. Zero once it is lost.
+    /// Returns how long the lock remains valid if it is not renewed, or zero if it has been lost.
     pub fn valid_for(&self) -> Duration {
         if self.owner.is_forked_child() { Duration::ZERO } else { self.held().life.valid_for() }
     }
 
-    /// The deadline of the lock on this process's monotonic clock. `None` once the lock is lost.
+    /// Returns the lock's deadline on this process's monotonic clock, or `None` if the lock has
+    /// been lost.
     ///
-    /// Each extend moves it, and the time for which the machine was suspended brings it closer. It
-    /// may have passed.
+    /// Each renewal moves the deadline later. If the host is suspended, the deadline moves earlier
+    /// by the length of the suspension. The returned instant may be in the past.
     pub fn valid_until(&self) -> Option<Instant> {
         if self.owner.is_forked_child() { None } else { self.held().valid_until() }
     }
 
-    /// Whether the lock is valid now. Reads the clock and sends nothing.
+    /// Returns `true` if the lock is currently valid.
+    ///
+    /// This only checks local state and the clock. It does not contact the nodes.
     pub fn is_valid(&self) -> bool {
         !self.owner.is_forked_child() && self.held().life.is_valid()
     }
 
-    /// Waits for the end of the lock: resolves when it is lost, or with [`LostReason::Released`]
-    /// when the guard is released, dropped or transferred.
+    /// Returns a future that completes when the lock ends, and yields the reason.
     ///
-    /// A loss is reported before the validity ends: `max(5 ms, ttl / 100)` earlier, and half of the
-    /// validity for tiny TTLs. The future can be moved into another task. It is late if all threads
-    /// of its runtime are blocked.
+    /// If the guard is released, dropped or converted into a lease, the reason is
+    /// [`LostReason::Released`]. The future does not borrow the guard, so it can be moved to
+    /// another task.
+    ///
+    /// If the lock cannot be renewed, the future completes `max(5 ms, ttl / 100)` before the
+    /// deadline. For very short TTLs, this margin is capped at half of the validity. The future may
+    /// complete late if all threads of its runtime are blocked.
     ///
     /// # Cancel safety
     ///
-    /// Safe: call it again for another one.
+    /// This method is cancel safe. If you drop the future, you can call `lost` again without
+    /// missing the end of the lock.
     pub fn lost(&self) -> Lost {
         let (ended, owner) = (self.registration.ended(), self.owner);
         Lost(Box::pin(async move {
@@ -146,19 +160,19 @@ impl Guard {
         }))
     }
 
-    /// Runs `work` while the lock is held, and drops it if the lock is lost. The guard keeps the
-    /// lock afterwards.
+    /// Runs `work` while the lock is held, and cancels it by dropping it if the lock is lost.
     ///
-    /// Tasks that `work` has spawned are not stopped.
+    /// The guard still holds the lock after `work` completes. Tasks that `work` has spawned are not
+    /// canceled.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was lost before `work` had ended. What it did until then stays
-    /// done.
+    /// Returns [`Error::Lost`] if the lock is lost before `work` completes. Anything that `work`
+    /// has done by then is not rolled back.
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops `work`. The guard keeps the lock.
+    /// Dropping the future drops `work`, but does not release the lock.
     ///
     /// # Examples
     ///
@@ -178,32 +192,35 @@ impl Guard {
         }
     }
 
-    /// Runs `work` and releases the lock.
+    /// Runs `work` and then releases the lock.
     pub(crate) async fn run_and_release<F: Future>(self, work: F) -> Result<F::Output, Error> {
         let output = self.run(work).await?;
-        // Fails only if the lock expired while `work` blocked this thread.
+        // This fails only if the lock expired while `work` was blocking the thread.
         self.release().await?;
         Ok(output)
     }
 
-    /// Records on the nodes that the job of this lock has succeeded for `label`, for
-    /// [`Redlock::successes`] and [`LockRequest::run_once`](crate::LockRequest::run_once), which
-    /// calls this itself. Returns when a quorum has confirmed it.
+    /// Stores a completion record, which states that the job protected by this lock has succeeded
+    /// for the run ID `label`.
     ///
-    /// Call it before the lock is released. It also works after a loss, since what has succeeded
-    /// stays so.
+    /// The call returns once a quorum of nodes has stored the record. [`Redlock::successes`] reads
+    /// these records. [`LockRequest::run_once`](crate::LockRequest::run_once) uses them to skip
+    /// completed runs, and calls this method for you.
+    ///
+    /// Call this method before you release the lock. It also works after the lock has been lost,
+    /// because the job has succeeded regardless.
     ///
     /// # Errors
     ///
-    /// - [`Error::NoQuorum`]: for ten minutes, too few nodes have confirmed it. They are sent it
-    ///   when they are back, as long as this process lives.
-    /// - [`Error::InvalidInput`]: several names, or a label that cannot be used.
-    /// - [`Error::Lost`]: this process was forked from the one that holds the lock.
+    /// - [`Error::NoQuorum`] if too few nodes store the record within ten minutes. The record is
+    ///   still sent to the other nodes when they reconnect, as long as this process is running.
+    /// - [`Error::InvalidInput`] if the lock has more than one name, or `label` is invalid.
+    /// - [`Error::Lost`] if this process was forked from the process that holds the lock.
     ///
     /// # Cancel safety
     ///
-    /// Once it was polled, the record is sent in the background if the future is dropped, and
-    /// [`close`](crate::Redlock::close) waits for that.
+    /// If the future is dropped after it has been polled, the record is still sent in the
+    /// background, and [`close`](crate::Redlock::close) waits for it.
     ///
     /// [`Redlock::successes`]: crate::Redlock::successes
     pub async fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
@@ -211,37 +228,41 @@ impl Guard {
         self.held().record_success(&label.into(), &self.settings.program).await
     }
 
-    /// Extends the lock by its TTL, counted from now.
+    /// Extends the lock so that its TTL starts again from now.
     ///
-    /// This happens in the background as well. Call it for a lock without a keeper, or to be sure
-    /// of the next seconds. At the end of `max_hold` it changes nothing and returns `Ok`.
+    /// Locks are normally renewed in the background. Call this method if the lock was requested
+    /// [`without_auto_renew`](crate::LockRequest::without_auto_renew), or to make sure that it
+    /// stays valid for the next few seconds. If the deadline has already reached the limit set by
+    /// [`max_hold`](crate::LockRequest::max_hold), the call has no effect and returns `Ok`.
     ///
     /// # Errors
     ///
-    /// - [`Error::Lost`]: the lock is over.
-    /// - [`Error::NoQuorum`], [`Error::TooLate`]: too few nodes could be reached in time. The lock
-    ///   is valid until its previous deadline.
+    /// - [`Error::Lost`] if the lock is no longer held.
+    /// - [`Error::NoQuorum`] or [`Error::TooLate`] if too few nodes replied in time. The lock
+    ///   remains valid until its previous deadline.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for
-    /// longer.
+    /// If the future is dropped, the deadline is unchanged, although the nodes may keep the lock's
+    /// keys for longer.
     pub async fn extend(&self) -> Result<(), Error> {
         self.check_owner()?;
         self.held().extend(self.held().spec.validity).await
     }
 
-    /// Extends the lock by another TTL, counted from now. A shorter one does not shorten the lock.
+    /// Extends the lock to `ttl` from now, instead of using the TTL that it was requested with.
+    ///
+    /// This never shortens the lock, even if `ttl` is less than the remaining validity.
     ///
     /// # Errors
     ///
-    /// The errors of [`extend`](Self::extend), and [`Error::InvalidInput`] for a TTL that cannot be
-    /// used.
+    /// Returns [`Error::InvalidInput`] if `ttl` is invalid, and otherwise the same errors as
+    /// [`extend`](Self::extend).
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the deadline stays as it was. The nodes may keep the keys for
-    /// longer.
+    /// If the future is dropped, the deadline is unchanged, although the nodes may keep the lock's
+    /// keys for longer.
     pub async fn extend_for(&self, ttl: Duration) -> Result<(), Error> {
         let resources = self.resources().clone();
         let LockSpec { validity, .. } = self.settings.spec(resources, Some(ttl))?;
@@ -249,31 +270,31 @@ impl Guard {
         self.held().extend(validity).await
     }
 
-    /// The guard of the same lock for reading, before the nodes know of it: see
+    /// Converts this guard into a guard for a read lock, without contacting the nodes. See
     /// [`HeldLease::downgrade`].
     pub(crate) fn into_reader(mut self) -> Result<Self, Error> {
         self.check_owner()?;
         let downgraded = self.registration.downgrade();
         let registration = downgraded.map_err(|reason| self.held().life.error_of(reason))?;
         self.leave();
-        // From here on a drop releases the lock of the reader.
+        // From this point, dropping the new guard releases the read lock.
         Ok(Self::new(registration, Arc::clone(&self.settings), self.owner))
     }
 
-    /// Extends the lock on all nodes, and its deadline by nothing.
+    /// Sends a renewal to all nodes without moving the deadline.
     pub(crate) async fn confirm(&self) -> Result<(), Error> {
         self.held().extend_on_quorum(self.held().spec.validity.zero()).await
     }
 
-    /// Turns the lock into data without releasing it, so that another process can resume it with
-    /// [`Redlock::resume_lease`](crate::Redlock::resume_lease).
+    /// Converts the guard into a [`Lease`] without releasing the lock, so that another process can
+    /// take it over with [`Redlock::resume_lease`](crate::Redlock::resume_lease).
     ///
-    /// It is not extended any more: it has to be resumed before its deadline, or released with
+    /// Automatic renewal stops. The lease must be resumed before its deadline, or released with
     /// [`Redlock::release_lease`](crate::Redlock::release_lease).
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more. Its keys are deleted.
+    /// Returns [`Error::Lost`] if the lock is no longer valid. In that case, its keys are deleted.
     pub fn into_lease(mut self) -> Result<Lease, Error> {
         self.check_owner()?;
         match self.held().transfer() {
@@ -285,21 +306,25 @@ impl Guard {
         }
     }
 
-    /// Releases the lock and reports the outcome on each node, as soon as a quorum has answered or
-    /// cannot, after one time limit at most.
+    /// Releases the lock and reports the outcome on each node.
     ///
-    /// A node that could not be reached is no error: the release is sent when it is back, or the
-    /// key expires there. [`is_confirmed`](ReleaseReport::is_confirmed) tells whether a quorum has
-    /// confirmed it.
+    /// The call returns as soon as a quorum has replied or can no longer do so, and takes at most
+    /// one [request timeout](crate::Builder::time_limit).
+    ///
+    /// An unreachable node is not an error. The release is sent when the node reconnects, and
+    /// failing that, the key expires with its TTL. Use
+    /// [`is_confirmed`](ReleaseReport::is_confirmed) to check whether a quorum confirmed the
+    /// release.
     ///
     /// # Errors
     ///
-    /// [`Error::Lost`] if the lock was not valid any more when this was called: another client may
-    /// have held it during the last part of the work.
+    /// Returns [`Error::Lost`] if the lock was no longer valid when this method was called. Another
+    /// client may have held the lock during the last part of your work.
     ///
     /// # Cancel safety
     ///
-    /// Safe: the lock is released in the background if the future is dropped.
+    /// This method is cancel safe. If the future is dropped, the lock is released in the
+    /// background.
     pub async fn release(mut self) -> Result<ReleaseReport, Error> {
         self.check_owner()?;
         let held = Arc::clone(self.held());
@@ -319,25 +344,27 @@ impl Guard {
         }
     }
 
-    /// Releases the lock at once, even if it was requested with
-    /// [`hold_at_least`](crate::LockRequest::hold_at_least): for work that failed, so that another
-    /// client can try. For every other lock it is [`release`](Self::release).
+    /// Releases the lock immediately, even if it was requested with
+    /// [`hold_at_least`](crate::LockRequest::hold_at_least).
+    ///
+    /// Use this when the work has failed, so that another client can try. Without `hold_at_least`,
+    /// it is equivalent to [`release`](Self::release).
     ///
     /// # Errors
     ///
-    /// The errors of [`release`](Self::release).
+    /// Returns the same errors as [`release`](Self::release).
     ///
     /// # Cancel safety
     ///
-    /// Safe: the lock is released in the background if the future is dropped. If that happens
-    /// before it is polled, the lock is released as by a drop of the guard.
+    /// If the future is dropped, the lock is released in the background. If it is dropped before it
+    /// is first polled, this is the same as dropping the guard, so `hold_at_least` still applies.
     pub async fn release_now(self) -> Result<ReleaseReport, Error> {
         self.held().free_at_once();
         self.release().await
     }
 }
 
-/// The value of the lock's keys: for `seam`. It is secret.
+/// Returns the secret lock value that is stored in the lock's keys. Exported only through `seam`.
 pub fn token_of(guard: &Guard) -> String {
     guard.held().lock_value_text()
 }
@@ -364,8 +391,8 @@ impl fmt::Debug for Guard {
     }
 }
 
-/// The end of a lock as a future; see [`Guard::lost`].
-#[must_use = "the end of the lock is only seen by waiting for it"]
+/// A future that completes when a lock ends. Returned by [`Guard::lost`].
+#[must_use = "this future does nothing unless you await it"]
 pub struct Lost(BoxFuture<'static, LostReason>);
 
 impl Future for Lost {
@@ -382,9 +409,9 @@ impl fmt::Debug for Lost {
     }
 }
 
-/// What the docs of [`Guard`] say about warnings, compiled.
+/// Doctests that verify which compiler warnings catch a dropped guard, as documented on [`Guard`].
 #[cfg(doctest)]
-mod dropped_at_once {
+mod dropped_guard_lints {
     macro_rules! lines {
         ($($name:ident: $outcome:literal, $lint:literal, $line:literal;)*) => {$(
             #[doc = concat!(

@@ -1,4 +1,4 @@
-//! What a forked process does with its copies of a guard and a handle.
+//! Tests how a forked process drops its copies of a guard and a handle.
 
 use std::sync::mpsc;
 use std::thread;
@@ -9,7 +9,7 @@ use crate::runtime::lock;
 use super::*;
 
 #[tokio::test]
-async fn a_forked_process_drops_its_copies_whatever_another_thread_had_locked() {
+async fn a_forked_process_drops_its_copies_even_if_a_mutex_was_locked_at_the_fork() {
     let redlock = Redlock::in_memory();
     let mut guard = redlock.lock("a").await.unwrap();
     let schedules = Arc::clone(&redlock.client.renewer.schedules);
@@ -23,5 +23,5 @@ async fn a_forked_process_drops_its_copies_whatever_another_thread_had_locked() 
         drop((guard, redlock));
         dropped.send(())
     });
-    is_dropped.recv_timeout(Duration::from_secs(10)).expect("it waits for nobody");
+    is_dropped.recv_timeout(Duration::from_secs(10)).expect("dropping must not wait for a mutex");
 }

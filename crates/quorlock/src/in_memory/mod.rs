@@ -1,5 +1,4 @@
-//! Where a program begins that needs no servers: a handle whose locks are in the memory of this
-//! process.
+//! Handles that keep their locks in this process's memory instead of on servers.
 
 mod store;
 
@@ -21,16 +20,17 @@ use crate::runtime::event_loop::WriteCoalescer;
 use crate::settings::Settings;
 
 impl Redlock {
-    /// Creates a handle whose locks are in the memory of this process, without any server: for
-    /// tests, and for programs of which only one process runs.
+    /// Creates a handle that keeps its locks in memory and needs no servers.
     ///
-    /// **It excludes nothing outside of this process.** Two processes that use it both get every
-    /// lock.
+    /// This is intended for tests, and for programs that only ever run as a single process.
     ///
-    /// Clones share the locks, and every call of this function creates new ones. [`InMemory`] makes
-    /// several handles for the same locks, with settings, and lets a test take a lock from its
-    /// holder. Everything else is as with servers: waiting, guards, extension, fencing tokens,
-    /// events.
+    /// **The locks are not shared with other processes.** Two processes that each use an in-memory
+    /// handle can hold the same lock at the same time.
+    ///
+    /// Clones of the handle share the same locks, but each call to this function creates an
+    /// independent set. Waiting, guards, renewal, fencing tokens and events all work as they do
+    /// with servers. To create several handles for the same locks, change their settings or
+    /// simulate failures, use [`InMemory`].
     ///
     /// # Examples
     ///
@@ -47,14 +47,13 @@ impl Redlock {
     }
 }
 
-/// Locks in the memory of this process, for several handles, and the faults that a test brings
-/// about.
+/// An in-memory set of locks that several handles can share, with fault injection for tests.
 ///
-/// **They exclude nothing outside of this process**: see [`Redlock::in_memory`], which is enough
-/// for one handle. Clones share the locks.
+/// **The locks are not shared with other processes.** Clones of an `InMemory` refer to the same
+/// locks. If you only need one handle, use [`Redlock::in_memory`].
 ///
-/// Time is that of tokio, so a test with `start_paused = true` waits for nothing. Use the handles
-/// of one `InMemory` on runtimes with the same time.
+/// Time is measured with tokio's clock, so tests that use `start_paused = true` do not have to wait
+/// in real time. All handles of one `InMemory` must be used on runtimes whose clocks agree.
 ///
 /// # Examples
 ///
@@ -75,16 +74,17 @@ pub struct InMemory {
 }
 
 impl InMemory {
-    /// Creates a place for locks, in which none is held.
+    /// Creates an empty set of locks.
     pub fn new() -> Self {
         Self { store: Arc::new(Store::new()) }
     }
 
-    /// Creates a handle for these locks, with the default settings. To other handles it is another
+    /// Creates a handle for these locks with the default settings. Each handle acts as a separate
     /// client.
     pub fn redlock(&self) -> Redlock {
         static HANDLES: AtomicU64 = AtomicU64::new(0);
-        // Values of locks have to be unique in this process, and need not be secret.
+        // Lock values only have to be unique within this process, not secret, so a counter is an
+        // adequate fallback seed.
         let entropy = Entropy::system()
             .unwrap_or_else(|_| Entropy::seeded(HANDLES.fetch_add(1, Ordering::Relaxed)));
         let id = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
@@ -98,8 +98,8 @@ impl InMemory {
         Redlock::new(Client::new(nodes, Settings::default(), Arc::new(entropy), id, None))
     }
 
-    /// Starts to build a handle for these locks with other settings, such as a label or an
-    /// observer. Those that concern servers have no effect.
+    /// Returns a builder for a handle to these locks, for example to set a client label or an
+    /// observer. Settings that only apply to servers have no effect.
     ///
     /// # Examples
     ///
@@ -113,29 +113,32 @@ impl InMemory {
         Redlock::builder([""; 0]).nodes(vec![self.node()])
     }
 
-    /// Takes a lock from its holder, as if the servers had lost it:
-    /// [`Guard::lost`](crate::Guard::lost) resolves, and [`run`](crate::LockRequest::run) drops its
-    /// work. Returns whether a client held one of these names.
+    /// Makes the current holder lose a lock, as if the servers had lost its key. Returns `true` if
+    /// a client held any of `resources`.
     ///
-    /// Of several names that are locked together, one is enough. If the handle has a
-    /// [`prefix`](Builder::prefix), the name is behind it.
+    /// The holder's [`Guard::lost`](crate::Guard::lost) future completes, and
+    /// [`run`](crate::LockRequest::run) cancels its work. If the lock was requested
+    /// [`without_auto_renew`](crate::LockRequest::without_auto_renew), the holder notices the loss
+    /// when it calls [`extend`](crate::Guard::extend). Other clients can acquire the lock once the
+    /// holder has dropped its guard or the TTL has elapsed.
     ///
-    /// Other clients get the lock once the holder has dropped its guard, or after its TTL. The
-    /// holder of a lock [`without_auto_renew`](crate::LockRequest::without_auto_renew) notices the loss
-    /// when it calls [`extend`](crate::Guard::extend).
+    /// If a lock covers several resources, it is enough to name one of them. If the holder's handle
+    /// has a [`prefix`](Builder::prefix), include the prefix in the name.
     pub fn lose(&self, resources: impl Into<Resources>) -> bool {
         let resources = resources.into();
         resources.names_as_bytes().filter(|key| self.store.lose(key)).count() > 0
     }
 
-    /// Lets every request fail until [`come_back`](Self::come_back), as if no server could be
-    /// reached: calls that need a lock fail with [`Error::NoQuorum`](crate::Error::NoQuorum) when
-    /// their time is over, and locks that are held are lost after their TTL.
+    /// Simulates an outage of all servers until [`come_back`](Self::come_back) is called.
+    ///
+    /// Every request fails during the outage. Calls that are waiting for a lock return
+    /// [`Error::NoQuorum`](crate::Error::NoQuorum) when they time out, and held locks are lost when
+    /// their TTL elapses.
     pub fn go_down(&self) {
         self.store.go_down();
     }
 
-    /// Ends what [`go_down`](Self::go_down) has begun.
+    /// Ends the outage that [`go_down`](Self::go_down) started.
     pub fn come_back(&self) {
         self.store.come_back();
     }

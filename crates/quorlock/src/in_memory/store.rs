@@ -1,4 +1,4 @@
-//! The locks of one `InMemory` as its only node has them, and the faults that a test brings about.
+//! The storage behind `InMemory`, which behaves like a single node and supports fault injection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,74 +22,79 @@ use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
 
-/// From this many requests on, expired keys are removed that no request names.
+/// The minimum number of requests between two sweeps. A sweep removes the expired keys that no
+/// request has touched.
 const SWEEP_AFTER: usize = 64;
 
-/// For how many milliseconds a handle leaves a lock that it has released to others that wait for
-/// it. It would win every race: it gets the reply before their tasks run.
-const OTHERS_FIRST: i64 = 5;
+/// How long a handle that has released a lock yields to other waiting handles, in milliseconds.
+/// Otherwise it would always reacquire the lock first, because it gets its reply before their tasks
+/// run.
+const YIELD_MS: i64 = 5;
 
-/// For how many of its spans a bar stands. In the last one readers are let in.
-const SPANS_OF_A_BAR: i64 = 11;
+/// The lifetime of a writer intent, as a multiple of the TTL in the writer's request. Readers are
+/// admitted during the last of these periods.
+const INTENT_LIFETIME_IN_TTLS: i64 = 11;
 
-/// A handle, by the order in which they were made.
+/// Identifies a handle. IDs are assigned in order of creation.
 pub(crate) type HandleId = usize;
 
-/// What the handles of one [`InMemory`](super::InMemory) share.
+/// The state that all handles of one [`InMemory`](super::InMemory) share.
 pub(crate) struct Store {
-    /// When it was made, and the same in milliseconds since 1970.
-    begun: (Instant, i64),
+    /// The creation time, as an `Instant` and in milliseconds since the Unix epoch.
+    created: (Instant, i64),
     state: Mutex<Keyspace>,
 }
 
-/// All moments are in milliseconds since 1970.
+/// The contents of the store. All timestamps are in milliseconds since the Unix epoch.
 #[derive(Default)]
 struct Keyspace {
-    locks: BTreeMap<Name, Held>,
-    /// By the name of a bar, as on a server.
-    bars: BTreeMap<Name, StoredIntent>,
-    /// The records of successes, each with its expiry.
+    locks: BTreeMap<Name, LockEntry>,
+    /// Writer intents, indexed by the name that the writer-intent key would have on a server.
+    intents: BTreeMap<Name, StoredIntent>,
+    /// Completion records, each with its expiry time.
     records: BTreeMap<Name, (Arc<String>, i64)>,
-    /// How many requests have come since expired keys were removed.
+    /// The number of requests since the last sweep.
     requests: usize,
     is_down: bool,
-    /// Notified when a lock may be free, by its key and by the handle that waits.
+    /// The waiters to notify when a lock may have become free, by key and handle.
     waiting: BTreeMap<Name, BTreeMap<HandleId, Arc<Notify>>>,
-    /// By key, the handle that has released the lock while others waited, and until when they go
-    /// first.
-    others_first: BTreeMap<Name, (HandleId, i64)>,
-    /// Each has a handle extend its locks at once.
+    /// For each key, the handle that released it while others were waiting, and the time until
+    /// which that handle yields to them.
+    yielding: BTreeMap<Name, (HandleId, i64)>,
+    /// One callback per handle, which makes the handle renew all of its locks immediately.
     handles: Vec<Weak<dyn Fn() + Send + Sync>>,
     last_handle: HandleId,
 }
 
-/// One lock key.
+/// The state of one lock key.
 #[derive(Default)]
-struct Held {
-    /// One writer, or all readers, by token.
-    by: BTreeMap<Arc<str>, Grant>,
+struct LockEntry {
+    /// The grants by lock value. These belong to either one writer or any number of readers.
+    grants: BTreeMap<Arc<str>, Grant>,
     access: Access,
-    /// The fencing counter, and until when it is kept.
+    /// The fencing counter and its expiry time.
     counter: (u64, i64),
 }
 
 struct Grant {
     until: i64,
-    /// Taken from its holder, who still has to release it.
+    /// Set by `lose`. The grant cannot be renewed, but blocks others until it is released or
+    /// expires.
     is_lost: bool,
 }
 
-/// Keeps new readers out while writers wait.
+/// A writer intent, which blocks new readers while writers are waiting.
 struct StoredIntent {
     writers: BTreeSet<Arc<str>>,
-    let_in_at: i64,
+    blocks_until: i64,
     until: i64,
 }
 
-impl Held {
-    /// The id of the client that has the key. Readers have the nil UUID in common, as on a server.
+impl LockEntry {
+    /// Returns the ID of the client that holds the key. As on a server, all readers share the nil
+    /// UUID.
     fn client(&self) -> String {
-        match self.by.keys().next() {
+        match self.grants.keys().next() {
             Some(lock_value) if self.access == Access::Exclusive => {
                 lock_value.chars().take(Hyphenated::LENGTH).collect()
             }
@@ -98,21 +103,22 @@ impl Held {
     }
 
     fn until(&self) -> i64 {
-        self.by.values().map(|lease| lease.until).max().unwrap_or_default()
+        self.grants.values().map(|lease| lease.until).max().unwrap_or_default()
     }
 
-    /// Ends the leases whose time is over. `false` if nothing is left that has to be kept.
+    /// Removes expired grants. Returns `false` if the entry can be deleted, because it has no
+    /// grants and its fencing counter has expired.
     fn expire(&mut self, now: i64) -> bool {
-        self.by.retain(|_, lease| now <= lease.until);
-        !self.by.is_empty() || now <= self.counter.1
+        self.grants.retain(|_, lease| now <= lease.until);
+        !self.grants.is_empty() || now <= self.counter.1
     }
 }
 
 impl Store {
     pub(crate) fn new() -> Self {
-        let since_1970 = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH);
-        let begun = (SystemClock.now(), millis(since_1970.unwrap_or_default()));
-        Self { begun, state: Mutex::default() }
+        let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH);
+        let created = (SystemClock.now(), millis(since_epoch.unwrap_or_default()));
+        Self { created, state: Mutex::default() }
     }
 
     pub(crate) fn new_handle(&self) -> HandleId {
@@ -121,31 +127,32 @@ impl Store {
         state.last_handle
     }
 
-    /// Calls `extend_all` when a lock was taken from its holder, as long as the caller keeps it.
+    /// Registers `extend_all` to be called whenever a holder loses a lock. Only a weak reference is
+    /// stored, so the caller must keep the callback alive.
     pub(crate) fn subscribe(&self, extend_all: &OnDataLoss) {
         let mut state = lock(&self.state);
         state.handles.retain(|handle| handle.strong_count() > 0);
         state.handles.push(Arc::downgrade(extend_all));
     }
 
-    /// Never goes backwards.
+    /// Returns the current time in milliseconds since the Unix epoch. It never decreases.
     fn now(&self) -> i64 {
-        let (begun, since_1970) = self.begun;
-        since_1970.saturating_add(millis(SystemClock.now().saturating_duration_since(begun)))
+        let (created, since_epoch) = self.created;
+        since_epoch.saturating_add(millis(SystemClock.now().saturating_duration_since(created)))
     }
 
     pub(crate) fn reply(&self, request: &NodeRequest, to: HandleId) -> Reply {
         let now = self.now();
         let mut state = lock(&self.state);
-        // A release or record is applied all the same, as if it were sent later. Nobody can see the
-        // difference before the end of the fault.
+        // Releases and completion records are applied even during an outage, in place of being
+        // resent later. No client can observe the difference until the outage ends.
         if request.is_revoked() || state.is_down && !request.verb.needs_confirmation() {
             return down();
         }
-        let (reply, notified) = state.ask(request, to, now);
+        let (reply, notified) = state.execute(request, to, now);
         let is_down = state.is_down;
         drop(state);
-        // Without the mutex, since a task that wakes may use the store at once.
+        // Notify after unlocking the mutex, because a woken task may use the store immediately.
         notified.iter().for_each(|waiting| waiting.notify_waiters());
         if is_down { down() } else { reply }
     }
@@ -158,10 +165,10 @@ impl Store {
         }
         state.expire(keys, now);
         let found = |key| {
-            let held = state.locks.get(key).filter(|held| !held.by.is_empty());
+            let held = state.locks.get(key).filter(|held| !held.grants.is_empty());
             let held = held.map(|held| (held.client(), held.until()));
-            let bar = || state.bars.get(key).map(|bar| (String::new(), bar.until));
-            let Some((client, until)) = held.or_else(bar) else { return Found::Free };
+            let intent = || state.intents.get(key).map(|intent| (String::new(), intent.until));
+            let Some((client, until)) = held.or_else(intent) else { return Found::Free };
             // The key still exists in the millisecond in which it expires.
             let left = Some(left(until, now) + Duration::from_millis(1));
             Found::Held { by: HolderId::of_value(client.as_bytes()), left }
@@ -187,16 +194,17 @@ impl Store {
         Ok(held.flat_map(|(key, held)| holders(key, held, now)).collect())
     }
 
-    /// Takes a lock from its holder. Returns whether there was one.
+    /// Marks the grants of `key` as lost. Returns `true` if any of them was not lost already.
     ///
-    /// The key stays until the holder releases it or its time is over, so that no other client gets
-    /// the lock before that.
+    /// The key remains until the holder releases it or it expires, so that no other client acquires
+    /// the lock while the holder may still be working.
     pub(crate) fn lose(&self, key: &[u8]) -> bool {
         let now = self.now();
         let mut state = lock(&self.state);
         let Some(held) = state.locks.get_mut(key) else { return false };
         held.expire(now);
-        let leases = held.by.values_mut().map(|lease| std::mem::replace(&mut lease.is_lost, true));
+        let leases =
+            held.grants.values_mut().map(|lease| std::mem::replace(&mut lease.is_lost, true));
         if leases.filter(|was_lost| !was_lost).count() == 0 {
             return false;
         }
@@ -222,17 +230,22 @@ impl Store {
         lock(&self.state).is_down
     }
 
-    /// How many names take up memory.
+    /// Returns the number of stored entries of all kinds.
     #[cfg(test)]
     pub(crate) fn size(&self) -> usize {
         let state = lock(&self.state);
-        state.size() + state.waiting.len() + state.others_first.len()
+        state.size() + state.waiting.len() + state.yielding.len()
     }
 }
 
 impl Keyspace {
-    /// The reply, and whom to notify.
-    fn ask(&mut self, request: &NodeRequest, by: HandleId, now: i64) -> (Reply, Vec<Arc<Notify>>) {
+    /// Executes `request`, and returns the reply and the waiters to notify.
+    fn execute(
+        &mut self,
+        request: &NodeRequest,
+        by: HandleId,
+        now: i64,
+    ) -> (Reply, Vec<Arc<Notify>>) {
         self.requests += 1;
         if self.requests > SWEEP_AFTER.max(self.size()) {
             self.sweep(now);
@@ -241,13 +254,13 @@ impl Keyspace {
         self.expire(keys, now);
         let mut changed = Vec::new();
         let reply = match request.verb {
-            Verb::Acquire if self.has_to_wait(keys, by, now) => Reply::Denied,
+            Verb::Acquire if self.must_yield(keys, by, now) => Reply::Denied,
             Verb::Acquire => self.acquire(request, now),
             Verb::Extend => {
                 let access = |key| self.locks.get(key).map(|held| held.access);
                 let is_written = |key| access(key) == Some(Access::Exclusive);
                 if request.access == Access::Shared && keys.iter().any(is_written) {
-                    // Readers that wait are let in: the holder reads from now on.
+                    // The holder is downgrading to a read lock, so wake the waiting readers.
                     changed = keys.to_vec();
                 }
                 self.extend(request, now)
@@ -256,7 +269,7 @@ impl Keyspace {
                 return self.release(request, by, now);
             }
             verb @ (Verb::HoldBack | Verb::LetIn) => {
-                keys.iter().for_each(|key| self.hold_back(key, request, now));
+                keys.iter().for_each(|key| self.update_intent(key, request, now));
                 if verb == Verb::HoldBack {
                     Reply::Granted
                 } else {
@@ -274,26 +287,27 @@ impl Keyspace {
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted
             }
-            // One node keeps no queue, and is the only one that could lack a key or count lower.
+            // These requests are only needed with several nodes. A single node keeps no wait queue,
+            // and has no peers whose keys or fencing counters could differ.
             Verb::Enqueue { .. } | Verb::Certify | Verb::Repair => {
                 Reply::Failed(NodeErrorKind::Unclear.into())
             }
         };
-        (reply, self.waiting(changed))
+        (reply, self.take_waiters(changed))
     }
 
-    /// Sets all keys, or none.
+    /// Acquires all of the keys or none of them.
     fn acquire(&mut self, request: &NodeRequest, now: i64) -> Reply {
         let (keys, access) = (request.keys(), request.access);
-        let held = |key| self.locks.get(key).filter(|held| !held.by.is_empty());
-        let is_shared = |held: &Held| [access, held.access] == [Access::Shared; 2];
+        let held = |key| self.locks.get(key).filter(|held| !held.grants.is_empty());
+        let is_shared = |held: &LockEntry| [access, held.access] == [Access::Shared; 2];
         if !keys.iter().filter_map(held).all(is_shared) {
             return Reply::Denied;
         }
-        let bars = keys.iter().filter_map(|key| self.bars.get(&bar_of(key)));
-        match bars.map(|bar| bar.let_in_at - now).max() {
-            Some(barred @ 1..) if access == Access::Shared => {
-                return Reply::HeldBack { left: left(barred, 0) };
+        let intents = keys.iter().filter_map(|key| self.intents.get(&bar_of(key)));
+        match intents.map(|intent| intent.blocks_until - now).max() {
+            Some(blocked_for @ 1..) if access == Access::Shared => {
+                return Reply::HeldBack { left: left(blocked_for, 0) };
             }
             _ => {}
         }
@@ -306,7 +320,7 @@ impl Keyspace {
         for key in keys {
             let held = self.locks.entry(key.clone()).or_default();
             let lease = Grant { until: now + millis(request.ttl), is_lost: false };
-            held.by.insert(request.lock_value().into(), lease);
+            held.grants.insert(request.lock_value().into(), lease);
             held.access = access;
             if let Some(number) = number {
                 held.counter = (number, now + millis(retention(request.ttl)));
@@ -315,14 +329,14 @@ impl Keyspace {
         number.map_or(Reply::Granted, Reply::Counted)
     }
 
-    /// Moves the expiry of all keys, or of none. A writer that asks as a reader is one from then
-    /// on.
+    /// Extends all of the keys or none of them. A request for shared access downgrades an exclusive
+    /// lock.
     fn extend(&mut self, request: &NodeRequest, now: i64) -> Reply {
         let (keys, lock_value) = (request.keys(), &*request.lock_value());
         let mut found = i64::MAX;
         for key in keys {
-            let held = self.locks.get(key).filter(|held| !held.by.is_empty());
-            match held.map(|held| held.by.get(lock_value).filter(|lease| !lease.is_lost)) {
+            let held = self.locks.get(key).filter(|held| !held.grants.is_empty());
+            match held.map(|held| held.grants.get(lock_value).filter(|lease| !lease.is_lost)) {
                 Some(Some(lease)) => found = found.min(lease.until - now),
                 Some(None) => return Reply::HeldByAnother,
                 None => return Reply::Missing,
@@ -331,7 +345,7 @@ impl Keyspace {
         for key in keys {
             let Some(held) = self.locks.get_mut(key) else { continue };
             held.access = request.access;
-            if let Some(lease) = held.by.get_mut(lock_value) {
+            if let Some(lease) = held.grants.get_mut(lock_value) {
                 lease.until = lease.until.max(now + millis(request.ttl));
             }
             if request.fence.is_some() {
@@ -341,7 +355,7 @@ impl Keyspace {
         Reply::Kept { found: left(found, 0) }
     }
 
-    /// Deletes the keys that the client holds, or shortens their time.
+    /// Removes the client's grants, or shortens them for `Verb::Expire`.
     fn release(
         &mut self,
         request: &NodeRequest,
@@ -351,20 +365,20 @@ impl Keyspace {
         let (keys, lock_value) = (request.keys(), &*request.lock_value());
         let (mut deleted, mut others) = (0, Vec::new());
         for key in keys {
-            let Some(held) = self.locks.get_mut(key).filter(|held| !held.by.is_empty()) else {
+            let Some(held) = self.locks.get_mut(key).filter(|held| !held.grants.is_empty()) else {
                 continue;
             };
-            match (held.by.get_mut(lock_value), request.verb) {
+            match (held.grants.get_mut(lock_value), request.verb) {
                 (Some(lease), Verb::Expire { within_ms }) => {
                     let within = i64::try_from(within_ms).unwrap_or(i64::MAX);
                     lease.until = lease.until.min(now.saturating_add(within));
                     deleted += 1;
                 }
                 (Some(_), _) => {
-                    held.by.remove(lock_value);
+                    held.grants.remove(lock_value);
                     deleted += 1;
                 }
-                // The others that read are in nobody's way.
+                // Other readers do not conflict with a reader, so they are not counted.
                 (None, _) if [request.access, held.access] == [Access::Shared; 2] => {}
                 (None, _) => others.push(held.client()),
             }
@@ -374,7 +388,7 @@ impl Keyspace {
         for key in keys.iter().filter(|_| deleted > 0) {
             let Some(waiting) = self.waiting.remove(key) else { continue };
             if waiting.iter().any(|(handle, waiting)| *handle != by && is_awaited(waiting)) {
-                self.others_first.insert(key.clone(), (by, now + OTHERS_FIRST));
+                self.yielding.insert(key.clone(), (by, now + YIELD_MS));
             }
             notified.extend(waiting.into_values());
         }
@@ -387,66 +401,67 @@ impl Keyspace {
         (reply, notified)
     }
 
-    /// Sets the bar of a writer that waits for those who read, or lifts it.
-    fn hold_back(&mut self, key: &Name, request: &NodeRequest, now: i64) {
+    /// Adds a writer to the intent that blocks new readers of `key`, or removes the writer.
+    fn update_intent(&mut self, key: &Name, request: &NodeRequest, now: i64) {
         let (name, lock_value, ttl) = (bar_of(key), request.lock_value(), millis(request.ttl));
         if request.verb == Verb::LetIn {
-            if let Some(bar) = self.bars.get_mut(&name) {
-                bar.writers.remove(&*lock_value);
-                if bar.writers.is_empty() {
-                    self.bars.remove(&name);
+            if let Some(intent) = self.intents.get_mut(&name) {
+                intent.writers.remove(&*lock_value);
+                if intent.writers.is_empty() {
+                    self.intents.remove(&name);
                 }
             }
         } else if self.locks.get(key).is_some_and(|held| held.access == Access::Shared) {
-            let until = now + SPANS_OF_A_BAR * ttl;
-            let new = || StoredIntent { writers: BTreeSet::new(), let_in_at: now, until };
-            let bar = self.bars.entry(name).or_insert_with(new);
-            bar.let_in_at = bar.let_in_at.max((now + ttl).min(bar.until - ttl));
-            bar.writers.insert(lock_value.into());
+            let until = now + INTENT_LIFETIME_IN_TTLS * ttl;
+            let new = || StoredIntent { writers: BTreeSet::new(), blocks_until: now, until };
+            let intent = self.intents.entry(name).or_insert_with(new);
+            intent.blocks_until = intent.blocks_until.max((now + ttl).min(intent.until - ttl));
+            intent.writers.insert(lock_value.into());
         }
     }
 
-    /// Whether others that wait for one of these locks go first.
-    fn has_to_wait(&mut self, keys: &[Name], by: HandleId, now: i64) -> bool {
-        let first = |key: &Name| self.others_first.get(key);
-        let has_to_wait =
+    /// Returns `true` if handle `by` has just released one of `keys` and must yield to other
+    /// waiters.
+    fn must_yield(&mut self, keys: &[Name], by: HandleId, now: i64) -> bool {
+        let first = |key: &Name| self.yielding.get(key);
+        let must_yield =
             keys.iter().filter_map(first).any(|(who, until)| *who == by && now <= *until);
-        if !has_to_wait && !self.others_first.is_empty() {
-            keys.iter().for_each(|key| _ = self.others_first.remove(key));
+        if !must_yield && !self.yielding.is_empty() {
+            keys.iter().for_each(|key| _ = self.yielding.remove(key));
         }
-        has_to_wait
+        must_yield
     }
 
-    /// Whom to notify of a change of these keys.
-    fn waiting(&mut self, keys: Vec<Name>) -> Vec<Arc<Notify>> {
+    /// Removes and returns the waiters for `keys`.
+    fn take_waiters(&mut self, keys: Vec<Name>) -> Vec<Arc<Notify>> {
         let waiting = keys.iter().filter_map(|key| self.waiting.remove(key));
         waiting.flat_map(BTreeMap::into_values).collect()
     }
 
-    /// Removes what has expired under these keys.
+    /// Removes the expired grants and writer intents of `keys`.
     fn expire(&mut self, keys: &[Name], now: i64) {
         for key in keys {
             if self.locks.get_mut(key).is_some_and(|held| !held.expire(now)) {
                 self.locks.remove(key);
             }
-            for bar in [key, &bar_of(key)] {
-                if self.bars.get(bar).is_some_and(|bar| now > bar.until) {
-                    self.bars.remove(bar);
+            for intent in [key, &bar_of(key)] {
+                if self.intents.get(intent).is_some_and(|intent| now > intent.until) {
+                    self.intents.remove(intent);
                 }
             }
         }
     }
 
     fn size(&self) -> usize {
-        self.locks.len() + self.bars.len() + self.records.len()
+        self.locks.len() + self.intents.len() + self.records.len()
     }
 
     fn sweep(&mut self, now: i64) {
         self.requests = 0;
         self.locks.retain(|_, held| held.expire(now));
-        self.bars.retain(|_, bar| now <= bar.until);
+        self.intents.retain(|_, intent| now <= intent.until);
         self.records.retain(|_, (_, until)| now <= *until);
-        self.others_first.retain(|_, (_, until)| now <= *until);
+        self.yielding.retain(|_, (_, until)| now <= *until);
         self.waiting.retain(|_, waiting| {
             waiting.retain(|_, waiting| is_awaited(waiting));
             !waiting.is_empty()
@@ -470,9 +485,9 @@ fn left(until: i64, now: i64) -> Duration {
     Duration::from_millis(u64::try_from(until - now).unwrap_or_default())
 }
 
-/// Who holds the lock, by the parts of its tokens that are not secret. A client that reads several
-/// times is one holder.
-fn holders(key: &Name, held: &Held, now: i64) -> Vec<Holder> {
+/// Returns the holders of a lock, using only the parts of their lock values that are not secret. A
+/// client with several read locks counts as one holder.
+fn holders(key: &Name, held: &LockEntry, now: i64) -> Vec<Holder> {
     let holder = |(lock_value, lease): (&Arc<str>, &Grant)| {
         let mut parts = lock_value.splitn(3, ':');
         Holder {
@@ -485,8 +500,8 @@ fn holders(key: &Name, held: &Held, now: i64) -> Vec<Holder> {
             nodes: 1,
         }
     };
-    let mut all: Vec<_> = held.by.iter().map(holder).collect();
-    // Tokens of one client stand together.
+    let mut all: Vec<_> = held.grants.iter().map(holder).collect();
+    // Lock values start with the client ID, so each client's entries are adjacent.
     all.dedup_by(|one, other| {
         let is_same = one.client == other.client;
         if is_same {
@@ -498,18 +513,18 @@ fn holders(key: &Name, held: &Held, now: i64) -> Vec<Holder> {
 }
 
 impl fmt::Debug for Store {
-    /// Without the keys, whose tokens are secret.
+    /// Omits the keys, because their lock values are secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store").field("is_down", &self.is_down()).finish_non_exhaustive()
     }
 }
 
-/// The store as one handle sees it.
+/// One handle's view of the store as a node.
 pub(crate) struct MemoryNode {
     name: Arc<str>,
     store: Arc<Store>,
     handle: HandleId,
-    /// Kept here, so that the store keeps nothing of a handle that was dropped.
+    /// The node owns the callback so that the store does not keep a dropped handle alive.
     extend_all: OnceLock<OnDataLoss>,
 }
 
@@ -556,11 +571,11 @@ impl Node for MemoryNode {
 
     fn on_data_loss(&self, callback: OnDataLoss) {
         self.store.subscribe(&callback);
-        // Called once, when the handle is made.
+        // This method is called only once, when the handle is created.
         let _ = self.extend_all.set(callback);
     }
 
-    /// None: a release is done before the request returns.
+    /// Always returns 0, because releases are applied synchronously.
     fn pending_releases(&self) -> usize {
         0
     }

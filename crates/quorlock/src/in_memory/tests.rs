@@ -1,7 +1,7 @@
-//! Handles without servers, in paused time: what is as with servers, and what a test can bring
-//! about.
+//! Tests, in paused time, that in-memory handles behave like handles with servers and that fault
+//! injection works.
 
-#![expect(clippy::disallowed_methods, reason = "a rule for the library, not for its users")]
+#![expect(clippy::disallowed_methods, reason = "these tests act as a user of the library")]
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::*;
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How long it takes to get the lock, in virtual time. It is released at once.
+/// Acquires and releases the lock, and returns the virtual time that this took.
 async fn wait(request: LockRequest) -> Result<Duration, Error> {
     let start = Instant::now();
     request.await?.release().await?;
@@ -24,7 +24,7 @@ async fn wait(request: LockRequest) -> Result<Duration, Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clones_share_the_locks_and_another_call_has_others() -> Result<(), Error> {
+async fn clones_share_locks_and_separate_handles_do_not() -> Result<(), Error> {
     let (redlock, other) = (Redlock::in_memory(), Redlock::in_memory());
     let guard = redlock.lock(["a", "b"]).await?;
     assert!(redlock.clone().try_lock("b").await?.is_none());
@@ -35,7 +35,7 @@ async fn clones_share_the_locks_and_another_call_has_others() -> Result<(), Erro
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_kept_for_as_long_as_its_guard_and_waiters_get_it_at_once() -> Result<(), Error> {
+async fn a_lock_is_held_until_released_and_then_a_waiter_acquires_it() -> Result<(), Error> {
     let memory = InMemory::new();
     let guard = memory.redlock().lock("a").await?;
     let release = async {
@@ -60,8 +60,7 @@ async fn a_lock_that_nobody_releases_expires() -> Result<(), Error> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_is_dropped_when_its_lock_is_taken_and_only_then_the_next_client_begins()
--> Result<(), Error> {
+async fn work_is_canceled_on_loss_before_the_next_client_starts() -> Result<(), Error> {
     let memory = InMemory::new();
     let busy = Arc::new(tokio::sync::Mutex::new(()));
     let work = |redlock: Redlock| {
@@ -80,30 +79,30 @@ async fn work_is_dropped_when_its_lock_is_taken_and_only_then_the_next_client_be
         assert!(memory.lose("a"));
         let outcome = first.await.unwrap();
         assert!(matches!(outcome, Err(Error::Lost { reason: LostReason::MajorityGone, .. })));
-        assert_eq!(start.elapsed(), 2 * MS, "no time has passed since");
+        assert_eq!(start.elapsed(), 2 * MS, "the loss is noticed immediately");
         next.await.unwrap()?;
     }
-    assert!(!memory.lose("a"), "it is free");
+    assert!(!memory.lose("a"), "the lock is free");
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_whose_handle_is_gone_hears_of_its_loss_as_well() -> Result<(), Error> {
+async fn a_guard_notices_a_loss_after_its_handle_is_dropped() -> Result<(), Error> {
     let memory = InMemory::new();
     let guard = memory.redlock().lock(["a", "b"]).await?;
     assert!(memory.lose("b") && !memory.lose("b"));
     assert_eq!(timeout(MS, guard.lost()).await, Ok(LostReason::MajorityGone));
-    assert!(memory.redlock().try_lock("b").await?.is_none(), "the holder may still be at work");
+    assert!(memory.redlock().try_lock("b").await?.is_none(), "the holder may still be working");
     drop(guard);
     assert!(memory.redlock().try_lock(["a", "b"]).await?.is_some());
     let store = Arc::downgrade(&memory.store);
     drop(memory);
-    assert!(store.upgrade().is_none(), "nothing keeps it");
+    assert!(store.upgrade().is_none(), "the store is freed");
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_it_is_down_no_lock_is_granted_and_those_that_are_held_end() -> Result<(), Error> {
+async fn an_outage_blocks_new_locks_and_expires_held_locks() -> Result<(), Error> {
     let memory = InMemory::new();
     let redlock = memory.redlock();
     let (held, released) = (redlock.lock("a").await?, redlock.lock("b").await?);
@@ -120,13 +119,13 @@ async fn while_it_is_down_no_lock_is_granted_and_those_that_are_held_end() -> Re
     assert!(redlock.has_quorum());
     let start = Instant::now();
     assert!(waiting.await.unwrap()?.is_valid());
-    assert!(start.elapsed() < SECOND, "the lock was not extended meanwhile");
-    assert!(redlock.try_lock("b").await?.is_some(), "its release has not got lost");
+    assert!(start.elapsed() < SECOND, "the lock was not renewed during the outage");
+    assert!(redlock.try_lock("b").await?.is_some(), "the release during the outage was applied");
     redlock.close(SECOND).await
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_says_who_holds_a_lock_and_for_how_long() -> Result<(), Error> {
+async fn holders_reports_each_client_and_its_remaining_time() -> Result<(), Error> {
     let memory = InMemory::new();
     let [named, nameless] = ["worker:7", ""].map(|label| memory.builder().label(label).build());
     let (named, nameless) = (named?, nameless?);
@@ -170,25 +169,27 @@ async fn fencing_tokens_grow_and_leases_move_between_handles() -> Result<(), Err
 }
 
 #[tokio::test(start_paused = true)]
-async fn names_that_are_no_text_are_names_as_well() -> Result<(), Error> {
+async fn lock_names_may_be_arbitrary_bytes() -> Result<(), Error> {
     let (memory, hash) = (InMemory::new(), || Resources::from_bytes([[0xff]]));
     let guard = memory.redlock().lock(hash()).await?;
     assert!(memory.redlock().try_lock(hash()).await?.is_none());
-    assert!(memory.redlock().try_lock("\\xff").await?.is_some(), "only looks the same");
+    assert!(
+        memory.redlock().try_lock("\\xff").await?.is_some(),
+        "the escaped name is another lock"
+    );
     assert!(memory.lose(hash()));
     assert_eq!(guard.lost().await, LostReason::MajorityGone);
     Ok(())
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_memory_of_many_thousand_names_is_given_back() -> Result<(), Error> {
+async fn the_memory_of_expired_locks_is_freed() -> Result<(), Error> {
     let memory = InMemory::new();
     let redlock = memory.redlock();
     for name in 0..5_000 {
         let name = format!("invoice:{name}");
         let guard = redlock.lock(&*name).without_auto_renew().await?;
-        // Some are never released, some are waited for without success, and some have a fencing
-        // token.
+        // Mix locks that are never released, waits that time out, and fenced locks.
         match name.len() % 3 {
             0 => std::mem::forget(guard),
             1 => assert!(redlock.lock(&*name).wait_for(Duration::ZERO).await.is_err()),
@@ -197,7 +198,7 @@ async fn the_memory_of_many_thousand_names_is_given_back() -> Result<(), Error> 
     }
     assert!(memory.store.size() > 1_000);
     sleep(2 * 24 * 3600 * SECOND).await;
-    // Without a sweep of its own: each request does its share.
+    // There is no background sweeper. Ordinary requests trigger the cleanup.
     for _ in 0..memory.store.size() {
         drop(redlock.lock("a").await?);
     }
@@ -224,7 +225,7 @@ async fn handles_that_compete_take_turns() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_gets_its_turn_among_readers_that_stay_longer_than_its_ttl() {
+async fn a_writer_is_not_starved_by_readers_that_stay_longer_than_its_ttl() {
     let memory = InMemory::new();
     let read = |secs: u32| {
         let redlock = memory.redlock();

@@ -1,4 +1,4 @@
-//! Tests of `blocks/mod.rs`.
+//! Tests for the blocking handle and its background thread.
 
 use std::future::pending;
 use std::net::TcpListener;
@@ -15,7 +15,7 @@ use super::*;
 #[test]
 fn there_is_one_leader_at_a_time_and_a_lost_term_is_followed_by_another() {
     let (memory, chair) = (InMemory::new(), Mutex::new(()));
-    let (is_late, (sender, spec)) = (AtomicBool::new(false), mpsc::channel());
+    let (is_late, (sender, tokens)) = (AtomicBool::new(false), mpsc::channel());
     let candidate = || {
         let redlock = memory.builder().build_blocking().unwrap();
         redlock.lead("a", |term| {
@@ -31,17 +31,20 @@ fn there_is_one_leader_at_a_time_and_a_lost_term_is_followed_by_another() {
         let candidates = [(); 2].map(|()| scope.spawn(candidate));
         let mut last = None;
         for number in 0..4 {
-            let term = spec.recv().unwrap();
+            let term = tokens.recv().unwrap();
             assert!(Some(term) > last);
             last = Some(term);
             assert!(number == 3 || memory.lose("a"));
         }
         is_late.store(true, Ordering::Relaxed);
         for candidate in candidates {
-            assert!(candidate.join().unwrap().unwrap(), "whoever returns in time resigns");
+            assert!(
+                candidate.join().unwrap().unwrap(),
+                "only a current leader's output is returned"
+            );
         }
     });
-    assert_eq!(spec.try_iter().count(), 1, "that of the other candidate");
+    assert_eq!(tokens.try_iter().count(), 1, "the other candidate leads exactly once more");
 }
 
 #[test]
@@ -59,8 +62,8 @@ fn the_thread_ends_with_the_last_handle() {
 }
 
 #[test]
-fn a_thread_runs_tasks_until_nothing_refers_to_it() {
-    let thread = OwnThread::start().unwrap();
+fn the_thread_runs_tasks_until_its_last_reference_is_dropped() {
+    let thread = RuntimeThread::start().unwrap();
     let (held, is_over) = mpsc::channel::<()>();
     thread.spawn(Box::pin(async move {
         pending::<()>().await;
@@ -74,15 +77,16 @@ fn a_thread_runs_tasks_until_nothing_refers_to_it() {
 
 #[test]
 fn a_forked_process_does_not_wait_for_a_thread_that_it_does_not_have() {
-    let thread = OwnThread::start().unwrap();
+    let thread = RuntimeThread::start().unwrap();
     thread.home.fork();
     assert_eq!(thread.block_on(pending::<()>()), None);
 }
 
-/// A task may be polled without a pause only so often. One that blocks for long uses that up.
+/// Tokio gives each task a budget of operations before it has to yield. A long blocking call inside
+/// a task exhausts that budget, and must still complete.
 #[test]
-fn a_call_inside_of_a_task_waits_for_as_much_as_it_likes() {
-    let thread = OwnThread::start().unwrap();
+fn blocking_inside_a_task_ignores_the_cooperative_budget() {
+    let thread = RuntimeThread::start().unwrap();
     let outer = RuntimeBuilder::new_current_thread().build().unwrap();
     let many = async {
         for _ in 0..1_000 {
