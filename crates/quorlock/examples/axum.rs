@@ -1,8 +1,12 @@
-//! An axum service on two machines, with one lock for each order. A customer presses the button
-//! several times, and hangs up once. The first request charges the order, although its customer has
-//! hung up. The others wait, and then see that the order is paid.
+//! Charges an order only once in an axum service that runs on two hosts.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example axum`
+//! Each order has its own lock. A customer submits a payment, disconnects while the bank is
+//! processing it, and then submits it six more times. The first request still completes the charge.
+//! The others wait for the lock, and then find that the order is already paid.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example axum
+//! ```
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -19,48 +23,53 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Stands for a database that both machines use, and for a bank.
+/// A stand-in for the bank, and for a database that both hosts share.
 #[derive(Default)]
-struct Books {
+struct Ledger {
     is_paid: AtomicBool,
     charges: AtomicU32,
 }
 
-type Machine = (Redlock, Arc<Books>);
+type AppState = (Redlock, Arc<Ledger>);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
-    let books = Arc::new(Books::default());
-    let (mut servers, mut machines) = (JoinSet::new(), Vec::new());
+    let ledger = Arc::new(Ledger::default());
+    let (mut servers, mut hosts) = (JoinSet::new(), Vec::new());
     for _ in 0..2 {
         let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(10)).build()?;
-        let machine: Machine = (redlock, Arc::clone(&books));
-        let service = Router::new().route("/orders/{id}/pay", post(pay)).with_state(machine);
+        let state: AppState = (redlock, Arc::clone(&ledger));
+        let service = Router::new().route("/orders/{id}/pay", post(pay)).with_state(state);
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        machines.push(listener.local_addr()?);
+        hosts.push(listener.local_addr()?);
         servers.spawn(axum::serve(listener, service).into_future());
     }
-    // This customer hangs up while the bank works.
-    let impatient = timeout(Duration::from_millis(100), press(machines[0])).await;
-    println!("hung up: {}", impatient.is_err());
-    for answer in try_join_all(machines.iter().cycle().take(6).copied().map(press)).await? {
-        println!("{}", answer.lines().last().unwrap_or_default());
-        assert!(answer.starts_with("HTTP/1.1 200"), "the order is paid: {answer}");
+    // The first request is abandoned while the bank is still processing it.
+    let abandoned = timeout(Duration::from_millis(100), submit_payment(hosts[0])).await;
+    println!("the customer disconnected before the response: {}", abandoned.is_err());
+    for response in try_join_all(hosts.iter().cycle().take(6).copied().map(submit_payment)).await? {
+        println!("{}", response.lines().last().unwrap_or_default());
+        assert!(response.starts_with("HTTP/1.1 200"), "the order should be paid: {response}");
     }
-    assert_eq!(books.charges.load(Relaxed), 1, "the order is charged once");
+    assert_eq!(ledger.charges.load(Relaxed), 1, "the order should be charged exactly once");
     Ok(())
 }
 
-/// If the customer hangs up, axum drops this handler. The spawned task goes on, and holds the lock
-/// until the payment is recorded.
-#[expect(clippy::disallowed_methods, reason = "a rule for the library, not for its users")]
+/// Handles a payment request.
+///
+/// axum drops this future if the customer disconnects. The payment therefore runs in a spawned
+/// task, which keeps holding the lock until the payment is recorded.
+///
+/// Lock errors can contain the names of your nodes. A real service should log them instead of
+/// sending them to the customer.
+#[expect(clippy::disallowed_methods, reason = "this lint only applies to the library's code")]
 async fn pay(
-    State((redlock, books)): State<Machine>,
+    State((redlock, ledger)): State<AppState>,
     Path(order): Path<u32>,
 ) -> Result<&'static str, (StatusCode, String)> {
     let lock = redlock.lock(format!("order:{order}")).wait_for(Duration::from_secs(5));
-    let (status, text) = match tokio::spawn(lock.run(charge(books))).await {
+    let (status, text) = match tokio::spawn(lock.run(charge(ledger))).await {
         Ok(Ok(Ok(charged))) => return Ok(charged),
         Ok(Ok(Err(bank))) => (StatusCode::BAD_GATEWAY, bank.to_string()),
         Ok(Err(held @ LockError::Held { .. })) => (StatusCode::CONFLICT, held.to_string()),
@@ -70,22 +79,24 @@ async fn pay(
     Err((status, text))
 }
 
-async fn charge(books: Arc<Books>) -> std::io::Result<&'static str> {
-    if books.is_paid.load(Relaxed) {
-        return Ok("paid before");
+/// Charges the order unless it is already paid. The caller must hold the order's lock.
+async fn charge(ledger: Arc<Ledger>) -> std::io::Result<&'static str> {
+    if ledger.is_paid.load(Relaxed) {
+        return Ok("already paid");
     }
-    books.charges.fetch_add(1, Relaxed);
-    // Stands for a request to the bank, which may fail.
+    ledger.charges.fetch_add(1, Relaxed);
+    // This simulates a request to the bank. A real one could fail.
     sleep(Duration::from_millis(300)).await;
-    books.is_paid.store(true, Relaxed);
+    ledger.is_paid.store(true, Relaxed);
     Ok("charged")
 }
 
-async fn press(machine: SocketAddr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(machine).await?;
+/// Sends a payment request to `host` and returns the raw HTTP response.
+async fn submit_payment(host: SocketAddr) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(host).await?;
     let head = "Host: localhost\r\nContent-Length: 0\r\nConnection: close";
     stream.write_all(format!("POST /orders/42/pay HTTP/1.1\r\n{head}\r\n\r\n").as_bytes()).await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
-    Ok(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }

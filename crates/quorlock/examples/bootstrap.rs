@@ -1,7 +1,11 @@
-//! Lets new nodes grant locks at once, and prints the status of each node. Run it once, after
-//! installing the nodes.
+//! Bootstraps new servers so that they grant locks immediately, and prints the status of each one.
 //!
-//! `QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example bootstrap`
+//! Run this once after installing the servers. Do not run it after a restart or power failure,
+//! because the servers may then have forgotten locks that are still held.
+//!
+//! ```sh
+//! QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example bootstrap
+//! ```
 
 use std::error::Error;
 

@@ -1,7 +1,11 @@
-//! Four clients request the same lock at the same time, and give up after half a second. In each
-//! round one client gets the lock, and three get `Error::Held`.
+//! Shows what happens when four clients request the same lock at the same time.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example four_clients`
+//! Each client waits for up to half a second. In every round, one client acquires the lock and the
+//! other three time out with `Error::Held`.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example four_clients
+//! ```
 
 use std::error::Error;
 use std::time::Duration;
@@ -10,46 +14,48 @@ use futures::future::join_all;
 use quorlock::{Error as LockError, Redlock};
 use tokio::time::sleep;
 
-/// How long each client waits: long enough for one of four that compete to get the lock.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long each client waits. This is long enough for one of the four to acquire the lock.
+const WAIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
-    // Each client has its own connections, like a separate process.
+    // Each handle has its own connections, so it behaves like a separate process.
     let client = |_| Redlock::builder([&nodes]).ttl(Duration::from_secs(10)).build();
     let clients: Vec<Redlock> = (0..4).map(client).collect::<Result<_, _>>()?;
 
     for round in 1..=4 {
-        let requests = clients.iter().map(|client| client.lock("test").wait_for(PATIENCE));
+        let requests = clients.iter().map(|client| client.lock("test").wait_for(WAIT_TIMEOUT));
         let results = join_all(requests.map(IntoFuture::into_future)).await;
 
-        // `results` has the guard of the client that got the lock, which holds it until the others
-        // have given up.
+        // `join_all` kept the winner's guard alive until the other clients had timed out.
         let mut winners = 0;
         for (number, result) in results.iter().enumerate() {
             match result {
                 Ok(guard) => {
                     winners += 1;
-                    println!("round {round}: client {number} holds it for {:?}", guard.valid_for());
+                    println!(
+                        "round {round}: client {number} acquired the lock, valid for {:?}",
+                        guard.valid_for()
+                    );
                 }
                 Err(LockError::Held { waited, .. }) => {
-                    println!("round {round}: client {number} gave up after {waited:?}");
+                    println!("round {round}: client {number} timed out after {waited:?}");
                 }
-                // For example `NoQuorum`: that does not mean that another client holds the lock.
+                // Other errors, such as `NoQuorum`, do not mean that the lock is held.
                 Err(error) => return Err(error.clone().into()),
             }
         }
-        assert_eq!(winners, 1, "exactly one client holds the lock");
-        // Releases the lock.
+        assert_eq!(winners, 1, "exactly one client should hold the lock");
+        // Dropping the winner's guard releases the lock.
         drop(results);
         sleep(Duration::from_millis(100)).await;
     }
     for client in clients {
-        // A dropped guard releases its lock in the background, so wait for that. An error here only
-        // means that a node has not confirmed a release yet. Its key expires.
-        if let Err(undrained) = client.close(Duration::from_secs(1)).await {
-            eprintln!("{undrained}");
+        // A dropped guard releases its lock in the background, and `close` waits for that. An error
+        // only means that a node has not confirmed a release, and the key there will expire.
+        if let Err(error) = client.close(Duration::from_secs(1)).await {
+            eprintln!("{error}");
         }
     }
     Ok(())

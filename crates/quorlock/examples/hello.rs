@@ -1,8 +1,13 @@
-//! The smallest example: works under a lock, and shows that no other request gets the lock in the
-//! meantime.
+//! Runs work under a lock, and shows that a second request is denied while the lock is held.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example hello`, or with
-//! your own nodes in `QUORLOCK_NODES=redis://a,redis://b,redis://c`.
+//! This is the simplest example. The following command starts five nodes and runs it on them:
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example hello
+//! ```
+//!
+//! To use your own nodes, set `QUORLOCK_NODES=redis://a,redis://b,redis://c` and run
+//! `cargo run -p quorlock --example hello`.
 
 use std::error::Error;
 
@@ -13,16 +18,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     let redlock = Redlock::builder([&nodes]).build()?;
 
-    // Waits for the lock, renews it while the work runs, and releases it.
+    // `run` waits for the lock, renews it while the work runs, and then releases it.
     let second = redlock.lock("hello").run(async {
-        println!("held: the work runs");
-        // `try_lock` does not wait. The lock is not re-entrant, so its own holder is refused too.
-        redlock.try_lock("hello").run(async { "held twice" }).await
+        println!("acquired the lock and started the work");
+        // `try_lock` does not wait. Locks are not reentrant, so even the holder is denied.
+        redlock.try_lock("hello").run(async { "acquired the lock twice" }).await
     });
-    assert_eq!(second.await??, None, "it is held");
-    println!("a second request: refused, the lock is held");
+    assert_eq!(second.await??, None, "the second request should be denied");
+    println!("a second request was denied while the lock was held");
 
-    let next = redlock.try_lock("hello").run(async { "released: it is free again" }).await?;
-    println!("{}", next.ok_or("it was released, and is not free")?);
+    let next = redlock.try_lock("hello").run(async { "the lock is free again" }).await?;
+    println!("{}", next.ok_or("the lock is still held after its release")?);
     Ok(())
 }

@@ -1,8 +1,11 @@
-//! A nightly job that a scheduler starts on three machines: one of them does it, and the others do
-//! nothing. Up to `job` it is the program of docs/recipes.md, whose `main` is `start` here. What
-//! follows plays the scheduler.
+//! Starts the same nightly job in three processes, of which only one does the work.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example nightly`
+//! `start` and `job` are the program from `docs/recipes.md`, where `start` is called `main`. The
+//! `scheduler` module takes the place of cron on three hosts.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example nightly
+//! ```
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -12,14 +15,14 @@ use quorlock::Redlock;
 
 #[tokio::main]
 async fn start() -> Result<ExitCode, Box<dyn Error>> {
-    let night = std::env::args().nth(1).ok_or("usage: nightly DATE")?;
+    let date = std::env::args().nth(1).ok_or("usage: nightly DATE")?;
     let redlock =
         Redlock::builder([std::env::var("QUORLOCK_NODES")?]).program("nightly").build()?;
     let lock = redlock.lock("cron:nightly").max_hold(Duration::from_secs(3600));
-    let ended = lock.run_once(&night, job(&night)).await;
+    let result = lock.run_once(&date, job(&date)).await;
     redlock.close(Duration::from_secs(10)).await.ok();
-    match ended {
-        Ok(None) => {} // it has succeeded before
+    match result {
+        Ok(None) => {} // The job has already succeeded for this date.
         Ok(Some(output)) => output?,
         Err(error) if error.is_worth_retrying() => {
             eprintln!("{error}");
@@ -30,8 +33,8 @@ async fn start() -> Result<ExitCode, Box<dyn Error>> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn job(night: &str) -> std::io::Result<()> {
-    println!("the work of {night}");
+async fn job(date: &str) -> std::io::Result<()> {
+    println!("running the job for {date}");
     Ok(())
 }
 
@@ -43,19 +46,20 @@ mod scheduler {
     use std::error::Error;
     use std::process::{Command, ExitCode, Stdio};
 
+    /// Starts the job three times for the same date, and checks that the work is done once.
     pub(super) fn start_three() -> Result<ExitCode, Box<dyn Error>> {
         let start = || {
             let program = std::env::current_exe()?;
             Command::new(program).arg("2026-12-23").stdout(Stdio::piped()).spawn()
         };
-        let mut said = String::new();
-        for machine in [start()?, start()?, start()?] {
-            let ended = machine.wait_with_output()?;
-            assert!(ended.status.success(), "each machine ends with 0");
-            said += &String::from_utf8(ended.stdout)?;
+        let mut stdout = String::new();
+        for child in [start()?, start()?, start()?] {
+            let output = child.wait_with_output()?;
+            assert!(output.status.success(), "every process should exit with status 0");
+            stdout += &String::from_utf8(output.stdout)?;
         }
-        print!("{said}");
-        assert_eq!(said, "the work of 2026-12-23\n", "one machine has done it, once");
+        print!("{stdout}");
+        assert_eq!(stdout, "running the job for 2026-12-23\n", "the job should run exactly once");
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -1,8 +1,15 @@
-//! Pays each invoice once, although one worker is killed between the charge and its record, and
-//! another one is frozen there. Up to `charge` it is the program of docs/recipes.md, whose `main`
-//! is `serve` here. What follows plays the operator and the bank.
+//! Charges each invoice only once, even though workers fail in the middle of a payment.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example payment`
+//! One worker is killed after it has charged an invoice but before it has recorded the payment, and
+//! another is frozen at the same point.
+//!
+//! The code up to and including `charge` is the program from `docs/recipes.md`, where `serve` is
+//! called `main`. The `scenario` module starts the workers, injects the faults and counts the
+//! charges.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example payment
+//! ```
 
 use std::error::Error;
 use std::time::Duration;
@@ -29,26 +36,27 @@ async fn serve() -> Result<(), Box<dyn Error>> {
         let mut pause = Duration::from_millis(100);
         if let Err(error) = pay_next(&redlock, &store).await {
             eprintln!("{error}");
-            pause = Duration::from_secs(1); // a later turn tries again
+            pause = Duration::from_secs(1); // Back off before retrying.
         }
         tokio::select! {
             biased;
-            _ = stop.recv() => break, // never within a payment
+            _ = stop.recv() => break, // Stop only between payments.
             () = sleep(pause) => {}
         }
     }
-    if let Err(undrained) = redlock.close(Duration::from_secs(5)).await {
-        eprintln!("{undrained}"); // no reason to fail: all payments are recorded
+    if let Err(error) = redlock.close(Duration::from_secs(5)).await {
+        eprintln!("{error}"); // This is harmless, because the keys will expire.
     }
     Ok(())
 }
 
 async fn pay_next(redlock: &Redlock, store: &Connection) -> Result<(), Box<dyn Error>> {
+    // Retry a started payment only for 20 hours, while the bank still remembers its key.
     let unpaid = "SELECT id, cents FROM invoices WHERE state = 'open'
                   OR state = 'begun' AND begun > unixepoch() - 72000 ORDER BY random()";
     let next = store.query_row(unpaid, [], |row| Ok((row.get(0)?, row.get(1)?)));
     let Some((invoice, cents)) = next.optional()? else { return Ok(()) };
-    // Does nothing if another worker has the lock.
+    // `run` skips the work and returns `None` if another worker holds the lock.
     let lock = redlock.try_lock(format!("invoice:{invoice}")).fenced();
     lock.run(|token| pay(store, invoice, cents, token)).await?.transpose()?;
     Ok(())
@@ -61,32 +69,32 @@ async fn pay(
     token: FencingToken,
 ) -> Result<(), Box<dyn Error>> {
     let row = params![invoice, i64::try_from(token.get())?];
-    let begin = "UPDATE invoices SET state = 'begun', begun = coalesce(begun, unixepoch()),
+    let claim = "UPDATE invoices SET state = 'begun', begun = coalesce(begun, unixepoch()),
                  fence = ?2 WHERE id = ?1 AND state <> 'paid' AND fence < ?2";
-    if store.execute(begin, row)? == 0 {
-        return Ok(()); // paid since it was chosen, or taken over
+    if store.execute(claim, row)? == 0 {
+        return Ok(()); // Another worker has already paid or claimed the invoice.
     }
     charge(&format!("invoice:{invoice}"), cents).await?;
-    let end = "UPDATE invoices SET state = 'paid' WHERE id = ?1 AND fence = ?2";
-    if store.execute(end, row)? == 0 {
-        return Err("another worker has taken the invoice over".into());
+    let finish = "UPDATE invoices SET state = 'paid' WHERE id = ?1 AND fence = ?2";
+    if store.execute(finish, row)? == 0 {
+        return Err("another worker has taken over the invoice".into());
     }
     println!("paid invoice {invoice}");
     Ok(())
 }
 
-/// Stands for your bank, which charges once for each key, however often it is asked.
+/// Simulates a bank that charges each idempotency key only once.
 async fn charge(key: &str, cents: i64) -> std::io::Result<()> {
     println!("charge {cents} cents, key {key}");
-    sleep(Duration::from_millis(300)).await; // the answer is on its way
+    sleep(Duration::from_millis(300)).await; // The bank has charged, but not yet responded.
     Ok(())
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
-    if std::env::args().len() > 1 { serve() } else { rehearsal::rehearse() }
+    if std::env::args().len() > 1 { serve() } else { scenario::run() }
 }
 
-mod rehearsal {
+mod scenario {
     use std::collections::BTreeSet;
     use std::error::Error;
     use std::fs::File;
@@ -98,26 +106,28 @@ mod rehearsal {
     use quorlock::Redlock;
     use tokio::time::sleep;
 
-    /// In cents. Each is one invoice.
+    /// The amount of each invoice, in cents.
     const AMOUNTS: [&str; 8] = ["100", "200", "300", "400", "500", "600", "700", "800"];
 
+    /// Runs four workers, kills one and freezes another, and checks their shared log.
     #[tokio::main]
-    pub(super) async fn rehearse() -> Result<(), Box<dyn Error>> {
-        let folder = std::env::temp_dir().join(format!("quorlock-payment-{}", std::process::id()));
-        std::fs::create_dir(&folder)?;
-        let log = folder.join("log");
+    pub(super) async fn run() -> Result<(), Box<dyn Error>> {
+        let directory =
+            std::env::temp_dir().join(format!("quorlock-payment-{}", std::process::id()));
+        std::fs::create_dir(&directory)?;
+        let log = directory.join("log");
         File::create(&log)?;
         let worker = |amounts: &[&str]| {
             let log = File::options().append(true).open(&log)?;
             let program = std::env::current_exe()?;
-            Command::new(program).args(amounts).current_dir(&folder).stdout(log).spawn()
+            Command::new(program).args(amounts).current_dir(&directory).stdout(log).spawn()
         };
-        let said = |start: &str| -> std::io::Result<Vec<String>> {
+        let lines_with = |prefix: &str| -> std::io::Result<Vec<String>> {
             let log = std::fs::read_to_string(&log)?;
-            Ok(log.lines().filter(|line| line.starts_with(start)).map(str::to_owned).collect())
+            Ok(log.lines().filter(|line| line.starts_with(prefix)).map(str::to_owned).collect())
         };
-        let wait_for = async |start: &str, count: usize| -> std::io::Result<()> {
-            while said(start)?.len() < count {
+        let wait_for = async |prefix: &str, count: usize| -> std::io::Result<()> {
+            while lines_with(prefix)?.len() < count {
                 sleep(Duration::from_millis(10)).await;
             }
             Ok(())
@@ -128,31 +138,39 @@ mod rehearsal {
         wait_for("charge", 1).await?;
         killed.kill()?;
         killed.wait()?;
-        println!("the first worker is killed after the charge, and before it records it");
+        println!("killed the first worker after it charged an invoice but before it recorded that");
         let frozen = worker(&others[..1])?;
         wait_for("charge", 2).await?;
         send(&frozen, Signal::SIGSTOP)?;
-        println!("the second one is frozen at the same point");
+        println!("froze the second worker at the same point");
         let others = [worker(&others[1..4])?, worker(&others[4..])?];
         wait_for("paid", AMOUNTS.len()).await?;
-        println!("two others have paid everything, and the second one goes on");
+        println!("two other workers have paid all invoices; resuming the second worker");
         send(&frozen, Signal::SIGCONT)?;
 
         for mut worker in others.into_iter().chain([frozen]) {
             send(&worker, Signal::SIGTERM)?;
-            assert!(worker.wait()?.success(), "it ends without an error");
+            assert!(worker.wait()?.success(), "the worker should exit cleanly");
         }
         let redlock = Redlock::builder([std::env::var("QUORLOCK_NODES")?]).build()?;
         let locks: Vec<_> =
             (1..=AMOUNTS.len()).map(|invoice| format!("invoice:{invoice}")).collect();
-        assert!(redlock.try_lock(locks).await?.is_some(), "they have left no lock behind");
-        let requests = said("charge")?;
+        assert!(redlock.try_lock(locks).await?.is_some(), "all locks should have been released");
+        let requests = lines_with("charge")?;
         let charges: BTreeSet<_> = requests.iter().collect();
-        println!("{} charges, by {} requests", charges.len(), requests.len());
-        assert_eq!(charges.len(), AMOUNTS.len(), "the bank gets one key for each invoice");
-        assert_eq!(requests.len(), AMOUNTS.len() + 2, "it is asked again for what was interrupted");
-        assert_eq!(said("paid")?.len(), AMOUNTS.len(), "each is recorded once");
-        Ok(std::fs::remove_dir_all(folder)?)
+        println!("{} charges resulted from {} requests to the bank", charges.len(), requests.len());
+        assert_eq!(charges.len(), AMOUNTS.len(), "each invoice should have one idempotency key");
+        assert_eq!(
+            requests.len(),
+            AMOUNTS.len() + 2,
+            "both interrupted payments should be retried"
+        );
+        assert_eq!(
+            lines_with("paid")?.len(),
+            AMOUNTS.len(),
+            "each payment should be recorded once"
+        );
+        Ok(std::fs::remove_dir_all(directory)?)
     }
 
     fn send(worker: &Child, signal: Signal) -> Result<(), Box<dyn Error>> {

@@ -1,7 +1,10 @@
-//! Locks several resources at once, all or nothing. Their order does not matter, so two requests
-//! cannot deadlock.
+//! Locks several resources with one request, which acquires either all of them or none.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example several`
+//! The order of the names does not matter, so two such requests cannot deadlock.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example several
+//! ```
 
 use std::error::Error;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -18,27 +21,27 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let one = redlock.lock("account:1").await?;
     let all = redlock.try_lock(["account:0", "account:1", "account:2"]).await?;
-    assert!(all.is_none(), "one of them is held");
-    println!("{} is held: no lock on all three", one.resources());
-    // The failed request has kept nothing, so the other two are free.
-    let rest = redlock.try_lock(["account:0", "account:2"]).await?.ok_or("one was kept")?;
-    println!("{} are free: locked together", rest.resources());
+    assert!(all.is_none(), "the request should be denied while one account is locked");
+    println!("could not lock all three accounts, because {} is held", one.resources());
+    // The failed request was rolled back, so the other two accounts are still free.
+    let rest = redlock.try_lock(["account:0", "account:2"]).await?.ok_or("still locked")?;
+    println!("locked {} together", rest.resources());
     one.release().await?;
     rest.release().await?;
 
-    // Each pair in both orders, at the same time. Locks that are taken one after the other could
-    // deadlock here.
+    // Transfer money between every pair of accounts, in both directions at the same time. This
+    // could deadlock if each transfer locked its two accounts one after the other.
     let accounts = [100, 100, 100].map(AtomicI64::new);
     let pairs = [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0), (0, 2)];
     try_join_all(pairs.map(|(from, to)| transfer(&redlock, &accounts, from, to))).await?;
     let balances = accounts.map(AtomicI64::into_inner);
-    println!("six transfers in a circle: {balances:?}");
-    assert_eq!(balances, [100, 100, 100], "no transfer overwrote another one");
+    println!("balances after six transfers that cancel out: {balances:?}");
+    assert_eq!(balances, [100, 100, 100], "no transfer should overwrite another");
     Ok(())
 }
 
-/// Reads both accounts, and then writes both. Without the lock, a transfer in between would be
-/// overwritten.
+/// Moves money between two accounts by reading both balances and then writing both. Without the
+/// lock, this could overwrite a concurrent transfer.
 async fn transfer(
     redlock: &Redlock,
     accounts: &[AtomicI64; 3],

@@ -1,12 +1,17 @@
-//! Prints the status of each node, and who holds the locks that are named. The exit code is 1 if no
-//! client can get a lock now. For the on-call engineer, and for checks after a deployment.
+//! Prints the status of each node, and the holders of the locks named on the command line.
 //!
-//! It takes no lock, but it needs the settings of the service: `node_names`, `prefix`, `max_ttl`,
-//! `durable_nodes` and TLS. With others, nodes refuse it, or new nodes record the wrong settings.
-//! If your service sets more than the variables below, copy this code into a command of the
-//! service.
+//! The program exits with status 1 if too few nodes can grant new locks. This is useful during an
+//! incident, or as a check after a deployment.
 //!
-//! `QUORLOCK_NODES=redis://a,redis://b,redis://c cargo run -p quorlock --example status [NAME ...]`
+//! ```sh
+//! export QUORLOCK_NODES=redis://a,redis://b,redis://c
+//! cargo run -p quorlock --example status [NAME ...]
+//! ```
+//!
+//! Although it acquires no lock, the program needs the same `node_names`, `prefix`, `max_ttl`,
+//! `durable_nodes` and TLS settings as your service. Otherwise, existing nodes may reject it, and
+//! new nodes would record the wrong settings. If the environment variables below do not cover your
+//! service's settings, copy this code into a subcommand of the service.
 
 use std::error::Error;
 use std::process::ExitCode;
@@ -39,10 +44,10 @@ async fn main() -> Result<ExitCode, Box<dyn Error>> {
         println!("{}", redlock.holders(names).await?);
     }
     Ok(if redlock.has_quorum() {
-        println!("a quorum grants new locks");
+        println!("a quorum of nodes can grant new locks");
         ExitCode::SUCCESS
     } else {
-        println!("no quorum grants new locks");
+        println!("too few nodes can grant new locks");
         ExitCode::FAILURE
     })
 }

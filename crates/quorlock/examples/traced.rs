@@ -1,7 +1,9 @@
-//! Logs what happens to locks: acquired, denied, released, lost.
+//! Uses `tracing` to log when locks are acquired, denied, released and lost.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --features tracing
-//! --example traced`
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features tracing --example traced
+//! ```
 
 use std::error::Error;
 use std::future::pending;
@@ -12,11 +14,12 @@ use std::time::Duration;
 use quorlock::{Redlock, TracingObserver};
 use tracing_subscriber::filter::LevelFilter;
 
-// One thread, so that the lines are in order.
+// A single-threaded runtime keeps the log lines in order.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
-    // At the level INFO the log has only changes of nodes, and locks that are lost.
+    // Routine lock events are logged at the `DEBUG` level. At `INFO`, this example would log only
+    // changes in node status and the lost lock.
     tracing_subscriber::fmt().with_max_level(LevelFilter::DEBUG).with_writer(|| Log).init();
     let redlock = Redlock::builder([&nodes])
         .ttl(Duration::from_secs(10))
@@ -25,27 +28,28 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let guard = redlock.lock("invoice:42").await?;
     let denied = redlock.try_lock("invoice:42").await?;
-    assert!(denied.is_none(), "it is held");
+    assert!(denied.is_none(), "the second request should be denied");
     guard.release().await?;
-    // This work never ends, so `max_hold` ends the lock.
+    // This work never finishes, so the lock is lost once `max_hold` has elapsed.
     let guard = redlock.lock("invoice:43").max_hold(Duration::from_millis(200)).await?;
-    let lost = guard.run(pending::<()>()).await.err().ok_or("the work has ended")?;
-    println!("the holder gets: {lost}");
+    let lost = guard.run(pending::<()>()).await.err().ok_or("the work finished unexpectedly")?;
+    println!("`run` returned an error: {lost}");
     drop(guard);
-    // An error here only means that a node has not confirmed a release yet. Its key expires.
-    if let Err(undrained) = redlock.close(Duration::from_secs(1)).await {
-        eprintln!("{undrained}");
+    // An error only means that a node has not confirmed a release, and the key there will expire.
+    if let Err(error) = redlock.close(Duration::from_secs(1)).await {
+        eprintln!("{error}");
     }
 
     let log = String::from_utf8_lossy(&WRITTEN.lock()?).into_owned();
-    for what in ["node connected", "acquired", "denied", "released", "lost"] {
-        let is_logged = log.lines().any(|line| line.contains(&format!(" quorlock: {what}")));
-        assert!(is_logged, "the log has `{what}`");
+    for event in ["node connected", "acquired", "denied", "released", "lost"] {
+        let is_logged = log.lines().any(|line| line.contains(&format!(" quorlock: {event}")));
+        assert!(is_logged, "the log should contain `{event}`");
     }
     Ok(())
 }
 
-/// Prints the log, and keeps it for the check at the end. A service does not need this.
+/// A writer that prints the log and keeps a copy for the final check. A real service does not need
+/// this.
 struct Log;
 
 static WRITTEN: Mutex<Vec<u8>> = Mutex::new(Vec::new());

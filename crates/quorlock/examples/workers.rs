@@ -1,7 +1,11 @@
-//! Three workers take turns on nine jobs. One of them dies while it holds the lock, without a
-//! release. The others wait until the TTL ends, and go on.
+//! Shows how workers recover when one of them crashes while holding a lock.
 //!
-//! `cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example workers`
+//! Three workers take turns processing nine jobs. One of them stops without releasing the lock. The
+//! others wait until the lock expires, and then finish the remaining jobs.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 cargo run -p quorlock --example workers
+//! ```
 
 use std::error::Error;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -12,12 +16,12 @@ use tokio::time::sleep;
 
 const JOBS: u32 = 9;
 
-/// Stands for a store that is read and written in two steps, so two workers at a time would corrupt
-/// it.
+/// A stand-in for a data store. Workers read and write it in separate steps, so two concurrent
+/// workers would corrupt it.
 #[derive(Default)]
 struct Work {
     done: AtomicU32,
-    one_has_died: AtomicBool,
+    one_has_crashed: AtomicBool,
 }
 
 #[tokio::main]
@@ -25,22 +29,22 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let nodes = std::env::var("QUORLOCK_NODES").map_err(|_| "set QUORLOCK_NODES=URL,URL,...")?;
     let work = Work::default();
     let worker = |number: u32| -> Result<_, quorlock::Error> {
-        // The TTL is the longest time that the others wait for a dead worker.
+        // The other workers wait for at most one TTL after a worker has crashed.
         let redlock = Redlock::builder([&nodes]).ttl(Duration::from_secs(1)).build()?;
         Ok(take_turns(number, redlock, &work))
     };
     let (a, b, c) = tokio::try_join!(worker(1)?, worker(2)?, worker(3)?)?;
-    println!("turns: {a}, {b} and {c}");
-    assert_eq!(a + b + c, JOBS, "each job was done once");
-    assert!(work.one_has_died.load(Relaxed), "one worker has died, and the others did the rest");
+    println!("jobs per worker: {a}, {b} and {c}");
+    assert_eq!(a + b + c, JOBS, "each job should be done exactly once");
+    assert!(work.one_has_crashed.load(Relaxed), "one worker should have crashed");
     Ok(())
 }
 
-/// Returns how many jobs this worker did.
+/// Processes jobs until none are left or this worker crashes, and returns how many it completed.
 async fn take_turns(number: u32, redlock: Redlock, work: &Work) -> Result<u32, quorlock::Error> {
     let mut turns = 0;
     loop {
-        // Lets the others go first.
+        // Give the other workers a chance to acquire the lock.
         sleep(Duration::from_millis(100)).await;
         let guard = redlock.lock("jobs").wait_for(Duration::from_secs(10)).await?;
         let done = work.done.load(Relaxed);
@@ -48,10 +52,11 @@ async fn take_turns(number: u32, redlock: Redlock, work: &Work) -> Result<u32, q
             guard.release().await?;
             return Ok(turns);
         }
-        if done == 3 && !work.one_has_died.swap(true, Relaxed) {
-            println!("worker {number} dies while it holds the lock");
-            // Leaves what a killed process leaves: keys on the nodes that no client extends. (A
-            // task that is aborted, or panics, drops its guard, which releases the lock.)
+        if done == 3 && !work.one_has_crashed.swap(true, Relaxed) {
+            println!("worker {number} crashes while holding the lock");
+            // Simulate a killed process by leaving the keys on the nodes with nothing to renew
+            // them. Aborting the task or panicking would not do that, because either one drops the
+            // guard and so releases the lock.
             let _left_behind = guard.into_lease()?;
             return Ok(turns);
         }
@@ -61,7 +66,7 @@ async fn take_turns(number: u32, redlock: Redlock, work: &Work) -> Result<u32, q
         };
         guard.run(job).await?;
         turns += 1;
-        println!("worker {number} did job {}", done + 1);
+        println!("worker {number} completed job {}", done + 1);
         guard.release().await?;
     }
 }
