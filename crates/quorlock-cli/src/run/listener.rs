@@ -47,7 +47,9 @@ impl Listener {
         let event = tokio::select! {
             biased;
             received = self.signals.next() => SignalEvent::Observed(received),
-            notice = self.launcher.next(), if !self.is_launcher_gone => SignalEvent::Launcher(notice),
+            notice = self.launcher.next(), if !self.is_launcher_gone => {
+                SignalEvent::Launcher(notice)
+            }
         };
         match event {
             SignalEvent::Launcher(None) => self.is_launcher_gone = true,

@@ -180,7 +180,8 @@ impl EventWatcher {
                 Some("the nodes replied too late".to_owned())
             }
             LockEvent::Failed(failures) => {
-                let failures: Vec<_> = failures.iter().map(ToString::to_string).collect();
+                // Unlike `Display`, `Debug` includes the underlying cause, such as an I/O error.
+                let failures: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
                 Some(format!("node errors: {}", failures.join("; ")))
             }
             _ => None,

@@ -31,7 +31,7 @@ fn the_loss_message_lists_the_error_of_each_node() {
     });
     assert_eq!(deleted.matches(": the key is gone").count(), 3, "{deleted}");
     let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
-    assert_eq!(frozen.matches("no answer within the time limit").count(), 3, "{frozen}");
+    assert_eq!(frozen.matches("no reply within the request timeout").count(), 3, "{frozen}");
 }
 
 #[test]

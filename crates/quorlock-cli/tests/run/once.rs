@@ -170,8 +170,8 @@ fn invalid_options_are_rejected_before_the_command_runs() {
         ("--once-since 25:00 a", "such as 02:00"),
         ("--once  a", "the run ID is empty"),
         ("--once 1 --hold-at-least 5s a", "cannot be used with"),
-        ("--once 1 a b", "one name"),
-        ("--once a\tb a", "blanks"),
+        ("--once 1 a b", "exactly one lock name"),
+        ("--once a\tb a", "no whitespace"),
     ] {
         let (code, printed) = run_script(nodes, options, "echo ran");
         assert_eq!(code, Some(125), "{options}: {printed}");

@@ -79,7 +79,7 @@ fn round(nodes: &Nodes, number: usize) {
     (0..PLAIN_RUNS).for_each(|_| succeeds(&["run", "soak", "--", "true"]));
     let is_idle = || nodes.info("tracking_clients").iter().all(|clients| *clients == 0);
     until("all clients have disconnected", || is_idle().then_some(()));
-    // Deleting the keys of the killed runs has the same effect as waiting a minute for their expiry.
+    // Delete the keys of the killed runs instead of waiting a minute for them to expire.
     let queue = format!("quorlock:queue:{name}:");
     let entries: Vec<_> = (1..=16).map(|entry| format!("{queue}{entry}")).collect();
     let keys = ["DEL", &name, &queue].into_iter().chain(entries.iter().map(String::as_str));
