@@ -1,5 +1,6 @@
-//! Asks for the lock once for every `try`, and says what came of it. What it got it keeps until
-//! `release`.
+//! The `acquire` mode, which makes one attempt per `try` command and reports the result.
+//!
+//! An acquired lock is held until the `release` command.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -11,7 +12,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::console::{Console, say};
-use crate::hold::{close, give_back};
+use crate::hold::{close, release};
 use crate::options::Options;
 
 pub(crate) async fn run(options: &Options, console: &mut Console) {
@@ -36,10 +37,10 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
                 Err(error) => say(format_args!("error {error:?}")),
             },
             "release" => match held.take() {
-                Some(guard) => give_back(guard).await,
+                Some(guard) => release(guard).await,
                 None => say("error nothing is held"),
             },
-            other => say(format_args!("error what is `{other}`?")),
+            other => say(format_args!("error unknown request `{other}`")),
         }
     }
     drop(held);
@@ -47,13 +48,16 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
     Ok(())
 }
 
-/// Looks now and then instead of being woken, and only after the sockets were read: after a stall,
-/// the answers that are there are seen before the timer that has run out meanwhile. What comes too
-/// late is to be refused for that, and not by luck.
+/// Makes one attempt, polling it periodically instead of when it is woken.
+///
+/// Each poll happens only after the runtime has read the sockets. After this process has been
+/// paused, the attempt therefore sees the buffered replies before it sees its expired timer. This
+/// makes the library reject those replies because they are late, and not merely because the timer
+/// happened to be polled first.
 async fn try_once(redlock: &Redlock, resource: &str) -> Result<Option<Guard>, Error> {
-    let mut trying = pin!(redlock.try_lock(resource).into_future());
+    let mut attempt = pin!(redlock.try_lock(resource).into_future());
     loop {
-        if let Poll::Ready(outcome) = poll_fn(|cx| Poll::Ready(trying.as_mut().poll(cx))).await {
+        if let Poll::Ready(outcome) = poll_fn(|cx| Poll::Ready(attempt.as_mut().poll(cx))).await {
             return outcome;
         }
         sleep(Duration::from_millis(2)).await;
@@ -63,7 +67,7 @@ async fn try_once(redlock: &Redlock, resource: &str) -> Result<Option<Guard>, Er
     }
 }
 
-/// All connections stand before the suite does anything to them.
+/// Acquires and releases a lock, so that the connections are open before the test injects faults.
 async fn warm_up(redlock: &Redlock, resource: &str) -> Result<(), Error> {
     let guard = redlock.lock(format!("{resource}:warm-up")).await?;
     guard.release().await.map(drop)

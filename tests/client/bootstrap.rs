@@ -1,4 +1,6 @@
-//! Makes brand-new nodes vote, for programs that start no nodes themselves. Takes no lock.
+//! The `bootstrap` mode, which lets new nodes grant locks immediately and acquires no lock itself.
+//!
+//! It is used by tests that do not start their nodes through the test kit.
 
 use crate::console::say;
 use crate::options::Options;

@@ -1,6 +1,7 @@
-//! Takes the lock and gives it back, against other programs, until all together held it so many
-//! times. Who held it is a line in a log that only the holder writes; that nobody else is inside is
-//! proven as in [`crate::contend`].
+//! The `compete` mode, which repeatedly acquires and releases a lock that other programs also use.
+//!
+//! Each holder appends its name to a shared log, and the mode stops when the log has `--rounds`
+//! lines. Mutual exclusion is checked with a marker file, as in [`crate::contend`].
 
 use std::fs::{self, File, OpenOptions};
 use std::hash::{BuildHasher, RandomState};
@@ -13,7 +14,8 @@ use tokio::time::sleep;
 use crate::console::{Console, say};
 use crate::options::Options;
 
-/// What this side is called in the log and in the file that exists while somebody is inside.
+/// The name that this program writes to the log and the marker file. `tests/compat/run` edits the
+/// next line when it builds a released version.
 const NAME: &str = "quorlock";
 
 pub(crate) async fn run(options: &Options, console: &mut Console) {
@@ -21,7 +23,7 @@ pub(crate) async fn run(options: &Options, console: &mut Console) {
     tokio::select! {
         biased;
         _ = console.next() => {}
-        ended = competing => match ended {
+        result = competing => match result {
             Ok(()) => say("done"),
             Err(error) => say(format_args!("error {error:?}")),
         },
@@ -30,20 +32,22 @@ pub(crate) async fn run(options: &Options, console: &mut Console) {
 
 async fn compete(options: &Options) -> Result<(), Box<dyn std::error::Error>> {
     let redlock = options.redlock()?;
-    while holds_so_far(options)? < options.rounds as usize {
+    while count_holds(options)? < options.rounds as usize {
         hold_once(&redlock, options).await?;
-        // Else whoever polls more often than the others would never let them in.
+        // Without this delay, the program that polls most often would starve the others.
         sleep(up_to(10)).await;
     }
-    // Longer than a node is away: what is not given back by then is to be counted.
+    // The timeout is longer than any node outage in the test, so a release that is still pending
+    // afterwards is a real failure.
     Ok(redlock.close(Duration::from_secs(5)).await?)
 }
 
 async fn hold_once(redlock: &Redlock, options: &Options) -> Result<(), Box<dyn std::error::Error>> {
-    // A set of resources is taken by a script, a single one by the command that all libraries use.
-    let beside = format!("{}:beside", options.resource);
+    // Cover both paths: a lock on several resources uses a script, and a lock on one resource uses
+    // the same `SET` command as other libraries.
+    let second = format!("{}:beside", options.resource);
     let guard = if one_in(2) {
-        redlock.lock([options.resource.as_str(), beside.as_str()]).await?
+        redlock.lock([options.resource.as_str(), second.as_str()]).await?
     } else {
         redlock.lock(options.resource.as_str()).await?
     };
@@ -52,27 +56,27 @@ async fn hold_once(redlock: &Redlock, options: &Options) -> Result<(), Box<dyn s
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             let other = fs::read_to_string(&options.inside).unwrap_or_default();
             say(format_args!("violation: {NAME} met {}", other.trim()));
-            return give_back(guard).await;
+            return release(guard).await;
         }
         Err(error) => return Err(error.into()),
     }
     writeln!(OpenOptions::new().append(true).create(true).open(&options.log)?, "{NAME}")?;
     sleep(up_to(3)).await;
     if one_in(3) {
-        // Where a quorum did not answer, the lock is held for as long as it was before.
+        // If the renewal reaches no quorum, the lock stays valid until its existing deadline.
         guard.extend().await.ok();
     }
     if !guard.is_valid() {
-        return Err("the lock was lost while it was held: nothing can be said of exclusion".into());
+        return Err("the lock was lost while held, so mutual exclusion could not be checked".into());
     }
     fs::remove_file(&options.inside)?;
-    give_back(guard).await
+    release(guard).await
 }
 
-async fn give_back(guard: Guard) -> Result<(), Box<dyn std::error::Error>> {
+async fn release(guard: Guard) -> Result<(), Box<dyn std::error::Error>> {
     match guard.release().await {
         Ok(report) => {
-            // Nodes that did not answer in time still need the release; `close` waits for them.
+            // Nodes that did not reply in time still need the release. `close` waits for them.
             if !report.is_confirmed() {
                 say("released where a quorum did not answer in time");
             }
@@ -82,7 +86,7 @@ async fn give_back(guard: Guard) -> Result<(), Box<dyn std::error::Error>> {
     }
 }
 
-fn holds_so_far(options: &Options) -> io::Result<usize> {
+fn count_holds(options: &Options) -> io::Result<usize> {
     match fs::read_to_string(&options.log) {
         Ok(log) => Ok(log.lines().count()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),

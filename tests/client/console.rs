@@ -1,18 +1,18 @@
-//! Lines in and lines out: how the suite and this process talk. What they mean does not live here.
+//! Line-based communication with the test, over standard input and output.
 
 use std::fmt::Display;
 use std::io::{Write, stdin, stdout};
 
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-/// The lines that the suite sends.
+/// The commands that the test sends, one per line.
 pub(crate) struct Console(UnboundedReceiver<String>);
 
 impl Console {
     pub(crate) fn open() -> Self {
         let (sender, receiver) = unbounded_channel();
-        // A thread of its own: a runtime waits for its blocking reads when it ends, and this one
-        // may never return.
+        // Read on a plain thread. The runtime would wait for its own blocking read at shutdown, and
+        // this read may never return.
         std::thread::spawn(move || {
             for line in stdin().lines() {
                 if line.is_ok_and(|line| sender.send(line).is_ok()) {
@@ -24,14 +24,14 @@ impl Console {
         Self(receiver)
     }
 
-    /// The next line; `None` when the suite has no more to say.
+    /// Returns the next line, or `None` once standard input is closed.
     pub(crate) async fn next(&mut self) -> Option<String> {
         self.0.recv().await
     }
 }
 
-/// Tells the suite.
+/// Sends one line to the test.
 pub(crate) fn say(what: impl Display) {
-    // A suite that is gone reads no more: the end of the input says so too.
+    // Writing fails if the test has exited. That is detected when standard input closes.
     writeln!(stdout(), "{what}").ok();
 }

@@ -1,5 +1,7 @@
-//! Takes the lock and gives it back, again and again. That nobody else is inside is proven by a
-//! file that is only made where it is not there: no clock takes part.
+//! The `contend` mode, which acquires and releases a lock `--rounds` times.
+//!
+//! Each holder creates a marker file, which fails if the file already exists. This detects two
+//! simultaneous holders without relying on any clock.
 
 use std::fs;
 use std::time::Duration;
@@ -15,7 +17,7 @@ pub(crate) async fn run(options: &Options, console: &mut Console) {
     tokio::select! {
         biased;
         _ = console.next() => {}
-        ended = contending => match ended {
+        result = contending => match result {
             Ok(()) => say("done"),
             Err(error) => say(format_args!("error {error:?}")),
         },
@@ -29,7 +31,7 @@ async fn contend(options: &Options) -> Result<(), Error> {
         let entered = fs::File::create_new(&options.inside);
         say(if entered.is_ok() { "acquired" } else { "violation" });
         tokio::time::sleep(Duration::from_millis(u64::from(round % 3))).await;
-        // Lost meanwhile, somebody else may be inside by right, and the file may be theirs.
+        // If the lock was lost, the marker file may belong to a legitimate new holder.
         if entered.is_ok() && guard.is_valid() {
             fs::remove_file(&options.inside).ok();
         }

@@ -1,6 +1,7 @@
-//! Takes the lock and forks, again for every `fork`: the child has a copy of the handle and of the
-//! guard, and says what comes of them. The lock is the parent's, who goes on with it when the child
-//! has ended.
+//! The `fork` mode, which acquires a lock and then forks once per `fork` command.
+//!
+//! The child process tries to use its copies of the handle and the guard, and reports the results.
+//! The lock still belongs to the parent, which continues after the child has exited.
 
 use std::process::exit;
 use std::thread;
@@ -12,7 +13,7 @@ use quorlock::{Error, Guard, Redlock};
 use tokio::time::sleep;
 
 use crate::console::{Console, say};
-use crate::hold::{close, give_back};
+use crate::hold::{close, release};
 use crate::options::Options;
 
 pub(crate) async fn run(options: &Options, console: &mut Console) {
@@ -29,14 +30,15 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
         match line.as_str() {
             "fork" => match fork::fork() {
                 Ok(Fork::Parent(child)) => {
-                    // It may use what this runtime listens to until it has ended.
-                    let ended = fork::waitpid(child);
-                    say(format_args!("child ended {}", ended.is_ok()));
+                    // Block until the child has exited, because it shares this runtime's file
+                    // descriptors.
+                    let exited = fork::waitpid(child);
+                    say(format_args!("child ended {}", exited.is_ok()));
                 }
                 Ok(Fork::Child) => {
-                    be_the_child(&redlock, guard, unused, options).await;
-                    // Without an end of the runtime, which would wait for threads that only the
-                    // parent has.
+                    run_child(&redlock, guard, unused, options).await;
+                    // Exit without shutting down the runtime, which would wait for threads that
+                    // exist only in the parent.
                     exit(0);
                 }
                 Err(error) => say(format_args!("error {error}")),
@@ -51,24 +53,26 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
                 say("acquired");
             }
             "release" => {
-                give_back(guard).await;
+                release(guard).await;
                 break;
             }
-            other => say(format_args!("error what is `{other}`?")),
+            other => say(format_args!("error unknown request `{other}`")),
         }
     }
     close(&redlock).await;
     Ok(())
 }
 
-/// Longer than the child takes.
-const ENOUGH: Duration = Duration::from_secs(15);
+/// How long the child process may run before it is considered hung.
+const CHILD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// `unused`: a handle that was not connected before.
-async fn be_the_child(redlock: &Redlock, guard: Guard, unused: Redlock, options: &Options) {
-    // Nobody else would end one that hangs.
+/// Uses the inherited handle and guard in the child process, and reports the results.
+///
+/// `unused` is a handle that had not connected before the fork.
+async fn run_child(redlock: &Redlock, guard: Guard, unused: Redlock, options: &Options) {
+    // The child needs its own watchdog, because no other process would kill it if it hung.
     thread::spawn(|| {
-        thread::sleep(ENOUGH);
+        thread::sleep(CHILD_TIMEOUT);
         exit(1);
     });
     say(format_args!("child holds {}, lost {:?}", guard.is_valid(), guard.lost().now_or_never()));
@@ -77,10 +81,10 @@ async fn be_the_child(redlock: &Redlock, guard: Guard, unused: Redlock, options:
         Err(error) => say(format_args!("child error {error:?}")),
     }
     drop(guard);
-    // What was left to be done is done meanwhile.
+    // Give any background work that the drop has started time to run.
     sleep(Duration::from_millis(100)).await;
     let resource = format!("{}:child", options.resource);
-    // On a runtime of its own: what the old one listens to is shared with the parent.
+    // Use a new runtime, because the old one shares its file descriptors with the parent.
     let own = thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {

@@ -1,4 +1,5 @@
-//! Takes the lock at once and keeps it, until it is told to give it back or has no more to hear.
+//! The `hold` mode, which acquires a lock at startup and holds it until the `release` command or
+//! the end of standard input.
 
 use std::time::Duration;
 
@@ -17,17 +18,19 @@ async fn hold(options: &Options, console: &mut Console) -> Result<(), Error> {
     let redlock = options.redlock()?;
     let (guard, token) = lock(&redlock, options).await?;
     say(format_args!("acquired {token}"));
-    tokio::spawn(tell_of_loss(guard.lost()));
-    obey(guard, token, console).await;
+    tokio::spawn(report_loss(guard.lost()));
+    handle_commands(guard, token, console).await;
     close(&redlock).await;
     Ok(())
 }
 
-/// The lock, and its fencing token; without one, that is 0.
+/// Acquires the lock, and returns its guard and fencing token. The token is 0 for an unfenced lock.
 async fn lock(redlock: &Redlock, options: &Options) -> Result<(Guard, u64), Error> {
     let mut request = redlock.lock(options.resource.as_str()).hold_at_least(options.hold_at_least);
-    if options.by_hand {
-        request = request.without_auto_renew();
+    if options.manual_renewal {
+        #[allow(deprecated, reason = "`tests/compat/run` also builds this against release 0b9621f")]
+        let manual = request.without_keeper();
+        request = manual;
     }
     if !options.fenced {
         return Ok((request.await?, 0));
@@ -37,36 +40,37 @@ async fn lock(redlock: &Redlock, options: &Options) -> Result<(Guard, u64), Erro
     Ok((fenced.into(), token))
 }
 
-async fn tell_of_loss(lost: Lost) {
+async fn report_loss(lost: Lost) {
     let reason = lost.await;
     if reason != LostReason::Released {
         say(format_args!("lost {reason:?}"));
     }
 }
 
-async fn obey(guard: Guard, token: u64, console: &mut Console) {
+async fn handle_commands(guard: Guard, token: u64, console: &mut Console) {
     while let Some(line) = console.next().await {
         match line.as_str() {
             "extend" => match guard.extend().await {
                 Ok(()) => say("extended"),
                 Err(error) => say(format_args!("error {error:?}")),
             },
-            // As programs do that were paused behind the last look at their lock.
+            // Write without checking the guard, like a program that was paused after its last
+            // check.
             "write" => say(format_args!("write {token}")),
-            "release" => return give_back(guard).await,
-            other => say(format_args!("error what is `{other}`?")),
+            "release" => return release(guard).await,
+            other => say(format_args!("error unknown request `{other}`")),
         }
     }
 }
 
-pub(crate) async fn give_back(guard: Guard) {
+pub(crate) async fn release(guard: Guard) {
     match guard.release().await {
         Ok(_) => say("released"),
         Err(error) => say(format_args!("error {error:?}")),
     }
 }
 
-/// Lets the last releases go out; what does not get through in time expires.
+/// Waits briefly for pending releases to be sent. The keys of any that remain will expire.
 pub(crate) async fn close(redlock: &Redlock) {
     redlock.close(Duration::from_secs(1)).await.ok();
 }

@@ -1,18 +1,21 @@
-//! A client of its own process, for the suite to stop, kill, or let end. What it does is its first
-//! argument, the nodes' URLs and the options follow; what happens it says as lines on its standard
-//! output; it ends with its standard input.
+//! A lock client that runs as a separate process, so that tests can pause it, kill it or let it
+//! exit.
 //!
-//! | mode | what it does | what it says | what it understands |
+//! The first argument selects a mode, and is followed by the URLs of the nodes and by options. The
+//! client reads commands from standard input and reports results on standard output, one per line.
+//! It exits when its work is done or standard input is closed.
+//!
+//! | Mode | Behavior | Output | Commands |
 //! |---|---|---|---|
-//! | `hold` | takes the lock at once and keeps it | `acquired TOKEN`, `lost REASON`, `write TOKEN` | `extend`, `write`, `release` |
-//! | `acquire` | connects, then asks once for every `try` | `ready`, `acquired`, `denied` | `try`, `release` |
-//! | `read` | connects `--rounds` readers, and each asks once for every `try` | `ready`, `acquired COUNT` | `try`, `extend`, `release` |
-//! | `bootstrap` | makes brand-new nodes vote | `done` | |
-//! | `contend` | takes the lock and gives it back, for `--rounds` | `acquired` each time, `violation`, `done` | |
-//! | `compete` | the same, until `--log` has `--rounds` lines from all programs | `violation: ...`, `done` | |
-//! | `fork` | takes the lock at once, and forks for every `fork`: the child tries what it can with its copy | `acquired`, `child ...` | `fork`, `again`, `extend`, `release` |
+//! | `hold` | Acquires the lock at startup and holds it. | `acquired TOKEN`, `lost REASON`, `write TOKEN` | `extend`, `write`, `release` |
+//! | `acquire` | Connects, and makes one attempt per `try`. | `ready`, `acquired`, `denied` | `try`, `release` |
+//! | `read` | Connects `--rounds` readers, each of which makes one attempt per `try`. | `ready`, `acquired COUNT` | `try`, `extend`, `release` |
+//! | `bootstrap` | Lets new nodes grant locks immediately. | `done` | |
+//! | `contend` | Acquires and releases the lock `--rounds` times. | `acquired` or `violation` each time, `done` | |
+//! | `compete` | Acquires and releases the lock until all programs together have written `--rounds` lines to `--log`. | `violation: ...`, `done` | |
+//! | `fork` | Acquires the lock at startup, and forks once per `fork`. The child tries to use the inherited handle and guard. | `acquired`, `child ...` | `fork`, `again`, `extend`, `release` |
 //!
-//! Whatever fails is said as `error ...`.
+//! Failures are reported as `error ...`. Tests and scripts parse all of this output.
 
 mod acquire;
 mod bootstrap;
@@ -48,7 +51,7 @@ async fn main() -> ExitCode {
         "fork" => forked::run(&options, &mut console).await,
         "contend" => contend::run(&options, &mut console).await,
         other => {
-            eprintln!("quorlock-test-client: no mode is called `{other}`");
+            eprintln!("quorlock-test-client: unknown mode `{other}`");
             return ExitCode::FAILURE;
         }
     }

@@ -1,21 +1,21 @@
-//! The arguments: mode, URLs, options. Nothing is done here.
+//! Parses the command line, which consists of a mode, node URLs and options.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use quorlock::Redlock;
 
-/// The command line of this process.
+/// The parsed command line.
 #[derive(Debug, Default)]
 pub(crate) struct Options {
     pub(crate) mode: String,
     pub(crate) resource: String,
-    /// How often `contend` takes the lock, or all who `compete` together; how many readers `read`
-    /// has.
+    /// The number of acquisitions in `contend` mode, the total across all programs in `compete`
+    /// mode, or the number of readers in `read` mode.
     pub(crate) rounds: u32,
-    /// The file that exists while a contender is inside.
+    /// The marker file that exists while a client is in its critical section.
     pub(crate) inside: PathBuf,
-    /// Where those who `compete` write that they held the lock.
+    /// The log to which each holder appends its name in `compete` mode.
     pub(crate) log: PathBuf,
     prefix: String,
     label: String,
@@ -24,38 +24,45 @@ pub(crate) struct Options {
     time_limit: Option<Duration>,
     max_ttl: Option<Duration>,
     drift_factor: Option<f64>,
-    /// Whether nodes vote whatever they may have forgotten.
-    trusts_nodes: bool,
-    /// What the nodes are called.
+    /// Whether quarantine is disabled, so that nodes grant locks even after losing their data.
+    skips_quarantine: bool,
+    /// The node names, separated by commas.
     names: Option<String>,
-    /// Whether `hold` asks for a fencing token.
+    /// Whether `hold` mode requests a fencing token.
     pub(crate) fenced: bool,
-    /// Whether `hold` leaves extending to whoever tells it to.
-    pub(crate) by_hand: bool,
-    /// For how long others do not get what `hold` has taken.
+    /// Whether `hold` mode renews the lock only when it receives the `extend` command.
+    pub(crate) manual_renewal: bool,
+    /// The minimum time for which the lock of `hold` mode excludes other clients.
     pub(crate) hold_at_least: Duration,
     roots: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
 }
 
 impl Options {
-    /// Reads `MODE URL.. --resource NAME --ttl MS [--prefix TEXT] [--label TEXT] [--max-ttl MS]
-    /// [--names A,B..] [--quarantine off] [--time-limit MS] [--drift-factor F] [--rounds N]
-    /// [--inside PATH] [--log PATH] [--fenced true] [--keeper off] [--hold-at-least MS] [--roots
-    /// PATH] [--identity CERTIFICATE,KEY]`.
+    /// Parses arguments of the following form:
+    ///
+    /// ```text
+    /// MODE URL.. --resource NAME --ttl MS
+    ///     [--prefix TEXT] [--label TEXT] [--names A,B..] [--max-ttl MS] [--quarantine off]
+    ///     [--time-limit MS] [--drift-factor F] [--rounds N] [--inside PATH] [--log PATH]
+    ///     [--fenced true] [--keeper off] [--hold-at-least MS]
+    ///     [--roots PATH] [--identity CERTIFICATE,KEY]
+    /// ```
     ///
     /// # Errors
     ///
-    /// What cannot be read.
+    /// Fails if the mode is missing, an option is unknown, or its value is missing or invalid.
     pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Result<Self, String> {
-        let mut options = Self { mode: args.next().ok_or("no mode")?, ..Self::default() };
+        let mut options = Self { mode: args.next().ok_or("missing mode")?, ..Self::default() };
         while let Some(arg) = args.next() {
             if !arg.starts_with("--") {
                 options.urls.push(arg);
                 continue;
             }
-            let value = args.next().ok_or_else(|| format!("{arg} needs a value"))?;
-            options.set(&arg, value).ok_or_else(|| format!("{arg} cannot be that"))?;
+            let value = args.next().ok_or_else(|| format!("{arg} requires a value"))?;
+            options
+                .set(&arg, value)
+                .ok_or_else(|| format!("unknown option or invalid value: {arg}"))?;
         }
         Ok(options)
     }
@@ -72,12 +79,12 @@ impl Options {
             "--inside" => self.inside = value.into(),
             "--log" => self.log = value.into(),
             "--fenced" => self.fenced = value.parse().ok()?,
-            "--keeper" => self.by_hand = value == "off",
+            "--keeper" => self.manual_renewal = value == "off",
             "--hold-at-least" => self.hold_at_least = millis()?,
             "--prefix" => self.prefix = value,
             "--label" => self.label = value,
             "--names" => self.names = Some(value),
-            "--quarantine" => self.trusts_nodes = value == "off",
+            "--quarantine" => self.skips_quarantine = value == "off",
             "--roots" => self.roots = Some(value.into()),
             "--identity" => {
                 let (certificate, key) = value.split_once(',')?;
@@ -88,18 +95,18 @@ impl Options {
         Some(())
     }
 
-    /// A handle on the nodes.
+    /// Builds a new handle with these options.
     ///
     /// # Errors
     ///
-    /// The builder's.
+    /// Returns the builder's error if the settings are invalid.
     pub(crate) fn redlock(&self) -> Result<Redlock, quorlock::Error> {
         let mut builder = Redlock::builder(self.urls.clone());
         builder = builder.ttl(self.ttl).prefix(&*self.prefix).label(&*self.label);
         if let Some(max_ttl) = self.max_ttl {
             builder = builder.max_ttl(max_ttl);
         }
-        if self.trusts_nodes {
+        if self.skips_quarantine {
             builder = builder.without_quarantine();
         }
         if let Some(names) = &self.names {

@@ -1,4 +1,4 @@
-//! Holds a lock as `--rounds` separate readers, which it acquires, renews and releases on request.
+//! The `read` mode, which acquires, renews and releases a read lock as `--rounds` separate readers.
 
 use futures::future::try_join_all;
 use quorlock::{Error, ReadGuard, Redlock};

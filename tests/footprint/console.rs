@@ -1,5 +1,5 @@
-//! How the process that is measured talks to its host: figures, and faults that it asks for. What
-//! they mean does not live here.
+//! The line protocol with which the measured process reports figures to its parent and requests
+//! faults.
 
 use std::fmt::Display;
 
@@ -7,10 +7,10 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines, Stdin};
 
 use crate::Outcome;
 
-/// Before the name of a fault that the host is asked for.
-pub(crate) const PLEASE: &str = "please ";
+/// The prefix of a line that requests a fault. The name of the fault follows it.
+pub(crate) const FAULT_PREFIX: &str = "please ";
 
-/// The host's answers.
+/// The replies from the parent process.
 pub(crate) struct Console(Lines<BufReader<Stdin>>);
 
 impl Console {
@@ -18,27 +18,27 @@ impl Console {
         Self(BufReader::new(tokio::io::stdin()).lines())
     }
 
-    /// Waits until the host is gone.
+    /// Waits until the parent closes this process's standard input.
     pub(crate) async fn end(&mut self) -> Outcome {
         while self.0.next_line().await?.is_some() {}
         Ok(())
     }
 
-    /// Asks the host for a fault; returns when it has happened.
+    /// Requests a fault, and waits until the parent has injected it.
     ///
     /// # Errors
     ///
-    /// The host is gone, or could not do it.
-    pub(crate) async fn ask(&mut self, fault: &str) -> Outcome {
-        println!("{PLEASE}{fault}");
+    /// Fails if the parent has exited or could not inject the fault.
+    pub(crate) async fn request_fault(&mut self, fault: &str) -> Outcome {
+        println!("{FAULT_PREFIX}{fault}");
         match self.0.next_line().await? {
             Some(answer) if answer == "done" => Ok(()),
-            other => Err(format!("asked for {fault}: {other:?}").into()),
+            other => Err(format!("unexpected reply to the `{fault}` request: {other:?}").into()),
         }
     }
 }
 
-/// Tells a figure.
-pub(crate) fn tell(name: &str, value: impl Display) {
+/// Prints one figure as `name value`.
+pub(crate) fn report(name: &str, value: impl Display) {
     println!("{name} {value}");
 }

@@ -1,5 +1,7 @@
-//! Processes that wait for one lock, of which each holds it for a moment: what a hand-over costs
-//! them and the nodes.
+//! The `crowd` scenario, which measures what a lock handover costs clients and nodes when many
+//! processes are waiting.
+//!
+//! Each process waits for the same lock, holds it briefly, and releases it.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -13,44 +15,44 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::{Instant, sleep};
 
 use crate::Outcome;
-use crate::console::{Console, tell};
-use crate::plan::{Plan, on};
+use crate::console::{Console, report};
+use crate::plan::{Plan, shared_builder};
 
-/// The first argument of a process that waits.
+/// The first argument that makes this program act as a waiting process.
 pub(crate) const WAIT: &str = "wait";
 
 const HOLD: Duration = Duration::from_millis(10);
 
-/// After the last process has begun to wait, until nobody sends anything any more.
-const SETTLED: Duration = Duration::from_secs(1);
+/// How long to wait for the traffic to die down after the last process has started waiting.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// What a process says when it waits, and when it has had the lock.
+/// The lines that a process prints when it is denied the lock, and after it has released it.
 const WAITS: &str = "waits";
 const DONE: &str = "done";
 
-/// Measures the hand-overs among so many processes, one number after the other.
+/// Measures the cost per handover with 5, 50 and 500 processes, up to the `--processes` limit.
 pub(crate) async fn run(plan: &Plan, cluster: &Cluster) -> Outcome {
     if cluster.backend() == Backend::Embedded {
         return Ok(());
     }
     for count in [5, 50, 500].into_iter().filter(|count| *count <= plan.processes) {
-        let redlock = on(cluster.urls()).build()?;
+        let redlock = shared_builder(cluster.urls()).build()?;
         let held = redlock.lock("one").await?;
         let mut crowd = Vec::new();
         for _ in 0..count {
-            // One after the other, since a machine with few processors cannot start hundreds at
-            // once.
+            // Start the processes one at a time, because a host with few cores cannot start
+            // hundreds concurrently.
             let mut waiter = Waiter::start(cluster)?;
-            waiter.says(WAITS).await?;
+            waiter.wait_for_line(WAITS).await?;
             crowd.push(waiter);
         }
-        sleep(SETTLED).await;
-        let (before, begun) = (Used::look(&crowd, cluster).await?, Instant::now());
+        sleep(SETTLE_TIME).await;
+        let (before, started) = (Usage::sample(&crowd, cluster).await?, Instant::now());
         held.release().await?;
-        try_join_all(crowd.iter_mut().map(|waiter| waiter.says(DONE))).await?;
-        let (took, after) = (begun.elapsed(), Used::look(&crowd, cluster).await?);
+        try_join_all(crowd.iter_mut().map(|waiter| waiter.wait_for_line(DONE))).await?;
+        let (took, after) = (started.elapsed(), Usage::sample(&crowd, cluster).await?);
         let each = |what: &str, value: f64| {
-            tell(&format!("crowd.{what}_of_{count}"), value / count as f64)
+            report(&format!("crowd.{what}_of_{count}"), value / count as f64)
         };
         each("ms", took.as_secs_f64() * 1e3);
         each("commands", after.commands - before.commands);
@@ -60,9 +62,10 @@ pub(crate) async fn run(plan: &Plan, cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// One of the processes: waits for the lock, holds it, and stays until its input ends.
+/// Runs one waiting process, which acquires the lock, holds it briefly, and then idles until its
+/// standard input is closed.
 pub(crate) async fn wait(plan: &Plan) -> Outcome {
-    let redlock = plan.usual().observer(Denied).build()?;
+    let redlock = plan.with_defaults().observer(Denied).build()?;
     let guard = redlock.lock("one").await?;
     sleep(HOLD).await;
     guard.release().await?;
@@ -70,6 +73,7 @@ pub(crate) async fn wait(plan: &Plan) -> Outcome {
     Console::open().end().await
 }
 
+/// An observer that notifies the parent process whenever an attempt is denied.
 struct Denied;
 
 impl Observer for Denied {
@@ -80,7 +84,7 @@ impl Observer for Denied {
     }
 }
 
-/// The host's end of such a process. It is killed when this is dropped.
+/// A waiting child process, which is killed when this value is dropped.
 struct Waiter {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -95,37 +99,37 @@ impl Waiter {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let stdout = child.stdout.take().ok_or("its output is piped")?;
+        let stdout = child.stdout.take().ok_or("stdout should be piped")?;
         Ok(Self { child, lines: BufReader::new(stdout).lines() })
     }
 
-    async fn says(&mut self, what: &str) -> Outcome {
+    async fn wait_for_line(&mut self, what: &str) -> Outcome {
         while let Some(line) = self.lines.next_line().await? {
             if line == what {
                 return Ok(());
             }
         }
-        Err("a process that waits has ended".into())
+        Err("a waiting process exited unexpectedly".into())
     }
 
-    /// The processor time of its first thread, which does all the work.
+    /// Returns the CPU time of the process's main thread, which does all of the work.
     fn cpu_ms(&self) -> Outcome<f64> {
-        let id = self.child.id().ok_or("a process that waits has ended")?;
+        let id = self.child.id().ok_or("a waiting process exited unexpectedly")?;
         let stat = std::fs::read_to_string(format!("/proc/{id}/schedstat"))?;
         let nanos: f64 = stat.split(' ').next().unwrap_or_default().parse()?;
         Ok(nanos / 1e6)
     }
 }
 
-/// What was used so far.
-struct Used {
+/// The cumulative number of commands, and the CPU time of the clients and servers.
+struct Usage {
     commands: f64,
     clients_ms: f64,
     servers_ms: f64,
 }
 
-impl Used {
-    async fn look(crowd: &[Waiter], cluster: &Cluster) -> Outcome<Self> {
+impl Usage {
+    async fn sample(crowd: &[Waiter], cluster: &Cluster) -> Outcome<Self> {
         let clients = crowd.iter().map(Waiter::cpu_ms).collect::<Outcome<Vec<_>>>()?;
         let mut used = Self { commands: 0.0, clients_ms: clients.iter().sum(), servers_ms: 0.0 };
         for node in cluster.nodes() {
@@ -133,7 +137,7 @@ impl Used {
             let fields: BTreeMap<_, _> =
                 info.lines().filter_map(|line| line.split_once(':')).collect();
             let field = |name| fields.get(name).and_then(|value| value.trim().parse::<f64>().ok());
-            let field = |name| field(name).ok_or_else(|| format!("the node does not say {name}"));
+            let field = |name| field(name).ok_or_else(|| format!("`INFO` does not report {name}"));
             used.commands += field("total_commands_processed")?;
             used.servers_ms += 1e3 * (field("used_cpu_user")? + field("used_cpu_sys")?);
         }

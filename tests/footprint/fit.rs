@@ -1,28 +1,27 @@
-//! A straight line through points, and how sure its slope is. Measures nothing.
+//! Linear regression with a confidence interval for the slope.
 
-/// Of the normal distribution: 95 of 100 are within so many standard errors.
-const SURE: f64 = 1.96;
+/// The number of standard errors that cover 95% of a normal distribution.
+const Z_95: f64 = 1.96;
 
-/// The line of least squares.
+/// A least-squares line.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Line {
     pub(crate) slope: f64,
-    /// The slope is within so much of what it is said to be, with a confidence of 95%, if the
-    /// points err independently.
+    /// The half-width of the slope's 95% confidence interval, assuming independent errors.
     pub(crate) error: f64,
 }
 
 impl Line {
-    /// Through at least three points.
-    pub(crate) fn through(points: &[(f64, f64)]) -> Self {
+    /// Fits a line to `points`, of which there must be at least three.
+    pub(crate) fn fit(points: &[(f64, f64)]) -> Self {
         let count = points.len() as f64;
         let mean = |of: fn(&(f64, f64)) -> f64| points.iter().map(of).sum::<f64>() / count;
-        let (middle, level) = (mean(|point| point.0), mean(|point| point.1));
-        let spread: f64 = points.iter().map(|(x, _)| (x - middle).powi(2)).sum();
-        let product: f64 = points.iter().map(|(x, y)| (x - middle) * (y - level)).sum();
+        let (mean_x, mean_y) = (mean(|point| point.0), mean(|point| point.1));
+        let spread: f64 = points.iter().map(|(x, _)| (x - mean_x).powi(2)).sum();
+        let product: f64 = points.iter().map(|(x, y)| (x - mean_x) * (y - mean_y)).sum();
         let slope = product / spread;
-        let off = |(x, y): &(f64, f64)| (y - level - slope * (x - middle)).powi(2);
-        let rest: f64 = points.iter().map(off).sum();
-        Self { slope, error: SURE * (rest / (count - 2.0) / spread).sqrt() }
+        let squared_residual = |(x, y): &(f64, f64)| (y - mean_y - slope * (x - mean_x)).powi(2);
+        let residuals: f64 = points.iter().map(squared_residual).sum();
+        Self { slope, error: Z_95 * (residuals / (count - 2.0) / spread).sqrt() }
     }
 }

@@ -1,5 +1,5 @@
-//! The process in which the nodes live: starts the one that is measured, passes its figures on, and
-//! does the faults that it asks for. Measures nothing.
+//! The parent process, which runs the nodes, starts the measured process, forwards its figures and
+//! injects the faults that it requests.
 
 use std::process::Stdio;
 
@@ -8,17 +8,17 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
 use crate::Outcome;
-use crate::console::PLEASE;
+use crate::console::FAULT_PREFIX;
 use crate::crowd;
 use crate::plan::{MAX_TTL, Plan};
 
-/// The first argument of the process that is measured.
+/// The first argument that makes this program act as the measured process.
 pub(crate) const MEASURE: &str = "measure";
 
 const NODES: usize = 5;
 const ALL: [&str; 5] = ["held", "waiters", "frozen", "slope", "crowd"];
 
-/// Measures each scenario in a process of its own, on nodes of its own.
+/// Runs each scenario in a separate process, on fresh nodes.
 pub(crate) async fn run(plan: &Plan) -> Outcome {
     let all: Vec<_> = ALL.iter().map(ToString::to_string).collect();
     let scenarios = if plan.scenarios.is_empty() { &all } else { &plan.scenarios };
@@ -43,11 +43,11 @@ async fn measure(scenario: &str, cluster: &Cluster) -> Outcome {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut stdin = child.stdin.take().ok_or("its input is piped")?;
-    let stdout = child.stdout.take().ok_or("its output is piped")?;
+    let mut stdin = child.stdin.take().ok_or("stdin should be piped")?;
+    let stdout = child.stdout.take().ok_or("stdout should be piped")?;
     let mut lines = BufReader::new(stdout).lines();
     while let Some(line) = lines.next_line().await? {
-        let Some(fault) = line.strip_prefix(PLEASE) else {
+        let Some(fault) = line.strip_prefix(FAULT_PREFIX) else {
             println!("{scenario}.{line}");
             continue;
         };
@@ -55,7 +55,7 @@ async fn measure(scenario: &str, cluster: &Cluster) -> Outcome {
         match fault {
             "freeze" => node.pause().await?,
             "thaw" => node.resume().await?,
-            other => return Err(format!("no fault is called {other}").into()),
+            other => return Err(format!("unknown fault `{other}`").into()),
         }
         stdin.write_all(b"done\n").await?;
     }

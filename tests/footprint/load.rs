@@ -1,4 +1,5 @@
-//! Locks that are taken and given back, many at a time. Measures nothing.
+//! Generates load by acquiring and releasing many locks concurrently, and counts the resulting
+//! events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,15 +9,15 @@ use quorlock::{Event, Guard, Observer, Redlock};
 
 use crate::Outcome;
 
-/// How many are under way at once.
-pub(crate) const AT_ONCE: usize = 64;
-/// Enough for every buffer and table to have its size.
+/// The number of concurrent operations.
+pub(crate) const CONCURRENCY: usize = 64;
+/// The number of cycles after which all buffers and tables have reached their working size.
 pub(crate) const WARM_UP: u64 = 2_000;
 
-/// Takes and gives back that many locks. Returns how many could not be taken or given back.
+/// Acquires and releases `count` locks, and returns how many of those cycles failed.
 pub(crate) async fn cycles(redlock: &Redlock, count: u64) -> u64 {
     let cycle = async |number: u64| {
-        // As many names as are never under way at once.
+        // There are far more names than concurrent cycles, so the cycles do not contend.
         let resource = format!("cycle-{}", number % 1_000);
         match redlock.lock(resource).await {
             Ok(guard) => {
@@ -25,21 +26,21 @@ pub(crate) async fn cycles(redlock: &Redlock, count: u64) -> u64 {
             Err(_) => 1,
         }
     };
-    let failed = stream::iter(0..count).map(cycle).buffer_unordered(AT_ONCE);
+    let failed = stream::iter(0..count).map(cycle).buffer_unordered(CONCURRENCY);
     failed.fold(0, async |sum, failed| sum + failed).await
 }
 
-/// Takes that many locks into `guards`.
+/// Acquires `count` locks and appends their guards to `guards`.
 pub(crate) async fn take(redlock: &Redlock, count: u64, guards: &mut Vec<Guard>) -> Outcome {
     let lock = |number: u64| redlock.lock(format!("held-{number:06}")).into_future();
-    let mut locks = stream::iter(0..count).map(lock).buffer_unordered(AT_ONCE);
+    let mut locks = stream::iter(0..count).map(lock).buffer_unordered(CONCURRENCY);
     while let Some(guard) = locks.next().await {
         guards.push(guard?);
     }
     Ok(())
 }
 
-/// Counts what happens, and remembers nothing else.
+/// An observer that only counts events, so that it allocates no memory itself.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) denied: AtomicU64,
@@ -47,7 +48,7 @@ pub(crate) struct Counts {
     pub(crate) downs: AtomicU64,
     pub(crate) connected: AtomicU64,
     pub(crate) forgotten: AtomicU64,
-    /// How many releases were pending for the node that was connected last.
+    /// The number of releases that were pending for the most recently connected node.
     pub(crate) owed: AtomicU64,
 }
 

@@ -1,17 +1,17 @@
-//! Measures what locks cost in memory and tasks, and whether it is given back (promise G7): one
-//! line per figure, `name value`.
+//! Measures how much memory and how many tasks locks use, and whether those are freed again
+//! (guarantee G7).
 //!
-//! `quorlock-footprint --help` has the scenarios and their options. Nodes are what
-//! `QUORLOCK_BACKEND` says. They live in this process; locks are taken in another one, which counts
-//! every byte of its own.
+//! The output has one `name value` line per figure. `quorlock-footprint --help` lists the options,
+//! and `QUORLOCK_BACKEND` selects the kind of nodes. This process runs the nodes. The locks are
+//! acquired in a child process, whose allocator counts every byte.
 //!
-//! | scenario | what is measured |
+//! | Scenario | What it measures |
 //! |---|---|
-//! | `held` | many locks held at once, each with its keeper: taken, extended, given back, and taken once more |
-//! | `waiters` | many tasks that wait for one lock |
-//! | `frozen` | full load while one of the nodes is frozen, and after it has thawed |
-//! | `slope` | what is left after each of many batches of locks |
-//! | `crowd` | the commands and the processor time of a hand-over among many processes that wait |
+//! | `held` | Many locks that are held together, as they are acquired, renewed, released and acquired again. |
+//! | `waiters` | Many tasks that wait for one lock. |
+//! | `frozen` | Full load while one node is frozen, and after it has resumed. |
+//! | `slope` | The memory that remains allocated after each of many batches of locks. |
+//! | `crowd` | The commands and CPU time per lock handover among many waiting processes. |
 
 mod console;
 mod crowd;
@@ -28,11 +28,11 @@ mod waiters;
 use std::error::Error;
 use std::process::ExitCode;
 
-use self::console::{Console, tell};
+use self::console::{Console, report};
 use self::memory::Reading;
 use self::plan::Plan;
 
-/// Whatever goes wrong ends the program with a message.
+/// The result type of this program. Any error is printed and makes the program exit.
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 #[tokio::main]
@@ -47,19 +47,23 @@ async fn main() -> ExitCode {
 }
 
 const HELP: &str = "\
-Measures the memory and the tasks that locks cost a client, and whether they are released. Prints one figure per line.
+Measures the memory and tasks that a client uses for locks, and whether they are freed again.
+Prints one figure per line.
 
   quorlock-footprint [SCENARIO ...] [--OPTION NUMBER ...]
 
-  held      many locks held at once      --locks 10000  --ttl 60 (seconds)  --hold 45 (seconds)
-  waiters   tasks that wait for one lock --waiters 1000  --hold 45 (seconds)
-  frozen    load with one node frozen    --cycles 5000 (locks)  --frozen 60 (seconds)
-  slope     memory over many locks       --slope 300 (seconds)  --batches 40
-  crowd     processes that hand on a lock --processes 500
+Scenarios, with their options and defaults:
+  held      many locks held together          --locks 10000  --ttl 60  --hold 45
+  waiters   tasks waiting for one lock        --waiters 1000  --hold 45
+  frozen    load while one node is frozen     --cycles 5000  --frozen 60
+  slope     memory growth over many locks     --slope 300  --batches 40
+  crowd     processes waiting for one lock    --processes 500
 
-Without a scenario all of them run: nine minutes. The program starts its own nodes; QUORLOCK_BACKEND chooses their kind.
-Locks are taken in a process of their own, whose allocator counts every byte. A figure is taken when no operation is under way
-and the count has not changed for 150 ms.";
+--ttl, --hold, --frozen and --slope are in seconds. By default all scenarios run, which takes about
+nine minutes. The program starts its own nodes, of the kind that QUORLOCK_BACKEND selects.
+
+Locks are acquired in a child process, whose allocator counts every byte. A reading is taken once no
+operation is in progress and the count has been stable for 150 ms.";
 
 async fn run() -> Outcome {
     let mut args = std::env::args().skip(1).peekable();
@@ -67,7 +71,7 @@ async fn run() -> Outcome {
         println!("{HELP}");
         return Ok(());
     }
-    // How the host starts the process that is measured.
+    // The parent starts this same program with one of the following two arguments.
     if args.next_if(|first| first == host::MEASURE).is_some() {
         return measure(&Plan::parse(args)?).await;
     }
@@ -81,9 +85,9 @@ async fn measure(plan: &Plan) -> Outcome {
     let mut console = Console::open();
     let begin = Reading::quiet(0).await?;
     scenario(plan, &mut console).await?;
-    // The handle is gone, and its connections with it.
+    // The scenario has dropped its handle, which also closes the connections.
     let end = Reading::quiet(0).await?;
-    tell("bytes_closed", end.bytes - begin.bytes);
+    report("bytes_closed", end.bytes - begin.bytes);
     Ok(())
 }
 
@@ -93,6 +97,6 @@ async fn scenario(plan: &Plan, console: &mut Console) -> Outcome {
         Some("waiters") => waiters::run(plan).await,
         Some("frozen") => frozen::run(plan, console).await,
         Some("slope") => slope::run(plan).await,
-        other => Err(format!("no scenario is called {other:?}").into()),
+        other => Err(format!("unknown scenario {other:?}").into()),
     }
 }

@@ -1,5 +1,4 @@
-//! What this process has on its heap, and how many tasks its runtime has: read, waited for,
-//! compared. Takes no locks.
+//! Reads this process's heap usage and its number of tokio tasks.
 
 use std::alloc::System;
 use std::time::Duration;
@@ -14,23 +13,25 @@ use crate::Outcome;
 static COUNTED: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const POLL: Duration = Duration::from_millis(10);
-/// How often a look has to find the same before it counts as quiet: for longer than between two
-/// looks whether a connection is at rest.
-const SAME: u32 = 15;
-const BOUND: Duration = Duration::from_secs(120);
+/// The number of identical consecutive readings after which the process counts as idle.
+///
+/// Together they must take longer than the interval at which the library checks whether a
+/// connection is idle.
+const STABLE_READINGS: u32 = 15;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How often a block was allocated, or made larger, so far.
+/// Returns the total number of allocations and reallocations so far.
 pub(crate) fn allocations() -> usize {
     let stats = COUNTED.stats();
     stats.allocations + stats.reallocations
 }
 
-/// One look.
+/// A snapshot of heap usage and live tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
-    /// Bytes that are allocated.
+    /// The number of bytes that are currently allocated.
     pub(crate) bytes: i64,
-    /// Blocks that are allocated.
+    /// The number of live allocations.
     pub(crate) blocks: i64,
     pub(crate) tasks: i64,
 }
@@ -46,15 +47,16 @@ impl Reading {
         }
     }
 
-    /// Waits until there are no more than that many tasks, and nothing changes.
+    /// Waits until at most `tasks` tasks are alive and the readings have stopped changing, and
+    /// returns the last reading.
     ///
     /// # Errors
     ///
-    /// It never gets quiet.
+    /// Fails if that does not happen within [`TIMEOUT`].
     pub(crate) async fn quiet(tasks: usize) -> Outcome<Self> {
         let quiet = async {
             let (mut last, mut same) = (Self::now(), 0);
-            while same < SAME {
+            while same < STABLE_READINGS {
                 sleep(POLL).await;
                 let now = Self::now();
                 same = if now == last && now.tasks <= tasks as i64 { same + 1 } else { 0 };
@@ -62,25 +64,28 @@ impl Reading {
             }
             last
         };
-        let quiet = timeout(BOUND, quiet).await;
-        quiet.map_err(|_| format!("never quiet with {tasks} tasks: {:?}", Self::now()).into())
+        let quiet = timeout(TIMEOUT, quiet).await;
+        quiet.map_err(|_| {
+            format!("did not become idle with {tasks} tasks: {:?}", Self::now()).into()
+        })
     }
 
-    /// The largest of many looks in `span`, and the mean number of bytes.
-    pub(crate) async fn most_within(span: Duration) -> (Self, i64) {
-        let (mut most, mut sum, mut looks) = (Self::now(), 0, 0);
-        let looking = async {
+    /// Samples for the duration of `span`, and returns the peak values and the mean number of
+    /// bytes.
+    pub(crate) async fn peak_and_mean(span: Duration) -> (Self, i64) {
+        let (mut peak, mut sum, mut samples) = (Self::now(), 0, 0);
+        let sampling = async {
             loop {
                 let now = Self::now();
                 sum += now.bytes;
-                looks += 1;
-                most.bytes = most.bytes.max(now.bytes);
-                most.tasks = most.tasks.max(now.tasks);
+                samples += 1;
+                peak.bytes = peak.bytes.max(now.bytes);
+                peak.tasks = peak.tasks.max(now.tasks);
                 sleep(POLL).await;
             }
         };
-        // It ends with the span.
-        timeout(span, looking).await.unwrap_or(());
-        (most, sum / looks.max(1))
+        // The loop is infinite, so the timeout is the expected outcome.
+        timeout(span, sampling).await.unwrap_or(());
+        (peak, sum / samples.max(1))
     }
 }

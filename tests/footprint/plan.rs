@@ -1,4 +1,4 @@
-//! What is to be measured, and how much of it: the command line. Nothing is measured here.
+//! Parses the command line, which selects the scenarios and their sizes.
 
 use std::time::Duration;
 
@@ -6,47 +6,49 @@ use quorlock::{Builder, Redlock};
 
 use crate::Outcome;
 
-/// Longer than any round takes: a late answer is no failure where memory is measured.
-const PATIENT: Duration = Duration::from_secs(20);
+/// A request timeout that no round exceeds, so that a slow reply cannot fail a memory measurement.
+const LONG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// No lock lasts for longer, whatever `--ttl` says.
+/// The `max_ttl` of all handles, and therefore the upper limit for `--ttl`.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(3_600);
 
-/// A handle on nodes, as everybody here has it who locks there.
-pub(crate) fn on(urls: Vec<String>) -> Builder {
+/// Returns a builder with the settings that all clients of these nodes must share.
+pub(crate) fn shared_builder(urls: Vec<String>) -> Builder {
     Redlock::builder(urls).max_ttl(MAX_TTL)
 }
 
-/// The command line.
+/// The parsed command line.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) scenarios: Vec<String>,
-    /// `--locks`: how many are held at once.
+    /// The number of locks that are held together.
     pub(crate) locks: u64,
-    /// `--ttl`: of these locks, in seconds; their keepers extend them at a third of it.
+    /// The TTL of those locks in seconds. They are renewed after every third of it.
     pub(crate) ttl: u64,
-    /// `--hold`: for how many seconds they are held and watched.
+    /// The number of seconds for which held locks or waiting tasks are sampled.
     pub(crate) hold: u64,
-    /// `--waiters`: how many wait for one lock.
+    /// The number of tasks that wait for one lock.
     pub(crate) waiters: u64,
-    /// `--cycles`: how many locks are taken and given back while a node is frozen, by the first
-    /// look; three times as many by the second.
+    /// The number of locks that are acquired and released before the first reading with a frozen
+    /// node. At least three times as many follow before the second reading.
     pub(crate) cycles: u64,
-    /// `--frozen`: for how many seconds a node is frozen at least.
+    /// The minimum number of seconds for which the node stays frozen.
     pub(crate) frozen: u64,
-    /// `--batches`: how many looks the slope is drawn through at least.
+    /// The minimum number of batches, and so of readings, to which the slope is fitted.
     pub(crate) batches: u64,
-    /// `--slope`: for how many seconds at least.
+    /// The minimum duration of the `slope` scenario in seconds.
     pub(crate) slope: u64,
-    /// `--processes`: how many wait for one lock at most.
+    /// The maximum number of processes that wait for one lock.
     pub(crate) processes: u64,
     urls: Vec<String>,
 }
 
 impl Plan {
+    /// Parses scenario names, node URLs and `--OPTION NUMBER` pairs.
+    ///
     /// # Errors
     ///
-    /// What cannot be read.
+    /// Fails if an option is unknown, or its value is missing or not a number.
     pub(crate) fn parse(mut args: impl Iterator<Item = String>) -> Outcome<Self> {
         let mut plan = Self {
             scenarios: Vec::new(),
@@ -65,8 +67,9 @@ impl Plan {
             if arg.contains("://") {
                 plan.urls.push(arg);
             } else if let Some(option) = arg.strip_prefix("--") {
-                let value = args.next().ok_or_else(|| format!("{arg} needs a number"))?;
-                *plan.option(option).ok_or_else(|| format!("{arg}?"))? = value.parse()?;
+                let value = args.next().ok_or_else(|| format!("{arg} requires a number"))?;
+                *plan.option(option).ok_or_else(|| format!("unknown option {arg}"))? =
+                    value.parse()?;
             } else {
                 plan.scenarios.push(arg);
             }
@@ -89,14 +92,14 @@ impl Plan {
         })
     }
 
-    /// A handle on the nodes, for which no answer is late.
-    pub(crate) fn patient(&self) -> Builder {
-        self.usual().ttl(3 * PATIENT).time_limit(PATIENT)
+    /// Returns a builder whose request timeout is so long that no reply arrives too late.
+    pub(crate) fn with_long_timeout(&self) -> Builder {
+        self.with_defaults().ttl(3 * LONG_TIMEOUT).time_limit(LONG_TIMEOUT)
     }
 
-    /// A handle on the nodes as most programs have it.
-    pub(crate) fn usual(&self) -> Builder {
-        on(self.urls.clone())
+    /// Returns a builder with the default TTL and request timeout.
+    pub(crate) fn with_defaults(&self) -> Builder {
+        shared_builder(self.urls.clone())
     }
 
     pub(crate) fn nodes(&self) -> usize {
