@@ -1,5 +1,6 @@
-//! Times quorlock side by side with others that take the same locks, round after round:
-//! `quorlock-bench --help`.
+//! Benchmarks quorlock against other Redlock implementations.
+//!
+//! `quorlock-bench --help` describes the contenders and the method.
 
 mod contender;
 mod host;
@@ -18,11 +19,11 @@ use clap::Parser;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::contender::Name;
-use self::options::{CELL, Options};
+use self::options::{CHILD_ARG, Options};
 use self::report::Record;
 use self::workload::Case;
 
-/// Whatever goes wrong ends the program, or one contender's turn, with a message.
+/// The result type of this program. An error ends either one contender's run or the whole program.
 pub(crate) type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
 #[tokio::main]
@@ -38,7 +39,7 @@ async fn main() -> ExitCode {
 
 async fn run() -> Outcome {
     let mut arguments = std::env::args().skip(1);
-    if let (Some(CELL), Some(job)) = (arguments.next().as_deref(), arguments.next()) {
+    if let (Some(CHILD_ARG), Some(job)) = (arguments.next().as_deref(), arguments.next()) {
         return load::run(&job).await;
     }
     let options = Options::parse();
@@ -51,12 +52,12 @@ async fn run() -> Outcome {
     Ok(())
 }
 
-/// The cases that are wanted, with the contenders that are wanted.
+/// Returns the cases and contenders that the command line selects.
 fn chosen(options: &Options) -> Outcome<Vec<Case>> {
     let mut cases = workload::all(options.scale());
     for wanted in &options.only {
         if !cases.iter().any(|case| case.workload == wanted) {
-            return Err(format!("no workload is called {wanted}: see --list").into());
+            return Err(format!("unknown workload `{wanted}`; see --list").into());
         }
     }
     cases.retain(|case| {
@@ -69,7 +70,7 @@ fn chosen(options: &Options) -> Outcome<Vec<Case>> {
         cases.retain(|case| !case.contenders.is_empty());
     }
     if cases.is_empty() {
-        Err("none of these contenders can do any of that".into())
+        Err("none of the selected contenders supports the selected workloads".into())
     } else {
         Ok(cases)
     }
@@ -82,8 +83,10 @@ fn list(cases: &[Case]) {
     }
 }
 
-/// Round after round, so that what the machine does besides meets everybody. Files are written
-/// after each: whoever ends this before its end has them. Returns the table.
+/// Runs all rounds, and returns the table of results.
+///
+/// Every round includes every contender, so that background load on the host affects them equally.
+/// The output files are written after each round, so an interrupted run still leaves results.
 async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
     let rounds = options.rounds();
     let total: usize = cases.iter().map(|case| case.contenders.len() * rounds).sum();
@@ -92,9 +95,9 @@ async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
     let mut table = String::new();
     for round in 0..rounds {
         for case in cases {
-            for contender in turn(&case.contenders, round) {
+            for contender in running_order(&case.contenders, round) {
                 bar.set_message(format!("{}/{}/{contender}", case.workload, case.name));
-                let outcome = host::play(case, contender).await;
+                let outcome = host::run_case(case, contender).await;
                 if let Err(why) | Ok((_, Some(why))) = &outcome {
                     bar.suspend(|| eprintln!("{}/{}/{contender}: {why}", case.workload, case.name));
                 }
@@ -108,8 +111,9 @@ async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
     Ok(table)
 }
 
-/// Every other round the other way round: who comes after whom must not decide.
-fn turn(contenders: &[Name], round: usize) -> Vec<Name> {
+/// Returns the contenders in the order in which they run. Every other round is reversed, so that
+/// the order does not bias the results.
+fn running_order(contenders: &[Name], round: usize) -> Vec<Name> {
     let forward = contenders.iter().copied();
     if round.is_multiple_of(2) { forward.collect() } else { forward.rev().collect() }
 }
@@ -117,7 +121,7 @@ fn turn(contenders: &[Name], round: usize) -> Vec<Name> {
 fn progress(total: usize) -> ProgressBar {
     let bar = ProgressBar::new(total as u64);
     let style = ProgressStyle::with_template("[{elapsed_precise}] {bar:40} {pos}/{len} {msg}");
-    // The template is a constant; without it there is the usual bar.
+    // The template is a constant, so the fallback should never be needed.
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     bar
 }

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line options and help text.
 
 use std::path::PathBuf;
 
@@ -7,53 +7,56 @@ use clap::Parser;
 use crate::contender::Name;
 use crate::workload::Scale;
 
-/// The first argument of the process that is timed.
-pub(crate) const CELL: &str = "cell";
+/// The first argument that makes this program act as the measured child process.
+pub(crate) const CHILD_ARG: &str = "cell";
 
 const QUICK_ROUNDS: usize = 1;
 const FULL_ROUNDS: usize = 5;
 
 const METHOD: &str = "\
 Contenders:
-  quorlock, quorlock-fenced   this library, without and with a fencing token
-  raw                         a loop over the connections of redis-rs: continues at the third reply, never renews or reconnects
-  floor                       one thread with hand-written commands: the least that is possible
+  quorlock, quorlock-fenced   This library, without and with a fencing token.
+  raw                         A handwritten loop over redis-rs connections. It continues after a
+                              quorum has replied, and never renews locks or reconnects.
+  floor                       One thread with handwritten commands, as a lower bound.
   rslock, distributed-lock-redis
+                              Other Rust libraries.
 
-Method: each contender runs each load in a process of its own, on five fresh nodes. Contenders take turns within a round, and every
-ratio is within one round. Every lock has a name of its own, except in `contended`. One without a way of waiting retries after 1 to
-5 ms. A contender that hangs or fails is stopped and reported.
+Method:
+  Each contender runs each load in a separate process, on five fresh nodes. The contenders take
+  turns within a round, and ratios only compare results from the same round. Every lock has a unique
+  name, except in the `contended` workload. A contender without built-in waiting retries after 1 to
+  5 ms. A contender that hangs or fails is stopped and reported.
 
-QUORLOCK_BACKEND=processes measures real servers on this machine. Files are written after every round, so an interrupted run is not
-lost. Current results: docs/performance.md.";
+Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
+every round, so an interrupted run still leaves results. See docs/performance.md for current results.";
 
-/// Compares the speed of quorlock with other programs that take the same locks, on five nodes that
-/// it starts itself
+/// Benchmark quorlock against other Redlock implementations, on five nodes that this program starts
 #[derive(Debug, Parser)]
 #[command(after_help = METHOD)]
 pub(crate) struct Options {
-    /// Take two minutes instead of an hour: shorter, fewer cases, one round
+    /// Run fewer and shorter cases in one round, which takes two minutes instead of an hour
     #[arg(long)]
     pub(crate) quick: bool,
-    /// Only these workloads (see --list)
+    /// Run only these workloads (see --list)
     #[arg(long, value_delimiter = ',', value_name = "NAME,..")]
     pub(crate) only: Vec<String>,
-    /// Only these contenders
+    /// Run only these contenders
     #[arg(long, value_delimiter = ',', value_name = "NAME,..")]
     pub(crate) contenders: Vec<Name>,
-    /// Number of rounds [default: 5, with --quick 1]
+    /// Set the number of rounds [default: 5, or 1 with --quick]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,
-    /// Write all results to this file
+    /// Write all results to this file as JSON
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write a page with tables and plots to this file
+    /// Write an HTML page with tables and plots to this file
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
-    /// Write the plots as SVG files into this folder
+    /// Write the plots to this directory as SVG files
     #[arg(long, value_name = "DIR")]
     pub(crate) plots: Option<PathBuf>,
-    /// Print the workloads and their contenders, and measure nothing
+    /// List the workloads and their contenders, and exit
     #[arg(long)]
     pub(crate) list: bool,
 }

@@ -1,4 +1,4 @@
-//! What the nodes say of themselves: which commands they were sent, and their processor time.
+//! Reads the servers' command counts and CPU time from `INFO`.
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,22 @@ use quorlock_testkit::Node;
 
 use crate::Outcome;
 
-/// Sent by those who look, and not by contenders.
-const OURS: [&str; 3] = ["info", "ping", "config|resetstat"];
-/// Run by a script as a rule. A `SET` is too, where the acquire is a script.
-const INSIDE: [&str; 8] = ["get", "del", "pexpire", "pttl", "exists", "time", "incr", "incrby"];
+/// The commands that are attributed to the benchmark itself, and not to a contender.
+const BENCHMARK_COMMANDS: [&str; 3] = ["info", "ping", "config|resetstat"];
+/// The commands that are normally run by scripts. `SET` is too, if the contender acquires locks
+/// with a script.
+const SCRIPT_COMMANDS: [&str; 8] =
+    ["get", "del", "pexpire", "pttl", "exists", "time", "incr", "incrby"];
 
-/// How often each command was run, and for how long the server has worked.
+/// A snapshot of command counts and CPU time, summed over several servers.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Looked {
+pub(crate) struct ServerStats {
     calls: BTreeMap<String, u64>,
     cpu: f64,
 }
 
-impl Looked {
-    /// Asks all of them, one after the other.
+impl ServerStats {
+    /// Queries each of `nodes` in turn, and sums their statistics.
     pub(crate) async fn at(nodes: &[&Node]) -> Outcome<Self> {
         let mut sum = Self::default();
         for node in nodes {
@@ -36,23 +38,28 @@ impl Looked {
         self.cpu += cpu(info);
     }
 
-    /// Processor seconds since then.
+    /// Returns the CPU seconds that the servers have used since `before`.
     pub(crate) fn cpu_since(&self, before: &Self) -> f64 {
         self.cpu - before.cpu
     }
 
-    /// Commands that clients have sent since then. A command inside of a script is none, as far as
-    /// its name tells: `sets_inside` where a `SET` is.
-    pub(crate) fn sent_since(&self, before: &Self, sets_inside: bool) -> u64 {
-        let inside = |name: &str| INSIDE.contains(&name) || (sets_inside && name == "set");
+    /// Returns the number of commands that clients have sent since `before`.
+    ///
+    /// Commands that scripts have run are excluded, as far as they can be identified by name. Set
+    /// `scripts_run_set` if that includes `SET`.
+    pub(crate) fn sent_since(&self, before: &Self, scripts_run_set: bool) -> u64 {
+        let inside =
+            |name: &str| SCRIPT_COMMANDS.contains(&name) || (scripts_run_set && name == "set");
         self.since(before).filter(|(name, _)| !inside(name)).map(|(_, calls)| calls).sum()
     }
 
     fn since(&self, before: &Self) -> impl Iterator<Item = (&str, u64)> {
-        self.calls.iter().filter(|(name, _)| !OURS.contains(&name.as_str())).map(|(name, calls)| {
-            let already = before.calls.get(name).copied().unwrap_or(0);
-            (name.as_str(), calls.saturating_sub(already))
-        })
+        self.calls.iter().filter(|(name, _)| !BENCHMARK_COMMANDS.contains(&name.as_str())).map(
+            |(name, calls)| {
+                let already = before.calls.get(name).copied().unwrap_or(0);
+                (name.as_str(), calls.saturating_sub(already))
+            },
+        )
     }
 }
 
@@ -60,7 +67,7 @@ async fn info(node: &Node, section: &str) -> Outcome<String> {
     Ok(redis::from_redis_value(node.command(&["INFO", section]).await?)?)
 }
 
-/// How often each command was run.
+/// Parses the call count of each command from the output of `INFO commandstats`.
 pub(crate) fn commandstats(info: &str) -> BTreeMap<String, u64> {
     let calls = |line: &str| {
         let (name, rest) = line.trim().strip_prefix("cmdstat_")?.split_once(':')?;
@@ -70,7 +77,7 @@ pub(crate) fn commandstats(info: &str) -> BTreeMap<String, u64> {
     info.lines().filter_map(calls).collect()
 }
 
-/// Processor seconds of the server itself.
+/// Parses the CPU seconds of the server process, excluding its children, from the output of `INFO`.
 fn cpu(info: &str) -> f64 {
     let seconds = |line: &str| {
         let (name, value) = line.trim().split_once(':')?;
@@ -97,20 +104,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_leaves_out_what_scripts_ran_and_what_the_bench_asked() {
-        let looked = |info: &str| {
-            let mut looked = Looked::default();
-            looked.add(info);
-            looked
+    fn sent_commands_exclude_those_of_scripts_and_of_the_benchmark() {
+        let stats = |info: &str| {
+            let mut stats = ServerStats::default();
+            stats.add(info);
+            stats
         };
-        let (before, after) = (looked(BEFORE), looked(AFTER));
+        let (before, after) = (stats(BEFORE), stats(AFTER));
         assert_eq!(after.sent_since(&before, false), 20 + 20 + 2);
         assert_eq!(after.sent_since(&before, true), 20 + 2);
         assert_eq!(before.sent_since(&after, false), 0);
     }
 
     #[test]
-    fn the_servers_processor_time_is_that_of_its_process_without_children() {
+    fn server_cpu_time_excludes_child_processes() {
         let info = "used_cpu_sys:1.5\r\nused_cpu_user:2.25\r\nused_cpu_sys_children:9\r\nused_cpu_user_children:9\r\n";
         assert_eq!(cpu(info), 3.75);
     }

@@ -1,9 +1,12 @@
-//! The process that measures: how it talks with the one that started it, and what it has used
-//! itself.
+//! The measured child process's protocol with its parent, and its own resource usage.
 //!
-//! They talk over its standard input and output: `ready`, then it waits for a line; `done`, and
-//! waits again; `noted` with what went wrong now and then; `result` with figures as JSON, or
-//! `failed` with the reason.
+//! The child writes these lines to standard output, in this order:
+//!
+//! 1. `ready`, after the warm-up. It then waits for a line on standard input.
+//! 2. `done`, after the measurement. It then waits for another line.
+//! 3. `noted` and a message, if a non-fatal error occurred.
+//! 4. `result` and the figures as JSON. If the run fails at any point, the last line is `failed`
+//!    and the reason instead.
 
 use std::io::BufRead;
 use std::time::Duration;
@@ -21,48 +24,50 @@ pub(crate) const NOTED: &str = "noted ";
 pub(crate) const RESULT: &str = "result ";
 pub(crate) const FAILED: &str = "failed ";
 
-/// The other process: it looks at the servers and breaks nodes while we wait.
-pub(crate) struct Stage {
+/// The link to the parent process, which reads server statistics and injects faults while the child
+/// waits.
+pub(crate) struct ParentLink {
     out: Stdout,
-    told: Receiver<()>,
+    proceed: Receiver<()>,
     pub(crate) note: Option<String>,
 }
 
-impl Stage {
+impl ParentLink {
     pub(crate) fn open() -> Self {
-        let (tell, told) = channel(1);
-        // A thread, since it has to notice the end of the other process also while a contender
-        // blocks the runtime.
+        let (sender, proceed) = channel(1);
+        // Use a plain thread, so that the parent's exit is detected even if a contender blocks the
+        // runtime.
         std::thread::spawn(move || {
             for line in std::io::stdin().lock().lines() {
-                if line.is_err() || tell.blocking_send(()).is_err() {
+                if line.is_err() || sender.blocking_send(()).is_err() {
                     break;
                 }
             }
             std::process::exit(0);
         });
-        Self { out: tokio::io::stdout(), told, note: None }
+        Self { out: tokio::io::stdout(), proceed, note: None }
     }
 
-    /// What went wrong, though not so that there is nothing to tell.
+    /// Records a non-fatal error, which is reported along with the figures.
     pub(crate) fn note(&mut self, why: Option<String>) {
         self.note = why;
     }
 
-    /// Everything is warm. Returns when the measurement may begin.
+    /// Reports that the warm-up is complete, and waits until the measurement may begin.
     pub(crate) async fn ready(&mut self) -> Outcome {
         self.say(READY).await?;
-        self.told().await
+        self.proceed().await
     }
 
-    /// The measurement is over. Returns when the servers were looked at.
+    /// Reports that the measurement is complete, and waits until the parent has read the server
+    /// statistics.
     pub(crate) async fn done(&mut self) -> Outcome {
         self.say(DONE).await?;
-        self.told().await
+        self.proceed().await
     }
 
-    async fn told(&mut self) -> Outcome {
-        self.told.recv().await.ok_or_else(|| "nobody listens".into())
+    async fn proceed(&mut self) -> Outcome {
+        self.proceed.recv().await.ok_or_else(|| "the parent process has exited".into())
     }
 
     pub(crate) async fn say(&mut self, line: &str) -> Outcome {
@@ -71,30 +76,30 @@ impl Stage {
     }
 }
 
-/// As much of a message as there is room for.
+/// Collapses a message into one line, and truncates it.
 pub(crate) fn one_line(text: &str) -> String {
-    /// Longer ones list every node.
+    /// The maximum length in characters. Longer messages are those that list every node.
     const LONGEST: usize = 160;
     text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(LONGEST).collect()
 }
 
-/// Processor time of all threads of this process, in the system's name as well.
+/// Returns the user and system CPU time of all threads of this process.
 pub(crate) fn cpu() -> Outcome<Duration> {
     let usage = getrusage(UsageWho::RUSAGE_SELF)?;
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
     Ok(Duration::from_micros(u64::try_from(micros)?))
 }
 
-/// Bytes of this process that are in memory.
+/// Returns the resident set size of this process.
 pub(crate) fn resident_bytes() -> Outcome<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kilobytes = line.and_then(|line| line.trim().strip_suffix(" kB"));
-    Ok(kilobytes.ok_or("the system does not say how much memory is used")?.parse::<u64>()? * 1024)
+    Ok(kilobytes.ok_or("/proc/self/status has no VmRSS line")?.parse::<u64>()? * 1024)
 }
 
-/// As many open files as the system allows: a hundred clients with connections of their own need
-/// more than is usual.
+/// Raises the open file limit to its maximum, because a hundred clients with separate connections
+/// can exceed the usual limit.
 pub(crate) fn raise_open_files() -> Outcome {
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)

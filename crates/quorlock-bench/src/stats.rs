@@ -1,5 +1,4 @@
-//! Numbers of many values: the times that one load has seen, and the middle and the ends of a few
-//! rounds.
+//! Statistics: latency histograms for one run, and the median and range across rounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,19 +6,19 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-/// Names and values of what was measured.
+/// Measured values, by name.
 pub(crate) type Figures = BTreeMap<String, f64>;
 
-/// Notes a figure under its name.
+/// Stores a figure under `name`.
 pub(crate) fn note(figures: &mut Figures, name: &str, value: f64) {
     figures.insert(name.to_owned(), value);
 }
 
-/// No operation that ends takes longer; one that does counts as this long.
+/// The largest duration that a histogram can store. Longer durations are recorded as this value.
 const LONGEST: Duration = Duration::from_secs(60);
 const DIGITS: u8 = 3;
 
-/// Times of acquires and releases, and how many failed.
+/// The latencies of acquisitions and releases, and the number of failures.
 #[derive(Debug)]
 pub(crate) struct Tally {
     acquire: Histogram<u64>,
@@ -44,7 +43,8 @@ impl Tally {
         record(&mut self.acquire, took);
     }
 
-    /// What ends after the window is work that was done, but no part of the rate.
+    /// Records a release. One that finishes after the window counts as a cycle, but does not count
+    /// toward the rate.
     pub(crate) fn released(&mut self, took: Duration, in_window: bool) {
         record(&mut self.release, took);
         self.in_window += u64::from(in_window);
@@ -55,12 +55,12 @@ impl Tally {
         self.last_failure = Some(why);
     }
 
-    /// How many locks were taken and given back.
+    /// Returns how many locks were acquired and released.
     pub(crate) fn cycles(&self) -> u64 {
         self.release.len()
     }
 
-    pub(crate) fn tell(&self, figures: &mut Figures, window: Duration) {
+    pub(crate) fn add_figures(&self, figures: &mut Figures, window: Duration) {
         for (name, times) in [("acquire", &self.acquire), ("release", &self.release)] {
             note(figures, &format!("{name}_p50_us"), micros(times.value_at_quantile(0.5)));
             note(figures, &format!("{name}_p99_us"), micros(times.value_at_quantile(0.99)));
@@ -72,9 +72,10 @@ impl Tally {
     }
 }
 
-/// An empty histogram of nanoseconds.
+/// Returns an empty histogram of nanoseconds.
 pub(crate) fn histogram() -> Histogram<u64> {
-    Histogram::new_with_max(nanos(LONGEST), DIGITS).expect("bounds and digits are constants")
+    Histogram::new_with_max(nanos(LONGEST), DIGITS)
+        .expect("the histogram's constant bounds should be valid")
 }
 
 pub(crate) fn record(times: &mut Histogram<u64>, took: Duration) {
@@ -89,7 +90,7 @@ fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The middle and the ends of some values.
+/// The median, minimum and maximum of some values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Spread {
     pub(crate) median: f64,
@@ -98,7 +99,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// None of no values.
+    /// Returns the spread of `values`, or `None` if there are none.
     pub(crate) fn of(values: &[f64]) -> Option<Self> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
@@ -107,7 +108,7 @@ impl Spread {
     }
 }
 
-/// Of an even number of values, the mean of the two in the middle.
+/// Returns the median. For an even number of values, that is the mean of the middle two.
 fn median(sorted: &[f64]) -> f64 {
     let middle = sorted.len() / 2;
     match sorted.len() % 2 {
@@ -116,7 +117,7 @@ fn median(sorted: &[f64]) -> f64 {
     }
 }
 
-/// `value` as a multiple of `base`; none where there is nothing to divide by.
+/// Returns `value / base`, or `None` if the result is not finite.
 pub(crate) fn ratio(value: f64, base: f64) -> Option<f64> {
     let ratio = value / base;
     (base != 0.0 && ratio.is_finite()).then_some(ratio)
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tally_tells_rates_of_the_window() {
+    fn the_rate_counts_only_cycles_within_the_window() {
         let mut tally = Tally::new();
         for in_window in [true, true, false] {
             tally.acquired(Duration::from_micros(100));
@@ -135,7 +136,7 @@ mod tests {
         }
         tally.failed("why".to_owned());
         let mut figures = Figures::new();
-        tally.tell(&mut figures, Duration::from_millis(500));
+        tally.add_figures(&mut figures, Duration::from_millis(500));
         assert_eq!(figures["cycles_per_s"], 4.0);
         assert_eq!((figures["cycles"], figures["failures"]), (3.0, 1.0));
         assert!((figures["acquire_p50_us"] - 100.0).abs() < 1.0, "{figures:?}");
@@ -153,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ends_are_the_least_and_the_most() {
+    fn a_spread_includes_the_minimum_and_maximum() {
         let spread = Spread::of(&[3.0, -1.0, 2.0]).unwrap();
         assert_eq!((spread.min, spread.max), (-1.0, 3.0));
     }

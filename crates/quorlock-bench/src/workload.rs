@@ -1,16 +1,17 @@
-//! What is timed: every workload is some cases, and every case a load under some conditions.
+//! Defines the workloads. Each one is a list of cases, and each case runs a load under certain
+//! conditions.
 
 use std::time::Duration;
 
 use crate::contender::Name;
 use crate::load::Load;
 
-/// The TTL of most libraries' examples.
+/// The TTL that most libraries use in their examples.
 const TTL: Duration = Duration::from_secs(10);
-/// For how long brand-new nodes may be in quarantine: bootstrapped, they are in none.
+/// The length of the quarantine, which the benchmark skips by bootstrapping its new nodes.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// How much of it.
+/// Selects between the quick and the full benchmark.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scale {
     pub(crate) quick: bool,
@@ -25,39 +26,39 @@ impl Scale {
         Duration::from_millis(if self.quick { 150 } else { 500 })
     }
 
-    /// All of them, or the first few.
+    /// Returns `quick` in a quick run, and `all` otherwise.
     fn some<T: Copy>(self, all: &[T], quick: &[T]) -> Vec<T> {
         if self.quick { quick.to_vec() } else { all.to_vec() }
     }
 }
 
-/// What is done to the nodes, when everything is warm.
+/// The fault that is injected after the warm-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trouble {
+pub(crate) enum Fault {
     None,
     Frozen(usize),
     Dead(usize),
-    /// One node dies in mid-run, and is back, empty, a little later.
+    /// One node crashes during the measurement, and restarts without its data shortly afterwards.
     Restarted,
 }
 
-/// One row of tables: the same conditions for every contender.
+/// A load and the conditions under which every contender runs it.
 #[derive(Clone, Debug)]
 pub(crate) struct Case {
     pub(crate) workload: &'static str,
     pub(crate) name: String,
     pub(crate) load: Load,
-    pub(crate) trouble: Trouble,
-    /// To every node and back; zero without a proxy.
+    pub(crate) fault: Fault,
+    /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
     pub(crate) ttl: Duration,
     pub(crate) max_ttl: Duration,
     pub(crate) warm_up: Duration,
     pub(crate) window: Duration,
     pub(crate) contenders: Vec<Name>,
-    /// The figures that tables and plots show, the most telling first.
+    /// The figures that tables and plots show, with the most important first.
     pub(crate) shown: &'static [&'static str],
-    /// The case of the same workload that this one is compared with, too.
+    /// The name of the fault-free case in the same workload that this case is compared with.
     pub(crate) healthy: Option<&'static str>,
 }
 
@@ -67,7 +68,7 @@ impl Case {
             workload,
             name: name.into(),
             load,
-            trouble: Trouble::None,
+            fault: Fault::None,
             round_trip: Duration::ZERO,
             ttl: TTL,
             max_ttl: MAX_TTL,
@@ -79,13 +80,13 @@ impl Case {
         }
     }
 
-    /// All but the floor, which is for healthy nodes and for resources that nobody else wants.
+    /// Removes `floor`, which only works with healthy nodes and uncontended locks.
     fn without_floor(mut self) -> Self {
         self.contenders.retain(|name| *name != Name::Floor);
         self
     }
 
-    /// How many resources one lock has.
+    /// Returns the number of resources in each lock.
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
@@ -94,21 +95,21 @@ impl Case {
     }
 }
 
-/// `1 task`, `2 tasks`.
+/// Formats a count with a singular or plural noun, such as `1 task` or `2 tasks`.
 fn counted(count: usize, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
-/// One task that takes and gives back one resource.
+/// One task that acquires and releases a lock on one resource.
 const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 
-/// Everything, in order.
+/// Returns the cases of all workloads, in the order in which they run.
 pub(crate) fn all(scale: Scale) -> Vec<Case> {
     let workloads = [latency, throughput, faults, fenced, contended, many, delay, held];
     workloads.into_iter().flat_map(|cases| cases(scale)).collect()
 }
 
-/// One task, nobody else, healthy nodes: what one lock takes.
+/// Measures the latency of one task's uncontended locks on healthy nodes.
 fn latency(scale: Scale) -> Vec<Case> {
     let shown = &[
         "acquire_p50_us",
@@ -121,7 +122,7 @@ fn latency(scale: Scale) -> Vec<Case> {
     vec![Case { shown, ..Case::new("latency", "1 task", ONE, scale) }]
 }
 
-/// Many tasks over one set of connections, each on a resource of its own.
+/// Measures many tasks that share one set of connections and lock separate resources.
 fn throughput(scale: Scale) -> Vec<Case> {
     let shown = &[
         "cycles_per_s",
@@ -138,17 +139,17 @@ fn throughput(scale: Scale) -> Vec<Case> {
     scale.some(&[8, 64, 256, 1_024], &[8, 64, 256, 1_024]).into_iter().map(case).collect()
 }
 
-/// One task while some of the five nodes are frozen, dead, or die and come back.
+/// Measures one task while some of the five nodes are frozen, dead or restarting.
 fn faults(scale: Scale) -> Vec<Case> {
     const HEALTHY: &str = "healthy";
-    /// Short, so that a node that has forgotten votes again within the window.
+    /// A TTL so short that a restarted node leaves quarantine within the window.
     const SHORT_TTL: Duration = Duration::from_secs(1);
     let shown = &["acquire_p50_us", "acquire_p99_us", "acquire_max_us", "cycles_per_s", "failures"];
-    let case = |name: &'static str, trouble| {
+    let case = |name: &'static str, fault| {
         let case = Case::new("faults", name, ONE, scale).without_floor();
-        let healthy = (trouble != Trouble::None).then_some(HEALTHY);
-        // Twice as long as usual: the time until a node is given up is in it.
-        Case { shown, trouble, healthy, window: 2 * case.window, ..case }
+        let healthy = (fault != Fault::None).then_some(HEALTHY);
+        // Double the window, because it includes the time that it takes to detect the failure.
+        Case { shown, fault, healthy, window: 2 * case.window, ..case }
     };
     let restarted = Case {
         shown: &[
@@ -162,30 +163,30 @@ fn faults(scale: Scale) -> Vec<Case> {
         ttl: SHORT_TTL,
         max_ttl: SHORT_TTL,
         window: Duration::from_secs(if scale.quick { 3 } else { 8 }),
-        ..case("1 restarted", Trouble::Restarted)
+        ..case("1 restarted", Fault::Restarted)
     };
     vec![
-        case(HEALTHY, Trouble::None),
-        case("1 frozen", Trouble::Frozen(1)),
-        case("2 frozen", Trouble::Frozen(2)),
-        case("1 dead", Trouble::Dead(1)),
-        case("2 dead", Trouble::Dead(2)),
+        case(HEALTHY, Fault::None),
+        case("1 frozen", Fault::Frozen(1)),
+        case("2 frozen", Fault::Frozen(2)),
+        case("1 dead", Fault::Dead(1)),
+        case("2 dead", Fault::Dead(2)),
         restarted,
     ]
 }
 
-/// A lock with a fencing token against one without, one task and many.
+/// Compares locks with and without a fencing token.
 fn fenced(scale: Scale) -> Vec<Case> {
     let case = |tasks: usize| {
         let load = Load::Cycles { tasks, resources: 1 };
         let contenders = vec![Name::Raw, Name::Quorlock, Name::QuorlockFenced];
         Case { contenders, ..Case::new("fenced", counted(tasks, "task"), load, scale) }
     };
-    // One task and 64 are in `latency` and `throughput` already.
+    // A quick run can omit cases here, because `latency` and `throughput` also cover both.
     scale.some(&[1, 64], &[64]).into_iter().map(case).collect()
 }
 
-/// Clients with connections of their own that hand one lock from one to the other.
+/// Measures clients with separate connections that contend for one lock.
 fn contended(scale: Scale) -> Vec<Case> {
     let shown = &[
         "holds_per_s",
@@ -202,28 +203,28 @@ fn contended(scale: Scale) -> Vec<Case> {
         let load = Load::Contended { clients, hold: Duration::from_millis(hold) };
         let name = format!("{clients} clients, hold {hold} ms");
         let case = Case::new("contended", name, load, scale).without_floor();
-        // A wait is hundreds of times longer than a cycle.
+        // Double the window, because a wait is hundreds of times longer than an uncontended cycle.
         Case { shown, window: 2 * case.window, ..case }
     };
     let all = [(2, 0), (2, 5), (8, 0), (8, 5), (32, 0), (32, 5), (128, 0), (128, 5)];
     scale.some(&all, &[(2, 5), (32, 5)]).into_iter().map(case).collect()
 }
 
-/// Several resources in one lock, for those that can.
+/// Measures locks on several resources, for the contenders that support them.
 fn many(scale: Scale) -> Vec<Case> {
     let case = |resources: usize| {
         let load = Load::Cycles { tasks: 1, resources };
         let name = counted(resources, "resource");
         let case = Case::new("many", name, load, scale).without_floor();
-        let can = |name: &Name| resources == 1 || name.takes_many();
+        let can = |name: &Name| resources == 1 || name.supports_many_resources();
         Case { contenders: case.contenders.iter().copied().filter(can).collect(), ..case }
     };
     scale.some(&[1, 4, 16], &[4, 16]).into_iter().map(case).collect()
 }
 
-/// Nodes that are far away: a proxy before each delays every byte.
+/// Simulates distant nodes with a proxy that delays all traffic to and from each node.
 fn delay(scale: Scale) -> Vec<Case> {
-    /// Enough cycles of two round trips for a median.
+    /// The number of cycles that is needed for a median. Each cycle takes two round trips.
     const CYCLES: u32 = 40;
     let shown =
         &["acquire_p50_us", "acquire_p99_us", "release_p50_us", "echo_p50_us", "acquire_to_echo"];
@@ -236,7 +237,7 @@ fn delay(scale: Scale) -> Vec<Case> {
     scale.some(&[1, 10, 50], &[10]).into_iter().map(case).collect()
 }
 
-/// Ten thousand locks held at once, each with its keeper.
+/// Measures ten thousand locks that are held together and renewed automatically.
 fn held(scale: Scale) -> Vec<Case> {
     const LOCKS: usize = 10_000;
     let shown = &[
@@ -265,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_cases_have_one_name_and_every_healthy_one_is_there() {
+    fn case_names_are_unique_and_healthy_baselines_exist() {
         for quick in [false, true] {
             let all = all(Scale { quick });
             let names: Vec<_> = all.iter().map(|case| (case.workload, &case.name)).collect();

@@ -1,13 +1,13 @@
-//! The two contenders that are written here: `raw`, which all ratios are to, and `floor`, which
-//! nobody can be faster than.
+//! The two handwritten contenders: `raw`, the baseline for all ratios, and `floor`, the lower bound
+//! on what a lock can cost.
 //!
-//! `raw` is the shortest correct loop over redis-rs' multiplexed connections. It goes on at the
-//! third answer, keeps the rest of the answers in its hands (a dropped request may never be sent),
-//! and neither reconnects nor extends.
+//! `raw` is the shortest correct Redlock loop over the multiplexed connections of redis-rs. It
+//! continues as soon as a quorum has replied, but keeps the futures of the remaining requests,
+//! because a dropped request may never be sent. It neither reconnects nor renews locks.
 //!
-//! `floor` is one thread, epoll, five sockets, RESP written by hand. It knows no failures, no
-//! waiting and no more than one answer per line, so it can be timed on healthy nodes and on
-//! resources that nobody else wants only.
+//! `floor` uses one thread, epoll, five sockets and handwritten RESP. It cannot handle failures,
+//! wait for a lock, or parse a reply of more than one line. It is therefore only measured with
+//! healthy nodes and uncontended locks.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, Read, Write};
@@ -22,37 +22,37 @@ use rand::RngExt;
 use redis::aio::MultiplexedConnection;
 use redis::{Client as RedisClient, Cmd, RedisError, Script, Value};
 
-use super::{Client, Contender, Terms, only, pause};
+use super::{Client, Contender, Settings, only, pause};
 use crate::Outcome;
 use crate::stats::Tally;
 
-/// Whether one of `nodes` answers decides it: `Some(true)` at the quorum's last yes, `Some(false)`
-/// when it is out of reach.
+/// Counts the replies to one request until a quorum is reached or becomes impossible.
 #[derive(Clone, Copy, Debug)]
-struct Count {
+struct VoteCount {
     quorum: usize,
     nodes: usize,
     yes: usize,
     no: usize,
 }
 
-impl Count {
+impl VoteCount {
     fn new(nodes: usize) -> Self {
         Self { quorum: nodes / 2 + 1, nodes, yes: 0, no: 0 }
     }
 
-    /// Takes one answer.
+    /// Counts one reply. Returns `Some(true)` if this reply completes a quorum, and `Some(false)`
+    /// if it makes a quorum impossible.
     fn add(&mut self, yes: bool) -> Option<bool> {
         *if yes { &mut self.yes } else { &mut self.no } += 1;
         if self.yes == self.quorum && yes {
             return Some(true);
         }
-        // Once only: the first no that puts it out of reach.
+        // Report the failure only once, for the first denial that makes a quorum impossible.
         (!yes && self.yes < self.quorum && self.no == self.nodes - self.quorum + 1).then_some(false)
     }
 }
 
-/// Compares and deletes.
+/// A script that deletes a key only if it contains the given lock value.
 const RELEASE: &str =
     "if redis.call('get',KEYS[1])==ARGV[1] then return redis.call('del',KEYS[1]) else return 0 end";
 
@@ -63,12 +63,12 @@ pub(crate) struct Raw {
     hash: String,
 }
 
-/// One answer, with the number of the operation that it belongs to.
-type Answer = (u64, Result<Value, RedisError>);
+/// A reply, and the sequence number of the operation that it belongs to.
+type Reply = (u64, Result<Value, RedisError>);
 
 pub(crate) struct RawClient {
     raw: Raw,
-    pending: FuturesUnordered<BoxFuture<'static, Answer>>,
+    pending: FuturesUnordered<BoxFuture<'static, Reply>>,
     operation: u64,
     held: Option<(String, String)>,
 }
@@ -76,16 +76,16 @@ pub(crate) struct RawClient {
 impl Contender for Raw {
     type Client = RawClient;
 
-    async fn connect(terms: &Terms) -> Outcome<Self> {
+    async fn connect(settings: &Settings) -> Outcome<Self> {
         let mut connections = Vec::new();
         let mut hash = String::new();
-        for url in &terms.urls {
+        for url in &settings.urls {
             let client = RedisClient::open(url.as_str())?;
             let mut connection = client.get_multiplexed_async_connection().await?;
             hash = Script::new(RELEASE).load_async(&mut connection).await?;
             connections.push(connection);
         }
-        Ok(Self { connections, ttl: u64::try_from(terms.ttl.as_millis())?, hash })
+        Ok(Self { connections, ttl: u64::try_from(settings.ttl.as_millis())?, hash })
     }
 
     fn client(&self) -> RawClient {
@@ -94,55 +94,55 @@ impl Contender for Raw {
 }
 
 impl RawClient {
-    /// Asks every node at once. Returns at the verdict, or with false when nobody is left to
-    /// answer.
-    async fn ask(&mut self, command: &Cmd, yes: fn(&Value) -> bool) -> bool {
+    /// Sends `command` to all nodes concurrently, and returns whether a quorum accepted it as soon
+    /// as that is known.
+    async fn send(&mut self, command: &Cmd, yes: fn(&Value) -> bool) -> bool {
         self.operation += 1;
         let operation = self.operation;
         for connection in &self.raw.connections {
             let (mut connection, command) = (connection.clone(), command.clone());
-            let answer = async move { (operation, connection.send_packed_command(&command).await) };
-            self.pending.push(answer.boxed());
+            let reply = async move { (operation, connection.send_packed_command(&command).await) };
+            self.pending.push(reply.boxed());
         }
-        let mut count = Count::new(self.raw.connections.len());
-        while let Some((of, answer)) = self.pending.next().await {
-            // A straggler of an earlier operation is only taken off.
+        let mut count = VoteCount::new(self.raw.connections.len());
+        while let Some((of, reply)) = self.pending.next().await {
+            // Discard late replies to earlier operations.
             if of != operation {
                 continue;
             }
-            if let Some(verdict) = count.add(answer.is_ok_and(|value| yes(&value))) {
+            if let Some(verdict) = count.add(reply.is_ok_and(|value| yes(&value))) {
                 return verdict;
             }
         }
         false
     }
 
-    async fn give_back(&mut self, name: &str, token: &str) -> bool {
+    async fn delete_keys(&mut self, name: &str, lock_value: &str) -> bool {
         let mut evalsha = redis::cmd("EVALSHA");
-        evalsha.arg(&self.raw.hash).arg(1).arg(name).arg(token);
-        self.ask(&evalsha, |value| matches!(value, Value::Int(1))).await
+        evalsha.arg(&self.raw.hash).arg(1).arg(name).arg(lock_value);
+        self.send(&evalsha, |value| matches!(value, Value::Int(1))).await
     }
 }
 
 impl Client for RawClient {
     async fn acquire(&mut self, resources: &[String]) -> Outcome {
         let name = only(resources)?.to_owned();
-        let token = format!("{:032x}", rand::rng().random::<u128>());
+        let lock_value = format!("{:032x}", rand::rng().random::<u128>());
         loop {
             let mut set = redis::cmd("SET");
-            set.arg(&name).arg(&token).arg("NX").arg("PX").arg(self.raw.ttl);
-            if self.ask(&set, |value| matches!(value, Value::Okay)).await {
-                self.held = Some((name, token));
+            set.arg(&name).arg(&lock_value).arg("NX").arg("PX").arg(self.raw.ttl);
+            if self.send(&set, |value| matches!(value, Value::Okay)).await {
+                self.held = Some((name, lock_value));
                 return Ok(());
             }
-            self.give_back(&name, &token).await;
+            self.delete_keys(&name, &lock_value).await;
             pause().await;
         }
     }
 
     async fn release(&mut self) -> Outcome {
         match self.held.take() {
-            Some((name, token)) if !self.give_back(&name, &token).await => {
+            Some((name, lock_value)) if !self.delete_keys(&name, &lock_value).await => {
                 Err("no quorum confirmed the release".into())
             }
             _ => Ok(()),
@@ -150,42 +150,42 @@ impl Client for RawClient {
     }
 
     async fn settle(&mut self) {
-        // The driver's own time limit bounds it.
+        // The redis-rs response timeout bounds this wait.
         while self.pending.next().await.is_some() {}
     }
 }
 
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// No node is silent for so long where the floor is used.
-const SILENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long `floor` waits for a reply before it fails. Healthy nodes never take this long.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One node: what is to be written, what was read, and who waits for which answer.
-struct Wire {
+/// The connection to one node, with its buffers and outstanding requests.
+struct Connection {
     stream: TcpStream,
     out: Vec<u8>,
     read: Vec<u8>,
-    /// The task and the number of its operation, in the order in which they were asked.
-    asked: VecDeque<(usize, u64)>,
+    /// The task and operation number of each outstanding request, in the order of sending.
+    outstanding: VecDeque<(usize, u64)>,
 }
 
-impl Wire {
+impl Connection {
     fn open(url: &str) -> Outcome<Self> {
-        let address = url.strip_prefix("redis://").ok_or("the floor knows redis:// only")?;
-        let stream = TcpStream::connect_timeout(&address.parse()?, CONNECT_LIMIT)?;
+        let address = url.strip_prefix("redis://").ok_or("`floor` only supports redis:// URLs")?;
+        let stream = TcpStream::connect_timeout(&address.parse()?, CONNECT_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        Ok(Self { stream, out: Vec::new(), read: Vec::new(), asked: VecDeque::new() })
+        Ok(Self { stream, out: Vec::new(), read: Vec::new(), outstanding: VecDeque::new() })
     }
 
-    /// Asks one thing and waits for its answer, before the race.
-    fn ask(&mut self, command: &[u8]) -> Outcome<Vec<u8>> {
+    /// Sends one command and blocks until its reply arrives. This is only used during setup.
+    fn send(&mut self, command: &[u8]) -> Outcome<Vec<u8>> {
         self.stream.write_all(command)?;
-        let mut answer = [0; 256];
-        let size = self.stream.read(&mut answer)?;
-        Ok(answer[..size].to_vec())
+        let mut reply = [0; 256];
+        let size = self.stream.read(&mut reply)?;
+        Ok(reply[..size].to_vec())
     }
 
-    /// Writes what there is, in one call as a rule. What the socket does not take stays for the
-    /// next turn.
+    /// Writes the buffered commands, usually with one system call. Bytes that the socket does not
+    /// accept stay buffered for the next iteration.
     fn flush(&mut self) -> Outcome {
         while !self.out.is_empty() {
             match self.stream.write(&self.out) {
@@ -197,8 +197,9 @@ impl Wire {
         Ok(())
     }
 
-    /// Reads what there is and returns the operations that were answered, with whether with a yes.
-    fn answers(&mut self, buffer: &mut [u8], into: &mut Vec<(usize, u64, bool)>) -> Outcome {
+    /// Reads the available replies. For each one, appends its task, its operation number and
+    /// whether it succeeded to `into`.
+    fn replies(&mut self, buffer: &mut [u8], into: &mut Vec<(usize, u64, bool)>) -> Outcome {
         match self.stream.read(buffer) {
             Ok(0) => return Err("a node has closed the connection".into()),
             Ok(size) => self.read.extend_from_slice(&buffer[..size]),
@@ -208,7 +209,8 @@ impl Wire {
         let mut begin = 0;
         while let Some(end) = self.read[begin..].iter().position(|byte| *byte == b'\n') {
             let line = &self.read[begin..begin + end];
-            let (task, operation) = self.asked.pop_front().ok_or("an answer that nobody asked")?;
+            let (task, operation) =
+                self.outstanding.pop_front().ok_or("received an unexpected reply")?;
             into.push((task, operation, line.starts_with(b"+OK") || line.starts_with(b":1")));
             begin += end + 1;
         }
@@ -217,20 +219,20 @@ impl Wire {
     }
 }
 
-/// One of the tasks that take and give back a lock in turns.
+/// The state of one simulated task, which alternately acquires and releases a lock.
 struct Task {
     prefix: String,
     name: String,
-    token: String,
+    lock_value: String,
     turn: u64,
     operation: u64,
     acquiring: bool,
-    count: Count,
+    count: VoteCount,
     since: Instant,
 }
 
 pub(crate) struct Floor {
-    wires: Vec<Wire>,
+    connections: Vec<Connection>,
     epoll: Epoll,
     ttl: String,
     hash: String,
@@ -238,48 +240,49 @@ pub(crate) struct Floor {
 }
 
 impl Floor {
-    pub(crate) fn connect(terms: &Terms, tasks: usize) -> Outcome<Self> {
+    pub(crate) fn connect(settings: &Settings, tasks: usize) -> Outcome<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let mut wires = Vec::new();
+        let mut connections = Vec::new();
         let mut hash = String::new();
-        for (index, url) in terms.urls.iter().enumerate() {
-            let mut wire = Wire::open(url)?;
-            let answer = wire.ask(&encoded(&["SCRIPT", "LOAD", RELEASE]))?;
-            let text = String::from_utf8_lossy(&answer).into_owned();
-            hash = text.lines().nth(1).ok_or("no hash of the script")?.to_owned();
-            wire.stream.set_nonblocking(true)?;
-            epoll.add(&wire.stream, EpollEvent::new(EpollFlags::EPOLLIN, index as u64))?;
-            wires.push(wire);
+        for (index, url) in settings.urls.iter().enumerate() {
+            let mut node = Connection::open(url)?;
+            let reply = node.send(&encoded(&["SCRIPT", "LOAD", RELEASE]))?;
+            let text = String::from_utf8_lossy(&reply).into_owned();
+            hash = text.lines().nth(1).ok_or("`SCRIPT LOAD` returned no hash")?.to_owned();
+            node.stream.set_nonblocking(true)?;
+            epoll.add(&node.stream, EpollEvent::new(EpollFlags::EPOLLIN, index as u64))?;
+            connections.push(node);
         }
-        let nodes = wires.len();
+        let nodes = connections.len();
         let task = |number| Task {
             name: String::new(),
             prefix: format!("bench:{number}"),
-            token: format!("{:032x}", rand::random::<u128>()),
+            lock_value: format!("{:032x}", rand::random::<u128>()),
             turn: 0,
             operation: 0,
             acquiring: false,
-            count: Count::new(nodes),
+            count: VoteCount::new(nodes),
             since: Instant::now(),
         };
-        let ttl = terms.ttl.as_millis().to_string();
-        Ok(Self { wires, epoll, ttl, hash, tasks: (0..tasks).map(task).collect() })
+        let ttl = settings.ttl.as_millis().to_string();
+        Ok(Self { connections, epoll, ttl, hash, tasks: (0..tasks).map(task).collect() })
     }
 
-    /// Cycles until then: every task ends with a release, and every answer is taken in.
+    /// Acquires and releases locks until the deadline `until`. Before this returns, every task has
+    /// released its lock and every reply has been read.
     pub(crate) fn run(&mut self, until: Instant, tally: &mut Tally) -> Outcome {
-        let (mut buffer, mut answered) = (vec![0; 1 << 16], Vec::new());
+        let (mut buffer, mut replied) = (vec![0; 1 << 16], Vec::new());
         let mut busy = self.tasks.len();
         (0..busy).for_each(|task| self.begin(task, true));
-        while busy > 0 || self.wires.iter().any(|wire| !wire.asked.is_empty()) {
-            self.turn(&mut buffer, &mut answered)?;
-            for (task, operation, yes) in answered.drain(..) {
+        while busy > 0 || self.connections.iter().any(|node| !node.outstanding.is_empty()) {
+            self.turn(&mut buffer, &mut replied)?;
+            for (task, operation, yes) in replied.drain(..) {
                 if self.tasks[task].operation != operation {
                     continue;
                 }
                 match self.tasks[task].count.add(yes) {
-                    Some(true) => busy -= usize::from(!self.decided(task, until, tally)),
-                    Some(false) => return Err("the floor was refused".into()),
+                    Some(true) => busy -= usize::from(!self.complete(task, until, tally)),
+                    Some(false) => return Err("`floor` was denied by the nodes".into()),
                     None => {}
                 }
             }
@@ -287,23 +290,24 @@ impl Floor {
         Ok(())
     }
 
-    /// Writes what is to be written, waits, and reads what is there.
-    fn turn(&mut self, buffer: &mut [u8], answered: &mut Vec<(usize, u64, bool)>) -> Outcome {
-        self.wires.iter_mut().try_for_each(Wire::flush)?;
+    /// Runs one iteration of the event loop: writes commands, waits, and reads replies.
+    fn turn(&mut self, buffer: &mut [u8], replied: &mut Vec<(usize, u64, bool)>) -> Outcome {
+        self.connections.iter_mut().try_for_each(Connection::flush)?;
         let mut events = [EpollEvent::empty(); 16];
-        let ready = self.epoll.wait(&mut events, EpollTimeout::try_from(SILENCE)?)?;
+        let ready = self.epoll.wait(&mut events, EpollTimeout::try_from(REPLY_TIMEOUT)?)?;
         if ready == 0 {
-            return Err("a node is silent".into());
+            return Err("timed out waiting for a node".into());
         }
         for event in &events[..ready] {
-            let wire = usize::try_from(event.data())?;
-            self.wires[wire].answers(buffer, answered)?;
+            let node = usize::try_from(event.data())?;
+            self.connections[node].replies(buffer, replied)?;
         }
         Ok(())
     }
 
-    /// Goes on with what comes next. False when this task has ended.
-    fn decided(&mut self, task: usize, until: Instant, tally: &mut Tally) -> bool {
+    /// Records a task's completed operation and starts its next one. Returns `false` if the task
+    /// has finished.
+    fn complete(&mut self, task: usize, until: Instant, tally: &mut Tally) -> bool {
         let now = Instant::now();
         let state = &self.tasks[task];
         let took = now - state.since;
@@ -321,27 +325,27 @@ impl Floor {
     }
 
     fn begin(&mut self, task: usize, acquiring: bool) {
-        let nodes = self.wires.len();
+        let nodes = self.connections.len();
         let state = &mut self.tasks[task];
         state.operation += 1;
-        state.count = Count::new(nodes);
+        state.count = VoteCount::new(nodes);
         state.acquiring = acquiring;
         if acquiring {
             state.turn += 1;
             state.name = format!("{}:{}:0", state.prefix, state.turn);
-            // A token of its own for each lock, at the price of a few digits.
-            state.token.replace_range(16.., &format!("{:016x}", state.turn));
+            // Give each lock a unique value cheaply, by overwriting the second half with a counter.
+            state.lock_value.replace_range(16.., &format!("{:016x}", state.turn));
         }
-        let Task { name, token, .. } = state;
+        let Task { name, lock_value, .. } = state;
         let command = if acquiring {
-            encoded(&["SET", name, token, "NX", "PX", &self.ttl])
+            encoded(&["SET", name, lock_value, "NX", "PX", &self.ttl])
         } else {
-            encoded(&["EVALSHA", &self.hash, "1", name, token])
+            encoded(&["EVALSHA", &self.hash, "1", name, lock_value])
         };
         state.since = Instant::now();
-        for wire in &mut self.wires {
-            wire.out.extend_from_slice(&command);
-            wire.asked.push_back((task, state.operation));
+        for node in &mut self.connections {
+            node.out.extend_from_slice(&command);
+            node.outstanding.push_back((task, state.operation));
         }
     }
 }
@@ -359,10 +363,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_of_five_decide_and_so_do_three_refusals_once() {
-        let verdicts = |answers: [bool; 5]| {
-            let mut count = Count::new(5);
-            answers.map(|yes| count.add(yes))
+    fn the_third_matching_reply_of_five_decides_exactly_once() {
+        let verdicts = |replies: [bool; 5]| {
+            let mut count = VoteCount::new(5);
+            replies.map(|yes| count.add(yes))
         };
         let (won, lost) = (Some(true), Some(false));
         assert_eq!(verdicts([true; 5]), [None, None, won, None, None]);

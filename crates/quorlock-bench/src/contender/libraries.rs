@@ -1,26 +1,27 @@
-//! The libraries that are timed, each as its users have it.
+//! Adapters for the libraries under test, each of which is called as its users would call it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use distributed_lock_core::traits::{DistributedLock, LockHandle, LockProvider};
 use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
-use quorlock::{Guard, Redlock, Retry, NodeStatus};
+use quorlock::{Guard, NodeStatus, Redlock, Retry};
 use rslock::{Lock, LockManager};
 
-use super::{Client, Contender, LONGEST_PAUSE, SHORTEST_PAUSE, Terms, only, pause};
+use super::{Client, Contender, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Settings, only, pause};
 use crate::Outcome;
 
-/// A handle on nodes that everybody else here joins with, too.
-pub(crate) fn builder(terms: &Terms) -> quorlock::Builder {
-    Redlock::builder(terms.urls.clone())
-        .ttl(terms.ttl)
-        .max_ttl(terms.max_ttl)
-        // As the others wait, or the pauses would be compared.
-        .retry(Retry::between(SHORTEST_PAUSE, LONGEST_PAUSE))
+/// Returns a quorlock builder with the settings that all of the benchmark's handles share.
+pub(crate) fn builder(settings: &Settings) -> quorlock::Builder {
+    Redlock::builder(settings.urls.clone())
+        .ttl(settings.ttl)
+        .max_ttl(settings.max_ttl)
+        // Use the same retry delays as the other contenders, so that the delays do not decide the
+        // comparison.
+        .retry(Retry::between(MIN_RETRY_DELAY, MAX_RETRY_DELAY))
 }
 
-/// quorlock, with its keeper and its own waiting, and with a fencing token if it is `FENCED`.
+/// quorlock with automatic renewal and its built-in waiting. `FENCED` adds a fencing token.
 #[derive(Clone)]
 pub(crate) struct Quorlock<const FENCED: bool>(Redlock);
 
@@ -32,8 +33,8 @@ pub(crate) struct QuorlockClient<const FENCED: bool> {
 impl<const FENCED: bool> Contender for Quorlock<FENCED> {
     type Client = QuorlockClient<FENCED>;
 
-    async fn connect(terms: &Terms) -> Outcome<Self> {
-        Ok(Self(builder(terms).build()?))
+    async fn connect(settings: &Settings) -> Outcome<Self> {
+        Ok(Self(builder(settings).build()?))
     }
 
     fn client(&self) -> Self::Client {
@@ -42,7 +43,7 @@ impl<const FENCED: bool> Contender for Quorlock<FENCED> {
 
     fn voting(&self) -> Option<usize> {
         let nodes = self.0.nodes();
-        Some(nodes.iter().filter(|(_, standing)| matches!(standing, NodeStatus::Voting)).count())
+        Some(nodes.iter().filter(|(_, status)| matches!(status, NodeStatus::Voting)).count())
     }
 }
 
@@ -61,7 +62,7 @@ impl<const FENCED: bool> Client for QuorlockClient<FENCED> {
     }
 }
 
-/// distributed-lock-redis: its provider. It asks once and leaves waiting to its caller.
+/// distributed-lock-redis. The benchmark makes single attempts with it, and retries them itself.
 #[derive(Clone)]
 pub(crate) struct Distributed(Arc<RedisLockProvider>);
 
@@ -73,13 +74,13 @@ pub(crate) struct DistributedClient {
 impl Contender for Distributed {
     type Client = DistributedClient;
 
-    async fn connect(terms: &Terms) -> Outcome<Self> {
+    async fn connect(settings: &Settings) -> Outcome<Self> {
         let builder = RedisLockProvider::builder()
-            .urls(&terms.urls)
-            .expiry(terms.ttl)
-            // The shares of its own defaults.
-            .extension_cadence(terms.ttl / 3)
-            .min_validity(terms.ttl * 9 / 10);
+            .urls(&settings.urls)
+            .expiry(settings.ttl)
+            // These are the same fractions of the TTL as in the library's defaults.
+            .extension_cadence(settings.ttl / 3)
+            .min_validity(settings.ttl * 9 / 10);
         Ok(Self(Arc::new(builder.build().await?)))
     }
 
@@ -108,10 +109,11 @@ impl Client for DistributedClient {
     }
 }
 
-/// Its `acquire` begins anew after so many attempts, so the number is its own default.
+/// rslock's default number of attempts. The value hardly matters, because `acquire_no_guard` starts
+/// over once they are used up.
 const TRIES: u32 = 3;
 
-/// rslock: its lock manager, told to wait between attempts for as long as the others do.
+/// rslock, configured with the same maximum retry delay as the other contenders.
 #[derive(Clone)]
 pub(crate) struct Rslock {
     manager: LockManager,
@@ -126,10 +128,10 @@ pub(crate) struct RslockClient {
 impl Contender for Rslock {
     type Client = RslockClient;
 
-    async fn connect(terms: &Terms) -> Outcome<Self> {
-        let mut manager = LockManager::new(terms.urls.clone());
-        manager.set_retry(TRIES, LONGEST_PAUSE);
-        Ok(Self { manager, ttl: terms.ttl })
+    async fn connect(settings: &Settings) -> Outcome<Self> {
+        let mut manager = LockManager::new(settings.urls.clone());
+        manager.set_retry(TRIES, MAX_RETRY_DELAY);
+        Ok(Self { manager, ttl: settings.ttl })
     }
 
     fn client(&self) -> RslockClient {

@@ -1,4 +1,5 @@
-//! Who is timed: what every contender can do, and their names.
+//! The contenders, which are the lock implementations under test, and the interface that they
+//! share.
 
 pub(crate) mod by_hand;
 pub(crate) mod libraries;
@@ -11,21 +12,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::Outcome;
 
-/// How long everybody who has no way of waiting of its own rests before it asks again.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(5);
+/// The range of the random delay between two attempts to acquire a lock.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// A contender's name, as it stands on the command line and in every report.
+/// The name of a contender, as it appears on the command line and in reports.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum,
 )]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Name {
-    /// A hand-written loop over redis-rs' multiplexed connections: what all ratios are to.
+    /// A handwritten loop over redis-rs connections, which is the baseline for all ratios.
     Raw,
     Quorlock,
     QuorlockFenced,
-    /// One thread, epoll, hand-written RESP: what nobody can be faster than.
+    /// A single thread with epoll and handwritten RESP, which is the lower bound.
     Floor,
     Rslock,
     DistributedLockRedis,
@@ -41,15 +42,15 @@ impl Name {
         Self::DistributedLockRedis,
     ];
 
-    /// Whether it can take several resources as one lock.
-    pub(crate) fn takes_many(self) -> bool {
+    /// Returns whether this contender can lock several resources with one lock.
+    pub(crate) fn supports_many_resources(self) -> bool {
         matches!(self, Self::Quorlock | Self::QuorlockFenced)
     }
 
-    /// Whether its acquire is a script, so that a `SET` which a node counts came from inside of
-    /// that.
+    /// Returns whether this contender acquires locks with a script. If so, any `SET` in a server's
+    /// statistics was run by that script and not sent by the client.
     pub(crate) fn acquires_by_script(self, resources: usize) -> bool {
-        self == Self::QuorlockFenced || (resources > 1 && self.takes_many())
+        self == Self::QuorlockFenced || (resources > 1 && self.supports_many_resources())
     }
 }
 
@@ -66,62 +67,63 @@ impl fmt::Display for Name {
     }
 }
 
-/// The settings of every contender.
+/// The settings that all contenders use.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Terms {
+pub(crate) struct Settings {
     pub(crate) urls: Vec<String>,
     pub(crate) ttl: Duration,
-    /// Of quorlock alone: for how long a node that may have forgotten does not vote.
+    /// How long a restarted node stays in quarantine. Only quorlock uses this.
     pub(crate) max_ttl: Duration,
 }
 
-impl Terms {
+impl Settings {
     pub(crate) fn quorum(&self) -> usize {
         self.urls.len() / 2 + 1
     }
 }
 
-/// A library, connected: with connections of its own.
+/// A lock implementation with one set of connections to the nodes.
 pub(crate) trait Contender: Clone + Send + Sync + 'static {
     type Client: Client;
 
-    /// Returns when a lock can be asked for.
-    fn connect(terms: &Terms) -> impl Future<Output = Outcome<Self>> + Send;
+    /// Creates an instance that is ready to acquire locks.
+    fn connect(settings: &Settings) -> impl Future<Output = Outcome<Self>> + Send;
 
-    /// One who takes one lock at a time, over the connections that are there.
+    /// Returns a new client that shares this instance's connections.
     fn client(&self) -> Self::Client;
 
-    /// How many nodes may vote, where the library says so.
+    /// Returns how many nodes can grant new locks, or `None` if the library does not report that.
     fn voting(&self) -> Option<usize> {
         None
     }
 }
 
-/// Takes and gives back one lock at a time.
+/// A client that holds at most one lock at a time.
 pub(crate) trait Client: Send + 'static {
-    /// Waits until these resources are held.
+    /// Waits until it has acquired a lock on `resources`.
     fn acquire(&mut self, resources: &[String]) -> impl Future<Output = Outcome> + Send;
 
-    /// Gives back what the last acquire took. Nothing, where that failed.
+    /// Releases the most recently acquired lock. Does nothing if no lock is held.
     fn release(&mut self) -> impl Future<Output = Outcome> + Send;
 
-    /// Waits for answers that nobody needed, where the client has them in its own hands.
+    /// Waits for outstanding replies, if the client is responsible for polling them.
     fn settle(&mut self) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
 }
 
-/// The rest between two attempts of those who leave waiting to their caller.
+/// Sleeps for a random retry delay. This is for contenders that do not wait for a lock themselves.
 pub(crate) async fn pause() {
-    // The generator belongs to its thread and must be gone before the task can move to another.
-    let rest = rand::rng().random_range(SHORTEST_PAUSE..=LONGEST_PAUSE);
-    tokio::time::sleep(rest).await;
+    // The generator is thread-local, so it must be dropped before the task can move to another
+    // thread.
+    let delay = rand::rng().random_range(MIN_RETRY_DELAY..=MAX_RETRY_DELAY);
+    tokio::time::sleep(delay).await;
 }
 
-/// The one name that a contender without sets of resources takes.
+/// Returns the single name in `resources`, for contenders that cannot lock several resources.
 pub(crate) fn only(resources: &[String]) -> Outcome<&str> {
     match resources {
         [one] => Ok(one),
-        _ => Err("takes one resource at a time".into()),
+        _ => Err("this contender cannot lock several resources".into()),
     }
 }

@@ -1,5 +1,6 @@
-//! Clients with connections of their own that want one lock: how long until the next one has it,
-//! and who gets it how often.
+//! A load in which clients with separate connections contend for one lock.
+//!
+//! It measures how quickly the lock is handed over, and how fairly it is shared.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,29 +14,30 @@ use tokio::time::{sleep, timeout};
 use super::{Job, cycles};
 use crate::Outcome;
 use crate::contender::{Client, Contender};
-use crate::stage::{self, Stage};
+use crate::stage::{self, ParentLink};
 use crate::stats::{Figures, histogram, micros, note, record};
 
-/// How long after the window a client may go on waiting.
+/// How long the clients may keep running after the measurement window has ended.
 const GRACE: Duration = Duration::from_secs(5);
-const AFTER_FAILURE: Duration = Duration::from_millis(1);
-/// Nobody has released yet, or somebody has taken the lock since.
+const FAILURE_DELAY: Duration = Duration::from_millis(1);
+/// The value of `released` before the first release, and while a client holds the lock.
 const NEVER: u64 = 0;
 
-/// What all clients see.
-struct Arena {
+/// The state that all clients share.
+struct Shared {
     epoch: Instant,
     until: Instant,
     hold: Duration,
     inside: AtomicUsize,
     overlaps: AtomicU64,
-    /// When the last release began, in nanoseconds since `epoch`, and whose it was.
+    /// When the most recent release began, in nanoseconds since `epoch`.
     released: AtomicU64,
+    /// The index of the client that made that release.
     released_by: AtomicUsize,
-    seen: Mutex<Seen>,
+    seen: Mutex<Measurements>,
 }
 
-struct Seen {
+struct Measurements {
     waits: Histogram<u64>,
     hand_overs: Histogram<u64>,
     failures: u64,
@@ -47,20 +49,20 @@ pub(crate) async fn run<C: Contender>(
     job: &Job,
     clients: usize,
     hold: Duration,
-    stage: &mut Stage,
+    stage: &mut ParentLink,
 ) -> Outcome<Figures> {
     stage::raise_open_files()?;
-    let connect = || C::connect(&job.terms);
+    let connect = || C::connect(&job.settings);
     let all = try_join_all((0..clients).map(|_| connect())).await?;
     let clients: Vec<_> = all.iter().map(C::client).collect();
     let (clients, _) = compete(clients, job.warm_up, hold).await?;
     stage.ready().await?;
     let cpu = stage::cpu()?;
-    let (_, arena) = compete(clients, job.window, hold).await?;
+    let (_, shared) = compete(clients, job.window, hold).await?;
     let mut figures = Figures::new();
     note(&mut figures, "client_cpu_s", (stage::cpu()? - cpu).as_secs_f64());
     stage.done().await?;
-    stage.note(arena.tell(&mut figures, job.window)?);
+    stage.note(shared.add_figures(&mut figures, job.window)?);
     Ok(figures)
 }
 
@@ -68,11 +70,11 @@ async fn compete<C: Client>(
     clients: Vec<C>,
     window: Duration,
     hold: Duration,
-) -> Outcome<(Vec<C>, Arc<Arena>)> {
-    let arena = Arc::new(Arena::new(clients.len(), window, hold));
+) -> Outcome<(Vec<C>, Arc<Shared>)> {
+    let shared = Arc::new(Shared::new(clients.len(), window, hold));
     let mut running = JoinSet::new();
     for (index, client) in clients.into_iter().enumerate() {
-        running.spawn(want(index, client, Arc::clone(&arena)));
+        running.spawn(contend(index, client, Arc::clone(&shared)));
     }
     let mut ended = Vec::new();
     let all = async {
@@ -84,38 +86,38 @@ async fn compete<C: Client>(
     if let Ok(all) = timeout(window + GRACE, all).await {
         all?;
     }
-    Ok((ended, arena))
+    Ok((ended, shared))
 }
 
-async fn want<C: Client>(index: usize, mut client: C, arena: Arc<Arena>) -> C {
+async fn contend<C: Client>(index: usize, mut client: C, shared: Arc<Shared>) -> C {
     let names = cycles::names(0, 0, 1);
-    while Instant::now() < arena.until {
+    while Instant::now() < shared.until {
         let begin = Instant::now();
-        // Who is still waiting at the end has lost nothing.
-        let left = arena.until.saturating_duration_since(begin);
+        // It is not a failure if a client is still waiting when the window ends.
+        let left = shared.until.saturating_duration_since(begin);
         match timeout(left + GRACE / 2, client.acquire(&names)).await {
-            Ok(Ok(())) => arena.enter(index, begin),
+            Ok(Ok(())) => shared.enter(index, begin),
             Ok(Err(error)) => {
-                arena.failed(error.to_string());
-                sleep(AFTER_FAILURE).await;
+                shared.failed(error.to_string());
+                sleep(FAILURE_DELAY).await;
                 continue;
             }
             Err(_) => return client,
         }
-        if !arena.hold.is_zero() {
-            sleep(arena.hold).await;
+        if !shared.hold.is_zero() {
+            sleep(shared.hold).await;
         }
-        arena.leave(index);
+        shared.leave(index);
         if let Err(error) = client.release().await {
-            arena.failed(error.to_string());
+            shared.failed(error.to_string());
         }
     }
     client
 }
 
-impl Arena {
+impl Shared {
     fn new(clients: usize, window: Duration, hold: Duration) -> Self {
-        let seen = Seen {
+        let seen = Measurements {
             waits: histogram(),
             hand_overs: histogram(),
             failures: 0,
@@ -163,14 +165,12 @@ impl Arena {
         seen.last_failure = Some(why);
     }
 
-    fn tell(&self, figures: &mut Figures, window: Duration) -> Outcome<Option<String>> {
+    fn add_figures(&self, figures: &mut Figures, window: Duration) -> Outcome<Option<String>> {
         let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         let holds: u64 = seen.holds.iter().sum();
         if holds == 0 {
             let why = seen.last_failure.clone();
-            return Err(why
-                .unwrap_or_else(|| "nobody got the lock in the window".to_owned())
-                .into());
+            return Err(why.unwrap_or_else(|| "no client acquired the lock".to_owned()).into());
         }
         note(figures, "cycles", holds as f64);
         note(figures, "holds_per_s", holds as f64 / window.as_secs_f64());

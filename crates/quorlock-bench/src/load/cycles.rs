@@ -1,4 +1,4 @@
-//! Tasks that take and give back locks of their own, over one set of connections.
+//! A load in which tasks acquire and release uncontended locks over one set of connections.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,99 +13,108 @@ use tokio::time::{sleep, timeout};
 use super::Job;
 use crate::Outcome;
 use crate::contender::by_hand::Floor;
-use crate::contender::{Client, Contender, Terms};
-use crate::stage::{self, Stage};
+use crate::contender::{Client, Contender, Settings};
+use crate::stage::{self, ParentLink};
 use crate::stats::{Figures, Tally, histogram, note, record};
 
-/// How long after the window a task may still be in its last cycle before it counts as hung.
+/// How long a task may take to finish its last cycle after the window before it counts as hung.
 const GRACE: Duration = Duration::from_secs(5);
-/// A contender that fails at once must not do it as fast as it can.
-const AFTER_FAILURE: Duration = Duration::from_millis(1);
-/// How often the standing of nodes is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// The delay after a failure, which keeps a contender that fails immediately from spinning.
+const FAILURE_DELAY: Duration = Duration::from_millis(1);
+/// How often the status of the nodes is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One task: its client, and the resources that it locks.
+/// The state of one task.
 struct Task<C> {
     client: C,
     number: usize,
     resources: usize,
-    /// A name of its own for each lock: one library leaves keys behind, and would wait for them to
-    /// expire.
-    turn: u64,
+    /// A counter that gives each lock a unique name. One of the libraries leaves keys behind, and
+    /// would otherwise wait for them to expire.
+    iteration: u64,
 }
 
 pub(crate) async fn run<C: Contender>(
     job: &Job,
     tasks: usize,
     resources: usize,
-    stage: &mut Stage,
+    stage: &mut ParentLink,
 ) -> Outcome<Figures> {
-    let contender = C::connect(&job.terms).await?;
-    let task = |number| Task { client: contender.client(), number, resources, turn: 0 };
+    let contender = C::connect(&job.settings).await?;
+    let task = |number| Task { client: contender.client(), number, resources, iteration: 0 };
     let all = (0..tasks).map(task);
-    let (all, warm) = together(all.collect(), job.warm_up).await?;
+    let (all, warm) = run_tasks(all.collect(), job.warm_up).await?;
     if warm.cycles() == 0 {
-        let why = warm.last_failure.unwrap_or_else(|| "no lock in the warm-up".to_owned());
+        let why = warm
+            .last_failure
+            .unwrap_or_else(|| "no lock was acquired during the warm-up".to_owned());
         return Err(why.into());
     }
     let mut figures = Figures::new();
     if job.echo {
-        let took = echo(&job.terms, job.window / 4).await?;
+        let took = echo(&job.settings, job.window / 4).await?;
         note(&mut figures, "echo_p50_us", took.as_secs_f64() * 1e6);
     }
     stage.ready().await?;
     let cpu = stage::cpu()?;
     let voting = tokio::spawn(voting_again(contender, tasks == 1));
-    let (_, tally) = together(all, job.window).await?;
+    let (_, tally) = run_tasks(all, job.window).await?;
     if let Some(votes) = ended(voting).await {
         note(&mut figures, "votes_s", votes.as_secs_f64());
     }
     note(&mut figures, "client_cpu_s", (stage::cpu()? - cpu).as_secs_f64());
     stage.done().await?;
     if tally.cycles() == 0 {
-        let why = tally.last_failure.unwrap_or_else(|| "no lock in the whole window".to_owned());
+        let why = tally
+            .last_failure
+            .unwrap_or_else(|| "no lock was acquired during the measurement".to_owned());
         return Err(why.into());
     }
-    tally.tell(&mut figures, job.window);
+    tally.add_figures(&mut figures, job.window);
     stage.note(tally.last_failure);
     Ok(figures)
 }
 
-/// What the lock of this task is called at its `turn`.
-pub(crate) fn names(task: usize, turn: u64, resources: usize) -> Vec<String> {
-    (0..resources).map(|resource| format!("bench:{task}:{turn}:{resource}")).collect()
+/// Returns the resource names that `task` locks in the given iteration.
+pub(crate) fn names(task: usize, iteration: u64, resources: usize) -> Vec<String> {
+    (0..resources).map(|resource| format!("bench:{task}:{iteration}:{resource}")).collect()
 }
 
-/// Returns when all nodes vote, after one did not: how long from now. Where nobody would see it,
-/// never.
-async fn voting_again<C: Contender>(contender: C, looks: bool) -> Duration {
+/// Waits until a node has stopped voting and then all nodes vote again, and returns the elapsed
+/// time.
+///
+/// Never completes if `enabled` is `false` or the contender does not report the status of its
+/// nodes.
+async fn voting_again<C: Contender>(contender: C, enabled: bool) -> Duration {
     let begin = Instant::now();
-    let Some(all) = contender.voting().filter(|_| looks) else {
+    let Some(all) = contender.voting().filter(|_| enabled) else {
         return std::future::pending().await;
     };
     while contender.voting() == Some(all) {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     while contender.voting() != Some(all) {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     begin.elapsed()
 }
 
-/// What it has returned so far, if it has.
+/// Aborts `task`, and returns its output if it had already finished.
 async fn ended(task: tokio::task::JoinHandle<Duration>) -> Option<Duration> {
     task.abort();
     task.await.ok()
 }
 
-/// Lets all of them cycle for so long, and returns those that ended, with what all have seen.
-async fn together<C: Client>(
+/// Runs all tasks for the duration of `window`. Returns the tasks that finished, and their combined
+/// measurements.
+async fn run_tasks<C: Client>(
     tasks: Vec<Task<C>>,
     window: Duration,
 ) -> Outcome<(Vec<Task<C>>, Tally)> {
     let until = Instant::now() + window;
     let mut running = JoinSet::new();
-    // One for all: a note takes some fifty nanoseconds, and a histogram half a megabyte.
+    // The tasks share one tally, because recording a value takes only about 50 ns, whereas a
+    // histogram takes half a megabyte.
     let tally = Arc::new(Mutex::new(Tally::new()));
     for task in tasks {
         running.spawn(cycle_until(task, until, Arc::clone(&tally)));
@@ -137,12 +146,12 @@ async fn cycle_until<C: Client>(
         what(&mut tally.lock().unwrap_or_else(PoisonError::into_inner));
     };
     while Instant::now() < until {
-        task.turn += 1;
-        let resources = names(task.number, task.turn, task.resources);
+        task.iteration += 1;
+        let resources = names(task.number, task.iteration, task.resources);
         let begin = Instant::now();
         if let Err(error) = task.client.acquire(&resources).await {
             note(&|tally| tally.failed(error.to_string()));
-            sleep(AFTER_FAILURE).await;
+            sleep(FAILURE_DELAY).await;
             continue;
         }
         let acquired = begin.elapsed();
@@ -157,9 +166,9 @@ async fn cycle_until<C: Client>(
     task
 }
 
-/// The same on the floor's one thread.
-pub(crate) async fn run_floor(job: &Job, tasks: usize, stage: &mut Stage) -> Outcome<Figures> {
-    let mut floor = Floor::connect(&job.terms, tasks)?;
+/// Runs this load with the single-threaded `floor` contender.
+pub(crate) async fn run_floor(job: &Job, tasks: usize, stage: &mut ParentLink) -> Outcome<Figures> {
+    let mut floor = Floor::connect(&job.settings, tasks)?;
     timed(&mut floor, job.warm_up)?;
     stage.ready().await?;
     let cpu = stage::cpu()?;
@@ -167,36 +176,38 @@ pub(crate) async fn run_floor(job: &Job, tasks: usize, stage: &mut Stage) -> Out
     let mut figures = Figures::new();
     note(&mut figures, "client_cpu_s", (stage::cpu()? - cpu).as_secs_f64());
     stage.done().await?;
-    tally.tell(&mut figures, job.window);
+    tally.add_figures(&mut figures, job.window);
     Ok(figures)
 }
 
-/// It has no other thread to share, so nothing is lost by blocking the runtime's.
+/// Runs `floor` for the duration of `window`. Blocking the runtime's thread is harmless, because
+/// this process has nothing else to do.
 fn timed(floor: &mut Floor, window: Duration) -> Outcome<Tally> {
     let mut tally = Tally::new();
     floor.run(Instant::now() + window, &mut tally)?;
     Ok(tally)
 }
 
-/// Few enough for far nodes, where a window is only a few round trips.
-const AT_LEAST: u64 = 15;
+/// The minimum number of samples. It is low, because a window covers only a few round trips when
+/// the nodes are far away.
+const MIN_SAMPLES: u64 = 15;
 
-/// The way to the nodes by itself: the median time until the last of a quorum has answered, all
-/// asked at once.
-async fn echo(terms: &Terms, window: Duration) -> Outcome<Duration> {
+/// Measures the network alone, as the median time for a quorum to reply to concurrent `PING`
+/// commands.
+async fn echo(settings: &Settings, window: Duration) -> Outcome<Duration> {
     let mut connections = Vec::new();
-    for url in &terms.urls {
+    for url in &settings.urls {
         let client = RedisClient::open(url.as_str())?;
         connections.push(client.get_multiplexed_async_connection().await?);
     }
     let (mut times, begin) = (histogram(), Instant::now());
-    while begin.elapsed() < window || times.len() < AT_LEAST {
-        record(&mut times, once(&connections, terms.quorum()).await?);
+    while begin.elapsed() < window || times.len() < MIN_SAMPLES {
+        record(&mut times, ping_quorum(&connections, settings.quorum()).await?);
     }
     Ok(Duration::from_nanos(times.value_at_quantile(0.5)))
 }
 
-async fn once(connections: &[MultiplexedConnection], quorum: usize) -> Outcome<Duration> {
+async fn ping_quorum(connections: &[MultiplexedConnection], quorum: usize) -> Outcome<Duration> {
     let begin = Instant::now();
     let ping = |mut connection: MultiplexedConnection| async move {
         redis::cmd("PING").query_async::<()>(&mut connection).await
@@ -206,7 +217,7 @@ async fn once(connections: &[MultiplexedConnection], quorum: usize) -> Outcome<D
         pings.next().await.ok_or("fewer nodes than a quorum")??;
     }
     let took = begin.elapsed();
-    // None may be on its way when the next one begins.
+    // Wait for the remaining replies, so that they do not delay the next sample.
     while pings.next().await.is_some() {}
     Ok(took)
 }

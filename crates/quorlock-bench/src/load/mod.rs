@@ -1,5 +1,6 @@
-//! The loads, each done by one contender in a process of its own, which ends when the one that
-//! started it does.
+//! The loads that a contender runs in the measured child process.
+//!
+//! The child process exits when its parent does.
 
 mod contended;
 mod cycles;
@@ -12,66 +13,68 @@ use serde::{Deserialize, Serialize};
 use crate::Outcome;
 use crate::contender::by_hand::Raw;
 use crate::contender::libraries::{Distributed, Quorlock, Rslock};
-use crate::contender::{Contender, Name, Terms};
-use crate::stage::{FAILED, NOTED, RESULT, Stage, one_line};
+use crate::contender::{Contender, Name, Settings};
+use crate::stage::{FAILED, NOTED, ParentLink, RESULT, one_line};
 use crate::stats::Figures;
 
 /// One kind of load.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Load {
-    /// So many tasks take and give back locks of so many resources of their own, over one set of
-    /// connections.
+    /// `tasks` tasks share one set of connections. Each one repeatedly acquires and releases an
+    /// uncontended lock on `resources` resources.
     Cycles { tasks: usize, resources: usize },
-    /// So many clients with connections of their own want one lock, and hold it for so long.
+    /// `clients` clients with separate connections contend for one lock, and hold it for `hold`.
     Contended { clients: usize, hold: Duration },
-    /// So many locks are held at once, each with its keeper.
+    /// `locks` locks are held together and renewed automatically.
     Held { locks: usize },
 }
 
-/// What a child process is told to do.
+/// The instructions that the parent passes to the child process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Job {
     pub(crate) contender: Name,
-    pub(crate) terms: Terms,
+    pub(crate) settings: Settings,
     pub(crate) load: Load,
-    /// Not measured: connections, tables and buffers get their size.
+    /// The unmeasured time in which connections open, and tables and buffers reach their working
+    /// size.
     pub(crate) warm_up: Duration,
     pub(crate) window: Duration,
-    /// Whether the way to the nodes is timed by itself too.
+    /// Whether to also measure the plain network round trip to the nodes.
     pub(crate) echo: bool,
 }
 
-/// Does the job and says what came of it.
+/// Runs the JSON-encoded `job`, reports the result to the parent, and exits the process.
 pub(crate) async fn run(job: &str) -> Outcome {
-    let mut stage = Stage::open();
+    let mut stage = ParentLink::open();
     let job: Job = serde_json::from_str(job)?;
-    let said = match act(&job, &mut stage).await {
+    let line = match dispatch(&job, &mut stage).await {
         Ok(figures) => format!("{RESULT}{}", serde_json::to_string(&figures)?),
         Err(error) => format!("{FAILED}{}", one_line(&error.to_string())),
     };
     if let Some(why) = stage.note.take() {
         stage.say(&format!("{NOTED}{}", one_line(&why))).await?;
     }
-    stage.say(&said).await?;
-    // Some contenders keep tasks forever, and a runtime that ends waits for what blocks.
+    stage.say(&line).await?;
+    // Exit without shutting down the runtime. Some contenders never stop their tasks, and a
+    // shutdown would wait for those that block.
     std::process::exit(0);
 }
 
-async fn act(job: &Job, stage: &mut Stage) -> Outcome<Figures> {
+async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match (job.contender, &job.load) {
         (Name::Floor, Load::Cycles { tasks, resources: 1 }) => {
             cycles::run_floor(job, *tasks, stage).await
         }
-        (Name::Floor, _) => Err("the floor cannot do that".into()),
-        (Name::Raw, _) => general::<Raw>(job, stage).await,
-        (Name::Quorlock, _) => general::<Quorlock<false>>(job, stage).await,
-        (Name::QuorlockFenced, _) => general::<Quorlock<true>>(job, stage).await,
-        (Name::Rslock, _) => general::<Rslock>(job, stage).await,
-        (Name::DistributedLockRedis, _) => general::<Distributed>(job, stage).await,
+        (Name::Floor, _) => Err("`floor` does not support this load".into()),
+        (Name::Raw, _) => run_load::<Raw>(job, stage).await,
+        (Name::Quorlock, _) => run_load::<Quorlock<false>>(job, stage).await,
+        (Name::QuorlockFenced, _) => run_load::<Quorlock<true>>(job, stage).await,
+        (Name::Rslock, _) => run_load::<Rslock>(job, stage).await,
+        (Name::DistributedLockRedis, _) => run_load::<Distributed>(job, stage).await,
     }
 }
 
-async fn general<C: Contender>(job: &Job, stage: &mut Stage) -> Outcome<Figures> {
+async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match job.load {
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
         Load::Contended { clients, hold } => contended::run::<C>(job, clients, hold, stage).await,

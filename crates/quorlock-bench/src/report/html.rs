@@ -1,4 +1,4 @@
-//! The page: tables and plots, in one file that needs nothing else.
+//! Renders the results as a self-contained HTML page with tables and plots.
 
 use std::fmt::Write;
 
@@ -10,27 +10,29 @@ use super::{Machine, by_case};
 use crate::stats::Spread;
 
 const STYLE: &str = include_str!("page.css");
-/// More than the first few figures of a workload make a wall of dots.
+/// The number of figures that are plotted for each workload. More would clutter the page.
 const PLOTS: usize = 2;
 
 const WIDTH: f64 = 760.0;
-/// Names of contenders stand left of the plot, values right of it.
+/// The margins for the contenders' names on the left and the values on the right.
 const LEFT: f64 = 190.0;
 const RIGHT: f64 = 90.0;
 const ROW: f64 = 20.0;
 const TOP: f64 = 34.0;
 const BOTTOM: f64 = 10.0;
-/// Further apart than this, the smaller of two values on a plain axis could not be told from zero.
+/// The ratio of largest to smallest value above which the axis is logarithmic. On a linear axis,
+/// the smallest value would be indistinguishable from zero.
 const FAR_APART: f64 = 20.0;
 
 pub(crate) fn page(machine: &Machine, rows: &[Summary]) -> String {
     let mut page = String::from(
-        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\"><title>quorlock side by side</title>",
+        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\"><title>quorlock benchmark results</title>",
     );
-    let _ = write!(page, "<style>{STYLE}</style></head><body><h1>quorlock side by side</h1>");
+    let _ = write!(page, "<style>{STYLE}</style></head><body><h1>quorlock benchmark results</h1>");
     let _ = write!(page, "<p>{}.</p>", Text(&machine.sentence()));
-    page += "<p>A dot is the median of the rounds, its line goes from the least to the most. <b>x</b> is the ratio to <i>raw</i> in the same round \
-             (a hand-written loop over redis-rs), <b>h</b> to the same contender on healthy nodes. Read ratios, not absolutes.</p>";
+    page += "<p>Each dot is the median of the rounds, and its line spans the minimum to the maximum. <b>x</b> is the ratio to <i>raw</i> \
+             (a handwritten loop over redis-rs) in the same round, and <b>h</b> is the ratio to the same contender on healthy nodes. \
+             Compare the ratios rather than the absolute values.</p>";
     for workload in rows.chunk_by(|one, other| one.workload == other.workload) {
         section(&mut page, workload);
     }
@@ -38,7 +40,7 @@ pub(crate) fn page(machine: &Machine, rows: &[Summary]) -> String {
     page
 }
 
-/// The page's plots with the names of files that they may stand in alone.
+/// Returns the file name and the standalone SVG of each plot.
 pub(crate) fn plots(rows: &[Summary]) -> Vec<(String, String)> {
     let mut plots = Vec::new();
     for workload in rows.chunk_by(|one, other| one.workload == other.workload) {
@@ -94,11 +96,12 @@ fn case_table(page: &mut String, case: &[Summary]) {
     *page += "</tbody></table></div>";
 }
 
-/// A plot as SVG, drawn by hand: a row for every contender, a dot at the median, a line from the
-/// least to the most. The axis is logarithmic where the values are far apart. Colours come from the
-/// page's style.
+/// Draws one figure for the given cases as an SVG plot, or returns an empty string if no contender
+/// has that figure.
 ///
-/// It shows one figure of the contenders of one case, or of several; nothing where nobody has it.
+/// Each contender gets a row, with a dot at the median and a line from the minimum to the maximum.
+/// The axis is logarithmic if the values are far apart. The colors come from the page's style
+/// sheet.
 pub(crate) fn plot(cases: &[&[Summary]], figure: &str) -> String {
     let rows: Vec<_> = cases.iter().flat_map(|case| case.iter()).collect();
     let spreads: Vec<Spread> =
@@ -166,30 +169,30 @@ fn dot(svg: &mut String, axis: &Axis, row: &Summary, figure: &str, y: f64) {
     );
 }
 
-/// From values to places.
+/// Maps values to horizontal positions.
 struct Axis {
     logarithmic: bool,
     from: f64,
     to: f64,
-    /// Between two ticks of a plain axis.
+    /// The distance between two ticks on a linear axis.
     step: f64,
 }
 
 impl Axis {
     fn of(spreads: &[Spread]) -> Option<Self> {
-        let least = spreads.iter().map(|spread| spread.min).min_by(f64::total_cmp)?;
-        let most = spreads.iter().map(|spread| spread.max).max_by(f64::total_cmp)?;
-        let step = step(most);
-        let logarithmic = least > 0.0 && most / least > FAR_APART;
+        let min = spreads.iter().map(|spread| spread.min).min_by(f64::total_cmp)?;
+        let max = spreads.iter().map(|spread| spread.max).max_by(f64::total_cmp)?;
+        let step = step(max);
+        let logarithmic = min > 0.0 && max / min > FAR_APART;
         Some(if logarithmic {
             Self {
                 logarithmic,
-                from: 10_f64.powf(least.log10().floor()),
-                to: 10_f64.powf(most.log10().ceil()),
+                from: 10_f64.powf(min.log10().floor()),
+                to: 10_f64.powf(max.log10().ceil()),
                 step,
             }
         } else {
-            Self { logarithmic, from: 0.0, to: step * (most / step).ceil().max(1.0), step }
+            Self { logarithmic, from: 0.0, to: step * (max / step).ceil().max(1.0), step }
         })
     }
 
@@ -212,13 +215,13 @@ impl Axis {
     }
 }
 
-/// A round number that goes into `most` two to five times.
-fn step(most: f64) -> f64 {
-    if most <= 0.0 {
+/// Returns a round tick interval that fits into `max` two to five times.
+fn step(max: f64) -> f64 {
+    if max <= 0.0 {
         return 1.0;
     }
-    let decade = 10_f64.powf(most.log10().floor());
-    match most / decade {
+    let decade = 10_f64.powf(max.log10().floor());
+    match max / decade {
         few if few < 2.0 => decade / 2.0,
         some if some < 5.0 => decade,
         _ => decade * 2.0,
@@ -235,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn values_near_one_another_begin_at_zero() {
+    fn similar_values_use_a_linear_axis_from_zero() {
         let axis = axis(&[70.0, 90.0]);
         assert!(!axis.logarithmic);
         assert_eq!(axis.ticks(), [0.0, 20.0, 40.0, 60.0, 80.0, 100.0]);
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn values_far_from_one_another_are_told_apart() {
+    fn distant_values_use_a_logarithmic_axis() {
         let axis = axis(&[90.0, 500_000.0]);
         assert!(axis.logarithmic);
         assert_eq!(axis.ticks().len(), 6);
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_but_zeros_has_a_place() {
+    fn an_axis_handles_only_zeros_or_no_values() {
         assert_eq!(axis(&[0.0]).x(0.0), LEFT);
         assert!(Axis::of(&[]).is_none());
     }

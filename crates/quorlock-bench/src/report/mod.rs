@@ -1,4 +1,4 @@
-//! What was measured, and what is said of it: in a table, as JSON, as a page.
+//! Reports the results as a table, as JSON and as an HTML page.
 
 mod html;
 mod summary;
@@ -10,12 +10,12 @@ use serde_json::json;
 use self::summary::Summary;
 use crate::Outcome;
 use crate::contender::Name;
-use crate::host::Played;
+use crate::host::RunResult;
 use crate::options::Options;
 use crate::stats::Figures;
 use crate::workload::Case;
 
-/// One contender's turn in one case.
+/// The result of one contender for one case in one round.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Record {
     workload: &'static str,
@@ -27,7 +27,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(case: &Case, contender: Name, round: usize, outcome: Played) -> Self {
+    pub(crate) fn new(case: &Case, contender: Name, round: usize, outcome: RunResult) -> Self {
         let (figures, failed) = match outcome {
             Ok((figures, noted)) => (Some(figures), noted),
             Err(why) => (None, Some(why)),
@@ -36,14 +36,14 @@ impl Record {
     }
 }
 
-/// The table of so many rounds, and the files that are wanted of them, which are written.
+/// Writes the requested output files for the first `rounds` rounds, and returns the text table.
 pub(crate) fn write(
     options: &Options,
     cases: &[Case],
     rounds: usize,
     records: &[Record],
 ) -> Outcome<String> {
-    let machine = Machine::look(options, rounds);
+    let machine = Machine::detect(options, rounds);
     let rows = summary::of(cases, records);
     if let Some(file) = &options.json {
         let all = json!({ "machine": machine, "summary": rows, "records": records });
@@ -52,26 +52,26 @@ pub(crate) fn write(
     if let Some(file) = &options.html {
         std::fs::write(file, html::page(&machine, &rows))?;
     }
-    if let Some(folder) = &options.plots {
-        std::fs::create_dir_all(folder)?;
+    if let Some(directory) = &options.plots {
+        std::fs::create_dir_all(directory)?;
         for (name, svg) in html::plots(&rows) {
-            std::fs::write(folder.join(name), svg)?;
+            std::fs::write(directory.join(name), svg)?;
         }
     }
     Ok(table::table(&machine, &rows))
 }
 
-/// The cases of all rows, in order, each with its rows.
+/// Groups consecutive rows by case.
 fn by_case(rows: &[Summary]) -> impl Iterator<Item = &[Summary]> {
     rows.chunk_by(|one, other| (one.workload, &one.case) == (other.workload, &other.case))
 }
 
-/// On what it was measured, as far as the system says.
+/// The host and the settings with which the results were measured.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Machine {
     pub(crate) cores: usize,
     pub(crate) processor: String,
-    /// Tasks that wanted to run over the last minute, at the end: ours, and everybody else's.
+    /// The one-minute load average at the end of the run, including other programs.
     pub(crate) load: String,
     pub(crate) build: &'static str,
     pub(crate) nodes: String,
@@ -80,8 +80,8 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// After so many rounds.
-    pub(crate) fn look(options: &Options, rounds: usize) -> Self {
+    /// Reads the host's details after `rounds` rounds have finished.
+    pub(crate) fn detect(options: &Options, rounds: usize) -> Self {
         let unknown = || "unknown".to_owned();
         let read = |file| std::fs::read_to_string(file).unwrap_or_default();
         let processor = read("/proc/cpuinfo");

@@ -1,5 +1,6 @@
-//! Rounds made one: the median and the ends of every figure, its ratio to `raw` and to healthy
-//! nodes in the same round.
+//! Aggregates the rounds into the median, minimum and maximum of each figure.
+//!
+//! It also computes each figure's ratio to `raw`, and to healthy nodes, within the same round.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::contender::Name;
 use crate::stats::{Spread, ratio};
 use crate::workload::Case;
 
-/// One contender in one case.
+/// The results of one contender for one case, across all rounds.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Summary {
     pub(crate) workload: &'static str,
@@ -19,12 +20,12 @@ pub(crate) struct Summary {
     #[serde(skip)]
     pub(crate) shown: &'static [&'static str],
     pub(crate) figures: BTreeMap<String, Spread>,
-    /// Each round's value divided by that of `raw`.
+    /// The ratios to the value of `raw` in the same round.
     pub(crate) to_raw: BTreeMap<String, Spread>,
-    /// Each round's value divided by the contender's own on healthy nodes.
+    /// The ratios to this contender's value on healthy nodes in the same round.
     pub(crate) to_healthy: BTreeMap<String, Spread>,
     pub(crate) rounds: usize,
-    /// Why rounds failed: of each reason one.
+    /// The distinct errors that occurred in any round.
     pub(crate) failed: Vec<String>,
 }
 
@@ -70,15 +71,16 @@ fn is(record: &Record, case: &Case, contender: Name) -> bool {
     record.workload == case.workload && record.case == case.name && record.contender == contender
 }
 
-/// The spread of what becomes of each figure.
+/// Applies `transform` to every value in `records`, and returns the spread of the results for each
+/// figure.
 fn spreads(
     records: &[&Record],
-    becomes: impl Fn(&Record, &str, f64) -> Option<f64>,
+    transform: impl Fn(&Record, &str, f64) -> Option<f64>,
 ) -> BTreeMap<String, Spread> {
     let mut values: BTreeMap<String, Vec<f64>> = BTreeMap::new();
     for record in records {
         for (figure, value) in record.figures.iter().flatten() {
-            if let Some(value) = becomes(record, figure, *value) {
+            if let Some(value) = transform(record, figure, *value) {
                 values.entry(figure.clone()).or_default().push(value);
             }
         }

@@ -1,5 +1,4 @@
-//! The table on a terminal: a block for every case, a line for every contender, and figures as
-//! people write them.
+//! Formats the results as a plain-text table, with one block per case and one line per contender.
 
 use std::fmt::Write;
 
@@ -8,7 +7,7 @@ use super::{Machine, by_case};
 
 pub(crate) fn table(machine: &Machine, rows: &[Summary]) -> String {
     let mut text = format!(
-        "{}\nmedian [min..max] xRATIO to raw of the same round; hX to the same contender on healthy nodes\n",
+        "{}\nmedian [min..max]; x is the ratio to raw in the same round, and h to the same contender on healthy nodes\n",
         machine.sentence()
     );
     for case in by_case(rows) {
@@ -35,7 +34,7 @@ fn block(text: &mut String, case: &[Summary]) {
         for (cell, width) in line.iter().zip(&widths) {
             let _ = write!(padded, "{cell:<width$}  ");
         }
-        // Below the columns there is no room for a sentence.
+        // Errors are too long for a column, so append them to the end of the line.
         for why in row.into_iter().flat_map(|row| &row.failed) {
             padded += why;
         }
@@ -52,7 +51,7 @@ fn line(row: &Summary) -> Vec<String> {
     line
 }
 
-/// One value: its median, its ends where there was more than one round, its ratios.
+/// Formats one figure as its median, its range if there were several rounds, and its ratios.
 pub(crate) fn cell(row: &Summary, figure: &str) -> String {
     let Some(spread) = row.figures.get(figure) else { return "-".to_owned() };
     let mut text = number(spread.median);
@@ -68,7 +67,7 @@ pub(crate) fn cell(row: &Summary, figure: &str) -> String {
     text
 }
 
-/// What a figure is called at the head of a column.
+/// Returns the column heading for a figure.
 pub(crate) fn label(figure: &str) -> String {
     let known = match figure {
         "cycles_per_s" => "cycles/s",
@@ -82,8 +81,8 @@ pub(crate) fn label(figure: &str) -> String {
         "server_cpu_share" => "server cores",
         "bytes_per_lock" => "bytes/lock",
         "acquire_to_echo" => "acquire/echo",
-        "votes_late_s" => "votes late, s",
-        "asked_again_s" => "asked again, s",
+        "votes_late_s" => "vote delay, s",
+        "asked_again_s" => "reused after, s",
         other => return unit(other),
     };
     known.to_owned()
@@ -96,7 +95,7 @@ fn unit(figure: &str) -> String {
     }
 }
 
-/// Three digits that say something, and no more.
+/// Formats a number with fewer decimal places the larger it is.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         0.0 => "0".to_owned(),
@@ -112,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_written_for_people() {
+    fn labels_and_numbers_are_human_readable() {
         assert_eq!(label("acquire_p50_us"), "acquire p50, us");
         assert_eq!(label("cycles_per_s"), "cycles/s");
         let numbers = [0.0, 0.001, 0.123, 9.87, 12.345, 5_432.1].map(number);
