@@ -1,7 +1,10 @@
-//! A lock and its release, and what they are made of, under callgrind. What a lock meets lives in
-//! the library of this crate, what the counts are held against in `main.rs`.
+//! Benchmarks that use callgrind to count the instructions for acquiring and releasing a lock, and
+//! for individual steps of that.
+//!
+//! This crate's library provides the fake nodes, and `src/main.rs` compares the counts with
+//! `pins.txt`.
 
-#![allow(missing_docs, unused_qualifications, reason = "of what the macros make")]
+#![allow(missing_docs, unused_qualifications, reason = "gungraun's macros trigger these")]
 
 use std::hint::black_box;
 
@@ -9,7 +12,7 @@ use gungraun::{
     Callgrind, LibraryBenchmarkConfig, library_benchmark, library_benchmark_group, main,
 };
 use quorlock::seam::fuzz;
-use quorlock_instructions::{OFF_THE_BOOKS, REPEATS, Wish, World};
+use quorlock_instructions::{Fixture, Operation, REPEATS, UNCOUNTED_PATTERN};
 
 fn repeat<T>(mut once: impl FnMut() -> T) {
     for _ in 0..REPEATS {
@@ -17,22 +20,22 @@ fn repeat<T>(mut once: impl FnMut() -> T) {
     }
 }
 
-// The world is given back, so that its end is not counted.
+// Return the fixture, so that dropping it is not counted.
 #[library_benchmark]
-#[bench::plain(World::new(Wish::Plain))]
-#[bench::fenced(World::new(Wish::Fenced))]
-#[bench::three(World::new(Wish::Three))]
-#[bench::eight_at_once(World::new(Wish::Eight))]
-fn lock(world: World) -> World {
-    world.a_hundred();
-    world
+#[bench::plain(Fixture::new(Operation::Plain))]
+#[bench::fenced(Fixture::new(Operation::Fenced))]
+#[bench::three(Fixture::new(Operation::Three))]
+#[bench::eight_at_once(Fixture::new(Operation::Eight))]
+fn lock(fixture: Fixture) -> Fixture {
+    fixture.measure();
+    fixture
 }
 
 #[library_benchmark]
-#[bench::one(World::new(Wish::Extend))]
-fn extend(world: World) -> World {
-    world.a_hundred();
-    world
+#[bench::one(Fixture::new(Operation::Extend))]
+fn extend(fixture: Fixture) -> Fixture {
+    fixture.measure();
+    fixture
 }
 
 #[library_benchmark]
@@ -65,15 +68,16 @@ fn url(url: &str) {
 library_benchmark_group!(name = locks, benchmarks = [lock, extend]);
 library_benchmark_group!(name = parts, benchmarks = [first_answer, replies, keys, url]);
 
-/// Of the C library: instructions that fill or copy a whole block count once for each byte of it,
-/// and whether they are used for blocks of some kilobytes depends on the machine. With this they
-/// are not.
+/// glibc tunables that stop `memset` and `memcpy` from using `rep stosb` and `rep movsb`.
+///
+/// Callgrind counts those instructions once per byte, and whether glibc uses them for blocks of a
+/// few kilobytes depends on the CPU.
 const NO_REPEATED_STORES: &str =
     "glibc.cpu.x86_rep_stosb_threshold=1000000000:glibc.cpu.x86_rep_movsb_threshold=1000000000";
 
 main!(
-    config = LibraryBenchmarkConfig::default()
-        .env("GLIBC_TUNABLES", NO_REPEATED_STORES)
-        .tool(Callgrind::with_args(["cache-sim=no", &format!("toggle-collect={OFF_THE_BOOKS}")])),
+    config = LibraryBenchmarkConfig::default().env("GLIBC_TUNABLES", NO_REPEATED_STORES).tool(
+        Callgrind::with_args(["cache-sim=no", &format!("toggle-collect={UNCOUNTED_PATTERN}")])
+    ),
     library_benchmark_groups = [locks, parts]
 );

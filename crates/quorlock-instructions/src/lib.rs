@@ -1,9 +1,11 @@
-//! What is counted by `benches/instructions.rs`: locks on five nodes in memory. How counts are held
-//! against the pins lives in `main.rs`.
+//! The workloads that `benches/instructions.rs` measures, which acquire locks on five fake
+//! in-memory nodes.
+//!
+//! `main.rs` compares the resulting counts with the pinned ones.
 
-mod answer;
+mod fixture;
 mod node;
-mod world;
+mod reply;
 
-pub use self::answer::OFF_THE_BOOKS;
-pub use self::world::{REPEATS, Wish, World};
+pub use self::fixture::{Fixture, Operation, REPEATS};
+pub use self::reply::UNCOUNTED_PATTERN;

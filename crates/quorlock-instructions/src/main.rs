@@ -1,5 +1,8 @@
-//! Holds what was counted, read from the standard input as gungraun tells it, against the pins: see
-//! `run`, beside this crate's manifest. What is too many lives in `pins.rs`.
+//! Reads gungraun's JSON output from standard input, and compares the instruction counts with the
+//! pinned counts in `pins.txt`.
+//!
+//! The `run` script in this crate's directory invokes this program. `pins.rs` defines the
+//! tolerance.
 
 mod pins;
 
@@ -14,7 +17,7 @@ use serde_json::Value;
 
 use self::pins::Pins;
 
-/// Set to anything, it writes the pins instead of comparing them.
+/// The environment variable that, if set to any value, updates the pins instead of checking them.
 const RENEW: &str = "QUORLOCK_RENEW";
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
@@ -30,46 +33,50 @@ fn main() -> ExitCode {
 }
 
 fn run() -> Outcome {
-    let place = Path::new(env!("CARGO_MANIFEST_DIR")).join("pins.txt");
-    let mut told = String::new();
-    io::stdin().read_to_string(&mut told)?;
-    let found = found(&told)?;
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("pins.txt");
+    let mut json = String::new();
+    io::stdin().read_to_string(&mut json)?;
+    let found = found(&json)?;
     if env::var_os(RENEW).is_some() {
-        fs::write(&place, found.to_string())?;
+        fs::write(&path, found.to_string())?;
         print!("{}", found.table(&found));
         return Ok(());
     }
-    let pinned: Pins = fs::read_to_string(&place).unwrap_or_default().parse()?;
+    let pinned: Pins = fs::read_to_string(&path).unwrap_or_default().parse()?;
     print!("{}", pinned.table(&found));
-    let complaints = pinned.complaints(&found);
-    if complaints.is_empty() {
+    let violations = pinned.violations(&found);
+    if violations.is_empty() {
         return Ok(());
     }
     let mut compilers = String::new();
-    if pinned.by != found.by {
-        compilers = format!("The pins are of {}, this is {}.\n", pinned.by, found.by);
+    if pinned.compiler != found.compiler {
+        compilers = format!(
+            "The pins were measured with {}, but this is {}.\n",
+            pinned.compiler, found.compiler
+        );
     }
     Err(format!(
-        "instructions have changed:\n\n{}\n\n{compilers}If they should, renew the pins, and the table in \
-         docs/performance.md:\n\n    {RENEW}=1 crates/quorlock-instructions/run\n",
-        complaints.join("\n")
+        "the instruction counts have changed:\n\n{}\n\n{compilers}If this is intended, update \
+         the table in docs/performance.md, and update the pins with:\n\n    {RENEW}=1 crates/quorlock-instructions/run\n",
+        violations.join("\n")
     )
     .into())
 }
 
-/// A line for each benchmark.
-fn found(told: &str) -> Outcome<Pins> {
-    let counts = told.lines().map(|line| count(&serde_json::from_str(line)?));
-    Ok(Pins { by: compiler()?, counts: counts.collect::<Outcome<_>>()? })
+/// Parses gungraun's output, which has one line of JSON per benchmark.
+fn found(json: &str) -> Outcome<Pins> {
+    let counts = json.lines().map(|line| count(&serde_json::from_str(line)?));
+    Ok(Pins { compiler: compiler()?, counts: counts.collect::<Outcome<_>>()? })
 }
 
-fn count(told: &Value) -> Outcome<(String, u64)> {
+/// Returns a benchmark's name and its instruction count per repetition.
+fn count(json: &Value) -> Outcome<(String, u64)> {
     let (Some(function), Some(id), Some(all)) = (
-        told["function_name"].as_str(),
-        told["id"].as_str(),
-        told["profiles"][0]["data"]["total"]["metrics"]["Ir"]["values"]["new"].as_u64(),
+        json["function_name"].as_str(),
+        json["id"].as_str(),
+        json["profiles"][0]["data"]["total"]["metrics"]["Ir"]["values"]["new"].as_u64(),
     ) else {
-        return Err(format!("gungraun tells its counts in another form: {told}").into());
+        return Err(format!("unexpected output format from gungraun: {json}").into());
     };
     Ok((format!("{function}.{id}"), all / REPEATS as u64))
 }
@@ -84,9 +91,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_count_is_that_of_one_and_what_has_another_form_is_refused() {
-        let told = r#"{"function_name":"lock","id":"plain","profiles":[{"data":{"total":{"metrics":{"Ir":{"values":{"new":12345}}}}}}]}"#;
-        let counts = found(told).unwrap().counts;
+    fn counts_are_per_repetition_and_other_formats_are_rejected() {
+        let json = r#"{"function_name":"lock","id":"plain","profiles":[{"data":{"total":{"metrics":{"Ir":{"values":{"new":12345}}}}}}]}"#;
+        let counts = found(json).unwrap().counts;
         assert_eq!(counts.into_iter().collect::<Vec<_>>(), [("lock.plain".to_owned(), 123)]);
         assert!(found(r#"{"id":"plain"}"#).is_err());
     }

@@ -1,5 +1,6 @@
-//! Nodes behind pipes: what is written is answered at the next look, as by a server that is near.
-//! What is answered lives in `answer.rs`.
+//! In-memory connections to fake nodes, which reply almost immediately, like a nearby server.
+//!
+//! `reply.rs` generates the replies.
 
 use std::io;
 use std::pin::Pin;
@@ -11,9 +12,9 @@ use futures::future::{BoxFuture, ready};
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::answer::{Answers, off_the_books};
+use crate::reply::{Replies, reply_uncounted};
 
-/// Opens pipes to nodes, each of which is another one.
+/// A connector that treats every new connection as a different node.
 #[derive(Debug, Default)]
 pub(crate) struct Nodes {
     opened: AtomicUsize,
@@ -21,7 +22,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// From now on instructions are counted.
+    /// Records that callgrind has started counting instructions.
     pub(crate) fn count(&self) {
         self.is_counting.store(true, Ordering::Relaxed);
     }
@@ -30,22 +31,22 @@ impl Nodes {
 impl Connector for Nodes {
     fn connect(&self, _: Server, _: Abort) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         let pipe = Pipe {
-            answers: Answers::new(self.opened.fetch_add(1, Ordering::Relaxed)),
+            replies: Replies::new(self.opened.fetch_add(1, Ordering::Relaxed)),
             is_counting: Arc::clone(&self.is_counting),
-            said: Vec::new(),
-            is_on_its_way: false,
+            output: Vec::new(),
+            is_in_transit: false,
         };
         Box::pin(ready(Ok(Box::new(pipe) as Box<dyn Wire>)))
     }
 }
 
 struct Pipe {
-    answers: Answers,
+    replies: Replies,
     is_counting: Arc<AtomicBool>,
-    /// What is to be read.
-    said: Vec<u8>,
-    /// It is not there yet when it is looked at for the first time: no server answers that fast.
-    is_on_its_way: bool,
+    /// The replies that the client has not read yet.
+    output: Vec<u8>,
+    /// Whether the next read should return `Pending`, because no real server replies instantly.
+    is_in_transit: bool,
 }
 
 impl AsyncRead for Pipe {
@@ -54,18 +55,18 @@ impl AsyncRead for Pipe {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Whoever writes is who reads, so he need not be woken when he waits for what he has not
-        // asked.
-        if self.said.is_empty() {
+        // No waker is needed here. The same task reads and writes, and replies only appear after a
+        // write.
+        if self.output.is_empty() {
             return Poll::Pending;
         }
-        if std::mem::take(&mut self.is_on_its_way) {
+        if std::mem::take(&mut self.is_in_transit) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let read = self.said.len().min(into.remaining());
-        into.put_slice(&self.said[..read]);
-        self.said.drain(..read);
+        let read = self.output.len().min(into.remaining());
+        into.put_slice(&self.output[..read]);
+        self.output.drain(..read);
         Poll::Ready(Ok(()))
     }
 }
@@ -76,14 +77,14 @@ impl AsyncWrite for Pipe {
         _: &mut Context<'_>,
         commands: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let Self { answers, is_counting, said, is_on_its_way } = &mut *self;
-        *is_on_its_way = true;
-        // The one that is not counted turns the counting round: before it has begun, that would
-        // begin it.
+        let Self { replies, is_counting, output, is_in_transit } = &mut *self;
+        *is_in_transit = true;
+        // `reply_uncounted` toggles counting, so calling it before the measurement would turn
+        // counting on instead of off.
         if is_counting.load(Ordering::Relaxed) {
-            off_the_books(answers, commands, said);
+            reply_uncounted(replies, commands, output);
         } else {
-            said.extend(answers.to(commands));
+            output.extend(replies.to(commands));
         }
         Poll::Ready(Ok(commands.len()))
     }

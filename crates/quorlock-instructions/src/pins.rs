@@ -1,36 +1,37 @@
-//! Counts that are pinned, and how far others may be from them. Counts nothing, reads and writes no
-//! files.
+//! The pinned instruction counts: their text format, and their comparison with measured counts.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// How far a count may be from its pin, in percent of it: compilers' minor versions and random hash
-/// seeds need some room, a loop too many more.
+/// How far a count may differ from its pin, in percent.
+///
+/// This allows for minor compiler versions and random hash seeds, but is small enough to catch an
+/// extra loop.
 const TOLERANCE: u64 = 5;
 
-/// The instructions of each benchmark, and whose they are.
+/// The instruction count of each benchmark, and the compiler that produced the code.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Pins {
-    /// The compiler, which has as much a say in it as the source has.
-    pub(crate) by: String,
+    /// The compiler version, which affects the counts as much as the source does.
+    pub(crate) compiler: String,
     pub(crate) counts: BTreeMap<String, u64>,
 }
 
 impl Pins {
-    /// What is wrong with these counts.
-    pub(crate) fn complaints(&self, found: &Self) -> Vec<String> {
+    /// Returns a message for each count that is missing, has no pin, or is outside the tolerance.
+    pub(crate) fn violations(&self, found: &Self) -> Vec<String> {
         let gone = self.counts.keys().filter(|name| !found.counts.contains_key(*name));
         let gone = gone.map(|name| format!("{name}: pinned, but not counted"));
         let counted = found.counts.iter().filter_map(|(name, &count)| {
             let Some(&pin) = self.counts.get(name) else {
-                return Some(format!("{name}: {count} instructions, and no pin"));
+                return Some(format!("{name}: {count} instructions, but no pin"));
             };
-            let (room, way) = (pin * TOLERANCE / 100, change(pin, count));
+            let (margin, delta) = (pin * TOLERANCE / 100, change(pin, count));
             match count {
-                _ if count > pin + room => Some(format!("{way}, which is too many")),
-                _ if count + room < pin => {
-                    Some(format!("{way}: pin the gain, or it is lost again"))
+                _ if count > pin + margin => Some(format!("{delta}, which is too many")),
+                _ if count + margin < pin => {
+                    Some(format!("{delta}: update the pin to preserve this improvement"))
                 }
                 _ => None,
             }
@@ -39,11 +40,11 @@ impl Pins {
         gone.chain(counted).collect()
     }
 
-    /// A row for each count.
+    /// Formats a table of the measured counts and their changes relative to the pins.
     pub(crate) fn table(&self, found: &Self) -> String {
         let row = |(name, &count): (&String, &u64)| {
-            let way = self.counts.get(name).map(|&pin| change(pin, count)).unwrap_or_default();
-            format!("{name:24} {count:9} {way:>8}\n")
+            let delta = self.counts.get(name).map(|&pin| change(pin, count)).unwrap_or_default();
+            format!("{name:24} {count:9} {delta:>8}\n")
         };
         found.counts.iter().map(row).collect()
     }
@@ -59,12 +60,13 @@ impl FromStr for Pins {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut pins = Self::default();
         for line in text.lines() {
-            if let Some(by) = line.strip_prefix("# ") {
-                by.clone_into(&mut pins.by);
+            if let Some(compiler) = line.strip_prefix("# ") {
+                compiler.clone_into(&mut pins.compiler);
                 continue;
             }
-            let (name, count) = line.split_once(' ').ok_or_else(|| format!("no pin: {line}"))?;
-            let count = count.parse().map_err(|_| format!("no count: {line}"))?;
+            let (name, count) =
+                line.split_once(' ').ok_or_else(|| format!("invalid pin: {line}"))?;
+            let count = count.parse().map_err(|_| format!("invalid count: {line}"))?;
             pins.counts.insert(name.to_owned(), count);
         }
         Ok(pins)
@@ -73,7 +75,7 @@ impl FromStr for Pins {
 
 impl fmt::Display for Pins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "# {}", self.by)?;
+        writeln!(f, "# {}", self.compiler)?;
         self.counts.iter().try_for_each(|(name, count)| writeln!(f, "{name} {count}"))
     }
 }
@@ -84,31 +86,31 @@ mod tests {
 
     fn pins(counts: &[(&str, u64)]) -> Pins {
         let counts = counts.iter().map(|&(name, count)| (name.to_owned(), count)).collect();
-        Pins { by: "rustc 1".to_owned(), counts }
+        Pins { compiler: "rustc 1".to_owned(), counts }
     }
 
     #[test]
-    fn what_is_further_away_than_the_tolerance_is_complained_about_whichever_way() {
+    fn counts_outside_the_tolerance_are_reported_in_both_directions() {
         let pinned = pins(&[("a", 1000)]);
         for near in [950, 1000, 1050] {
-            assert_eq!(pinned.complaints(&pins(&[("a", near)])), [""; 0]);
+            assert_eq!(pinned.violations(&pins(&[("a", near)])), [""; 0]);
         }
-        let says = |count| pinned.complaints(&pins(&[("a", count)])).concat();
+        let message = |count| pinned.violations(&pins(&[("a", count)])).concat();
         assert_eq!(
-            says(1051),
+            message(1051),
             "a: 1000 instructions expected, 1051 found, +5.10%, which is too many"
         );
-        assert!(says(949).ends_with("-5.10%: pin the gain, or it is lost again"));
+        assert!(message(949).ends_with("-5.10%: update the pin to preserve this improvement"));
     }
 
     #[test]
     fn every_count_has_a_pin_and_every_pin_a_count() {
-        let complaints = pins(&[("a", 1), ("b", 2)]).complaints(&pins(&[("b", 2), ("c", 3)]));
-        assert_eq!(complaints, ["a: pinned, but not counted", "c: 3 instructions, and no pin"]);
+        let violations = pins(&[("a", 1), ("b", 2)]).violations(&pins(&[("b", 2), ("c", 3)]));
+        assert_eq!(violations, ["a: pinned, but not counted", "c: 3 instructions, but no pin"]);
     }
 
     #[test]
-    fn what_is_written_is_read_and_anything_else_refused() {
+    fn pins_round_trip_and_malformed_lines_are_rejected() {
         let pinned = pins(&[("a", 1), ("b.c", 2)]);
         assert_eq!(pinned.to_string().parse(), Ok(pinned));
         assert!("a".parse::<Pins>().is_err() && "a b".parse::<Pins>().is_err());

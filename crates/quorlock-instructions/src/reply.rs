@@ -1,38 +1,40 @@
-//! What a node answers: always that all is well. Keeps no keys, so it is no server for anything but
-//! counting. Its work is not counted; see `off_the_books`.
+//! Canned replies for a fake node that grants every request.
+//!
+//! The node stores no keys, so it is only useful for counting instructions. Its own work is
+//! excluded from the counts; see `reply_uncounted`.
 
 use quorlock::seam::text;
 use redis::Script;
 
-/// Every client says it alike, and a node only has to repeat it.
-const MARKER: &str = "1 run:replid 0 60000 nodes";
+/// The membership record. Any fixed record works, as long as the node always returns the same one.
+const MEMBERSHIP_RECORD: &str = "1 run:replid 0 60000 nodes";
 
-/// The pattern by which callgrind stops counting at the beginning of `off_the_books`, and goes on
-/// at its end.
-pub const OFF_THE_BOOKS: &str = "*::off_the_books*";
+/// The pattern for callgrind's `toggle-collect` option, which pauses counting while `reply_uncounted`
+/// runs.
+pub const UNCOUNTED_PATTERN: &str = "*::reply_uncounted*";
 
-/// A node, as far as it tells itself from others.
+/// Generates the replies of one node. `number` serves as the server's unique `run_id`.
 #[derive(Debug)]
-pub(crate) struct Answers {
+pub(crate) struct Replies {
     number: usize,
     join: String,
     extend: String,
 }
 
-impl Answers {
+impl Replies {
     pub(crate) fn new(number: usize) -> Self {
         let hash = |text| Script::new(text).get_hash().to_owned();
         Self { number, join: hash(text::JOIN), extend: hash(text::EXTEND) }
     }
 
-    /// What is said to these commands, all of them whole, in RESP3.
+    /// Returns the RESP3 replies to `commands`, which must contain only complete commands.
     pub(crate) fn to(&self, commands: &[u8]) -> Vec<u8> {
         let mut words = Words(commands);
-        let mut said = String::new();
+        let mut output = String::new();
         while let Some(command) = words.command() {
-            said.push_str(&self.to_one(&command));
+            output.push_str(&self.to_one(&command));
         }
-        said.into_bytes()
+        output.into_bytes()
     }
 
     fn to_one(&self, command: &[&str]) -> String {
@@ -43,7 +45,7 @@ impl Answers {
             ["COMMAND", "INFO", names @ ..] => {
                 format!("*{}\r\n{}", names.len(), "_\r\n".repeat(names.len()))
             }
-            ["GET", _] => bulk(MARKER),
+            ["GET", _] => bulk(MEMBERSHIP_RECORD),
             ["EVALSHA", hash, keys, rest @ ..] => self.to_script(hash, keys, rest),
             ["CLIENT" | "SCRIPT" | "SET" | "PING", ..] => "+OK\r\n".to_owned(),
             _ => "-ERR unknown command\r\n".to_owned(),
@@ -54,35 +56,38 @@ impl Answers {
         let run_id = self.number.to_string();
         match rest {
             _ if hash == self.join => {
-                let said = ["joined", &run_id, "noeviction", "0", MARKER].map(bulk).concat();
-                format!("*8\r\n{said}:60000\r\n:0\r\n{}", bulk("known"))
+                let output =
+                    ["joined", &run_id, "noeviction", "0", MEMBERSHIP_RECORD].map(bulk).concat();
+                format!("*8\r\n{output}:60000\r\n:0\r\n{}", bulk("known"))
             }
-            // More than could be missed.
+            // Report a remaining TTL so long that the client cannot suspect a clock anomaly.
             _ if hash == self.extend => "*2\r\n:1\r\n:60000\r\n".to_owned(),
-            // A fenced acquire is taken as it was proposed, as if no clock were behind. A release
-            // of a set is the one that tells how much it found; the rest says that it was done.
+            // Releasing three keys is the only script whose reply reports what it found. The others
+            // reply with 1 for success. For a fenced acquisition, that accepts the proposed fencing
+            // token, as if no clock were behind.
             _ if keys == "3" && rest.len() == 4 => "*3\r\n:3\r\n:0\r\n:0\r\n".to_owned(),
             _ => ":1\r\n".to_owned(),
         }
     }
 }
 
-/// The same, not counted: callgrind is told so by this function's name, which must not vanish into
-/// whoever calls it.
+/// Appends the replies to `commands` to `output`, without this work being counted.
+///
+/// Callgrind recognizes this function by name, so it must not be inlined.
 #[inline(never)]
-pub(crate) fn off_the_books(answers: &Answers, commands: &[u8], said: &mut Vec<u8>) {
-    said.extend(answers.to(commands));
+pub(crate) fn reply_uncounted(replies: &Replies, commands: &[u8], output: &mut Vec<u8>) {
+    output.extend(replies.to(commands));
 }
 
 fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
 }
 
-/// The words of commands in RESP.
+/// A parser for RESP commands, which are arrays of bulk strings.
 struct Words<'a>(&'a [u8]);
 
 impl<'a> Words<'a> {
-    /// The next command, if it is whole.
+    /// Returns the next command, or `None` if no complete command remains.
     fn command(&mut self) -> Option<Vec<&'a str>> {
         let words = self.number(b'*')?;
         (0..words).map(|_| self.word()).collect()
