@@ -9,8 +9,8 @@ use redis::Script;
 /// The membership record. Any fixed record works, as long as the node always returns the same one.
 const MEMBERSHIP_RECORD: &str = "1 run:replid 0 60000 nodes";
 
-/// The pattern for callgrind's `toggle-collect` option, which pauses counting while `reply_uncounted`
-/// runs.
+/// The pattern for callgrind's `toggle-collect` option, which pauses counting while
+/// `reply_uncounted` runs.
 pub const UNCOUNTED_PATTERN: &str = "*::reply_uncounted*";
 
 /// Generates the replies of one node. `number` serves as the server's unique `run_id`.
