@@ -1,32 +1,33 @@
-//! How a command ends early: its exit code, and what the user is told.
+//! Defines the CLI's exit statuses and turns errors into messages for the user.
 
 use std::process::ExitCode;
 use std::{fmt, io};
 
-use quorlock::{Error, NodeError, NodeStatus};
+use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
 use crate::print::say;
 
-/// An exit code of `quorlock` itself. A command that ran ends `quorlock run` with its own.
+/// An exit status that the CLI itself produces. `quorlock run` can also exit with the status of its
+/// command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Code {
     Success = 0,
-    /// The run of a job that was asked for has not succeeded.
+    /// The run that `quorlock status` was asked about has not succeeded.
     NotSucceeded = 1,
-    /// Too few nodes can be reached, or they are in quarantine: `EX_UNAVAILABLE`.
+    /// Too few nodes are reachable, or too many are in quarantine (`EX_UNAVAILABLE`).
     NoQuorum = 69,
-    /// Another client holds the lock: `EX_TEMPFAIL`.
+    /// Another client holds the lock (`EX_TEMPFAIL`).
     Held = 75,
-    /// The caller runs under the lock that it asks for.
+    /// An enclosing `quorlock run` already holds the requested lock.
     Nested = 123,
-    /// The lock was lost, and the command was ended.
+    /// The lock was lost.
     Lost = 124,
-    /// Wrong arguments or settings, or `quorlock` itself failed.
+    /// The arguments or settings are invalid, or the CLI itself failed.
     Misuse = 125,
-    /// The command exists, and cannot be executed.
+    /// The command exists but cannot be executed.
     NotExecutable = 126,
-    /// There is no such command.
+    /// The command was not found.
     NotFound = 127,
 }
 
@@ -49,14 +50,14 @@ impl From<Code> for ExitCode {
     }
 }
 
-/// Prints what `clap` has to say: the help that was asked for, or what is wrong with the arguments.
-pub(crate) fn end_of_usage(error: &clap::Error) -> ExitCode {
-    // A closed standard output or a full disk must not turn into a panic.
+/// Prints clap's help output or usage error, and returns the corresponding exit status.
+pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
+    // Ignore write errors, such as a closed standard output or a full disk.
     let _ = error.print();
     if error.use_stderr() { Code::Misuse } else { Code::Success }.into()
 }
 
-/// A signal that ends a command, by the number that every Unix gives it.
+/// A signal that stops the CLI. These numbers are the same on every Unix system.
 #[derive(Clone, Copy)]
 pub(crate) enum Signal {
     Interrupt = 2,
@@ -64,11 +65,11 @@ pub(crate) enum Signal {
     Terminate = 15,
 }
 
-/// Why a command ends early.
+/// The exit status and message of a subcommand that stops early.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
-    /// Empty where the exit code says it all.
+    /// The message to print, or an empty string to exit silently.
     message: String,
 }
 
@@ -81,7 +82,7 @@ impl Failure {
         self.code == code as u8
     }
 
-    /// Tells the user, and returns the exit code.
+    /// Prints the message, if there is one, and returns the exit status.
     pub(crate) fn report(self) -> u8 {
         if !self.message.is_empty() {
             say(self.message);
@@ -89,7 +90,8 @@ impl Failure {
         self.code
     }
 
-    /// The end by a signal: the exit code is the one that a shell reports for it.
+    /// Creates a silent failure with the status that a shell reports for a process killed by
+    /// `signal`.
     pub(crate) fn signal(signal: Signal) -> Self {
         Self { code: 128 + signal as u8, message: String::new() }
     }
@@ -97,41 +99,102 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self::new(Code::of(&error), in_own_words(&error.to_string()))
+        Self::new(Code::of(&error), describe(&error))
     }
 }
 
-/// What is missing or wrong in the settings.
+/// Converts a message about invalid arguments or settings.
 impl From<String> for Failure {
     fn from(message: String) -> Self {
         Self::new(Code::Misuse, message)
     }
 }
 
-/// The result cannot be written.
+/// Converts an error that occurred while writing output.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // The reader has read enough.
+            // The reader has closed the pipe, as `head` does.
             io::ErrorKind::BrokenPipe => Self::signal(Signal::Pipe),
-            _ => Self::new(Code::Misuse, format!("cannot write: {error}")),
+            _ => Self::new(Code::Misuse, format!("cannot write output: {error}")),
         }
     }
 }
 
-/// What has gone wrong on a node, without the name of the node.
+/// Returns the message for a library error, with advice on the CLI's own options and settings.
+pub(crate) fn describe(error: &Error) -> String {
+    match error {
+        Error::InvalidInput(error) => describe_input(error),
+        Error::Held { .. } => format!("{error}. Use `--wait` to set the timeout"),
+        Error::NoQuorum { failures, .. }
+        | Error::Quarantined { failures, .. }
+        | Error::NotNew { failures, .. } => with_login_advice(error.to_string(), failures),
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the message for invalid input, in terms of the CLI's options and settings.
+pub(crate) fn describe_input(error: &InvalidInput) -> String {
+    match error {
+        InvalidInput::TtlAboveMax { .. } | InvalidInput::TtlTooLong { .. } => {
+            format!("{error}. Only `quorlock hold` needs manual renewal, with `quorlock extend`")
+        }
+        InvalidInput::MaxHoldTooShort { max_hold } => {
+            format!("a `--max-hold` of {max_hold:?} is too short: the minimum is 1 ms")
+        }
+        InvalidInput::HoldAtLeastTooLong { hold_at_least, longest } => format!(
+            "a `--hold-at-least` of {hold_at_least:?} is too long: use at most {longest:?}, or \
+             increase `max_ttl` on all clients"
+        ),
+        // `BadUrl` has only a free-form reason, which may suggest a method of the builder.
+        InvalidInput::BadUrl { reason, .. } if reason.contains("`credentials`") => {
+            format!("{error} (in the CLI, the `username` and `password_file` settings)")
+        }
+        InvalidInput::BadUrl { reason, .. } if reason.contains("`tls_identity`") => {
+            format!("{error}. In the CLI, `tls_certificate` and `tls_key` replace `tls_identity`")
+        }
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the message for a node's status, with advice if the node rejected the credentials.
+pub(crate) fn describe_status(status: &NodeStatus) -> String {
+    match status {
+        NodeStatus::Down(error) | NodeStatus::Refused(error) => {
+            with_login_advice(status.to_string(), [error])
+        }
+        _ => status.to_string(),
+    }
+}
+
+/// Returns the message of a node error, including its cause but not the node's name.
+///
+/// Use this to print a [`NodeError`] or to search for a server's error reply in it. The error's own
+/// `Display` output omits the cause.
 pub(crate) fn without_node(error: &NodeError) -> String {
     NodeStatus::Refused(error.clone()).to_string()
 }
 
-/// The text of an error, with the options of this program in the place of the library's calls.
-pub(crate) fn in_own_words(error: &str) -> String {
-    let words = [
-        ("`wait_for`", "`--wait`"),
-        ("`credentials`", "`password_file`"),
-        ("A held lock is extended automatically", "`quorlock run` extends a lock by itself"),
-    ];
-    words.iter().fold(error.to_owned(), |text, (theirs, own)| text.replace(theirs, own))
+/// Appends the names of the login settings to `message` if any of `errors` is a failed login.
+pub(crate) fn with_login_advice<'a>(
+    message: String,
+    errors: impl IntoIterator<Item = &'a NodeError>,
+) -> String {
+    // These kinds cover other problems too, so also check the server's error code.
+    let is_failed_login = |error: &NodeError| {
+        matches!(error.kind(), NodeErrorKind::Misconfigured | NodeErrorKind::Down)
+            && ["NOAUTH", "WRONGPASS"].iter().any(|code| without_node(error).contains(code))
+    };
+    if errors.into_iter().any(is_failed_login) {
+        message + ". The CLI's settings are `username` and `password_file`"
+    } else {
+        message
+    }
+}
+
+/// Returns `message` unchanged. New code should call [`describe`] or [`describe_status`].
+pub(crate) fn in_own_words(message: &str) -> String {
+    message.to_owned()
 }
 
 impl fmt::Display for Failure {
@@ -140,7 +203,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Reports a failure, if there is one, and returns the exit code of the command.
+/// Prints the failure, if there is one, and returns the exit status for `outcome`.
 pub(crate) fn end(outcome: Result<(), Failure>) -> ExitCode {
     outcome.map_or_else(Failure::report, |()| Code::Success as u8).into()
 }

@@ -1,10 +1,13 @@
--- Deletes the key of a lock, if one of the clients that the user was told about still has it.
+-- Deletes a lock for `quorlock release --force`, but only if it is still held by one of the
+-- clients that were shown to the user.
 --
--- KEYS[1]  the key
--- ARGV     the ids of the clients, or nothing for another lock library. The value begins with one of them, or has a line
---          `until ID:..` for each client that reads.
+-- KEYS[1]  The lock's key.
+-- ARGV     The client IDs. An empty ID stands for a client of another lock library, and matches
+--          any value. An exclusive lock's value starts with the ID. A read lock's value has a
+--          line of the form `EXPIRY ID:...` for each reader.
 --
--- Returns 1 if it was deleted, else 0. A key without expiry is no lock, so it stays.
+-- Returns 1 if the key was deleted, otherwise 0. A key without an expiry is not a lock, and is
+-- never deleted.
 
 if redis.call('PTTL', KEYS[1]) < 0 then
   return 0

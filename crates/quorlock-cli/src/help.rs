@@ -1,5 +1,4 @@
-//! The manual: what `--help` and the man page say behind the options, and the completions for
-//! shells.
+//! Generates the reference sections of `--help`, the man page and the shell completions.
 
 use std::io::{self, Write, stdout};
 
@@ -8,212 +7,318 @@ use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
 
-use crate::config::{PRECEDENCE, SETTINGS};
+use crate::config::{SETTINGS, SOURCES};
 use crate::failure::{Code, Failure};
 
-/// A table with a heading, and maybe with a text before it.
+/// A section of the long help and of the man page.
 pub(crate) struct Section {
-    pub(crate) title: &'static str,
-    pub(crate) text: &'static str,
-    pub(crate) rows: Vec<(String, &'static str)>,
+    title: &'static str,
+    /// The paragraph before the rows. It may be empty.
+    intro: &'static str,
+    /// Terms and their descriptions.
+    rows: Vec<(String, &'static str)>,
 }
 
-/// In characters. If one text is longer, all have lines of their own.
-const LONGEST_IN_TABLE: usize = 90;
+/// The maximum width of a line of help text, in columns.
+const WIDTH: usize = 80;
 
-const EXIT_STATUS: [(Code, &str); 7] = [
-    (Code::Success, "Success"),
-    (Code::NotSucceeded, "`quorlock status`: the run of a job has not succeeded"),
-    (Code::NoQuorum, "Too few nodes can be reached, or they were started just now"),
-    (Code::Held, "Another client holds the lock"),
-    (Code::Nested, "The command that runs `quorlock` is under this lock already"),
-    (Code::Lost, "The lock was lost"),
-    (Code::Misuse, "Wrong arguments or settings"),
+/// The longest term that fits beside its description. If a section has a longer term, each of its
+/// descriptions starts on a new line.
+const MAX_TERM_WIDTH: usize = 22;
+
+/// The text at the end of `quorlock -h`.
+pub(crate) const SHORT_FOOTER: &str = "\
+Example:
+  quorlock --nodes redis://127.0.0.1 run backup -- ./backup.sh
+
+Run `quorlock --help` for more examples, the settings and the exit statuses.
+Run `quorlock COMMAND --help` for details on a command.";
+
+const EXAMPLES: [(&str, &str); 7] = [
+    (
+        "quorlock run backup -- ./backup.sh",
+        "Wait for the lock named backup, and hold it while the script runs",
+    ),
+    (
+        "quorlock run --once-since 02:00 nightly -- ./nightly.sh",
+        "Run the nightly job, unless it has already succeeded on any host",
+    ),
+    ("quorlock status --watch nightly", "Watch which host is running the job"),
+    (
+        "quorlock hold --ttl 60s --lease deploy.lease deploy",
+        "Acquire a lock that spans several commands of a script",
+    ),
+    ("quorlock release --lease deploy.lease", "Release that lock"),
+    ("quorlock bootstrap", "Let newly installed servers grant locks immediately"),
+    ("quorlock doctor", "Check the nodes for problems"),
 ];
 
 const ENVIRONMENT: [(&str, &str); 3] = [
-    ("QUORLOCK_CONFIG", "The settings file"),
-    ("QUORLOCK_NODES, ...", "Each setting of the file: its name in capitals behind QUORLOCK_"),
-    ("NO_COLOR", "No colours, also on a terminal"),
+    ("QUORLOCK_CONFIG", "The path of the configuration file"),
+    (
+        "QUORLOCK_NODES, ...",
+        "The settings above. Each variable is named QUORLOCK_ followed by the setting's name in \
+         upper case",
+    ),
+    ("NO_COLOR", "Disables colored output, even on a terminal"),
 ];
 
-const EXAMPLES: [(&str, &str); 6] = [
+const NO_QUORUM: &str = "Too few nodes are reachable, or too many were recently started";
+const MISUSE: &str = "The arguments or settings are invalid, or quorlock itself failed";
+
+const EXIT_STATUS: [(Code, &str); 7] = [
+    (Code::Success, "Success"),
+    (Code::NotSucceeded, "`quorlock status` found that the requested run has not succeeded"),
+    (Code::NoQuorum, NO_QUORUM),
+    (Code::Held, "Another client holds the lock"),
+    (Code::Nested, "An enclosing `quorlock run` already holds the lock"),
+    (Code::Lost, "The lock was lost"),
+    (Code::Misuse, MISUSE),
+];
+
+const RUN_EXAMPLES: [(&str, &str); 4] = [
+    ("quorlock run backup -- ./backup.sh", "Run the script on one host at a time"),
     (
         "quorlock run --once-since 02:00 nightly -- ./nightly.sh",
-        "Have a nightly job succeed once, on whichever machine",
+        "Run the nightly job, unless it has already succeeded on any host",
     ),
-    ("quorlock status --watch nightly", "See which machine does it"),
-    ("quorlock hold --ttl 60s --lease deploy.lease deploy", "Lock for the next commands"),
-    ("quorlock release --lease deploy.lease", "End that"),
-    ("quorlock bootstrap", "Use new servers at once"),
-    ("quorlock doctor", "Find out what is wrong with the nodes: see its own exit codes"),
+    (
+        "quorlock run --no-wait --hold-at-least 30s poll -- ./poll.sh",
+        "Run a short job on only one of the hosts that start it every minute",
+    ),
+    ("quorlock run --at-most 3 upgrade -- ./upgrade.sh", "Run on up to three hosts at a time"),
 ];
 
 const RUN_ENVIRONMENT: [(&str, &str); 5] = [
-    ("QUORLOCK_NAME", "The names that are locked, with commas between them"),
-    ("QUORLOCK_VALID_UNTIL", "A file with the time at which the lock ends, as /proc/uptime counts"),
+    ("QUORLOCK_NAME", "The lock names, separated by commas"),
+    (
+        "QUORLOCK_VALID_UNTIL",
+        "The path of a file that contains the lock's current deadline, in seconds since boot, as \
+         in /proc/uptime",
+    ),
     (
         "QUORLOCK_FENCING_TOKEN",
-        "With --fenced: a number that is larger than that of every earlier holder",
+        "With --fenced, a number that is greater than the token of every earlier holder",
     ),
     (
         "QUORLOCK_ONCE",
-        "With --once and --once-since: the label, so that a late run reports on the right day",
+        "With --once or --once-since, the run ID. A job that starts late can use it to process \
+         the correct date",
     ),
     (
         "QUORLOCK_NODES",
-        "As it was, but without passwords. A `quorlock` under the command has the settings of its caller, unless it names nodes",
+        "The inherited value, with any passwords removed. A nested quorlock uses the settings of \
+         the enclosing `quorlock run`, unless it specifies its own nodes",
     ),
 ];
 
 const RUN_EXIT_STATUS: [(Code, &str); 7] = [
-    (Code::NoQuorum, "Too few nodes can be reached, or they were started just now"),
-    (Code::Held, "Another client holds the lock. -E sets another code"),
-    (Code::Nested, "The command that runs `quorlock` is under one of these locks already"),
-    (Code::Lost, "The lock was lost, or --max-hold was over, and the command was ended"),
-    (Code::Misuse, "Wrong arguments or settings"),
-    (Code::NotExecutable, "The command cannot be executed"),
-    (Code::NotFound, "There is no such command"),
+    (Code::NoQuorum, NO_QUORUM),
+    (Code::Held, "Another client holds the lock (use -E to change this status)"),
+    (Code::Nested, "An enclosing `quorlock run` already holds one of the locks"),
+    (Code::Lost, "The lock was lost or --max-hold elapsed, so the command was terminated"),
+    (Code::Misuse, MISUSE),
+    (Code::NotExecutable, "The command is not executable"),
+    (Code::NotFound, "The command was not found"),
 ];
 
 const RUN_LIMITS: [(&str, &str); 7] = [
     (
         "macOS",
-        "Only the process group of the command is ended, not what leaves it: daemons, `setsid`, `timeout`, jobs of an interactive shell, the command of another `quorlock run`. Only Linux finds those, and sets QUORLOCK_VALID_UNTIL",
+        "quorlock terminates only the command's process group. Processes that leave the group \
+         keep running. These include daemons, `setsid`, `timeout`, jobs of an interactive shell \
+         and the command of a nested `quorlock run`. QUORLOCK_VALID_UNTIL is not set.",
     ),
     (
-        "Suspended machines",
-        "When the machine or container wakes up, the command runs for some milliseconds before it is ended, and another client may have the lock. Where that matters, let the store check the fencing token",
+        "Suspended hosts",
+        "When a suspended host or container resumes, the command runs for a few milliseconds \
+         before it is terminated. Another client may hold the lock by then. If that matters, use \
+         --fenced and have your data store check the fencing token.",
     ),
     (
         "Other users",
-        "Their processes cannot be ended: write `sudo quorlock run ..`, not `quorlock run .. sudo ..`",
+        "quorlock cannot terminate processes that belong to another user. Use `sudo quorlock run \
+         ...` instead of `quorlock run ... sudo ...`.",
     ),
     (
         "Daemons",
-        "They are ended with the command when the lock is lost or a signal ends the command. Start them through the service manager",
+        "If the lock is lost or a signal kills the command, any daemons that it started are \
+         terminated too. Start daemons through a service manager instead.",
     ),
     (
-        "Work elsewhere",
-        "What the command has started on another host, in a container or in a service is not ended",
+        "Remote work",
+        "quorlock cannot stop work that the command has started on another host, in a container \
+         or in a service.",
     ),
     (
         "kill -9",
-        "If `quorlock` and `ql-keeper` are killed at the same moment, Linux kills the command too, but not what it has started",
+        "If `quorlock` and its `ql-keeper` process are killed at the same time, Linux kills the \
+         command, but not the processes that the command started.",
     ),
     (
-        "Surroundings",
-        "Standard descriptors that were closed are /dev/null for the command, SIGPIPE and SIGCHLD have their default actions, and no signal is blocked",
+        "Process state",
+        "The command starts with no signals blocked, and with the default actions for SIGPIPE and \
+         SIGCHLD. If standard input, output or error was closed, it is opened on /dev/null.",
     ),
 ];
 
-/// The rows of a section about words.
-fn rows(of: &[(&str, &'static str)]) -> Vec<(String, &'static str)> {
-    of.iter().map(|(term, text)| ((*term).to_owned(), *text)).collect()
+fn term_rows(rows: &[(&str, &'static str)]) -> Vec<(String, &'static str)> {
+    rows.iter().map(|(term, text)| ((*term).to_owned(), *text)).collect()
 }
 
-/// The rows of a section about exit codes.
-fn codes(of: &[(Code, &'static str)]) -> Vec<(String, &'static str)> {
-    of.iter().map(|(code, text)| ((*code as u8).to_string(), *text)).collect()
+fn status_rows(rows: &[(Code, &'static str)]) -> Vec<(String, &'static str)> {
+    rows.iter().map(|(code, text)| ((*code as u8).to_string(), *text)).collect()
 }
 
-/// The sections behind the options.
-pub(crate) fn sections() -> [Section; 4] {
+/// Returns the sections that follow the options in `quorlock --help`.
+pub(crate) fn sections() -> [Section; 5] {
     [
-        Section { title: "Files", text: PRECEDENCE, rows: rows(&SETTINGS) },
-        Section { title: "Environment", text: "", rows: rows(&ENVIRONMENT) },
+        Section { title: "Examples", intro: "", rows: term_rows(&EXAMPLES) },
+        Section {
+            title: "Settings",
+            intro: "Put these in a TOML configuration file or in environment variables.",
+            rows: term_rows(&SETTINGS),
+        },
+        Section {
+            title: "Configuration sources",
+            intro: "Each setting is taken from the first source below that defines it. If a \
+                    lower-priority source lists different nodes, quorlock does not use its \
+                    credentials or key prefix.",
+            rows: (1..).zip(SOURCES).map(|(rank, source)| (format!("{rank}."), source)).collect(),
+        },
+        Section { title: "Environment", intro: "", rows: term_rows(&ENVIRONMENT) },
         Section {
             title: "Exit status",
-            text: "`quorlock run` ends with the exit code of its command, if that was not ended.",
-            rows: codes(&EXIT_STATUS),
+            intro: "`quorlock run` normally exits with the status of its command, and `quorlock \
+                    doctor` has its own statuses. See their help for details.",
+            rows: status_rows(&EXIT_STATUS),
         },
-        Section { title: "Examples", text: "", rows: rows(&EXAMPLES) },
     ]
 }
 
-/// The sections behind the options of `quorlock run`.
-pub(crate) fn sections_of_run() -> [Section; 3] {
+/// Returns the sections that follow the options in `quorlock run --help`.
+pub(crate) fn sections_of_run() -> [Section; 4] {
     [
-        Section { title: "Environment of the command", text: "", rows: rows(&RUN_ENVIRONMENT) },
+        Section { title: "Examples", intro: "", rows: term_rows(&RUN_EXAMPLES) },
+        Section {
+            title: "Environment",
+            intro: "The command receives these variables.",
+            rows: term_rows(&RUN_ENVIRONMENT),
+        },
         Section {
             title: "Exit status",
-            text: "That of the command, also if a signal has ended it. Without one:",
-            rows: codes(&RUN_EXIT_STATUS),
+            intro: "quorlock passes on the command's exit status, including termination by a \
+                    signal, except in these cases.",
+            rows: status_rows(&RUN_EXIT_STATUS),
         },
-        Section { title: "Limits", text: "", rows: rows(&RUN_LIMITS) },
+        Section { title: "Limitations", intro: "", rows: term_rows(&RUN_LIMITS) },
     ]
 }
 
-/// Sections as plain text, for the end of `--help`.
+/// Formats `sections` as plain text for the end of `--help`.
 pub(crate) fn text(sections: &[Section]) -> String {
-    let shown = |Section { title, text, rows }: &Section| {
-        let width = rows.iter().map(|(term, _)| term.len()).max().unwrap_or_default();
-        let is_table = rows.iter().all(|(_, text)| text.len() <= LONGEST_IN_TABLE);
-        let text = text.lines().map(|line| format!("  {line}\n"));
-        let rows = rows.iter().map(|(term, text)| {
-            if is_table {
-                format!("  {term:width$}  {text}\n")
-            } else {
-                format!("  {term}\n      {text}\n")
-            }
-        });
-        format!("{title}:\n{}", text.chain(rows).collect::<String>())
-    };
-    sections.iter().map(shown).collect::<Vec<_>>().join("\n")
+    sections.iter().map(Section::to_text).collect::<Vec<_>>().join("\n")
 }
 
-/// Print the completions for a shell
+impl Section {
+    fn to_text(&self) -> String {
+        let mut out = format!("{}:\n", self.title);
+        if !self.intro.is_empty() {
+            out += &wrap("  ", self.intro);
+            out.push('\n');
+        }
+        let width = self.rows.iter().map(|(term, _)| term.len()).max().unwrap_or_default();
+        for (term, text) in &self.rows {
+            out += &if width <= MAX_TERM_WIDTH {
+                wrap(&format!("  {term:width$}  "), text)
+            } else {
+                format!("  {term}\n{}", wrap("      ", text))
+            };
+        }
+        out
+    }
+}
+
+/// Prefixes `text` with `lead` and wraps it to [`WIDTH`], aligning later lines with the start of
+/// `text`. Both must be ASCII. clap's own wrapping would not keep the columns of a table aligned.
+fn wrap(lead: &str, text: &str) -> String {
+    let mut out = String::new();
+    let mut line = lead.to_owned();
+    for word in text.split_whitespace() {
+        if line.len() > lead.len() {
+            if line.len() + 1 + word.len() > WIDTH {
+                out += &line;
+                out.push('\n');
+                line = " ".repeat(lead.len());
+            } else {
+                line.push(' ');
+            }
+        }
+        line += word;
+    }
+    out + &line + "\n"
+}
+
+/// Print a shell completion script
 ///
-/// For bash: quorlock completions bash > ~/.local/share/bash-completion/completions/quorlock
+/// For example, to install the completions for bash, save the output of `quorlock completions bash`
+/// as ~/.local/share/bash-completion/completions/quorlock.
 #[derive(Args, Debug)]
 pub(crate) struct CompletionsArgs {
+    /// The shell to generate the script for
     shell: Shell,
 }
 
 pub(crate) fn completions(mut command: Command, args: &CompletionsArgs) -> Result<(), Failure> {
-    // Into memory first, since the generator panics where it cannot write.
+    // Generate into a buffer, because `clap_complete` panics if a write fails.
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "quorlock", &mut script);
     Ok(stdout().write_all(&script)?)
 }
 
+/// Prints a single man page that covers all subcommands.
 pub(crate) fn man(command: Command) -> Result<(), Failure> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
     let page = Man::new(command.clone());
+    let [examples, reference @ ..] = sections();
     let mut out = Vec::new();
     page.render_title(&mut out)?;
     page.render_name_section(&mut out)?;
     page.render_synopsis_section(&mut out)?;
+    page.render_description_section(&mut out)?;
+    render_section("SH", &examples.title.to_uppercase(), &examples, &mut out)?;
     page.render_options_section(&mut out)?;
-    heading("SH", "COMMANDS", &mut out)?;
+    render_heading("SH", "COMMANDS", &mut out)?;
     for command in command.get_subcommands() {
-        of_command(command.clone(), &mut out)?;
+        render_subcommand(command.clone(), &mut out)?;
     }
-    heading("SH", "MORE ABOUT QUORLOCK RUN", &mut out)?;
+    render_heading("SH", "MORE ABOUT QUORLOCK RUN", &mut out)?;
     for section in sections_of_run() {
-        of_section("SS", section.title, &section, &mut out)?;
+        render_section("SS", section.title, &section, &mut out)?;
     }
-    for section in sections() {
-        of_section("SH", &section.title.to_uppercase(), &section, &mut out)?;
+    for section in reference {
+        render_section("SH", &section.title.to_uppercase(), &section, &mut out)?;
     }
     Ok(stdout().write_all(&out)?)
 }
 
-fn of_section(kind: &str, title: &str, section: &Section, out: &mut Vec<u8>) -> io::Result<()> {
-    heading(kind, title, out)?;
+fn render_section(kind: &str, title: &str, section: &Section, out: &mut Vec<u8>) -> io::Result<()> {
+    render_heading(kind, title, out)?;
     let mut roff = Roff::new();
-    roff.text([roman(section.text)]);
+    if !section.intro.is_empty() {
+        roff.text([roman(section.intro)]);
+    }
     for (term, text) in &section.rows {
         roff.control("TP", []).text([bold(term)]).text([roman(*text)]);
     }
     roff.to_writer(out)
 }
 
-/// A command as a part of the page: how it is called, what it does, and its own options.
-fn of_command(mut command: Command, out: &mut Vec<u8>) -> io::Result<()> {
+/// Renders the usage, description and options of a subcommand, leaving out the global options.
+fn render_subcommand(mut command: Command, out: &mut Vec<u8>) -> io::Result<()> {
     let usage = command.render_usage().to_string();
-    heading("SS", usage.trim_start_matches("Usage: "), out)?;
+    render_heading("SS", usage.trim_start_matches("Usage: "), out)?;
     let page = Man::new(command.mut_args(|arg| {
         let is_common = arg.is_global_set() || arg.get_id() == "help";
         arg.hide(is_common)
@@ -221,15 +326,36 @@ fn of_command(mut command: Command, out: &mut Vec<u8>) -> io::Result<()> {
     let mut text = Vec::new();
     page.render_description_section(&mut text)?;
     page.render_options_section(&mut text)?;
-    // The sections of a page are paragraphs here.
+    // `clap_mangen` renders top-level sections, so turn their headings into paragraph breaks.
     for line in String::from_utf8_lossy(&text).lines() {
         writeln!(out, "{}", if line.starts_with(".SH") { ".PP" } else { line })?;
     }
     Ok(())
 }
 
-fn heading(kind: &str, text: &str, out: &mut Vec<u8>) -> io::Result<()> {
+/// Renders a heading. `kind` is the roff macro, either `SH` (section) or `SS` (subsection).
+fn render_heading(kind: &str, text: &str, out: &mut Vec<u8>) -> io::Result<()> {
     let mut roff = Roff::new();
     roff.control(kind, [text]);
     roff.to_writer(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn preformatted_help_fits_in_80_columns() {
+        for help in [SHORT_FOOTER.to_owned(), text(&sections()), text(&sections_of_run())] {
+            for line in help.lines() {
+                assert!(line.is_ascii() && line.len() <= 80, "{line}");
+            }
+        }
+    }
+
+    #[test]
+    fn wrapped_lines_are_aligned_with_the_first() {
+        let word = "x".repeat(WIDTH - 6);
+        assert_eq!(wrap("1.  ", &format!("{word} a b c")), format!("1.  {word} a\n    b c\n"));
+    }
 }

@@ -1,6 +1,8 @@
-//! The command line of `quorlock`, from which the help, the man page and the completions are made.
+//! Defines the `quorlock` command line and dispatches to the subcommands.
+//!
+//! The help, the man page and the shell completions are generated from these definitions.
 
-#![cfg_attr(not(unix), allow(dead_code, reason = "`run` has its options, and refuses"))]
+#![cfg_attr(not(unix), allow(dead_code, reason = "`run` only parses its options on this platform"))]
 
 mod admin;
 mod config;
@@ -22,17 +24,21 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config::ClusterArgs;
-use crate::failure::{end, end_of_usage};
+use crate::failure::{end, report_usage};
 
-/// Run a command under a lock that a majority of independent Redis or Valkey servers grants
+/// Run commands under a distributed lock on Redis or Valkey
+///
+/// quorlock works like flock, but across hosts. A client holds a lock once it has acquired it on a
+/// majority (a quorum) of independent Redis or Valkey servers, called nodes.
 #[derive(Parser)]
 #[command(name = "quorlock", version = env!("QUORLOCK_VERSION"), arg_required_else_help = true)]
-#[command(
-    after_help = "`quorlock --help` explains the settings file and the exit codes, `quorlock COMMAND --help` a command."
-)]
+#[command(after_help = help::SHORT_FOOTER)]
 #[command(after_long_help = help::text(&help::sections()))]
 struct Cli {
-    /// The form of messages on standard error
+    /// Set the format of messages on standard error
+    ///
+    /// With json, each message is printed on its own line as an object with the fields "time" and
+    /// "message".
     #[arg(long, global = true, value_name = "FORMAT", default_value = "text")]
     log_format: print::LogFormat,
     #[command(flatten)]
@@ -51,7 +57,9 @@ enum Command {
     Bootstrap(admin::BootstrapArgs),
     Doctor(doctor::DoctorArgs),
     Completions(help::CompletionsArgs),
-    /// Print the manual page: quorlock man | man -l -
+    /// Print the man page
+    ///
+    /// To read it, run `quorlock man | man -l -`.
     Man,
 }
 
@@ -61,7 +69,7 @@ fn main() -> ExitCode {
     }
     let Cli { cluster, log_format, command } = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return end_of_usage(&error),
+        Err(error) => return report_usage(&error),
     };
     print::set_format(log_format);
     match command {

@@ -1,5 +1,5 @@
-//! How a command works with the nodes: it has a handle that is closed cleanly, and says what it
-//! waits for.
+//! Provides what the subcommands need to work with the nodes: the resolved settings, a handle that
+//! is closed cleanly, and progress messages.
 
 use std::future::pending;
 use std::time::Duration;
@@ -12,25 +12,25 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
-use crate::failure::{Failure, Signal, in_own_words};
-use crate::print::{SILENCE, is_read, say};
+use crate::failure::{Failure, Signal, describe_status};
+use crate::print::{PROGRESS_DELAY, is_read, say};
 #[cfg(unix)]
 use crate::unix::lock_info::withheld;
 
-/// How long the last releases may take on nodes that were not needed for them.
+/// How long to wait on exit for pending releases to reach the slowest nodes.
 pub(crate) const LAST_RELEASES: Duration = Duration::from_millis(500);
 
 impl ClusterArgs {
-    /// Finds the settings, and checks them. Says which ones are not used although they look as if
-    /// they were.
+    /// Loads and validates the settings, and prints warnings about any that are ignored or look
+    /// like mistakes.
     ///
     /// # Errors
     ///
-    /// What is missing or wrong, and what to do, for the user. Shows no password.
+    /// Returns a message that explains what is missing or invalid. It never contains a password.
     pub(crate) fn resolve(&self) -> Result<Cluster, String> {
         #[cfg(unix)]
         let caller = withheld();
-        // Elsewhere there is no `quorlock run`, which may have withheld some.
+        // `quorlock run` exists only on Unix, so there is no enclosing process to inherit from.
         #[cfg(not(unix))]
         let caller = None;
         let (cluster, notice) = self.resolve_in(environment(), caller)?;
@@ -39,11 +39,13 @@ impl ClusterArgs {
     }
 }
 
-/// Runs `work` with a handle. Ctrl-C and SIGTERM drop it: what it was about to lock is released.
+/// Builds a handle, runs `work` with it, and closes the handle.
+///
+/// Ctrl-C and SIGTERM cancel `work`, which releases any lock that it was acquiring.
 ///
 /// # Errors
 ///
-/// Those of `work`, or of the handle.
+/// Fails if `work` fails or is canceled, or if the handle or the runtime cannot be built.
 pub(crate) fn on_nodes(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Redlock) -> Result<(), Failure>,
@@ -62,45 +64,47 @@ pub(crate) fn on_nodes(
             _ = interrupted.recv() => Err(Failure::signal(Signal::Interrupt)),
             _ = terminated.recv() => Err(Failure::signal(Signal::Terminate)),
         };
-        // An error only means that a node is down: the keys expire there.
+        // This fails only if a node is unavailable. The keys on that node will expire.
         let _ = redlock.close(LAST_RELEASES).await;
         outcome
     });
-    // Neither a name server that does not answer nor an open question to the user must delay the
-    // end.
+    // Do not let a stalled DNS lookup or an unanswered prompt delay the exit.
     runtime.shutdown_background();
     outcome
 }
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct WaitArgs {
-    /// Do not wait if another client holds the lock: end without a message
+    /// Exit silently instead of waiting if another client holds the lock
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
-    /// Wait for at most this time [default: without limit, and 10s if too few nodes can be reached]
+    /// Wait up to DURATION for the lock
+    ///
+    /// By default, quorlock waits indefinitely while another client holds the lock, but gives up
+    /// after 10 seconds if too few nodes are available.
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
 }
 
 impl WaitArgs {
-    /// How long to wait. `None` for the library's own limits.
+    /// Returns the wait timeout, or `None` to use the library's default.
     pub(crate) fn limit(&self) -> Option<Duration> {
         if self.no_wait { Some(Duration::ZERO) } else { self.wait }
     }
 }
 
-/// Waits for the lock. If that takes long and somebody reads it, says once who has the lock, or
-/// which nodes are missing.
+/// Awaits `lock`. If that takes long and [someone is likely to read](is_read) standard error,
+/// prints one message that names the lock's holder or the unavailable nodes.
 pub(crate) async fn told<T>(
     redlock: &Redlock,
     names: &[String],
     lock: impl Future<Output = T>,
 ) -> T {
-    let tell = async {
+    let report_progress = async {
         while is_read() {
-            sleep(SILENCE).await;
-            if let Some(reason) = reason(redlock, names).await {
-                say(format_args!("waiting: {}", in_own_words(&reason)));
+            sleep(PROGRESS_DELAY).await;
+            if let Some(reason) = wait_reason(redlock, names).await {
+                say(format_args!("waiting: {reason}"));
                 break;
             }
         }
@@ -109,16 +113,19 @@ pub(crate) async fn told<T>(
     tokio::select! {
         biased;
         lock = lock => lock,
-        never = tell => never,
+        never = report_progress => never,
     }
 }
 
-/// `None` if the lock is free by now.
-async fn reason(redlock: &Redlock, names: &[String]) -> Option<String> {
+/// Describes why the lock is unavailable. Returns `None` if it is free or its holders are unknown.
+async fn wait_reason(redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
         let mut nodes = redlock.nodes();
-        nodes.retain(|(_, standing)| !matches!(standing, NodeStatus::Voting));
-        let missing: Vec<_> = nodes.iter().map(|(node, why)| format!("{node}: {why}")).collect();
+        nodes.retain(|(_, status)| !matches!(status, NodeStatus::Voting));
+        let missing: Vec<_> = nodes
+            .iter()
+            .map(|(node, status)| format!("{node}: {}", describe_status(status)))
+            .collect();
         return Some(format!("too few nodes grant locks. Failures: {}", missing.join("; ")));
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;

@@ -1,4 +1,5 @@
-//! Files that can be read only once, such as named pipes, `<(...)` and `/dev/stdin`.
+//! Detects and waits for files that can be read only once, such as named pipes, `<(...)` and
+//! `/dev/stdin`.
 
 use std::fmt::Display;
 use std::panic::resume_unwind;
@@ -7,9 +8,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::print::{SILENCE, is_read, say};
+use crate::print::{PROGRESS_DELAY, is_read, say};
 
-/// How often a wait checks for signals.
+/// The interval at which [`wait_for`] checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns whether opening `path` again, possibly in another process, could block or yield
@@ -34,7 +35,8 @@ pub(crate) fn is_descriptor(path: &Path) -> bool {
 /// Runs `operation`, which may block on `file` until another process acts. A termination signal
 /// ends the wait by terminating this process, so call this only while no lock is held.
 ///
-/// If the wait is long and someone is watching, prints what it is waiting for.
+/// If the wait is long and [someone is likely to read](is_read) standard error, prints what it is
+/// waiting for.
 pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> T + Send) -> T {
     #[cfg(target_os = "linux")]
     let signals = crate::unix::signals::InitSignals::catch();
@@ -48,7 +50,7 @@ pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> 
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             #[cfg(target_os = "linux")]
             signals.iter().for_each(|signals| signals.exit_if_pending());
-            if start.take_if(|start| start.elapsed() > SILENCE).is_some() && is_read() {
+            if start.take_if(|start| start.elapsed() > PROGRESS_DELAY).is_some() && is_read() {
                 say(format_args!("waiting for another process to open or close {file}"));
             }
         }

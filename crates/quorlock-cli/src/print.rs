@@ -1,4 +1,6 @@
-//! Prints results and messages, in which the text of other people is harmless for a terminal.
+//! Prints results and messages, escaping any characters that could control a terminal.
+//!
+//! Lock names, client labels and server replies come from other programs and cannot be trusted.
 
 use std::fmt::Display;
 use std::io::{IsTerminal, Result, Write, stderr, stdout};
@@ -9,35 +11,35 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-/// How long a wait may be silent before it looks like a program that hangs.
-pub(crate) const SILENCE: Duration = Duration::from_secs(1);
+/// How long to wait before printing a progress message, so that the CLI does not appear to hang.
+pub(crate) const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
-/// Prints one line of the result on standard output.
+/// Prints a line to standard output.
 ///
 /// # Errors
 ///
-/// Standard output is closed, or the disk is full.
+/// Fails if standard output is closed or the disk is full.
 pub(crate) fn print(line: &str) -> Result<()> {
     writeln!(stdout(), "{}", plain(line))
 }
 
-/// Prints one JSON object on standard output, as a line.
+/// Prints a JSON value to standard output on a single line.
 ///
 /// # Errors
 ///
-/// Standard output is closed, or the disk is full.
+/// Fails if standard output is closed or the disk is full.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<()> {
     writeln!(stdout(), "{}", plain_json(value))
 }
 
-/// Writes characters that cannot be seen as escapes: a terminal would obey them, or show the text
-/// in another order.
+/// Escapes control characters, which a terminal would interpret, and bidirectional formatting
+/// characters, which would reorder the text.
 pub(crate) fn plain(text: &str) -> String {
     escaped(text, |char| char.escape_default().to_string())
 }
 
-/// Does the same to a JSON text without changing its meaning. JSON itself escapes only the
-/// characters below the blank.
+/// Serializes `value` and escapes the same characters as [`plain`], using JSON escapes so that the
+/// value is unchanged. JSON itself requires escapes only for control characters below U+0020.
 pub(crate) fn plain_json(value: &serde_json::Value) -> String {
     escaped(&value.to_string(), |char| format!("\\u{:04x}", u32::from(char)))
 }
@@ -53,30 +55,30 @@ fn is_hidden(char: char) -> bool {
     char.is_control() || changes_direction
 }
 
-/// The form of the messages.
+/// The format of messages on standard error.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize, ValueEnum)]
 pub(crate) enum LogFormat {
-    // `quorlock: ...`
+    // Plain text that starts with `quorlock: `.
     #[default]
     Text,
-    // One object a line, with `time` and `message`.
+    // One object per line, with the fields `time` and `message`.
     Json,
 }
 
 static FORMAT: OnceLock<LogFormat> = OnceLock::new();
 
-/// Sets the form of all messages of this process. Only the first call counts.
+/// Sets the message format for this process. Only the first call has an effect.
 pub(crate) fn set_format(format: LogFormat) {
     let _ = FORMAT.set(format);
 }
 
-/// The form that was set, for other processes of this program.
+/// Returns the message format, so that it can be passed on to the CLI's other processes.
 pub(crate) fn format() -> LogFormat {
     FORMAT.get().copied().unwrap_or_default()
 }
 
-/// Prints one line. Never panics where standard error is closed or the disk is full, as `eprintln!`
-/// does.
+/// Prints a message to standard error. Unlike `eprintln!`, this does not panic if standard error is
+/// closed or the disk is full.
 pub(crate) fn say(text: impl Display) {
     let text = text.to_string();
     let line = match format() {
@@ -89,8 +91,10 @@ pub(crate) fn say(text: impl Display) {
     let _ = writeln!(stderr(), "{line}");
 }
 
-/// Whether standard error is a terminal, the journal of systemd, or the log of a container of
-/// Kubernetes. `cron` would send by mail what is no fault.
+/// Returns `true` if standard error goes to a terminal, the systemd journal or a Kubernetes
+/// container log.
+///
+/// Informational messages are printed only in these cases, because cron would email them.
 pub(crate) fn is_read() -> bool {
     #[cfg(windows)]
     let is_journal = || Some(false);
@@ -110,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_character_reaches_a_terminal_that_it_would_obey() {
+    fn characters_that_could_control_a_terminal_are_escaped() {
         let text = "Käse\x1b[2J\n\u{9b}1m\u{202e}x";
         assert_eq!(plain(text), r"Käse\u{1b}[2J\n\u{9b}1m\u{202e}x");
         let json = plain_json(&text.into());

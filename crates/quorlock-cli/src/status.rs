@@ -1,5 +1,5 @@
-//! `quorlock status`: who holds locks, which jobs have succeeded, and whether the nodes grant new
-//! locks.
+//! Implements `quorlock status`, which shows lock holders, completed jobs and the status of the
+//! nodes.
 
 use std::io;
 use std::time::Duration;
@@ -12,33 +12,34 @@ use tokio::time::timeout;
 
 use crate::config::{Cluster, ClusterArgs};
 use crate::doctor::refusals;
-use crate::failure::{Code, Failure, in_own_words, without_node};
+use crate::failure::{Code, Failure, describe_status, without_node};
 use crate::nodes::on_nodes;
 use crate::print::{print, print_json, say};
 use crate::run::{OnceArgs, time_of, when_and_where};
 
-/// Show who holds locks, for how long, and on how many nodes, and when their jobs have succeeded
+/// Show lock holders, completed jobs, or the status of the nodes
 ///
-/// The successes are those of jobs that have to succeed once: `quorlock run --once` and
-/// `--once-since`. Shown is the last planned run that has succeeded, and with --json each of the
-/// last 35 dates that has. With --once or --once-since it is that run, and the exit code is 1 if it
-/// has not succeeded.
+/// For each NAME, shows who holds the lock, for how much longer, and on how many nodes. Without a
+/// NAME, shows whether each node grants new locks, and fails if too few do.
 ///
-/// Without a NAME, shows whether each node grants locks, and fails if too few do.
+/// For jobs started with `quorlock run --once` or `--once-since`, it also shows the most recent
+/// date for which the job succeeded. With --json, it lists every such date in the last 35 days. To
+/// check a specific run, pass --once or --once-since. The exit status is then 1 if that run has not
+/// succeeded.
 ///
-/// This is a hint: the answer may be outdated when you read it. To do something only if the lock is
+/// The output may be out of date by the time you read it. To run a command only if the lock is
 /// free, use `quorlock run --no-wait`.
 #[derive(Args, Debug)]
 pub(crate) struct StatusArgs {
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
-    /// Keep watching, and print a line whenever the holder changes, until Ctrl-C
+    /// Keep running, and print a line whenever the holder changes
     #[arg(long, requires = "names", conflicts_with_all = ["once", "once_since"])]
     watch: bool,
     #[command(flatten)]
     once: OnceArgs,
-    /// The names that may be locked
+    /// The lock names to show
     #[arg(value_name = "NAME")]
     names: Vec<String>,
 }
@@ -52,70 +53,73 @@ pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Fai
     })
 }
 
-/// The rights without which a lock cannot be acquired or kept.
-const NEEDED: [&str; 3] = ["+set", "+pexpire", "+pttl"];
-/// In what a server says to a user who has the right to a command, but not to the key.
-const DENIED_KEY: &str = "permissions to access";
+/// The ACL permissions that a client needs to acquire and renew a lock.
+const REQUIRED_PERMISSIONS: [&str; 3] = ["+set", "+pexpire", "+pttl"];
+/// A phrase in the server's error reply when the user may run a command but not access its key.
+const KEY_DENIED_PHRASE: &str = "permissions to access";
 
-/// Shows whether each node grants new locks, and if not, why.
+/// Prints whether each node grants new locks, and the reason if it does not.
 ///
 /// # Errors
 ///
-/// Too few nodes do.
+/// Fails if the nodes that grant new locks do not form a quorum.
 pub(crate) async fn show_nodes(
     cluster: &Cluster,
     redlock: &Redlock,
     is_json: bool,
 ) -> Result<(), Failure> {
-    let standings = redlock.connect().await?;
-    // A server may refuse to write although the library has found nothing against it yet.
-    let refusals = standings
+    let statuses = redlock.connect().await?;
+    // A node that passed the handshake may still reject writes, so send it test commands.
+    let refusals = statuses
         .iter()
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
     let mut granting = 0;
-    for ((node, standing), refusal) in standings.iter().zip(join_all(refusals).await) {
-        let why = match standing {
+    for ((node, node_status), refusal) in statuses.iter().zip(join_all(refusals).await) {
+        let why = match node_status {
             NodeStatus::Voting => {
                 refusal.unwrap_or_else(|_| Some(NodeErrorKind::NoAnswer.to_string()))
             }
-            other => Some(other.to_string()),
+            other => Some(describe_status(other)),
         };
         granting += usize::from(why.is_none());
-        let status = in_own_words(&why.unwrap_or_else(|| standing.to_string()));
+        let status = why.unwrap_or_else(|| node_status.to_string());
         if is_json {
             print_json(&json!({ "node": node, "status": status }))?;
         } else {
             print(&format!("{node}: {status}"))?;
         }
     }
-    if granting > standings.len() / 2 {
+    if granting > statuses.len() / 2 {
         return Ok(());
     }
     let mut why = "too few nodes grant new locks".to_owned();
     if redlock.can_bootstrap().await {
-        why +=
-            ". Wait, or run `quorlock bootstrap`, but only for nodes that have never held a lock";
+        why += ". Wait for the quarantine to end, or run `quorlock bootstrap` if the nodes have \
+                never held a lock";
     }
     Err(Failure::new(Code::NoQuorum, why))
 }
 
-/// Why a node would refuse a lock that this client has, or asks for.
+/// Returns the error with which `node` rejects a command that is needed to acquire or renew a lock,
+/// if there is one.
 async fn refusal(redlock: &Redlock, node: &str, cluster: &Cluster) -> Option<String> {
     let refused = refusals(redlock, node, &cluster.key("")).await.into_iter();
-    let refused = refused.filter(|(right, _)| NEEDED.contains(right));
-    // Without a prefix, the user may have rights to the names of its locks alone.
-    let is_about_key = |said: &String| cluster.key("").is_empty() && said.contains(DENIED_KEY);
-    refused.map(|(_, error)| without_node(&error)).find(|said| !is_about_key(said))
+    let refused = refused.filter(|(permission, _)| REQUIRED_PERMISSIONS.contains(permission));
+    // Without a prefix, the user's ACL may cover only specific lock names, and not the test key.
+    let is_about_key =
+        |message: &String| cluster.key("").is_empty() && message.contains(KEY_DENIED_PHRASE);
+    refused.map(|(_, error)| without_node(&error)).find(|message| !is_about_key(message))
 }
 
-/// The time between two looks at the nodes.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The interval at which `--watch` queries the nodes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows the holder and the successes of each name.
+/// Prints the holder and the completion records of each name.
 ///
 /// # Errors
 ///
-/// The run that is asked for has not succeeded.
+/// Fails if the nodes cannot be queried, or if the run given with `--once` or `--once-since` has
+/// not succeeded.
 async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
     let holders = redlock.holders(names).await?;
     let successes = successes(redlock, &holders, &args.once).await?;
@@ -130,7 +134,7 @@ async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<
             if let Some(holder) = holders.by_quorum.iter().find(is_missing)
                 && let Some(client) = holder.label.as_ref().or(holder.client.as_ref())
             {
-                why += &format!(" yet: `{client}` works on it");
+                why += &format!(" yet: `{client}` is working on it");
             }
             Err(Failure::new(Code::NotSucceeded, why))
         }
@@ -138,23 +142,24 @@ async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<
     }
 }
 
-/// Shows them whenever the holders are others. Goes on while the nodes cannot be reached.
+/// Prints the status of `names` whenever their holders change. Keeps running while the nodes are
+/// unreachable.
 async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
     let (mut clients, mut error) = (None, None);
     loop {
-        let look = async {
+        let poll = async {
             let holders = redlock.holders(names).await?;
             let client = |holder: &Holder| (holder.resource.clone(), holder.client.clone());
             let now: Vec<_> = holders.by_quorum.iter().map(client).collect();
-            let mut news = None;
+            let mut update = None;
             if clients.as_ref() != Some(&now) {
-                news = Some(successes(redlock, &holders, &args.once).await?);
+                update = Some(successes(redlock, &holders, &args.once).await?);
             }
-            Ok::<_, Error>((holders, now, news))
+            Ok::<_, Error>((holders, now, update))
         };
-        match look.await {
-            Ok((holders, now, news)) => {
-                if let Some(successes) = news {
+        match poll.await {
+            Ok((holders, now, update)) => {
+                if let Some(successes) = update {
                     print_all(&holders, &successes, args.json)?;
                 }
                 (clients, error) = (Some(now), None);
@@ -168,17 +173,17 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
             }
             Err(failed) => return Err(failed.into()),
         }
-        tokio::time::sleep(PAUSE).await;
-        if is_unread() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if is_stdout_closed() {
             return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         }
     }
 }
 
-/// Whether the reader of standard output is gone. A write would show it as well, but the next one
-/// may be far away.
+/// Returns `true` if the reader of standard output has closed the pipe. A write would detect this
+/// too, but the next write may not happen for a long time.
 #[cfg(unix)]
-fn is_unread() -> bool {
+fn is_stdout_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let out = io::stdout();
     let mut pipe = [PollFd::new(&out, PollFlags::empty())];
@@ -186,13 +191,13 @@ fn is_unread() -> bool {
     polled.is_ok() && pipe.iter().any(|pipe| pipe.revents().contains(PollFlags::ERR))
 }
 
-/// On Windows, only a write shows it.
+/// Always returns `false`, because only a write detects a closed pipe on Windows.
 #[cfg(windows)]
-fn is_unread() -> bool {
+fn is_stdout_closed() -> bool {
     false
 }
 
-/// The successes of each name, the latest first.
+/// Returns the completion records of each name, most recent first.
 async fn successes(
     redlock: &Redlock,
     holders: &Holders,
@@ -200,7 +205,7 @@ async fn successes(
 ) -> Result<Vec<Vec<Success>>, Error> {
     let labels = once.labels();
     let of = async |name| match redlock.successes(name, &labels).await {
-        // Whoever may not read them has no such jobs.
+        // A user who is not allowed to read completion records has no run-once jobs.
         Err(error) if once.label().is_none() && !error.is_worth_retrying() => Ok(Vec::new()),
         successes => successes,
     };
@@ -211,7 +216,7 @@ fn print_all(holders: &Holders, all: &[Vec<Success>], is_json: bool) -> io::Resu
     let text = holders.to_string();
     for ((name, line), successes) in holders.resources.names().zip(text.lines()).zip(all) {
         if is_json {
-            print_json(&lock(name, holders, successes))?;
+            print_json(&lock_json(name, holders, successes))?;
             continue;
         }
         print(line)?;
@@ -223,10 +228,10 @@ fn print_all(holders: &Holders, all: &[Vec<Success>], is_json: bool) -> io::Resu
     Ok(())
 }
 
-fn lock(name: &str, holders: &Holders, successes: &[Success]) -> Value {
+fn lock_json(name: &str, holders: &Holders, successes: &[Success]) -> Value {
     let of = |holders: &[Holder], is_wanted: fn(&Holder) -> bool| {
         let holders = holders.iter().filter(|holder| holder.resource == name && is_wanted(holder));
-        holders.map(object).collect::<Vec<_>>()
+        holders.map(holder_json).collect::<Vec<_>>()
     };
     json!({
         "name": name,
@@ -234,11 +239,11 @@ fn lock(name: &str, holders: &Holders, successes: &[Success]) -> Value {
         "readers": of(&holders.by_quorum, |holder| holder.is_reader),
         "competing": of(&holders.by_fewer, |_| true),
         "nodes": holders.total,
-        "succeeded": successes.iter().map(success).collect::<Vec<_>>(),
+        "succeeded": successes.iter().map(success_json).collect::<Vec<_>>(),
     })
 }
 
-fn object(holder: &Holder) -> Value {
+fn holder_json(holder: &Holder) -> Value {
     json!({
         "client": holder.client,
         "label": holder.label,
@@ -247,7 +252,7 @@ fn object(holder: &Holder) -> Value {
     })
 }
 
-fn success(success: &Success) -> Value {
+fn success_json(success: &Success) -> Value {
     json!({
         "label": success.label,
         "at": time_of(success).map(|at| at.to_string()),
@@ -263,12 +268,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_object_of_a_lock_lists_all_that_read() -> Result<(), Error> {
+    async fn the_json_for_a_lock_lists_all_readers() -> Result<(), Error> {
         let memory = InMemory::new();
         let (one, other) = (memory.redlock(), memory.redlock());
         let _guards = (one.read("a").await?, other.read("a").await?, one.lock("b").await?);
         let holders = other.holders(["a", "b"]).await?;
-        let [read, held] = ["a", "b"].map(|name| lock(name, &holders, &[]));
+        let [read, held] = ["a", "b"].map(|name| lock_json(name, &holders, &[]));
         let readers = read["readers"].as_array().unwrap();
         assert_eq!(readers.len(), 2);
         assert!(readers.contains(&read["holder"]), "{read}");

@@ -1,4 +1,4 @@
-//! Reads a small text file, in whichever encoding an editor has saved it.
+//! Reads small text files in the encodings that editors commonly use.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -14,12 +14,12 @@ const MAX_KIB: usize = 64;
 /// The size limit for PEM files. A system's certificate bundle is about 200 KiB.
 const MAX_PEM_KIB: usize = 4096;
 
-/// Reads a file in UTF-8 or UTF-16, with or without a byte-order mark. Lines end with `\n` in the
-/// result.
+/// Reads a UTF-8 or UTF-16 file, with or without a byte-order mark, and converts its line endings
+/// to `\n`.
 ///
 /// # Errors
 ///
-/// Names the file and what is wrong with it.
+/// Returns a message that names the file if it is unreadable, too large or in another encoding.
 pub(crate) fn read(path: &Path) -> Result<String, String> {
     to_text(&read_bytes(path, MAX_KIB)?, path.display())
 }
@@ -28,16 +28,12 @@ pub(crate) fn read(path: &Path) -> Result<String, String> {
 ///
 /// # Errors
 ///
-/// Names the file and what is wrong with it.
+/// Returns a message that names the file if it is unreadable or too large.
 pub(crate) fn read_pem(path: &Path) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&read_bytes(path, MAX_PEM_KIB)?).into_owned())
 }
 
-/// Reads a text as [`read`] does, from a file that is open. `shown` is its name in messages.
-///
-/// # Errors
-///
-/// Names the file and what is wrong with it.
+/// Reads text from an open file, like [`read`]. Error messages refer to the file as `shown`.
 pub(crate) fn read_from(file: impl Read, shown: impl Display) -> Result<String, String> {
     to_text(&read_limited(file, &shown, MAX_KIB)?, shown)
 }
@@ -48,7 +44,7 @@ fn read_bytes(path: &Path, max_kib: usize) -> Result<Vec<u8>, String> {
         Ok(file) => read_limited(file, &shown, max_kib),
         // Linux cannot reopen a socket, or a pipe that belongs to another user.
         Err(_) if path == Path::new("/dev/stdin") => read_limited(stdin(), &shown, max_kib),
-        Err(error) => Err(format!("{shown} cannot be read: {error}")),
+        Err(error) => Err(format!("cannot read {shown}: {error}")),
     };
     if is_stream(path) { wait_for(&shown, read) } else { read() }
 }
@@ -58,35 +54,39 @@ fn read_limited(file: impl Read, shown: impl Display, max_kib: usize) -> Result<
     let limit = max_kib * 1024 + 1;
     file.take(limit as u64)
         .read_to_end(&mut bytes)
-        .map_err(|error| format!("{shown} cannot be read: {error}"))?;
+        .map_err(|error| format!("cannot read {shown}: {error}"))?;
     if bytes.len() == limit {
-        return Err(format!("{shown} is larger than {max_kib} KiB: name another file"));
+        return Err(format!(
+            "{shown} is larger than {max_kib} KiB; check that it is the right file"
+        ));
     }
     Ok(bytes)
 }
 
 fn to_text(bytes: &[u8], shown: impl Display) -> Result<String, String> {
     decode(bytes).map_err(|line| {
-        format!("{shown}:{line}: a character that is not UTF-8: save the file as UTF-8")
+        format!("{shown}:{line}: invalid character encoding; save the file as UTF-8")
     })
 }
 
+/// Decodes `bytes` and converts the line endings to `\n`.
+///
 /// # Errors
 ///
-/// The number of the first line that is in another encoding.
+/// Returns the number of the first line that cannot be decoded.
 fn decode(bytes: &[u8]) -> Result<String, usize> {
-    // Without a mark, the zeros of UTF-16 show where its ASCII characters are.
-    let unmarked = match bytes {
+    // Without a byte-order mark, detect UTF-16 by the zero byte in its first ASCII character.
+    let fallback = match bytes {
         [first, 0, ..] if *first != 0 => UTF_16LE,
         [0, second, ..] if *second != 0 => UTF_16BE,
         _ => UTF_8,
     };
-    let (text, _, is_broken) = unmarked.decode(bytes);
+    let (text, _, had_errors) = fallback.decode(bytes);
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    if is_broken { Err(line_at(&text, text.find('\u{fffd}'))) } else { Ok(text) }
+    if had_errors { Err(line_at(&text, text.find('\u{fffd}'))) } else { Ok(text) }
 }
 
-/// The number of the line at this position, counted from 1.
+/// Returns the one-based number of the line that contains the byte offset `at`.
 pub(crate) fn line_at(text: &str, at: Option<usize>) -> usize {
     let before = at.and_then(|at| text.as_bytes().get(..at)).unwrap_or_default();
     1 + before.iter().filter(|byte| **byte == b'\n').count()
@@ -97,32 +97,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_the_same_in_each_encoding_of_an_editor() {
+    fn all_supported_encodings_decode_to_the_same_text() {
         let text = "a = 'é'\nb\n";
         let utf_16 = |order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
-        let marked = |mark: &[u8], bytes: Vec<u8>| [mark, &bytes].concat();
+        let with_bom = |bom: &[u8], bytes: Vec<u8>| [bom, &bytes].concat();
         for bytes in [
             text.into(),
-            marked(b"\xef\xbb\xbf", text.into()),
+            with_bom(b"\xef\xbb\xbf", text.into()),
             text.replace('\n', "\r\n").into(),
             text.replace('\n', "\r").into(),
             utf_16(u16::to_le_bytes),
             utf_16(u16::to_be_bytes),
-            marked(b"\xff\xfe", utf_16(u16::to_le_bytes)),
-            marked(b"\xfe\xff", utf_16(u16::to_be_bytes)),
+            with_bom(b"\xff\xfe", utf_16(u16::to_le_bytes)),
+            with_bom(b"\xfe\xff", utf_16(u16::to_be_bytes)),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
-        assert_eq!(decode(b"a\nb\n# caf\xe9\n"), Err(3), "a legacy code page");
+        assert_eq!(decode(b"a\nb\n# caf\xe9\n"), Err(3), "Latin-1 is rejected");
     }
 
     #[test]
-    fn a_file_that_is_missing_or_too_large_is_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("large");
+    fn the_error_for_a_missing_or_oversized_file_names_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("large");
         let error = read(&path).unwrap_err();
-        assert!(error.starts_with(&format!("{} cannot be read: ", path.display())), "{error}");
+        assert!(error.starts_with(&format!("cannot read {}: ", path.display())), "{error}");
         std::fs::write(&path, "#".repeat(MAX_KIB * 1024)).unwrap();
         assert!(read(&path).is_ok());
         std::fs::write(&path, "#".repeat(MAX_KIB * 1024 + 1)).unwrap();

@@ -1,5 +1,5 @@
-//! The small commands, as a user calls them: the real program on embedded nodes. `quorlock run` has
-//! tests of its own.
+//! Tests the subcommands by running the real binary against embedded nodes. `quorlock run` and
+//! `quorlock doctor` have their own test suites.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -12,139 +12,139 @@ use nix::unistd::Pid;
 use quorlock_testkit::{Backend, Cluster};
 use tempfile::TempDir;
 
-/// The default of `max_ttl`.
+/// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// A machine with three nodes, and a folder in which the commands run.
-struct Machine {
+/// Three nodes, and a working directory for the CLI.
+struct Host {
     nodes: Cluster,
-    folder: TempDir,
+    directory: TempDir,
 }
 
-/// The exit code, and what was printed.
-type Ended = (i32, String, String);
+/// The exit status, standard output and standard error of a process.
+type Outcome = (i32, String, String);
 
-impl Machine {
-    /// The nodes have just started.
+impl Host {
+    /// Starts new nodes without bootstrapping them.
     async fn new() -> Self {
         let nodes = Cluster::builder(3).backend(Backend::Embedded).start().await;
-        let folder = tempfile::tempdir().expect("there is a disk");
-        Self { nodes: nodes.expect("embedded nodes need nothing"), folder }
+        let directory = tempfile::tempdir().expect("failed to create a directory");
+        Self { nodes: nodes.expect("failed to start the nodes"), directory }
     }
 
-    /// The nodes grant locks.
+    /// Starts nodes and bootstraps them, so that they grant locks immediately.
     async fn ready() -> Self {
-        let machine = Self::new().await;
-        machine.nodes.bootstrap("", MAX_TTL).await.expect("they are new");
-        machine
+        let host = Self::new().await;
+        host.nodes.bootstrap("", MAX_TTL).await.expect("failed to bootstrap the nodes");
+        host
     }
 
-    async fn run(&self, args: &[&str]) -> Ended {
+    async fn run(&self, args: &[&str]) -> Outcome {
         self.run_with(args, "").await
     }
 
-    async fn run_with(&self, args: &[&str], stdin: &str) -> Ended {
-        ended(self.command(args), stdin).await
+    async fn run_with(&self, args: &[&str], stdin: &str) -> Outcome {
+        execute(self.command(args), stdin).await
     }
 
     fn command(&self, args: &[&str]) -> Command {
-        let mut command = program(&self.folder);
+        let mut command = program(&self.directory);
         command.args(args).env("QUORLOCK_NODES", self.nodes.urls().join(","));
-        // A busy machine may take its time between two commands, and for an answer.
+        // Use a long TTL and request timeout, because the test host may be busy.
         command.env("QUORLOCK_TTL", "60s").env("QUORLOCK_TIME_LIMIT", "5s");
         command
     }
 }
 
-/// The program in an environment without settings.
-fn program(folder: &TempDir) -> Command {
+/// Returns a command that runs the CLI without any settings in its environment.
+fn program(directory: &TempDir) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
-    command.env_clear().env("HOME", folder.path()).current_dir(folder.path());
+    command.env_clear().env("HOME", directory.path()).current_dir(directory.path());
     command
 }
 
-async fn ended(mut command: Command, stdin: &str) -> Ended {
+async fn execute(mut command: Command, stdin: &str) -> Outcome {
     let stdin = stdin.to_owned();
     let output = move || -> std::io::Result<Output> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
-        // A command that does not read its input closes it.
+        // The write fails if the process exits without reading its input.
         let _ = child.stdin.take().map(|mut pipe| pipe.write_all(stdin.as_bytes()));
         child.wait_with_output()
     };
-    let output = tokio::task::spawn_blocking(output).await.expect("it does not panic");
-    let Output { status, stdout, stderr } = output.expect("the program was built");
+    let output = tokio::task::spawn_blocking(output).await.expect("the task panicked");
+    let Output { status, stdout, stderr } = output.expect("failed to run quorlock");
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).trim_end().to_owned();
-    (status.code().expect("no signal has ended it"), text(stdout), text(stderr))
+    (status.code().expect("quorlock was killed by a signal"), text(stdout), text(stderr))
 }
 
-fn success(out: &str) -> Ended {
+fn success(out: &str) -> Outcome {
     (0, out.to_owned(), String::new())
 }
 
 #[tokio::test]
 async fn a_lock_spans_several_commands() {
-    let machine = Machine::ready().await;
-    let (code, lease, err) = machine.run(&["hold", "--ttl", "20s", "a"]).await;
+    let host = Host::ready().await;
+    let (code, lease, err) = host.run(&["hold", "--ttl", "20s", "a"]).await;
     assert_eq!((code, err.as_str()), (0, ""));
-    let (_, held, _) = machine.run(&["status", "a"]).await;
+    let (_, held, _) = host.run(&["status", "a"]).await;
     assert!(held.starts_with("`a`: held by `") && held.ends_with("on 3 of 3 nodes"), "{held}");
-    let (_, extended, _) = machine.run_with(&["extend"], &lease).await;
-    assert!(extended > lease, "the same, with a later end: {extended}");
-    assert_eq!(machine.run_with(&["release"], &extended).await, success(""));
-    assert_eq!(machine.run(&["status", "a"]).await, success("`a`: held by nobody"));
-    let (code, _, err) = machine.run_with(&["release"], &extended).await;
-    assert!(code == 124 && err.starts_with("quorlock: the lock on `a` is lost"), "{err}");
+    let (_, extended, _) = host.run_with(&["extend"], &lease).await;
+    assert!(extended > lease, "the deadline should be later: {extended}");
+    assert_eq!(host.run_with(&["release"], &extended).await, success(""));
+    assert_eq!(host.run(&["status", "a"]).await, success("`a`: held by nobody"));
+    let (code, _, err) = host.run_with(&["release"], &extended).await;
+    assert!(code == 124 && err.starts_with("quorlock: the lock on `a` was lost"), "{err}");
 }
 
 #[tokio::test]
-async fn a_lease_in_a_file_can_be_read_by_its_owner_only_and_is_removed_with_the_lock() {
-    let machine = Machine::ready().await;
-    let path = machine.folder.path().join("a.lease");
-    std::fs::write(&path, "of an earlier run").unwrap();
+async fn a_lease_file_is_private_and_is_deleted_on_release() {
+    let host = Host::ready().await;
+    let path = host.directory.path().join("a.lease");
+    std::fs::write(&path, "left by an earlier run").unwrap();
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
-    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a", "b"]).await, success(""));
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a", "b"]).await, success(""));
     assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let first = std::fs::read_to_string(&path).unwrap();
-    assert_eq!(machine.run(&["extend", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(host.run(&["extend", "--lease", "a.lease"]).await, success(""));
     assert!(std::fs::read_to_string(&path).unwrap() > first);
-    assert_eq!(machine.run(&["release", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await, success(""));
     assert!(!path.exists());
-    let (code, _, err) = machine.run(&["hold", "--lease", "missing/a.lease", "a"]).await;
-    assert!(code == 125 && err.contains("missing/a.lease cannot be written: "), "{err}");
+    let (code, _, err) = host.run(&["hold", "--lease", "missing/a.lease", "a"]).await;
+    assert!(code == 125 && err.contains("cannot write missing/a.lease: "), "{err}");
 }
 
 #[tokio::test]
-async fn a_lock_that_is_held_ends_a_command_with_75() {
-    let machine = Machine::ready().await;
-    let (_, lease, _) = machine.run(&["hold", "a"]).await;
+async fn hold_exits_with_75_if_the_lock_is_held() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
     let silent = (75, String::new(), String::new());
-    assert_eq!(machine.run(&["hold", "--no-wait", "a"]).await, silent);
-    let (code, _, err) = machine.run(&["hold", "--wait", "60ms", "a"]).await;
-    assert!(code == 75 && err.ends_with("Try again later, or set a longer `--wait`"), "{err}");
-    assert_eq!(machine.run_with(&["release"], &lease).await.0, 0);
+    assert_eq!(host.run(&["hold", "--no-wait", "a"]).await, silent);
+    let (code, _, err) = host.run(&["hold", "--wait", "60ms", "a"]).await;
+    assert!(code == 75 && err.ends_with("Use `--wait` to set the timeout"), "{err}");
+    assert_eq!(host.run_with(&["release"], &lease).await.0, 0);
 }
 
 #[tokio::test]
 async fn a_lost_lock_is_reported_once_and_its_lease_removed() {
-    let machine = Machine::ready().await;
-    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    for node in machine.nodes.nodes() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    for node in host.nodes.nodes() {
         node.command(&["DEL", "a"]).await.unwrap();
     }
-    let (code, _, err) = machine.run(&["extend", "--lease", "a.lease"]).await;
-    assert!(code == 124 && err.contains("a majority of the nodes no longer holds it"), "{err}");
-    assert_eq!(machine.run(&["release", "--lease", "a.lease"]).await.0, 124);
-    assert!(!machine.folder.path().join("a.lease").exists());
+    let (code, _, err) = host.run(&["extend", "--lease", "a.lease"]).await;
+    assert!(code == 124 && err.contains("no longer held on a majority of the nodes"), "{err}");
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await.0, 124);
+    assert!(!host.directory.path().join("a.lease").exists());
 }
 
 #[tokio::test]
 async fn a_lease_is_kept_when_it_is_used_with_other_settings() {
-    let (machine, other) = (Machine::ready().await, Machine::ready().await);
-    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    let path = machine.folder.path().join("a.lease");
+    let (host, other) = (Host::ready().await, Host::ready().await);
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let path = host.directory.path().join("a.lease");
     let lease = std::fs::read_to_string(&path).unwrap();
-    let (own, foreign) = (machine.nodes.urls(), other.nodes.urls());
+    let (own, foreign) = (host.nodes.urls(), other.nodes.urls());
     for (variable, value, cause) in [
         ("QUORLOCK_PREFIX", "other:".to_owned(), "prefix"),
         ("QUORLOCK_NODES", foreign.join(","), "nodes"),
@@ -155,127 +155,128 @@ async fn a_lease_is_kept_when_it_is_used_with_other_settings() {
     ] {
         for args in [&["release", "-l", "a.lease"][..], &["extend", "-l", "a.lease"], &["release"]]
         {
-            let mut command = machine.command(args);
+            let mut command = host.command(args);
             command.env(variable, &value);
-            let (code, _, err) = ended(command, &lease).await;
+            let (code, _, err) = execute(command, &lease).await;
             let expected = format!("quorlock: the lease was acquired with the {cause} ");
             assert!(code == 125 && err.starts_with(&expected), "{value} {args:?}: {code} {err}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), lease);
         }
     }
-    let (_, held, _) = machine.run(&["status", "a"]).await;
+    let (_, held, _) = host.run(&["status", "a"]).await;
     assert!(held.ends_with("on 3 of 3 nodes"), "{held}");
-    // Other addresses of the same servers are not a mismatch.
-    let mut command = machine.command(&["release", "--lease", "a.lease"]);
+    // Different addresses for the same servers are not a mismatch.
+    let mut command = host.command(&["release", "--lease", "a.lease"]);
     command.env("QUORLOCK_NODES", own.join(",").replace("127.0.0.1", "localhost"));
-    assert_eq!(ended(command, "").await, success(""));
+    assert_eq!(execute(command, "").await, success(""));
     assert!(!path.exists());
 }
 
 #[tokio::test]
 async fn a_lease_that_does_not_record_its_settings_is_kept_while_its_lock_may_be_held() {
-    let machine = Machine::ready().await;
-    let (_, lease, _) = machine.run(&["hold", "a"]).await;
-    // The library can read the command's leases.
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    // The library can read the CLI's leases.
     assert_eq!(serde_json::from_str::<quorlock::Lease>(&lease).unwrap().ttl(), MAX_TTL);
     // The first release wrote only these fields.
     let fields =
         ["version", "resources", "token", "ttl_ms", "lasts_ms", "until_ms", "hold_until_ms"];
     let mut lease: serde_json::Map<_, _> = serde_json::from_str(&lease).unwrap();
     lease.retain(|field, _| fields.contains(&field.as_str()));
-    let path = machine.folder.path().join("a.lease");
+    let path = host.directory.path().join("a.lease");
     std::fs::write(&path, serde_json::to_string(&lease).unwrap()).unwrap();
-    let mut command = machine.command(&["release", "--lease", "a.lease"]);
+    let mut command = host.command(&["release", "--lease", "a.lease"]);
     command.env("QUORLOCK_PREFIX", "other:");
-    let (code, _, err) = ended(command, "").await;
+    let (code, _, err) = execute(command, "").await;
     assert!(code == 124 && err.contains("different nodes, database or prefix"), "{err}");
-    assert_eq!(machine.run(&["extend", "--lease", "a.lease"]).await, success(""));
-    assert_eq!(machine.run(&["release", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(host.run(&["extend", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await, success(""));
     assert!(!path.exists());
 }
 
 #[tokio::test]
-async fn only_a_confirmed_command_deletes_the_lock_of_another_client() {
-    let machine = Machine::ready().await;
-    let (_, lease, _) = machine.run(&["hold", "a"]).await;
-    let (code, _, err) = machine.run(&["release", "--force", "a"]).await;
+async fn a_forced_release_requires_confirmation_and_deletes_only_locks() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    let (code, _, err) = host.run(&["release", "--force", "a"]).await;
     assert_eq!(code, 125);
-    assert!(err.contains("`a`: held by `") && err.contains("another client works"), "{err}");
-    assert!(err.ends_with("Add --yes if that is right"), "{err}");
-    let released = machine.run(&["release", "--force", "a", "--yes"]).await;
+    assert!(err.contains("`a`: held by `") && err.contains("can start working"), "{err}");
+    assert!(err.ends_with("Pass --yes to confirm"), "{err}");
+    let released = host.run(&["release", "--force", "a", "--yes"]).await;
     assert_eq!(released, success("`a`: held by nobody"));
-    assert_eq!(machine.run_with(&["release"], &lease).await.0, 124);
-    // Many readers stand in a table.
+    assert_eq!(host.run_with(&["release"], &lease).await.0, 124);
+    // The nodes store a large number of readers in a different format, so test that too.
     for count in [1, 2, 20] {
-        let handle = |_| quorlock::Redlock::builder(machine.nodes.urls()).build().unwrap();
+        let handle = |_| quorlock::Redlock::builder(host.nodes.urls()).build().unwrap();
         let handles: Vec<_> = (0..count).map(handle).collect();
         let reading = join_all(handles.iter().map(|it| it.read("r").into_future())).await;
-        let released = machine.run(&["release", "--force", "r", "--yes"]).await;
+        let released = host.run(&["release", "--force", "r", "--yes"]).await;
         assert_eq!(released, success("`r`: held by nobody"), "{count} readers");
         for reader in reading {
             reader.unwrap().extend().await.unwrap_err();
         }
     }
-    for node in machine.nodes.nodes() {
+    for node in host.nodes.nodes() {
         node.command(&["SET", "b", "data"]).await.unwrap();
     }
-    let (code, _, err) = machine.run(&["release", "--force", "b", "--yes"]).await;
-    assert!(code == 125 && err.contains("That is no lock"), "{err}");
-    assert_eq!(machine.nodes.node(0).get("b").await.unwrap().as_deref(), Some("data"));
+    let (code, _, err) = host.run(&["release", "--force", "b", "--yes"]).await;
+    assert!(code == 125 && err.contains("This key is not a lock"), "{err}");
+    assert_eq!(host.nodes.node(0).get("b").await.unwrap().as_deref(), Some("data"));
 }
 
 #[tokio::test]
-async fn a_node_that_is_down_does_not_keep_a_lock_from_being_deleted() {
-    let machine = Machine::ready().await;
-    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    machine.nodes.node(2).crash().await.unwrap();
-    let (code, out, err) = machine.run(&["release", "--force", "a", "--yes"]).await;
+async fn a_forced_release_succeeds_while_one_node_is_down() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    host.nodes.node(2).crash().await.unwrap();
+    let (code, out, err) = host.run(&["release", "--force", "a", "--yes"]).await;
     assert_eq!((code, out.as_str()), (0, "`a`: held by nobody"));
-    assert!(err.contains("not connected") && err.ends_with("the lock expires by itself"), "{err}");
+    assert!(err.contains("not connected") && err.ends_with("is left to expire"), "{err}");
 }
 
 #[tokio::test]
 async fn new_nodes_grant_locks_once_they_are_bootstrapped() {
-    let machine = Machine::new().await;
-    for node in machine.nodes.nodes() {
+    let host = Host::new().await;
+    for node in host.nodes.nodes() {
         node.bounce().await.unwrap();
     }
-    let (code, out, err) = machine.run(&["status"]).await;
+    let (code, out, err) = host.run(&["status"]).await;
     assert!(code == 69 && out.contains(": in quarantine for another "), "{out}");
-    assert!(err.ends_with("`quorlock bootstrap`, but only for nodes that have never held a lock"));
-    let (code, _, err) = machine.run(&["hold", "a"]).await;
+    assert!(err.ends_with("`quorlock bootstrap` if the nodes have never held a lock"));
+    let (code, _, err) = host.run(&["hold", "a"]).await;
     assert!(code == 69 && !err.contains("bootstrap"), "{err}");
-    let (code, _, err) = machine.run(&["bootstrap"]).await;
-    assert!(code == 125 && err.ends_with("Add --yes if that is right"), "{err}");
-    let (code, out, _) = machine.run(&["bootstrap", "--yes"]).await;
+    let (code, _, err) = host.run(&["bootstrap"]).await;
+    assert!(code == 125 && err.ends_with("Pass --yes to confirm"), "{err}");
+    let (code, out, _) = host.run(&["bootstrap", "--yes"]).await;
     assert_eq!((code, out.matches(": voting").count()), (0, 3), "{out}");
-    assert_eq!(machine.run(&["status"]).await, success(&out));
-    // Now they have been nodes, and who asks for their status must not hide that.
-    for node in machine.nodes.nodes() {
+    assert_eq!(host.run(&["status"]).await, success(&out));
+    // After a restart, the nodes are not new anymore. Running `status` must not erase the evidence
+    // of that.
+    for node in host.nodes.nodes() {
         node.embedded().unwrap().crash_intact();
         node.embedded().unwrap().restart().unwrap();
     }
     for _ in 0..2 {
-        let (code, _, err) = machine.run(&["status"]).await;
+        let (code, _, err) = host.run(&["status"]).await;
         assert_eq!((code, err.as_str()), (69, "quorlock: too few nodes grant new locks"));
     }
-    let (code, _, err) = machine.run(&["bootstrap", "--yes"]).await;
-    assert!(code == 125 && err.contains("it was a node before it restarted"), "{err}");
+    let (code, _, err) = host.run(&["bootstrap", "--yes"]).await;
+    assert!(code == 125 && err.contains("was already in use before it restarted"), "{err}");
 }
 
 #[tokio::test]
 async fn nodes_and_password_come_from_a_file() {
-    let machine = Machine::ready().await;
-    for node in machine.nodes.nodes() {
+    let host = Host::ready().await;
+    for node in host.nodes.nodes() {
         node.embedded().unwrap().set_password(Some("hunter2"));
     }
-    let file = format!("nodes = {:?}\npassword_file = 'secret'", machine.nodes.urls());
-    std::fs::write(machine.folder.path().join("a.toml"), file).unwrap();
+    let file = format!("nodes = {:?}\npassword_file = 'secret'", host.nodes.urls());
+    std::fs::write(host.directory.path().join("a.toml"), file).unwrap();
     let call = async |password: &str, args: &[&str]| {
-        std::fs::write(machine.folder.path().join("secret"), password).unwrap();
-        let mut command = program(&machine.folder);
+        std::fs::write(host.directory.path().join("secret"), password).unwrap();
+        let mut command = program(&host.directory);
         command.args(["--config", "a.toml"]).args(args);
-        ended(command, "").await
+        execute(command, "").await
     };
     assert_eq!(call("hunter2\r\n", &["hold", "--lease", "a.lease", "a"]).await, success(""));
     let released = call("hunter2\n", &["release", "--force", "a", "--yes"]).await;
@@ -287,8 +288,8 @@ async fn nodes_and_password_come_from_a_file() {
 
 #[tokio::test]
 async fn a_placeholder_is_reported_but_does_not_change_the_keys() {
-    let machine = Machine::ready().await;
-    machine.nodes.bootstrap("${STAGE}:", MAX_TTL).await.unwrap();
+    let host = Host::ready().await;
+    host.nodes.bootstrap("${STAGE}:", MAX_TTL).await.unwrap();
     for (variable, value, name, code, start) in [
         ("QUORLOCK_PREFIX", "${STAGE}:", "a", 0, "QUORLOCK_PREFIX: `${STAGE}:` contains an"),
         ("QUORLOCK_LABEL", "$HOSTNAME", "b", 0, "QUORLOCK_LABEL: `$HOSTNAME` contains an"),
@@ -296,23 +297,23 @@ async fn a_placeholder_is_reported_but_does_not_change_the_keys() {
         ("QUORLOCK_PASSWORD_FILE", "$HOME/secret", "c", 125, "QUORLOCK_PASSWORD_FILE:"),
         ("QUORLOCK_PASSWORD_ENV", "${SECRET}", "c", 125, "QUORLOCK_PASSWORD_ENV:"),
     ] {
-        let mut command = machine.command(&["hold", name]);
+        let mut command = host.command(&["hold", name]);
         command.env(variable, value);
-        let (status, _, err) = ended(command, "").await;
+        let (status, _, err) = execute(command, "").await;
         let expected = format!("quorlock: {start} unexpanded placeholder");
         assert!(status == code && err.starts_with(&expected), "{status} {err}");
     }
-    assert!(machine.nodes.node(0).get("${STAGE}:a").await.unwrap().is_some());
+    assert!(host.nodes.node(0).get("${STAGE}:a").await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
-    let machine = Machine::ready().await;
-    for node in machine.nodes.nodes() {
+    let host = Host::ready().await;
+    for node in host.nodes.nodes() {
         node.embedded().unwrap().set_password(Some("hunter2"));
     }
-    std::fs::write(machine.folder.path().join("secret"), "hunter2 \n").unwrap();
-    let urls = |login: &str| machine.nodes.urls().join(",").replace("://", &format!("://{login}@"));
+    std::fs::write(host.directory.path().join("secret"), "hunter2 \n").unwrap();
+    let urls = |login: &str| host.nodes.urls().join(",").replace("://", &format!("://{login}@"));
     for (variable, value, cause) in [
         ("QUORLOCK_PASSWORD", "hunter3", "no"),
         ("QUORLOCK_PASSWORD", "hunter2\r", "QUORLOCK_PASSWORD starts or ends with whitespace"),
@@ -324,42 +325,42 @@ async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
         ("QUORLOCK_NODES", &urls(":$hunter"), "_NODES looks like an unexpanded"),
     ] {
         for args in [&["run", "a", "--", "true"][..], &["status", "a"], &["bootstrap", "--yes"]] {
-            let mut command = machine.command(args);
+            let mut command = host.command(args);
             command.env(variable, value).env("PADDED", " hunter2");
-            let (_, _, err) = ended(command, "").await;
+            let (_, _, err) = execute(command, "").await;
             let first = err.lines().next().unwrap_or_default();
             assert!(first.starts_with("quorlock: authentication failed: "), "{args:?}: {err}");
             assert!(first.contains(cause) && !err.contains("hunter"), "{args:?}: {err}");
         }
     }
     // A password that really contains whitespace keeps working, without a message.
-    for node in machine.nodes.nodes() {
+    for node in host.nodes.nodes() {
         node.embedded().unwrap().set_password(Some("hunter2 "));
     }
-    let mut command = machine.command(&["status", "a"]);
+    let mut command = host.command(&["status", "a"]);
     command.env("QUORLOCK_PASSWORD_FILE", "secret");
-    assert_eq!(ended(command, "").await, success("`a`: held by nobody"));
+    assert_eq!(execute(command, "").await, success("`a`: held by nobody"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_watches_a_lock_sees_each_change_until_a_signal_comes() {
-    let machine = Machine::ready().await;
-    let (_, lease, _) = machine.run(&["hold", "a"]).await;
-    let mut watching = machine.command(&["status", "--watch", "a"]);
+async fn watch_prints_each_change_until_it_is_terminated() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    let mut watching = host.command(&["status", "--watch", "a"]);
     let mut watching = watching.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.next().unwrap().starts_with("`a`: held by `"));
-    assert_eq!(machine.run_with(&["release"], &lease).await, success(""));
-    // The last node may not have the release yet.
+    assert_eq!(host.run_with(&["release"], &lease).await, success(""));
+    // Match only a prefix, because the release may not have reached the last node yet.
     assert!(lines.next().unwrap().starts_with("`a`: held by nobody"));
     kill(Pid::from_raw(watching.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
     assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGTERM as i32));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_watches_a_lock_for_a_reader_who_is_gone() {
-    let machine = Machine::ready().await;
-    let mut watching = machine.command(&["status", "--watch", "a"]);
+async fn watch_exits_when_its_output_is_closed() {
+    let host = Host::ready().await;
+    let mut watching = host.command(&["status", "--watch", "a"]);
     let mut watching = watching.stdout(Stdio::piped()).spawn().unwrap();
     let mut out = BufReader::new(watching.stdout.take().unwrap());
     out.read_line(&mut String::new()).unwrap();
@@ -368,10 +369,10 @@ async fn nobody_watches_a_lock_for_a_reader_who_is_gone() {
 }
 
 #[tokio::test]
-async fn too_few_nodes_end_a_command_with_69_and_a_lease_stays_for_another_attempt() {
-    let machine = Machine::ready().await;
-    assert_eq!(machine.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
-    for node in &machine.nodes.nodes()[1..] {
+async fn without_a_quorum_commands_exit_with_69_and_keep_the_lease() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    for node in &host.nodes.nodes()[1..] {
         node.crash().await.unwrap();
     }
     for args in [
@@ -380,44 +381,44 @@ async fn too_few_nodes_end_a_command_with_69_and_a_lease_stays_for_another_attem
         &["extend", "--lease", "a.lease"],
         &["release", "--lease", "a.lease"],
     ] {
-        let (code, _, err) = machine.run(args).await;
+        let (code, _, err) = host.run(args).await;
         assert!(code == 69 && err.contains("2 of 3 nodes are needed. Check the nodes"), "{err}");
     }
-    assert!(machine.folder.path().join("a.lease").exists());
+    assert!(host.directory.path().join("a.lease").exists());
 }
 
 #[tokio::test]
-async fn a_wrong_call_is_told_what_would_be_right() {
-    let folder = tempfile::tempdir().unwrap();
+async fn usage_errors_explain_what_was_expected() {
+    let directory = tempfile::tempdir().unwrap();
     for (args, code, part) in [
         (&[][..], 125, "Usage: quorlock [OPTIONS] <COMMAND>"),
         (&["statsu"], 125, "a similar subcommand exists: 'status'"),
         (&["status", "--jsn", "a"], 125, "a similar argument exists: '--json'"),
         (&["status", "a"], 125, "no nodes are configured: set QUORLOCK_NODES="),
-        (&["--nodes", "a", "status", "a"], 125, "write `redis://` in front"),
-        (&["--config", "a.toml", "status"], 125, "quorlock: a.toml cannot be read: "),
+        (&["--nodes", "a", "status", "a"], 125, "start the URL with `redis://`"),
+        (&["--config", "a.toml", "status"], 125, "quorlock: cannot read a.toml: "),
         (
             &["--nodes", "redis://a", "hold", "--wait", "soon", "a"],
             125,
-            "write 500ms, 30s, 2m or 1h",
+            "such as 500ms, 30s, 2m or 1h",
         ),
-        (&["--nodes", "redis://a", "release"], 125, "standard input has no lease"),
+        (&["--nodes", "redis://a", "release"], 125, "standard input does not contain a lease"),
     ] {
-        let mut command = program(&folder);
+        let mut command = program(&directory);
         command.args(args);
-        let (ended, out, err) = ended(command, "").await;
-        assert!(ended == code && out.is_empty() && err.contains(part), "{args:?}: {err}");
+        let (status, out, err) = execute(command, "").await;
+        assert!(status == code && out.is_empty() && err.contains(part), "{args:?}: {err}");
     }
 }
 
 #[tokio::test]
-async fn what_others_have_written_does_not_control_the_terminal() {
-    let machine = Machine::ready().await;
+async fn control_characters_in_lock_names_are_escaped() {
+    let host = Host::ready().await;
     let name = "\x1b[2Ja";
-    let (_, lease, _) = machine.run(&["hold", name]).await;
-    let (_, text, _) = machine.run(&["status", name]).await;
-    let (_, json, _) = machine.run(&["status", "--json", name]).await;
-    let (_, _, log) = machine.run(&["--log-format", "json", "hold", "--wait", "0", name]).await;
+    let (_, lease, _) = host.run(&["hold", name]).await;
+    let (_, text, _) = host.run(&["status", name]).await;
+    let (_, json, _) = host.run(&["status", "--json", name]).await;
+    let (_, _, log) = host.run(&["--log-format", "json", "hold", "--wait", "0", name]).await;
     for shown in [&lease, &text, &json, &log] {
         assert!(!shown.contains('\x1b') && shown.contains("[2Ja"), "{shown}");
     }
@@ -429,16 +430,16 @@ async fn what_others_have_written_does_not_control_the_terminal() {
 
 #[tokio::test]
 async fn the_manual_and_the_completions_are_complete() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let printed = async |args: &[&str]| {
-        let mut command = program(&folder);
+        let mut command = program(&directory);
         command.args(args);
-        let (code, out, err) = ended(command, "").await;
+        let (code, out, err) = execute(command, "").await;
         assert_eq!((code, err.as_str()), (0, ""), "{args:?}");
         out
     };
     let (help, page) = (printed(&["--help"]).await, printed(&["man"]).await);
-    for heading in ["Files", "Environment", "Exit status", "Examples"] {
+    for heading in ["Examples", "Settings", "Configuration sources", "Environment", "Exit status"] {
         assert!(help.contains(&format!("\n{heading}:\n")), "{help}");
         let heading = heading.to_uppercase();
         let is_there = |line: &str| line.replace('"', "") == format!(".SH {heading}");

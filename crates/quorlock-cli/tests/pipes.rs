@@ -1,4 +1,4 @@
-//! Every file that the command reads or writes can be a named pipe, `<(...)` or `/dev/stdin`.
+//! Tests that every file the CLI reads or writes can be a named pipe, `<(...)` or `/dev/stdin`.
 
 #![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "everything here is test code")]
@@ -45,7 +45,7 @@ impl Host {
         Self { urls: nodes.urls(), nodes, directory: tempfile::tempdir().unwrap() }
     }
 
-    /// Makes the nodes require the password that is in the file `password`.
+    /// Makes the nodes require a password, and writes it to the file `password`.
     fn require_password(&self) {
         self.write("password", "hunter2\n");
         for node in self.nodes.nodes() {
@@ -53,8 +53,8 @@ impl Host {
         }
     }
 
-    /// Puts mutual TLS in front of the nodes. Both sides use the self-signed certificate in
-    /// `cert.pem`, whose key is in `key.pem`.
+    /// Puts a proxy that requires mutual TLS in front of each node. Both sides use the self-signed
+    /// certificate in `cert.pem`, whose key is in `key.pem`.
     async fn require_tls(&mut self) {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         self.write("cert.pem", &identity.cert.pem());
@@ -107,7 +107,7 @@ impl Host {
     }
 }
 
-/// Runs a job whose nested commands get the settings from the outer `quorlock`.
+/// A script whose nested commands get their settings from the outermost `quorlock`.
 const NESTED: &str = r#"q run a -- "$QUORLOCK" run b -- sh -c '"$QUORLOCK" --nodes $QUORLOCK_NODES run c -- echo ran'"#;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,7 +146,7 @@ async fn a_configuration_file_is_read_once_and_may_use_relative_paths() {
 async fn tls_files_are_read_once_for_all_connections_and_processes() {
     let mut host = Host::new().await;
     host.require_tls().await;
-    // The bundle is larger than the buffer of a socket.
+    // The bundle is larger than a socket's buffer.
     let script = format!(
         "cat cert.pem key.pem >both.pem; serve both.pem
          for i in $(seq 1000); do echo \"$cert\"; done |
@@ -190,7 +190,7 @@ async fn a_lease_can_be_passed_through_pipes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_ends_every_wait_for_a_pipe_even_as_pid_1() {
+async fn sigterm_interrupts_every_wait_for_a_pipe_even_as_pid_1() {
     let mut host = Host::new().await;
     host.require_tls().await;
     let can_be_pid_1 = is_supported(&format!("{AS_PID_1} true"));
@@ -204,7 +204,7 @@ async fn sigterm_ends_every_wait_for_a_pipe_even_as_pid_1() {
         ("", "release <>fifo"),
     ];
     for (launcher, (variable, args)) in launchers.flat_map(|it| cases.map(|case| (it, case))) {
-        // Under Kubernetes, `quorlock` says what it is waiting for.
+        // Under Kubernetes, `quorlock` prints what it is waiting for.
         let script = format!("{variable} exec {launcher} \"$QUORLOCK\" {args} 2>&1");
         let mut waiting = Started::new(host.bash(&script).env("KUBERNETES_SERVICE_HOST", "set"));
         let line = waiting.line();

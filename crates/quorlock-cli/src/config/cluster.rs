@@ -1,5 +1,4 @@
-//! The settings that all clients of a cluster share: their values, checked, and the handle that
-//! they make.
+//! Parses and validates the merged settings, and configures a handle from them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,11 +13,11 @@ use crate::config::lint::{LoginHint, credential_mistake, url_mistake};
 use crate::config::settings::{NODES, PASSWORD_FILE, PASSWORDS, SETTINGS, Settings, TLS_FILES};
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
-use crate::failure::in_own_words;
+use crate::failure::{describe, describe_input};
 use crate::one_shot::is_stream;
 use crate::text_file::read;
 
-/// How the clients reach a node. Has no secrets.
+/// The address of a node and the user that clients log in as. It contains no secrets.
 #[derive(Clone, Debug)]
 pub(crate) struct Access {
     pub(crate) address: Address,
@@ -26,13 +25,13 @@ pub(crate) struct Access {
     pub(crate) has_password: bool,
 }
 
-/// The settings that all clients of a cluster share. `quorlock run` sends them to the process that
-/// keeps the lock. They may contain passwords, so there is no `Debug` form.
+/// The validated settings for a set of nodes, which `quorlock run` also sends to its supervisor.
+/// This type does not implement `Debug`, because it may contain passwords.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Cluster {
     urls: Vec<String>,
     login: Option<Login>,
-    /// What to tell the user if a node rejects the credentials.
+    /// The hint to print if a node rejects the credentials.
     login_hint: Option<String>,
     pub(crate) node_names: Option<Vec<String>>,
     prefix: Option<String>,
@@ -42,23 +41,23 @@ pub(crate) struct Cluster {
     pub(crate) has_durable_nodes: bool,
     drift_factor: Option<f64>,
     tls_roots: Option<PathBuf>,
-    /// The certificate and its key.
+    /// The paths of the client certificate and its private key.
     tls_identity: Option<(PathBuf, PathBuf)>,
     /// The contents of the TLS files that can be read only once.
     tls_contents: Vec<(PathBuf, String)>,
     label: Option<String>,
-    /// As they were written. The process that keeps the lock does not need them.
+    /// The unparsed settings. They are not serialized, because the supervisor does not need them.
     #[serde(skip)]
     pub(crate) settings: Settings,
 }
 
 impl Cluster {
-    /// Reads the values of the settings, and checks that the library accepts them. `variable` reads
-    /// the environment.
+    /// Parses `settings` and checks that the library accepts them. `variable` looks up an
+    /// environment variable.
     ///
     /// # Errors
     ///
-    /// Names the place of the setting that is wrong, and what would be right.
+    /// Returns a message that names the source of the invalid setting and what was expected.
     pub(crate) fn new(
         mut settings: Settings,
         variable: impl Fn(&str) -> Result<Option<String>, String>,
@@ -66,13 +65,13 @@ impl Cluster {
         let nodes = settings.get(NODES).ok_or("no nodes")?.clone();
         let urls = nodes.values.clone();
         let addresses = parse_addresses(&urls)
-            .map_err(|error| format!("{}: {}", nodes.place, in_own_words(&error.to_string())))?;
+            .map_err(|error| format!("{}: {}", nodes.source, describe_input(&error)))?;
         let identity = (settings.path("tls_certificate")?, settings.path("tls_key")?);
         let tls_identity = match identity {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
             _ => {
-                return Err("`tls_certificate` and `tls_key` need one another: set both".to_owned());
+                return Err("`tls_certificate` and `tls_key` must be set together".to_owned());
             }
         };
         settings.read_one_shot_files(addresses.iter().any(Address::has_tls))?;
@@ -96,46 +95,47 @@ impl Cluster {
             settings: Settings::default(),
         };
         cluster.builder().build().map_err(|error| {
-            let place = place_of(&error, &settings).unwrap_or(&nodes.place);
-            format!("{place}: {}", in_own_words(&error.to_string()))
+            let source = source_of(&error, &settings).unwrap_or(&nodes.source);
+            format!("{source}: {}", describe(&error))
         })?;
         Ok(Self { settings, ..cluster })
     }
 
-    /// What a command that is started under a lock of this cluster does not inherit.
+    /// Returns the settings that `quorlock run` keeps out of its command's environment.
     #[cfg(unix)]
     pub(crate) fn withheld(&self) -> Withheld {
         Withheld::new(self.settings.clone(), &environment())
     }
 
-    /// Each setting that somebody has written, and where.
+    /// Returns the name and source of each setting that is defined.
     pub(crate) fn places(&self) -> Vec<(&'static str, String)> {
-        let place = |name| {
-            let place = &self.settings.get(name)?.place;
-            // A line of a file is followed by the name, as it is written there.
-            Some((name, place.split(": `").next().unwrap_or(place).to_owned()))
+        let source = |name| {
+            let source = &self.settings.get(name)?.source;
+            // The source of a setting in a file ends with the setting's name, which is redundant
+            // here.
+            Some((name, source.split(": `").next().unwrap_or(source).to_owned()))
         };
-        SETTINGS.into_iter().filter_map(|(name, _)| place(name)).collect()
+        SETTINGS.into_iter().filter_map(|(name, _)| source(name)).collect()
     }
 
-    /// The key of a lock on the nodes.
+    /// Returns the Redis key of the lock `name`.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix.as_deref().unwrap_or_default())
     }
 
-    /// How the clients reach each node, in the order of the URLs.
+    /// Returns the address and user of each node, in the order of the URLs.
     pub(crate) fn access(&self) -> Vec<Access> {
         let user = self.login.as_ref().map(Login::user);
         let access = |address: Address| {
             let user = address.user().or(user);
             Access {
                 user: user.filter(|user| !user.is_empty()).unwrap_or("default").to_owned(),
-                // A user without one logs in with an empty password.
+                // A user without a password logs in with an empty one.
                 has_password: user.is_some() || address.has_password(),
                 address,
             }
         };
-        // They were read without an error before.
+        // This cannot fail, because `new` has already parsed the URLs.
         parse_addresses(&self.urls).unwrap_or_default().into_iter().map(access).collect()
     }
 
@@ -145,7 +145,7 @@ impl Cluster {
         LoginHint::new(self.login_hint.clone())
     }
 
-    /// Starts to build a handle for the cluster.
+    /// Returns a builder that is configured with these settings.
     pub(crate) fn builder(&self) -> Builder {
         let mut builder = Redlock::builder(self.urls.iter().cloned()).observer(self.observer());
         if self.has_durable_nodes {
@@ -180,7 +180,7 @@ impl Cluster {
     }
 }
 
-/// Sets an option of a builder or of a request, if there is a value.
+/// Calls the builder method `set` if there is a `value`.
 pub(crate) fn set_some<B, T>(builder: B, value: Option<T>, set: impl FnOnce(B, T) -> B) -> B {
     match value {
         Some(value) => set(builder, value),
@@ -191,8 +191,8 @@ pub(crate) fn set_some<B, T>(builder: B, value: Option<T>, set: impl FnOnce(B, T
 /// Describes what looks wrong with the credentials, and where they come from.
 fn login_hint(login: Option<&Login>, settings: &Settings) -> Option<String> {
     let describe = |what: &str, names: &[&str], mistake: Option<&str>| {
-        let written = names.iter().find_map(|name| settings.get(name))?;
-        Some(format!("{what} from {} {}", written.place, mistake?))
+        let raw = names.iter().find_map(|name| settings.get(name))?;
+        Some(format!("{what} from {} {}", raw.source, mistake?))
     };
     let (user, password) = login.and_then(|login| login.read().ok()).unwrap_or_default();
     let urls = settings.get(NODES)?.values.join(",");
@@ -201,8 +201,8 @@ fn login_hint(login: Option<&Login>, settings: &Settings) -> Option<String> {
         .or_else(|| describe("a user name or password in a URL", &[NODES], url_mistake(&urls)))
 }
 
-/// Where the setting stands that the library refuses.
-fn place_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
+/// Returns the source of the setting that caused `error`.
+fn source_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
     let Error::InvalidInput(error) = error else { return None };
     let names: &[&str] = match error {
         InvalidInput::NodeName { .. } | InvalidInput::NodeNames { .. } => &["node_names"],
@@ -211,13 +211,13 @@ fn place_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
         InvalidInput::DriftFactor { .. } => &["drift_factor"],
         InvalidInput::Label { .. } => &["label"],
         InvalidInput::KeyTooLong { .. } | InvalidInput::ReservedPrefix { .. } => &["prefix"],
-        // The default of one may be too long for the other.
+        // If only one of these is set, it may conflict with the other's default.
         _ => &["ttl", "max_ttl"],
     };
-    names.iter().find_map(|name| settings.get(name)).map(|written| written.place.as_str())
+    names.iter().find_map(|name| settings.get(name)).map(|raw| raw.source.as_str())
 }
 
-/// The name of this machine, by which people know where a lock is held.
+/// Returns the host name, which is the default client label.
 fn host_name() -> Option<String> {
     #[cfg(unix)]
     let name = rustix::system::uname().nodename().to_str().map(str::to_owned);
@@ -227,17 +227,18 @@ fn host_name() -> Option<String> {
 }
 
 fn flag(text: &str) -> Result<bool, String> {
-    text.trim().to_lowercase().parse().map_err(|_| "write true or false".to_owned())
+    text.trim().to_lowercase().parse().map_err(|_| "expected true or false".to_owned())
 }
 
 fn number(text: &str) -> Result<f64, String> {
-    text.trim().parse().map_err(|_| "write a number such as 0.01".to_owned())
+    text.trim().parse().map_err(|_| "expected a number such as 0.01".to_owned())
 }
 
-/// The login for all nodes. Has no `Debug` form, since that would show the password.
+/// The credentials for all nodes. This type does not implement `Debug`, which would reveal the
+/// password.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Login {
-    /// Empty for the default user.
+    /// The user name, which is empty for the default user.
     user: String,
     password: Password,
 }
@@ -245,75 +246,82 @@ pub(crate) struct Login {
 #[derive(Clone, Deserialize, Serialize)]
 enum Password {
     Text(String),
-    /// Read for each connection, since it may change while a lock is held.
+    /// A file that is reread for each connection, because the password may be rotated while a lock
+    /// is held.
     File(PathBuf),
 }
 
 impl Login {
-    /// Finds the login among the settings. `None` if the URLs have it, or if the nodes need none.
+    /// Returns the credentials in `settings`. Returns `None` if no password setting is defined,
+    /// because the URLs contain the credentials or the nodes need none.
     ///
     /// # Errors
     ///
-    /// The password is given twice or cannot be read, or there are several users.
+    /// Fails if the password is defined twice or cannot be read, if `username` has no password, or
+    /// if there are several user names.
     pub(crate) fn find(
         settings: &Settings,
         nodes: &[Address],
         variable: impl Fn(&str) -> Result<Option<String>, String>,
     ) -> Result<Option<Self>, String> {
-        let of_variable = |name: &str| match variable(name)? {
+        let from_variable = |name: &str| match variable(name)? {
             Some(password) => Ok(Password::Text(password)),
-            // Not by its name: somebody may have written the password there.
-            None => Err("the environment variable that it names is not set".to_owned()),
+            // Do not print the variable's name, in case the user put the password there by mistake.
+            None => Err("the named environment variable is not set".to_owned()),
         };
-        let of_file = |path: PathBuf| match settings.contents(PASSWORD_FILE) {
+        let from_file = |path: PathBuf| match settings.contents(PASSWORD_FILE) {
             Some(text) => password_in(text, &path).map(Password::Text),
             None => Ok(Password::File(path)),
         };
-        let place = |name| settings.get(name).map(|it| it.place.as_str()).unwrap_or_default();
-        let file = settings.path(PASSWORD_FILE)?.map(of_file).transpose();
+        let source = |name| settings.get(name).map(|it| it.source.as_str()).unwrap_or_default();
+        let file = settings.path(PASSWORD_FILE)?.map(from_file).transpose();
         let given = [
             ("password", settings.text("password")?.map(Password::Text)),
-            (PASSWORD_FILE, file.map_err(|error| format!("{}: {error}", place(PASSWORD_FILE)))?),
-            ("password_env", settings.one("password_env", of_variable)?),
+            (PASSWORD_FILE, file.map_err(|error| format!("{}: {error}", source(PASSWORD_FILE)))?),
+            ("password_env", settings.one("password_env", from_variable)?),
         ];
         let mut given = given.into_iter().filter_map(|(name, password)| Some((name, password?)));
         let user = settings.text("username")?;
         let Some((name, password)) = given.next() else {
             return match user {
-                Some(_) => Err(format!("{}: set `password_file` as well", place("username"))),
+                Some(_) => Err(format!(
+                    "{}: a user name requires a password; set `password_file`",
+                    source("username")
+                )),
                 None => Ok(None),
             };
         };
         if let Some((second, _)) = given.next() {
-            return Err(format!("{}: `{second}` is set as well: remove one", place(name)));
+            return Err(format!("{}: `{second}` is also set; remove one", source(name)));
         }
         if nodes.iter().any(Address::has_password) {
-            let place = place(name);
-            return Err(format!("{place}: the URL of a node has a password as well: remove one"));
+            let source = source(name);
+            return Err(format!("{source}: a node's URL also contains a password; remove one"));
         }
         let users = nodes.iter().filter_map(Address::user).chain(user.as_deref());
         let mut users: BTreeSet<_> = users.collect();
         let user = users.pop_first().unwrap_or_default().to_owned();
         if !users.is_empty() {
-            let place = place(name);
+            let source = source(name);
             return Err(format!(
-                "{place}: the nodes have several users: put each login into its URL"
+                "{source}: one password cannot be used with several user names; put each node's \
+                 credentials in its URL"
             ));
         }
         let login = Self { user, password };
-        login.read().map(|_| Some(login)).map_err(|error| format!("{}: {error}", place(name)))
+        login.read().map(|_| Some(login)).map_err(|error| format!("{}: {error}", source(name)))
     }
 
-    /// Empty for the default user.
+    /// Returns the user name, which is empty for the default user.
     pub(crate) fn user(&self) -> &str {
         &self.user
     }
 
-    /// Returns user and password.
+    /// Returns the user name and the current password.
     ///
     /// # Errors
     ///
-    /// The file cannot be read, or is empty.
+    /// Fails if the password file is unreadable, empty or no longer a regular file.
     pub(crate) fn read(&self) -> Result<(String, String), String> {
         let password = match &self.password {
             Password::Text(password) => password.clone(),
@@ -329,25 +337,26 @@ impl Login {
 /// Extracts the password from the contents of a password file.
 fn password_in(contents: &str, path: &Path) -> Result<String, String> {
     match contents.trim_end_matches('\n') {
-        "" => Err(format!("{} is empty: write the password into it", path.display())),
+        "" => Err(format!("{} is empty; it must contain the password", path.display())),
         password => Ok(password.to_owned()),
     }
 }
 
-/// Reads `30`, `30s`, `30 s`, `500ms`, `2m`, `1h 30m`, `0.5 s`, in capitals as well. A number
-/// without a unit is in seconds.
+/// Parses a case-insensitive duration such as `30s`, `30 s`, `500ms`, `2m`, `1h 30m` or `0.5s`. A
+/// number without a unit is in seconds.
 ///
 /// # Errors
 ///
-/// What would be right, for the user.
+/// Returns a message with examples of valid durations.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    // In lower case, since the parser takes `M` for months.
-    let mut written = text.trim().to_lowercase();
-    if written.ends_with(|last: char| last.is_ascii_digit()) {
-        written.push('s');
+    // Convert to lower case, because `humantime` interprets `M` as months.
+    let mut normalized = text.trim().to_lowercase();
+    if normalized.ends_with(|last: char| last.is_ascii_digit()) {
+        normalized.push('s');
     }
-    humantime::parse_duration(&written)
-        .map_err(|_| format!("{text:?} is no duration: write 500ms, 30s, 2m or 1h"))
+    humantime::parse_duration(&normalized).map_err(|_| {
+        format!("invalid duration {text:?}; expected a value such as 500ms, 30s, 2m or 1h")
+    })
 }
 
 #[cfg(test)]
@@ -355,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_read_as_people_write_it() {
+    fn common_spellings_of_durations_are_accepted() {
         for (text, ms) in [
             ("30", 30_000),
             (" 30s\n", 30_000),
@@ -379,10 +388,10 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_with_what_would_be_right() {
+    fn the_error_for_an_invalid_duration_gives_examples() {
         for text in ["", "s", "soon", "-5s", "1,5s", "30 bananas", "5s!", "99999999999999999999"] {
             let error = duration(text).unwrap_err();
-            assert!(error.ends_with("write 500ms, 30s, 2m or 1h"), "{error}");
+            assert!(error.ends_with("expected a value such as 500ms, 30s, 2m or 1h"), "{error}");
         }
         assert!(!duration("\x1b[2J").unwrap_err().contains('\x1b'));
     }

@@ -1,33 +1,35 @@
-//! Detects values that are valid but probably not what the user meant: placeholders that nothing
-//! has expanded, and stray whitespace.
+//! Detects values that are valid but probably unintended, such as unexpanded placeholders and stray
+//! whitespace.
 //!
-//! These values are reported and never corrected. Correcting a prefix or a lock name would change
-//! the keys, so this release would no longer exclude earlier ones. A password may contain anything.
+//! These values are reported but never corrected. Correcting a prefix or a lock name would change
+//! the keys, so this version would not exclude clients that run an earlier one. A password may
+//! legitimately contain anything.
 
 use std::sync::Once;
 
 use quorlock::{Event, Observer};
 
 use crate::config::settings::{NODES, Settings};
+use crate::failure::without_node;
 use crate::print::say;
 
 const NOT_EXPANDED: &str = "quorlock does not expand variables";
 const SHARED_LOCKS: &str = "so every client with this literal text shares the same locks";
 
-/// Returns warnings about the settings whose mistakes would not cause any error.
+/// Returns warnings about likely mistakes that would not otherwise cause an error.
 pub(super) fn warnings(settings: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in ["prefix", "node_names", "label"] {
-        let Some(written) = settings.get(name) else { continue };
-        let (place, value) = (&written.place, written.values.join(","));
+        let Some(raw) = settings.get(name) else { continue };
+        let (source, value) = (&raw.source, raw.values.join(","));
         if has_placeholder(&value) {
             let effect = if name == "prefix" { SHARED_LOCKS } else { "so it is used literally" };
             warnings.push(format!(
-                "{place}: `{value}` contains an unexpanded placeholder; {NOT_EXPANDED}, {effect}"
+                "{source}: `{value}` contains an unexpanded placeholder; {NOT_EXPANDED}, {effect}"
             ));
         } else if name == "prefix" && value.trim() != value {
             warnings.push(format!(
-                "{place}: {value:?} starts or ends with whitespace, so it does not share locks \
+                "{source}: {value:?} starts or ends with whitespace, so it does not share locks \
                  with {:?}",
                 value.trim()
             ));
@@ -51,10 +53,10 @@ pub(super) fn explain(error: String, settings: &Settings) -> String {
     let suspects =
         settings.0.iter().filter(|(name, _)| !["password", NODES].contains(&name.as_str()));
     let mut suspects = suspects.filter(|(_, it)| it.values.iter().any(|it| has_placeholder(it)));
-    let explained = suspects.find_map(|(_, written)| {
-        let place = &written.place;
-        let rest = error.strip_prefix(place)?.strip_prefix(": ")?;
-        Some(format!("{place}: unexpanded placeholder ({NOT_EXPANDED}): {rest}"))
+    let explained = suspects.find_map(|(_, raw)| {
+        let source = &raw.source;
+        let rest = error.strip_prefix(source)?.strip_prefix(": ")?;
+        Some(format!("{source}: unexpanded placeholder ({NOT_EXPANDED}): {rest}"))
     });
     explained.unwrap_or(error)
 }
@@ -91,7 +93,7 @@ pub(super) fn url_mistake(urls: &str) -> Option<&'static str> {
     })
 }
 
-/// Prints a hint the first time that a node rejects the credentials.
+/// An observer that prints a hint the first time that a node rejects the credentials.
 pub(crate) struct LoginHint {
     hint: Option<String>,
     printed: Once,
@@ -106,7 +108,7 @@ impl LoginHint {
 impl Observer for LoginHint {
     fn observe(&self, event: &Event) {
         if let (Some(hint), Event::NodeDown { error, .. }) = (&self.hint, event)
-            && error.to_string().contains("WRONGPASS")
+            && without_node(error).contains("WRONGPASS")
         {
             self.printed.call_once(|| say(format_args!("authentication failed: {hint}")));
         }

@@ -1,4 +1,4 @@
-//! Where settings are found: in options, environment variables and files.
+//! Loads the settings from command-line options, environment variables and configuration files.
 
 mod cluster;
 mod lint;
@@ -14,25 +14,30 @@ use toml::de::{DeTable, DeValue};
 pub(crate) use self::cluster::{Access, Cluster, duration, set_some};
 pub(crate) use self::lint::warn_about_names;
 use self::settings::{
-    Joined, NODES, PREFIX, Place, Settings, Written, has_password, nearest, variable_of,
+    MergedSettings, NODES, PREFIX, RawSetting, Settings, SourceKind, has_password, nearest,
+    variable_name,
 };
 pub(crate) use self::settings::{SETTINGS, Withheld};
 use crate::one_shot::is_descriptor;
 use crate::text_file::{line_at, read};
 
-/// The order of precedence, for the help.
-pub(crate) const PRECEDENCE: &str = "\
-Each setting comes from the first place that has it: --nodes, the file of --config, environment
-variables, the file that QUORLOCK_CONFIG names. Without such a file, it is the first of these that
-exists: $XDG_CONFIG_HOME/quorlock.toml (by default ~/.config/quorlock.toml), /etc/quorlock.toml;
-on Windows %APPDATA%/quorlock.toml.
-A place that names other nodes gives neither a login nor a prefix to these.";
+/// The configuration sources in order of priority, as shown in the help.
+pub(crate) const SOURCES: [&str; 6] = [
+    "The --nodes option",
+    "The file given with --config",
+    "Environment variables",
+    "The file named by QUORLOCK_CONFIG, unless --config is given",
+    "The settings of an enclosing `quorlock run`",
+    "If no file is named, $XDG_CONFIG_HOME/quorlock.toml (by default ~/.config/quorlock.toml), or \
+     /etc/quorlock.toml if that does not exist. On Windows, %APPDATA%/quorlock.toml",
+];
 
-/// Names the file, as `--config` does.
+/// The environment variable that names the configuration file.
 const CONFIG_VARIABLE: &str = "QUORLOCK_CONFIG";
 
-/// What `quorlock run` tells its command: no settings, also if a `quorlock` below sees them.
-const TOLD: [&str; 5] = [
+/// The variables that `quorlock run` sets for its command. A nested `quorlock` must not mistake
+/// them for misspelled settings.
+const RUN_VARIABLES: [&str; 5] = [
     "QUORLOCK_NAME",
     "QUORLOCK_VALID_UNTIL",
     "QUORLOCK_FENCING_TOKEN",
@@ -40,76 +45,80 @@ const TOLD: [&str; 5] = [
     "QUORLOCK_KEEPERS",
 ];
 
-/// The environment variables whose names are text.
+/// The environment variables whose names are valid UTF-8.
 pub(crate) type Environment = BTreeMap<String, OsString>;
 
-/// The options that say which cluster is meant. There is no `Debug` form, since a refused URL may
-/// have a password.
+/// The global options that select the nodes. This type does not implement `Debug`, because
+/// `--nodes` may contain a password until it has been validated.
 #[derive(Args)]
 #[command(next_help_heading = "Nodes")]
 pub(crate) struct ClusterArgs {
-    /// The URLs of all nodes, separated by commas [env: QUORLOCK_NODES]
+    /// Use these nodes, separated by commas [env: QUORLOCK_NODES]
     #[arg(long, global = true, value_name = "URL,...")]
     nodes: Vec<String>,
-    /// The file with the settings of the cluster [env: QUORLOCK_CONFIG]
+    /// Read settings from FILE [env: QUORLOCK_CONFIG]
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
 impl ClusterArgs {
-    /// Finds the settings, and checks them. `caller` is a `quorlock run` that this process runs
-    /// under. Also returns warnings about settings that are ignored or look like mistakes.
+    /// Merges and validates the settings from all sources. Also returns warnings about settings
+    /// that are ignored or look like mistakes.
+    ///
+    /// `caller` holds the settings of the enclosing `quorlock run`, if there is one.
     ///
     /// # Errors
     ///
-    /// What is missing or wrong, and what to do, for the user. Shows no password.
+    /// Returns a message that explains what is missing or invalid. It never contains a password.
     pub(crate) fn resolve_in(
         &self,
         mut environment: Environment,
         caller: Option<Withheld>,
     ) -> Result<(Cluster, Vec<String>), String> {
-        let mut joined = Joined::default();
-        joined.add(self.options()?, Place::Variables)?;
+        let mut merged = MergedSettings::default();
+        merged.add(self.options()?, SourceKind::Direct)?;
         if let Some(path) = &self.config {
-            joined.add(named(path)?, Place::Named)?;
+            merged.add(read_named_file(path)?, SourceKind::NamedFile)?;
         }
         if let (Some(caller), [], None) = (&caller, &*self.nodes, &self.config) {
-            caller.leave_own(&mut environment);
+            caller.remove_inherited(&mut environment);
         }
-        joined.add(variables(&environment)?, Place::Variables)?;
+        merged.add(variables(&environment)?, SourceKind::Direct)?;
         let mut file = self.config.clone();
         if file.is_none()
-            && let Some(path) = text_of(&environment, CONFIG_VARIABLE)?
+            && let Some(path) = read_variable(&environment, CONFIG_VARIABLE)?
         {
-            // Next to an option, the whole environment stands back.
-            let place = if self.nodes.is_empty() { Place::Named } else { Place::Variables };
-            joined.add(named(path.as_ref())?, place)?;
+            // `--nodes` overrides the whole environment, including a file that is named there.
+            let kind =
+                if self.nodes.is_empty() { SourceKind::NamedFile } else { SourceKind::Direct };
+            merged.add(read_named_file(path.as_ref())?, kind)?;
             file = Some(path.into());
         }
         if let Some(caller) = caller {
-            joined.add(caller.settings, Place::Found)?;
+            merged.add(caller.settings, SourceKind::Implicit)?;
         }
         if file.is_none() {
-            let places = usual_places(|name| environment.get(name).cloned());
-            // One that cannot be looked at counts, so that the user learns of it.
-            file = places.into_iter().find(|path| path.try_exists().unwrap_or(true));
-            match file.as_deref().map(settings_in) {
-                // Nobody has asked for it, but it may have a prefix.
-                Some(Err(error)) if joined.settings.get(NODES).is_some() => {
-                    let is_clear = joined.settings.get("prefix").is_some();
-                    let notice = format!("a settings file is not used: {error}");
-                    joined.notice = joined.notice.or_else(|| Some(notice).filter(|_| !is_clear));
+            let paths = default_paths(|name| environment.get(name).cloned());
+            // Treat an inaccessible path as existing, so that the error is reported.
+            file = paths.into_iter().find(|path| path.try_exists().unwrap_or(true));
+            match file.as_deref().map(read_file) {
+                // The nodes are known, so a broken default file is not fatal. Warn about it,
+                // because it may define a prefix.
+                Some(Err(error)) if merged.settings.get(NODES).is_some() => {
+                    let has_prefix = merged.settings.get("prefix").is_some();
+                    let notice = format!("ignoring the default configuration file: {error}");
+                    merged.notice = merged.notice.or_else(|| Some(notice).filter(|_| !has_prefix));
                 }
-                Some(found) => joined.add(found?, Place::Found)?,
+                Some(found) => merged.add(found?, SourceKind::Implicit)?,
                 None => {}
             }
         }
-        let Joined { settings, notice } = joined;
+        let MergedSettings { settings, notice } = merged;
         if settings.get(NODES).is_none() {
             return Err(no_nodes(file.as_deref()));
         }
         let warnings = notice.into_iter().chain(lint::warnings(&settings)).collect();
-        let cluster = Cluster::new(settings.clone(), |name| text_of(&environment, name));
+        let cluster = Cluster::new(settings.clone(), |name| read_variable(&environment, name));
         Ok((cluster.map_err(|error| lint::explain(error, &settings))?, warnings))
     }
 
@@ -120,13 +129,14 @@ impl ClusterArgs {
         }
         if has_password(&self.nodes).unwrap_or_default() {
             return Err(format!(
-                "--nodes has a password, which `ps` shows to all users of this machine: put it into \
-                 {PREFIX}PASSWORD, or the URLs into {PREFIX}NODES or a file (see `quorlock --help`)"
+                "--nodes must not contain a password, because `ps` shows it to every user of this \
+                 host; set {PREFIX}PASSWORD, or put the URLs in {PREFIX}NODES or a configuration \
+                 file (see `quorlock --help`)"
             ));
         }
-        let place = "--nodes".to_owned();
-        let written = Written::new(self.nodes.clone(), place, PathBuf::new());
-        settings.add(NODES, written)?;
+        let source = "--nodes".to_owned();
+        let raw = RawSetting::new(self.nodes.clone(), source, PathBuf::new());
+        settings.add(NODES, raw)?;
         Ok(settings)
     }
 }
@@ -137,53 +147,55 @@ pub(crate) fn environment() -> Environment {
         .collect()
 }
 
-/// The settings that stand in environment variables of their own.
+/// Reads the settings from their environment variables.
 ///
 /// # Errors
 ///
-/// A value cannot be used, or a name is nearly that of a setting.
+/// Fails if a value is invalid, or if a variable's name looks like a misspelled setting.
 fn variables(environment: &Environment) -> Result<Settings, String> {
     let names = || SETTINGS.iter().map(|(name, _)| *name).chain(["config"]);
-    for variable in environment.keys().filter(|name| !TOLD.contains(&name.as_str())) {
+    for variable in environment.keys().filter(|name| !RUN_VARIABLES.contains(&name.as_str())) {
         let Some(name) = variable.strip_prefix(PREFIX) else { continue };
-        // Kubernetes sets such variables for each of its services.
-        let is_for_others = ["_SERVICE_", "_PORT"].iter().any(|part| variable.contains(part));
-        let meant = nearest(&name.to_lowercase(), names()).map(variable_of);
-        if let Some(meant) = meant.filter(|meant| meant != variable && !is_for_others) {
-            return Err(format!("{variable}: there is no such setting: did you mean {meant}?"));
+        // Kubernetes sets variables like these for every service, which may be named `quorlock`.
+        let is_from_kubernetes = ["_SERVICE_", "_PORT"].iter().any(|part| variable.contains(part));
+        let suggestion = nearest(&name.to_lowercase(), names()).map(variable_name);
+        if let Some(suggestion) =
+            suggestion.filter(|suggestion| suggestion != variable && !is_from_kubernetes)
+        {
+            return Err(format!("{variable}: unknown setting; did you mean {suggestion}?"));
         }
     }
     let mut settings = Settings::default();
     for (name, _) in SETTINGS {
-        let place = variable_of(name);
-        if let Some(value) = text_of(environment, &place)? {
-            settings.add(name, Written::new(vec![value], place, PathBuf::new()))?;
+        let source = variable_name(name);
+        if let Some(value) = read_variable(environment, &source)? {
+            settings.add(name, RawSetting::new(vec![value], source, PathBuf::new()))?;
         }
     }
     Ok(settings)
 }
 
-/// The value of an environment variable.
-fn text_of(environment: &Environment, name: &str) -> Result<Option<String>, String> {
+/// Returns the value of an environment variable. Fails if the value is not UTF-8 or is enclosed in
+/// quotes.
+fn read_variable(environment: &Environment, name: &str) -> Result<Option<String>, String> {
     let Some(value) = environment.get(name) else { return Ok(None) };
-    let text =
-        value.to_str().ok_or_else(|| format!("{name} is no text in UTF-8: set another value"))?;
+    let text = value.to_str().ok_or_else(|| format!("{name} is not valid UTF-8"))?;
     let is_quoted =
         |quote: char| text.len() > 1 && text.starts_with(quote) && text.ends_with(quote);
     if ['\'', '"'].into_iter().any(is_quoted) {
         return Err(format!(
-            "{name} has quotes around its value, which `docker --env-file` keeps: write it without them"
+            "{name} has quotes around its value; remove them (`docker --env-file` does not strip quotes)"
         ));
     }
     Ok(Some(text.to_owned()))
 }
 
-/// Reads a file that somebody has named.
-fn named(path: &Path) -> Result<Settings, String> {
+/// Reads the file that was named with `--config` or `QUORLOCK_CONFIG`.
+fn read_named_file(path: &Path) -> Result<Settings, String> {
     if path.as_os_str().is_empty() {
-        return Err(format!("--config or {CONFIG_VARIABLE} is empty: name a file"));
+        return Err(format!("--config or {CONFIG_VARIABLE} is empty; expected the path of a file"));
     }
-    settings_in(path)
+    read_file(path)
 }
 
 fn no_nodes(file: Option<&Path>) -> String {
@@ -193,58 +205,69 @@ fn no_nodes(file: Option<&Path>) -> String {
             format!("no nodes are configured: add `nodes = [{NODES}]` to {}", file.display())
         }
         None => format!(
-            "no nodes are configured: set {PREFIX}NODES=redis://a,redis://b,redis://c, or write \
-             `nodes = [{NODES}]` into ~/.config/quorlock.toml"
+            "no nodes are configured: set {PREFIX}NODES=redis://a,redis://b,redis://c, or add \
+             `nodes = [{NODES}]` to ~/.config/quorlock.toml"
         ),
     }
 }
 
-/// The name of the file in each of its folders.
-const NAME: &str = "quorlock.toml";
+/// The name of the default configuration file.
+const FILE_NAME: &str = "quorlock.toml";
 
-/// The places where the file is looked for, the first one first.
-fn usual_places(variable: impl Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
-    let folder = |name| variable(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
+/// Returns the paths of the default configuration file, in search order.
+fn default_paths(variable: impl Fn(&str) -> Option<OsString>) -> Vec<PathBuf> {
+    let directory =
+        |name| variable(name).map(PathBuf::from).filter(|directory| directory.is_absolute());
     if cfg!(windows) {
-        return folder("APPDATA").map(|folder| folder.join(NAME)).into_iter().collect();
+        return directory("APPDATA")
+            .map(|directory| directory.join(FILE_NAME))
+            .into_iter()
+            .collect();
     }
-    let own = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
-    own.into_iter().chain([PathBuf::from("/etc")]).map(|folder| folder.join(NAME)).collect()
+    let own = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+    own.into_iter()
+        .chain([PathBuf::from("/etc")])
+        .map(|directory| directory.join(FILE_NAME))
+        .collect()
 }
 
 /// Reads the settings from the file at `path`.
 ///
 /// # Errors
 ///
-/// Names the file, the line and the cause. Shows no value, since it could be a password.
-fn settings_in(path: &Path) -> Result<Settings, String> {
+/// Returns a message with the file, the line and the cause. It never contains a value, which could
+/// be a password.
+fn read_file(path: &Path) -> Result<Settings, String> {
     let text = read(path)?;
-    let place = |at: Option<usize>| format!("{}:{}", path.display(), line_at(&text, at));
+    let source = |at: Option<usize>| format!("{}:{}", path.display(), line_at(&text, at));
     let table = DeTable::parse(&text).map_err(|error| {
         let at = error.span().map(|span| span.start);
         let line = text.lines().nth(line_at(&text, at) - 1).unwrap_or_default();
-        // A text that was copied from a web page may have some, and they cannot be seen.
-        let is_copied = line.contains('\u{a0}');
-        let why =
-            if is_copied { "a no-break space: replace it by a blank" } else { error.message() };
-        format!("{}: {why}", place(at))
+        // Text copied from a web page may contain no-break spaces, which look like ordinary ones.
+        let has_nbsp = line.contains('\u{a0}');
+        let why = if has_nbsp {
+            "found a no-break space; replace it with an ordinary space"
+        } else {
+            error.message()
+        };
+        format!("{}: {why}", source(at))
     })?;
     // `<(...)` and `/dev/stdin` have no directory, so relative paths start at the current one.
-    let anchor = if is_descriptor(path) { Path::new(NAME) } else { path };
+    let anchor = if is_descriptor(path) { Path::new(FILE_NAME) } else { path };
     let absolute = std::path::absolute(anchor).map_err(|error| error.to_string())?;
-    let folder = absolute.parent().map(Path::to_path_buf).unwrap_or_default();
+    let directory = absolute.parent().map(Path::to_path_buf).unwrap_or_default();
     let mut settings = Settings::default();
     for (name, value) in table.into_inner() {
-        let place = format!("{}: `{}`", place(Some(name.span().start)), name.get_ref());
-        let why = "no value that a setting can have. All settings stand at the top level";
-        let values = values(value.get_ref()).ok_or_else(|| format!("{place}: {why}"))?;
-        settings.add(name.get_ref(), Written::new(values, place, folder.clone()))?;
+        let source = format!("{}: `{}`", source(Some(name.span().start)), name.get_ref());
+        let why = "unsupported type of value; all settings must be at the top level of the file";
+        let values = values(value.get_ref()).ok_or_else(|| format!("{source}: {why}"))?;
+        settings.add(name.get_ref(), RawSetting::new(values, source, directory.clone()))?;
     }
     Ok(settings)
 }
 
-/// The texts of a value or a list, as they were written. `None` for tables, times and lists of
-/// lists.
+/// Converts a scalar or an array of scalars to strings. Returns `None` for tables, dates and times,
+/// and nested arrays.
 fn values(value: &DeValue<'_>) -> Option<Vec<String>> {
     let one = |value: &DeValue<'_>| match value {
         DeValue::String(text) => Some(text.to_string()),

@@ -1,5 +1,5 @@
-//! Settings as they were written: those of several places put together, and those that a
-//! `quorlock run` passes on.
+//! Stores unparsed settings, merges them across configuration sources, and passes them from
+//! `quorlock run` to nested commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -13,52 +13,60 @@ use crate::config::{CONFIG_VARIABLE, Environment};
 use crate::one_shot::is_one_shot;
 use crate::text_file::{read, read_pem};
 
-/// All settings: the name in the file, and what it sets. Each has an environment variable as well.
+/// The name and help text of every setting. Each setting also has an environment variable.
 pub(crate) const SETTINGS: [(&str, &str); 16] = [
-    (NODES, "The URLs of all nodes: a list, or one text with commas"),
-    ("node_names", "The names of the nodes, if the clients reach them by different addresses"),
-    ("prefix", "The text in front of each name on the nodes"),
-    ("ttl", "For how long a holder that crashes blocks the others. Default: 10s"),
-    ("max_ttl", "The longest TTL of all clients. Default: 60s"),
+    (NODES, "The URLs of all nodes, as a list or a comma-separated string"),
+    ("node_names", "Names for the nodes, needed if clients reach them at different addresses"),
+    ("prefix", "A string to prepend to each lock name to form its key"),
+    ("ttl", "How long a lock blocks other clients if its holder crashes [default: 10s]"),
+    ("max_ttl", "The longest TTL that any client may use [default: 60s]"),
     (
         "time_limit",
-        "How long a node may take to answer. Default: a twentieth of the TTL, at most 0.5s",
+        "How long to wait for a node to reply to a request [default: 1/20 of the TTL, at most \
+         500ms]",
     ),
-    ("durable_nodes", "`true` if no node ever loses a confirmed write"),
-    ("drift_factor", "By how much the clocks of the nodes may differ. Default: 0.01"),
-    ("username", "The user for nodes whose URL has none"),
-    ("password", "The password for nodes whose URL has none"),
+    ("durable_nodes", "Set to true only if no node can ever lose a write that it has acknowledged"),
+    ("drift_factor", "The allowance for clock drift, as a fraction of the TTL [default: 0.01]"),
+    ("username", "The user name, unless it is in the URLs"),
+    ("password", "The password, unless it is in the URLs"),
     (
         "password_file",
-        "The file that has the password. It is read for each connection, or once if it is a pipe",
+        "A file that contains the password. It is reread for each connection, unless it is a pipe",
     ),
-    ("password_env", "The environment variable that has the password"),
-    ("tls_roots", "A PEM file with the certificates that sign those of `rediss://` nodes"),
-    ("tls_certificate", "A PEM file with the certificate that this client shows"),
-    ("tls_key", "A PEM file with the key of that certificate"),
-    ("label", "The name of this client in `quorlock status`. Default: that of the machine"),
+    ("password_env", "The name of an environment variable that contains the password"),
+    ("tls_roots", "A PEM file with the CA certificates to trust for rediss:// nodes"),
+    ("tls_certificate", "A PEM file with the client certificate"),
+    ("tls_key", "A PEM file with the client certificate's private key"),
+    ("label", "The name of this client in `quorlock status` [default: the host name]"),
 ];
 
 pub(crate) const NODES: &str = "nodes";
-/// The first part of the names of all environment variables.
+/// The prefix of the CLI's environment variables.
 pub(crate) const PREFIX: &str = "QUORLOCK_";
 
-/// Three ways to give one thing: the place that has one of them has precedence with that one.
+/// The settings that provide a password. A source that defines any of them overrides all three in
+/// lower-priority sources.
 pub(crate) const PASSWORDS: [&str; 3] = ["password", "password_file", "password_env"];
 
 /// The settings that name PEM files.
 pub(crate) const TLS_FILES: [&str; 3] = ["tls_roots", "tls_certificate", "tls_key"];
 pub(crate) const PASSWORD_FILE: &str = "password_file";
 
-/// One setting as it was written. Has no `Debug` form, since it may be a password.
+/// The unparsed value of a setting, and where it was defined. This type does not implement `Debug`,
+/// because the value may be a password.
+///
+/// The serialized field names must not change, because a nested `quorlock` may be a different
+/// version than the `quorlock run` that sends it the settings.
 #[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Written {
-    /// Several for a list.
+pub(crate) struct RawSetting {
+    /// The value, or the elements of a list.
     pub(crate) values: Vec<String>,
-    /// Where it stands, for messages.
-    pub(crate) place: String,
-    /// Where relative paths begin.
-    pub(crate) folder: PathBuf,
+    /// The option, variable, or file and line that defines the setting, as shown in messages.
+    #[serde(rename = "place")]
+    pub(crate) source: String,
+    /// The base directory for relative paths. It is empty unless the setting comes from a file.
+    #[serde(rename = "folder")]
+    pub(crate) directory: PathBuf,
     /// The contents of the file that the setting names, if that file can be read only once.
     #[serde(default)]
     contents: Option<Contents>,
@@ -67,109 +75,110 @@ pub(crate) struct Written {
 #[derive(Clone, Deserialize, Serialize)]
 enum Contents {
     Read(String),
-    /// A `quorlock run` of another user has read the file, and does not share its secrets.
+    /// The file was read by another user's `quorlock run`, which does not share its secrets.
     Withheld,
 }
 
-/// The environment variable for this setting.
-pub(crate) fn variable_of(name: &str) -> String {
+/// Returns the name of the environment variable for a setting.
+pub(crate) fn variable_name(name: &str) -> String {
     format!("{PREFIX}{}", name.to_uppercase())
 }
 
-/// The settings of one place, or of several.
+/// The settings from one or more sources, by name.
 #[derive(Clone, Default, Deserialize, Serialize)]
-pub(crate) struct Settings(pub(crate) BTreeMap<String, Written>);
+pub(crate) struct Settings(pub(crate) BTreeMap<String, RawSetting>);
 
 impl Settings {
-    /// Adds a setting by its name: capitals and hyphens make no difference.
+    /// Adds a setting. The name is case-insensitive, and `-` is equivalent to `_`.
     ///
     /// # Errors
     ///
-    /// There is no such setting, or it was added before.
-    pub(crate) fn add(&mut self, name: &str, written: Written) -> Result<(), String> {
-        let plain = name.trim().to_lowercase().replace('-', "_");
-        let Some((known, _)) = SETTINGS.iter().find(|(known, _)| *known == plain) else {
-            return Err(format!("{}: {}", written.place, unknown(&plain)));
+    /// Fails if the setting is unknown or has already been added.
+    pub(crate) fn add(&mut self, name: &str, raw: RawSetting) -> Result<(), String> {
+        let name = name.trim().to_lowercase().replace('-', "_");
+        let Some((known, _)) = SETTINGS.iter().find(|(known, _)| *known == name) else {
+            return Err(format!("{}: {}", raw.source, unknown(&name)));
         };
-        match self.0.insert((*known).to_owned(), written) {
-            Some(first) => Err(format!("{} is given twice: remove one", first.place)),
+        match self.0.insert((*known).to_owned(), raw) {
+            Some(first) => Err(format!("{} is set twice; remove one", first.source)),
             None => Ok(()),
         }
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&Written> {
+    pub(crate) fn get(&self, name: &str) -> Option<&RawSetting> {
         self.0.get(name)
     }
 
-    /// Adds those of `others` that are missing here.
+    /// Adds the settings from `others` that are not defined yet.
     pub(crate) fn fill(&mut self, others: Self) {
         let has_password = PASSWORDS.iter().any(|&name| self.0.contains_key(name));
-        for (name, written) in others.0 {
+        for (name, raw) in others.0 {
             if !(has_password && PASSWORDS.contains(&&*name)) {
-                self.0.entry(name).or_insert(written);
+                self.0.entry(name).or_insert(raw);
             }
         }
     }
 
-    /// Reads a setting that has one value, with `parse`.
+    /// Parses a single-valued setting with `parse`. Returns `None` if it is not defined.
     ///
     /// # Errors
     ///
-    /// Names the place, and what is wrong there. Shows no value unless `parse` does.
+    /// Returns a message that starts with the setting's source. It contains the value only if the
+    /// error from `parse` does.
     pub(crate) fn one<T>(
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>, String> {
-        let Some(Written { values, place, .. }) = self.0.get(name) else { return Ok(None) };
+        let Some(RawSetting { values, source, .. }) = self.0.get(name) else { return Ok(None) };
         let parsed = match values.as_slice() {
             [value] if value.trim().is_empty() && name != "prefix" => {
-                Err("is empty: give a value, or remove it".to_owned())
+                Err("the value is empty; set a value or remove the setting".to_owned())
             }
             [value] => parse(value),
-            _ => Err("takes one value, not a list".to_owned()),
+            _ => Err("expected a single value, not a list".to_owned()),
         };
-        parsed.map(Some).map_err(|why| format!("{place}: {why}"))
+        parsed.map(Some).map_err(|why| format!("{source}: {why}"))
     }
 
     pub(crate) fn text(&self, name: &str) -> Result<Option<String>, String> {
         self.one(name, |value| Ok(value.to_owned()))
     }
 
-    /// Reads a list of names: several values, or one text with commas.
+    /// Returns the elements of a setting that is either a list or a comma-separated string.
     pub(crate) fn list(&self, name: &str) -> Option<Vec<String>> {
         let parts = self.0.get(name)?.values.iter().flat_map(|value| value.split(','));
         Some(parts.map(|part| part.trim().to_owned()).collect())
     }
 
-    /// Reads the path of a file. Relative paths begin at the file that names them, `~/` at the home
-    /// folder.
+    /// Returns a setting as an absolute path. A leading `~/` is expanded, and a relative path in a
+    /// configuration file is resolved against that file's directory.
     pub(crate) fn path(&self, name: &str) -> Result<Option<PathBuf>, String> {
-        let folder = self.0.get(name).map(|written| written.folder.clone()).unwrap_or_default();
+        let directory = self.0.get(name).map(|raw| raw.directory.clone()).unwrap_or_default();
         self.one(name, |value| {
             let path = match (value.strip_prefix("~/"), std::env::home_dir()) {
                 (Some(rest), Some(home)) => home.join(rest),
-                _ => folder.join(value),
+                _ => directory.join(value),
             };
-            // The process that keeps a lock may run in another folder.
+            // The supervisor may have a different working directory.
             std::path::absolute(path).map_err(|error| error.to_string())
         })
     }
 
-    /// Reads the password and TLS files that can be read only once. All connections, the keeper and
-    /// nested commands then use these [`contents`](Self::contents).
+    /// Reads the password and TLS files that can be read only once. All connections, the supervisor
+    /// and nested commands then use these [`contents`](Self::contents).
     ///
     /// # Errors
     ///
-    /// Such a file is unreadable or empty.
+    /// Fails if such a file is unreadable or empty.
     pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), String> {
         // The certificate and its key may be in the same file.
         let mut pem_files = BTreeMap::new();
         for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
-            let (Some(path), Some(written)) = (self.path(name)?, self.0.get_mut(name)) else {
+            let (Some(path), Some(raw)) = (self.path(name)?, self.0.get_mut(name)) else {
                 continue;
             };
-            let text = match &written.contents {
+            let text = match &raw.contents {
                 Some(Contents::Read(_)) => continue,
                 Some(Contents::Withheld) => {
                     Err("was read from a pipe, and is not shared with other users".to_owned())
@@ -178,20 +187,21 @@ impl Settings {
                 None if name == PASSWORD_FILE => read(&path),
                 None => pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path)).clone(),
             };
-            let text = text.map_err(|error| format!("{}: {error}", written.place))?;
+            let text = text.map_err(|error| format!("{}: {error}", raw.source))?;
             if text.is_empty() {
                 return Err(format!(
                     "{}: {} is empty: either nothing was written to it, or it was already read",
-                    written.place,
+                    raw.source,
                     path.display()
                 ));
             }
-            written.contents = Some(Contents::Read(text));
+            raw.contents = Some(Contents::Read(text));
         }
         Ok(())
     }
 
-    /// Returns what [`read_one_shot_files`](Self::read_one_shot_files) has read for a setting.
+    /// Returns the contents that [`read_one_shot_files`](Self::read_one_shot_files) has read for a
+    /// setting.
     pub(crate) fn contents(&self, name: &str) -> Option<&str> {
         match self.0.get(name)?.contents.as_ref()? {
             Contents::Read(text) => Some(text),
@@ -200,61 +210,65 @@ impl Settings {
     }
 }
 
-/// Says that there is no such setting, and which one is probably meant.
+/// Returns the message for an unknown setting, with a suggestion if a known one is similar.
 fn unknown(name: &str) -> String {
     let names = SETTINGS.map(|(known, _)| known);
     match nearest(name, names) {
-        Some(known) => format!("there is no such setting: did you mean `{known}`?"),
-        None => format!("there is no such setting. There are: {}", names.join(", ")),
+        Some(known) => format!("unknown setting; did you mean `{known}`?"),
+        None => format!("unknown setting; expected one of: {}", names.join(", ")),
     }
 }
 
-/// The name that is probably meant. `None` if none is like it.
+/// Returns the element of `names` that is most similar to `name`, if any is similar enough.
 pub(crate) fn nearest<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let likeness = |known: &str| strsim::jaro_winkler(name, known);
-    let nearest = names.into_iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
-    nearest.filter(|known| likeness(known) > 0.75)
+    let similarity = |known: &str| strsim::jaro_winkler(name, known);
+    let nearest = names.into_iter().max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    nearest.filter(|known| similarity(known) > 0.75)
 }
 
-/// The settings that each client chooses for itself. All others are for certain nodes.
-const OF_CLIENT: [&str; 4] = ["ttl", "time_limit", "drift_factor", "label"];
+/// The settings that each client may choose freely. All others apply to a specific set of nodes.
+const CLIENT_SETTINGS: [&str; 4] = ["ttl", "time_limit", "drift_factor", "label"];
 
-/// How a place has come to be looked at.
+/// The kind of a configuration source, which determines how conflicts with it are handled.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// Somebody has named this file.
-    Named,
-    /// The environment, or the options.
-    Variables,
-    /// Nobody has asked for it: a file in its usual place, or the settings of a `quorlock run`
-    /// above.
-    Found,
+pub(crate) enum SourceKind {
+    /// A file that the user named explicitly.
+    NamedFile,
+    /// A command-line option or the environment.
+    Direct,
+    /// A source that the user did not name, which is either the default configuration file or an
+    /// enclosing `quorlock run`.
+    Implicit,
 }
 
-/// The settings of all places. The first one that has a setting has precedence.
+/// The result of merging sources in order of priority. The first source to define a setting wins.
 #[derive(Default)]
-pub(crate) struct Joined {
+pub(crate) struct MergedSettings {
     pub(crate) settings: Settings,
-    /// What the user has to know about a place that is not used.
+    /// A warning about a source that was ignored.
     pub(crate) notice: Option<String>,
 }
 
-impl Joined {
-    /// Adds what is missing so far, if it is for the same nodes.
+impl MergedSettings {
+    /// Merges in `others`, which has a lower priority than the sources added so far.
+    ///
+    /// If `others` lists different nodes, its credentials, prefix and other node-specific settings
+    /// are not used. At most the [`CLIENT_SETTINGS`] are.
     ///
     /// # Errors
     ///
-    /// The place names other nodes, and it is not clear which ones are meant.
-    pub(crate) fn add(&mut self, mut others: Settings, place: Place) -> Result<(), String> {
+    /// Fails if the sources disagree about the nodes or the prefix, and it is unclear which the
+    /// user intended.
+    pub(crate) fn add(&mut self, mut others: Settings, kind: SourceKind) -> Result<(), String> {
         let Some((own, theirs)) = self.settings.get(NODES).zip(others.get(NODES)) else {
-            self.check_prefix(&others, place)?;
+            self.check_prefix(&others, kind)?;
             self.settings.fill(others);
             return Ok(());
         };
-        let [nodes, known] = [own, theirs].map(names);
+        let [nodes, known] = [own, theirs].map(node_set);
         if nodes.is_subset(&known) {
-            self.check_prefix(&others, place)?;
-            // A user without the password that belongs to it is of no use.
+            self.check_prefix(&others, kind)?;
+            // Never combine a password with a user name from a lower-priority source.
             let has_password = has_password(&own.values).unwrap_or_default()
                 || PASSWORDS.iter().any(|name| self.settings.get(name).is_some());
             if has_password {
@@ -263,58 +277,65 @@ impl Joined {
             self.settings.fill(others);
             return Ok(());
         }
-        let is_lost = |name: &str| !OF_CLIENT.contains(&name) && self.settings.get(name).is_none();
-        let lost = others.0.iter().find(|(name, _)| is_lost(name)).map(|(_, written)| written);
-        // The nodes notice any other difference.
-        let prefix = others.get("prefix").filter(|prefix| is_lost("prefix") && prefix.has_text());
-        let differ = format!("{} and {} name different nodes", own.place, theirs.place);
-        match (place, lost, prefix) {
-            (Place::Named, Some(lost), _) => {
-                let lost = &lost.place;
+        let is_dropped =
+            |name: &str| !CLIENT_SETTINGS.contains(&name) && self.settings.get(name).is_none();
+        let dropped = others.0.iter().find(|(name, _)| is_dropped(name)).map(|(_, raw)| raw);
+        // The prefix needs special care, because it is the only mismatch that the nodes cannot
+        // detect.
+        let prefix =
+            others.get("prefix").filter(|prefix| is_dropped("prefix") && prefix.has_text());
+        let differ = format!("{} and {} list different nodes", own.source, theirs.source);
+        match (kind, dropped, prefix) {
+            (SourceKind::NamedFile, Some(dropped), _) => {
+                let dropped = &dropped.source;
                 return Err(format!(
-                    "{differ}, and {lost} is for the second ones: remove one of the two lists"
+                    "{differ}, and {dropped} applies only to the second list; remove one of the lists"
                 ));
             }
-            // A file that names its nodes says all about them.
-            (Place::Variables, ..) if own.is_in_file() => {}
-            // An option has been chosen for this one command.
-            (_, _, Some(prefix)) if own.place.starts_with(PREFIX) && !nodes.is_disjoint(&known) => {
-                let prefix = &prefix.place;
+            // A file that lists its own nodes is taken to describe them completely.
+            (SourceKind::Direct, ..) if own.is_in_file() => {}
+            // This conflict is an error only for `QUORLOCK_NODES`. `--nodes` is a deliberate choice
+            // for a single command, and gets the warning below.
+            (_, _, Some(prefix))
+                if own.source.starts_with(PREFIX) && !nodes.is_disjoint(&known) =>
+            {
+                let prefix = &prefix.source;
                 return Err(format!(
-                    "{differ}, some of which are the same, and only the second ones have a prefix ({prefix}): remove one \
-                     of the two lists, or set {PREFIX}PREFIX"
+                    "{differ}; the lists overlap, but only the second has a prefix ({prefix}); \
+                     remove one of the lists, or set {PREFIX}PREFIX"
                 ));
             }
             (_, _, Some(prefix)) => {
-                let prefix = &prefix.place;
+                let prefix = &prefix.source;
                 self.notice = Some(format!(
-                    "{differ}, so {prefix} is not used. If it is for both, remove one of the two lists"
+                    "{differ}, so {prefix} is ignored; if the prefix should apply, remove one of the lists"
                 ));
             }
             _ => {}
         }
-        if place != Place::Found {
-            others.0.retain(|name, _| OF_CLIENT.contains(&&**name));
+        if kind != SourceKind::Implicit {
+            others.0.retain(|name, _| CLIENT_SETTINGS.contains(&&**name));
             self.settings.fill(others);
         }
         Ok(())
     }
 
-    /// Clients with different prefixes do not exclude each other, and no node notices it.
-    fn check_prefix(&self, others: &Settings, place: Place) -> Result<(), String> {
+    /// Fails if a configuration file and the environment define different prefixes. Clients with
+    /// different prefixes do not exclude each other, and the nodes cannot detect this.
+    fn check_prefix(&self, others: &Settings, kind: SourceKind) -> Result<(), String> {
         let both = self.settings.get("prefix").zip(others.get("prefix"));
-        match both.filter(|(own, _)| place == Place::Variables && own.is_in_file()) {
+        match both.filter(|(own, _)| kind == SourceKind::Direct && own.is_in_file()) {
             Some((own, other)) if own.values != other.values => {
-                Err(format!("{} and {} differ: remove one", own.place, other.place))
+                Err(format!("{} and {} differ; remove one", own.source, other.source))
             }
             _ => Ok(()),
         }
     }
 }
 
-impl Written {
-    pub(crate) fn new(values: Vec<String>, place: String, folder: PathBuf) -> Self {
-        Self { values, place, folder, contents: None }
+impl RawSetting {
+    pub(crate) fn new(values: Vec<String>, source: String, directory: PathBuf) -> Self {
+        Self { values, source, directory, contents: None }
     }
 
     fn has_text(&self) -> bool {
@@ -322,28 +343,29 @@ impl Written {
     }
 
     fn is_in_file(&self) -> bool {
-        !self.folder.as_os_str().is_empty()
+        !self.directory.as_os_str().is_empty()
     }
 }
 
-/// The nodes of these URLs, each by its name. Empty if a URL is wrong, which is reported where it
-/// is used.
-fn names(nodes: &Written) -> BTreeSet<String> {
+/// Returns the normalized addresses of `nodes`, for comparing two lists. The set is empty if a URL
+/// is invalid. That error is reported later, if the list is used.
+fn node_set(nodes: &RawSetting) -> BTreeSet<String> {
     let nodes = parse_addresses(&nodes.values).unwrap_or_default().into_iter();
     let names = nodes.map(|address| address.to_string().to_lowercase());
     names.map(|name| name.replace("localhost:", "127.0.0.1:")).collect()
 }
 
-/// Whether one of these URLs has a password.
+/// Returns `true` if any of `urls` contains a password.
 ///
 /// # Errors
 ///
-/// What is wrong with a URL.
+/// Fails if a URL is invalid.
 pub(crate) fn has_password(urls: &[String]) -> Result<bool, InvalidInput> {
     Ok(parse_addresses(urls)?.iter().any(Address::has_password))
 }
 
-/// These URLs without users and passwords. `None` if one has its password in another place.
+/// Removes the `user:password@` part from each URL. Returns `None` if a URL is invalid or still
+/// contains a password, for example in a query parameter.
 #[cfg(unix)]
 pub(crate) fn without_logins(urls: &str) -> Option<String> {
     let mut parts = urls.split("://");
@@ -356,32 +378,33 @@ pub(crate) fn without_logins(urls: &str) -> Option<String> {
     (has_password(&[text.clone()]) == Ok(false)).then_some(text)
 }
 
-/// The settings of a `quorlock run` for those that run under it. Has no `Debug` form, since there
-/// may be passwords in it.
+/// The settings that `quorlock run` keeps out of its command's environment, and sends to a nested
+/// `quorlock` on request. This type does not implement `Debug`, because it may contain passwords.
 #[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Withheld {
     pub(crate) settings: Settings,
-    /// The environment variables with settings as the command gets them; `None` for those that it
-    /// does not get.
+    /// The configuration variables as the command receives them. A value of `None` means that the
+    /// variable is removed from its environment.
     pub(crate) variables: BTreeMap<String, Option<String>>,
 }
 
 #[cfg(unix)]
 impl Withheld {
-    /// What a command does not inherit from a program with these settings and this environment.
+    /// Determines which secrets to remove from `environment`, and prepares `settings` for use by a
+    /// nested `quorlock`.
     pub(crate) fn new(mut settings: Settings, environment: &Environment) -> Self {
         let text = |name: &str| environment.get(name)?.to_str().map(str::to_owned);
         let own = environment.keys().filter(|name| name.starts_with(PREFIX));
         let own = own.filter_map(|name| Some((name.clone(), Some(text(name)?))));
         let mut variables: BTreeMap<_, _> = own.collect();
-        variables.insert(variable_of("password"), None);
-        if let Some(urls) = variables.get_mut(&variable_of(NODES)) {
-            *urls = urls.take().and_then(|urls| stripped(&urls));
+        variables.insert(variable_name("password"), None);
+        if let Some(urls) = variables.get_mut(&variable_name(NODES)) {
+            *urls = urls.take().and_then(|urls| without_passwords(&urls));
         }
         if let Some(named) = settings.0.remove("password_env") {
             let name = named.values.concat();
             let values = text(&name).into_iter().collect();
-            settings.0.insert("password".to_owned(), Written { values, ..named });
+            settings.0.insert("password".to_owned(), RawSetting { values, ..named });
             variables.insert(name, None);
         }
         // A nested command must not wait for a pipe that has already been read.
@@ -389,36 +412,37 @@ impl Withheld {
             variables.insert(CONFIG_VARIABLE.to_owned(), None);
         }
         for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES) {
-            let variable = variable_of(name);
+            let variable = variable_name(name);
             if settings.contents(name).is_some()
-                && settings.get(name).is_some_and(|written| written.place == variable)
+                && settings.get(name).is_some_and(|raw| raw.source == variable)
             {
                 variables.insert(variable, None);
             }
-            // The command may run in another folder, and under another user.
-            if let (Ok(Some(path)), Some(written)) = (settings.path(name), settings.0.get_mut(name))
-            {
-                written.values = vec![path.display().to_string()];
+            // The nested command may have a different working directory and user.
+            if let (Ok(Some(path)), Some(raw)) = (settings.path(name), settings.0.get_mut(name)) {
+                raw.values = vec![path.display().to_string()];
             }
         }
-        // That there is none is a setting as well.
-        let place = "default".to_owned();
-        let none = Written::new(vec![String::new()], place, PathBuf::new());
+        // Record the absence of a prefix, so that a nested command does not take one from its
+        // default configuration file.
+        let source = "default".to_owned();
+        let none = RawSetting::new(vec![String::new()], source, PathBuf::new());
         settings.0.entry("prefix".to_owned()).or_insert(none);
-        for written in settings.0.values_mut() {
-            if !written.place.starts_with(ABOVE) {
-                written.place.insert_str(0, ABOVE);
+        for raw in settings.0.values_mut() {
+            if !raw.source.starts_with(INHERITED_PREFIX) {
+                raw.source.insert_str(0, INHERITED_PREFIX);
             }
         }
         Self { settings, variables }
     }
 
-    /// The same for other users, who get no password.
+    /// Removes the passwords and private keys, which must not be shared with other users.
     pub(crate) fn without_logins(mut self) -> Self {
         if let (Some(_), Some(user)) =
             (self.settings.0.remove("password"), self.settings.0.get_mut("username"))
         {
-            user.place = "other users do not get the password of the quorlock run above".to_owned();
+            user.source = "the enclosing quorlock run does not share its password with other users"
+                .to_owned();
         }
         for name in [PASSWORD_FILE, "tls_key"] {
             if let Some(secret) = self.settings.0.get_mut(name).and_then(|it| it.contents.as_mut())
@@ -427,19 +451,19 @@ impl Withheld {
             }
         }
         if let Some(nodes) = self.settings.0.get_mut(NODES) {
-            nodes.values = nodes.values.iter().filter_map(|urls| stripped(urls)).collect();
+            nodes.values = nodes.values.iter().filter_map(|urls| without_passwords(urls)).collect();
         }
         self
     }
 }
 
-/// Stands before the place of a setting that comes from the caller.
+/// The text that is prepended to the source of an inherited setting.
 #[cfg(unix)]
-const ABOVE: &str = "the quorlock run above: ";
+const INHERITED_PREFIX: &str = "the enclosing quorlock run: ";
 
-/// These URLs, without logins if there is a password. `None` if it cannot be taken out.
+/// Returns `urls` unchanged if they contain no password, and otherwise [`without_logins`].
 #[cfg(unix)]
-fn stripped(urls: &str) -> Option<String> {
+fn without_passwords(urls: &str) -> Option<String> {
     match has_password(&[urls.to_owned()]) {
         Ok(false) => Some(urls.to_owned()),
         _ => without_logins(urls),
@@ -447,17 +471,20 @@ fn stripped(urls: &str) -> Option<String> {
 }
 
 impl Withheld {
-    /// Leaves out the variables that a command has inherited, unless it has chosen its nodes
-    /// itself: `settings` has them all, and those that its caller has not used as well.
-    pub(crate) fn leave_own(&self, environment: &mut Environment) {
+    /// Removes the variables that were inherited unchanged from `quorlock run`, unless the nested
+    /// command sets its own nodes or configuration file.
+    ///
+    /// `self.settings` already has the values that `quorlock run` used. The environment may also
+    /// contain values that it overrode or ignored.
+    pub(crate) fn remove_inherited(&self, environment: &mut Environment) {
         let is_inherited = |name: &str, value: &OsString| {
             let theirs = self.variables.get(name).and_then(Option::as_deref);
             theirs.is_some_and(|theirs| value == theirs)
         };
-        let has_chosen = [variable_of(NODES), CONFIG_VARIABLE.to_owned()]
+        let has_own_nodes = [variable_name(NODES), CONFIG_VARIABLE.to_owned()]
             .iter()
             .any(|name| environment.get(name).is_some_and(|value| !is_inherited(name, value)));
-        if !has_chosen {
+        if !has_own_nodes {
             environment.retain(|name, value| !is_inherited(name, value));
         }
     }

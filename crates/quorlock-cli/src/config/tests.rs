@@ -1,4 +1,4 @@
-//! The settings as people write and save them, in each place where they may stand.
+//! Tests how settings are parsed from each source, and which errors invalid settings produce.
 
 use std::collections::BTreeMap;
 
@@ -6,17 +6,17 @@ use tempfile::TempDir;
 
 use super::*;
 
-mod places;
+mod sources;
 
 const THREE: &str = "redis://a,redis://b,redis://c";
 
-/// A machine of its own: a home folder, and some environment variables.
-struct Machine {
+/// A simulated host with its own home directory and environment variables.
+struct Host {
     home: TempDir,
     variables: BTreeMap<String, String>,
 }
 
-impl Machine {
+impl Host {
     fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
         let variables = [("HOME".to_owned(), home.path().display().to_string())].into();
@@ -28,8 +28,8 @@ impl Machine {
         self
     }
 
-    /// Saves the settings file in its usual place.
-    fn saved(self, text: impl AsRef<[u8]>) -> Self {
+    /// Writes the default configuration file.
+    fn with_default_file(self, text: impl AsRef<[u8]>) -> Self {
         self.write(".config/quorlock.toml", text);
         self
     }
@@ -49,21 +49,21 @@ impl Machine {
         options.resolve_in(self.environment(), None).map(|(cluster, _)| cluster)
     }
 
-    /// The settings as data, without those that have no value.
+    /// Resolves the settings and returns those that are defined, as JSON.
     fn read(&self) -> BTreeMap<String, serde_json::Value> {
         data(&self.resolve(&nodes(&[])).unwrap())
     }
 
-    /// The error, with the home folder as `~`.
+    /// Returns the error from resolving the settings, with the home directory replaced by `~`.
     fn error(&self, options: &ClusterArgs) -> String {
-        let Err(error) = self.resolve(options) else { panic!("it is accepted") };
+        let Err(error) = self.resolve(options) else { panic!("the settings should be rejected") };
         error.replace(&self.home.path().display().to_string(), "~")
     }
 }
 
 fn data(cluster: &Cluster) -> BTreeMap<String, serde_json::Value> {
     let serde_json::Value::Object(all) = serde_json::to_value(cluster).unwrap() else {
-        panic!("a cluster is an object")
+        panic!("a cluster should serialize to an object")
     };
     all.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
@@ -76,14 +76,14 @@ fn named(path: PathBuf) -> ClusterArgs {
     ClusterArgs { nodes: Vec::new(), config: Some(path) }
 }
 
-/// What `Redlock` makes of the URLs.
+/// Returns the node names that the library derives from the URLs.
 fn names(cluster: &Cluster) -> Vec<String> {
     let redlock = cluster.builder().build().unwrap();
     redlock.nodes().into_iter().map(|(name, _)| name).collect()
 }
 
 #[test]
-fn a_file_means_the_same_however_it_was_saved() {
+fn encoding_case_and_list_syntax_do_not_change_the_settings() {
     let plain = "nodes = ['redis://a', 'redis://b', 'redis://c']\nttl = '30s'\nprefix = 'é/'\n";
     let utf_16: Vec<u8> = plain.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let expected = ["a:6379/0", "b:6379/0", "c:6379/0"];
@@ -103,83 +103,86 @@ fn a_file_means_the_same_however_it_was_saved() {
             )
             .into(),
     ] {
-        let machine = Machine::new().saved(&text);
-        let cluster = machine.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
+        let host = Host::new().with_default_file(&text);
+        let cluster = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(names(&cluster), expected, "{}", String::from_utf8_lossy(&text));
-        let read = machine.read();
+        let read = host.read();
         assert_eq!((&read["ttl"]["secs"], &read["prefix"]), (&30.into(), &"é/".into()));
     }
 }
 
 #[test]
-fn an_option_comes_before_a_variable_and_that_before_the_file() {
-    let machine = Machine::new().with("QUORLOCK_PREFIX", "variable/");
+fn options_override_variables_and_variables_override_the_file() {
+    let host = Host::new().with("QUORLOCK_PREFIX", "variable/");
     let file =
-        machine.write("own.toml", format!("nodes = '{THREE}'\nprefix = 'file/'\nlabel = 'file'"));
-    let machine = machine.with("QUORLOCK_CONFIG", &file.display().to_string());
-    let read = machine.read();
+        host.write("own.toml", format!("nodes = '{THREE}'\nprefix = 'file/'\nlabel = 'file'"));
+    let host = host.with("QUORLOCK_CONFIG", &file.display().to_string());
+    let read = host.read();
     assert_eq!((&read["prefix"], &read["label"]), (&"variable/".into(), &"file".into()));
-    let machine = machine.with("QUORLOCK_NODES", "redis://variable");
-    let of = |options: &ClusterArgs| names(&machine.resolve(options).unwrap());
-    assert_eq!(of(&nodes(&[])), ["variable:6379/0"]);
-    assert_eq!(of(&nodes(&["redis://option", "redis://b"])), ["option:6379/0", "b:6379/0"]);
-    let missing = machine.error(&named("/nowhere/a.toml".into()));
-    assert!(missing.starts_with("/nowhere/a.toml cannot be read: "), "{missing}");
+    let host = host.with("QUORLOCK_NODES", "redis://variable");
+    let resolved_nodes = |options: &ClusterArgs| names(&host.resolve(options).unwrap());
+    assert_eq!(resolved_nodes(&nodes(&[])), ["variable:6379/0"]);
+    assert_eq!(
+        resolved_nodes(&nodes(&["redis://option", "redis://b"])),
+        ["option:6379/0", "b:6379/0"]
+    );
+    let missing = host.error(&named("/nowhere/a.toml".into()));
+    assert!(missing.starts_with("cannot read /nowhere/a.toml: "), "{missing}");
 }
 
 #[test]
-fn a_file_that_nobody_named_is_not_for_other_nodes() {
-    let machine = Machine::new().saved(format!("nodes = '{THREE}'\nprefix = 'file/'"));
-    assert_eq!(machine.read()["prefix"], "file/");
-    let machine = machine.with("QUORLOCK_NODES", "redis://variable");
-    assert!(!machine.read().contains_key("prefix"));
+fn the_default_file_is_ignored_if_it_lists_other_nodes() {
+    let host = Host::new().with_default_file(format!("nodes = '{THREE}'\nprefix = 'file/'"));
+    assert_eq!(host.read()["prefix"], "file/");
+    let host = host.with("QUORLOCK_NODES", "redis://variable");
+    assert!(!host.read().contains_key("prefix"));
 }
 
 #[test]
-fn the_file_is_looked_for_in_the_places_of_the_system() {
-    let of = |variables: &[(&str, &str)]| {
+fn the_default_file_is_searched_for_in_the_standard_directories() {
+    let paths = |variables: &[(&str, &str)]| {
         let variables: BTreeMap<_, _> = variables.iter().copied().collect();
-        usual_places(|name| variables.get(name).map(OsString::from))
+        default_paths(|name| variables.get(name).map(OsString::from))
     };
     let etc = PathBuf::from("/etc/quorlock.toml");
-    assert_eq!(of(&[]), std::slice::from_ref(&etc));
-    assert_eq!(of(&[("HOME", "/h")]), [PathBuf::from("/h/.config/quorlock.toml"), etc.clone()]);
+    assert_eq!(paths(&[]), std::slice::from_ref(&etc));
+    assert_eq!(paths(&[("HOME", "/h")]), [PathBuf::from("/h/.config/quorlock.toml"), etc.clone()]);
     let both = [("HOME", "/h"), ("XDG_CONFIG_HOME", "/x")];
-    assert_eq!(of(&both), [PathBuf::from("/x/quorlock.toml"), etc]);
+    assert_eq!(paths(&both), [PathBuf::from("/x/quorlock.toml"), etc]);
 }
 
-/// What `quorlock run` keeps from its command on this machine.
-fn withheld(machine: &Machine) -> Withheld {
-    let cluster = machine.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
-    Withheld::new(cluster.settings, &machine.environment())
+/// Returns the settings that `quorlock run` would withhold from its command on `host`.
+fn withheld(host: &Host) -> Withheld {
+    let cluster = host.resolve(&nodes(&[])).unwrap_or_else(|error| panic!("{error}"));
+    Withheld::new(cluster.settings, &host.environment())
 }
 
-/// The variables that a command does not get.
-fn secret(machine: &Machine) -> Vec<String> {
-    let all = withheld(machine).variables.into_iter();
+/// Returns the names of the variables that are removed from the command's environment.
+fn removed_variables(host: &Host) -> Vec<String> {
+    let all = withheld(host).variables.into_iter();
     all.filter_map(|(name, value)| value.is_none().then_some(name)).collect()
 }
 
 #[test]
-fn a_password_comes_from_a_variable_or_a_file_and_is_kept_from_commands() {
-    let machine = Machine::new().with("QUORLOCK_NODES", "redis://locker@a,redis://b");
-    machine.write("secret", "hunter2\r\n");
-    let direct = machine.with("QUORLOCK_PASSWORD", "hunter2");
+fn a_password_is_read_from_a_variable_or_file_and_withheld_from_commands() {
+    let host = Host::new().with("QUORLOCK_NODES", "redis://locker@a,redis://b");
+    host.write("secret", "hunter2\r\n");
+    let direct = host.with("QUORLOCK_PASSWORD", "hunter2");
     assert_eq!(direct.read()["login"]["user"], "locker");
-    assert_eq!(secret(&direct), ["QUORLOCK_PASSWORD"]);
+    assert_eq!(removed_variables(&direct), ["QUORLOCK_PASSWORD"]);
     let file = format!("nodes = '{THREE}'\npassword_file = '../secret'");
-    let machine = Machine::new().saved(file);
-    machine.write("secret", "hunter2\r\n");
-    let login = serde_json::from_value::<cluster::Login>(machine.read()["login"].clone()).unwrap();
+    let host = Host::new().with_default_file(file);
+    host.write("secret", "hunter2\r\n");
+    let login = serde_json::from_value::<cluster::Login>(host.read()["login"].clone()).unwrap();
     assert_eq!(login.read(), Ok((String::new(), "hunter2".to_owned())));
-    let machine = Machine::new()
-        .saved(format!("nodes = '{THREE}'\npassword_env = 'REDIS_PW'"))
+    let host = Host::new()
+        .with_default_file(format!("nodes = '{THREE}'\npassword_env = 'REDIS_PW'"))
         .with("REDIS_PW", "hunter2");
-    assert_eq!(secret(&machine), ["QUORLOCK_PASSWORD", "REDIS_PW"]);
-    let machine = Machine::new().with("QUORLOCK_NODES", "unix:///a?pass=hunter2");
-    assert_eq!(secret(&machine), ["QUORLOCK_NODES", "QUORLOCK_PASSWORD"]);
-    let machine = Machine::new().with("QUORLOCK_NODES", "redis://:hunter2@a");
-    let inherited = &withheld(&machine).variables["QUORLOCK_NODES"];
+    assert_eq!(removed_variables(&host), ["QUORLOCK_PASSWORD", "REDIS_PW"]);
+    let host = Host::new().with("QUORLOCK_NODES", "unix:///a?pass=hunter2");
+    assert_eq!(removed_variables(&host), ["QUORLOCK_NODES", "QUORLOCK_PASSWORD"]);
+    let host = Host::new().with("QUORLOCK_NODES", "redis://:hunter2@a");
+    let inherited = &withheld(&host).variables["QUORLOCK_NODES"];
     assert_eq!(inherited.as_deref(), Some("redis://a"));
 }
 
@@ -192,92 +195,87 @@ fn other_users_do_not_get_a_password_that_was_read_from_a_pipe() {
     let (reader, mut writer) = std::io::pipe().unwrap();
     writer.write_all(b"hunter2").unwrap();
     drop(writer);
-    let machine = Machine::new().with("QUORLOCK_NODES", THREE);
-    let own = withheld(
-        &machine.with("QUORLOCK_PASSWORD_FILE", &format!("/dev/fd/{}", reader.as_raw_fd())),
-    );
+    let host = Host::new().with("QUORLOCK_NODES", THREE);
+    let own =
+        withheld(&host.with("QUORLOCK_PASSWORD_FILE", &format!("/dev/fd/{}", reader.as_raw_fd())));
     let others = own.clone().without_logins();
     let has_password = |it: &Withheld| serde_json::to_string(it).unwrap().contains("hunter2");
     assert!(has_password(&own) && !has_password(&others));
-    let error = nodes(&[]).resolve_in(Machine::new().environment(), Some(others)).err().unwrap();
+    let error = nodes(&[]).resolve_in(Host::new().environment(), Some(others)).err().unwrap();
     assert!(error.ends_with("is not shared with other users"), "{error}");
 }
 
-/// What is wrong in a file that begins with the nodes in line 1.
-fn wrong(line: &str) -> String {
-    let machine = Machine::new().saved(format!("nodes = '{THREE}'\n{line}\n"));
-    let error = machine.error(&nodes(&[]));
-    let place = error.strip_prefix("~/.config/quorlock.toml:2: ");
-    place.unwrap_or_else(|| panic!("it names the line: {error}")).to_owned()
+/// Returns the error for a file that has valid nodes on line 1 and `line` on line 2, without the
+/// file name and line number.
+fn error_for_line(line: &str) -> String {
+    let host = Host::new().with_default_file(format!("nodes = '{THREE}'\n{line}\n"));
+    let error = host.error(&nodes(&[]));
+    let rest = error.strip_prefix("~/.config/quorlock.toml:2: ");
+    rest.unwrap_or_else(|| panic!("the error should name the line: {error}")).to_owned()
 }
 
 #[test]
-fn an_error_names_the_line_and_what_would_be_right() {
+fn an_error_names_the_line_and_what_was_expected() {
+    const DURATION: &str = "expected a value such as 500ms, 30s, 2m or 1h";
     for (line, error) in [
-        ("tll = 30", "`tll`: there is no such setting: did you mean `ttl`?"),
-        (
-            "password-flie = 'x'",
-            "`password-flie`: there is no such setting: did you mean `password_file`?",
-        ),
-        ("ttl = 'soon'", "`ttl`: \"soon\" is no duration: write 500ms, 30s, 2m or 1h"),
-        ("ttl = ' '", "`ttl`: is empty: give a value, or remove it"),
-        ("ttl = [1, 2]", "`ttl`: takes one value, not a list"),
-        ("ttl = 1e9", "`ttl`: \"1e9\" is no duration: write 500ms, 30s, 2m or 1h"),
-        ("durable_nodes = 'perhaps'", "`durable_nodes`: write true or false"),
-        ("drift_factor = 'much'", "`drift_factor`: write a number such as 0.01"),
-        ("username = 'locker'", "`username`: set `password_file` as well"),
-        (
-            "password_env = 'REDIS_PW'",
-            "`password_env`: the environment variable that it names is not set",
-        ),
-        ("Nodes = 'redis://a'", "`Nodes` is given twice: remove one"),
+        ("tll = 30", "`tll`: unknown setting; did you mean `ttl`?"),
+        ("password-flie = 'x'", "`password-flie`: unknown setting; did you mean `password_file`?"),
+        ("ttl = 'soon'", &format!("`ttl`: invalid duration \"soon\"; {DURATION}")),
+        ("ttl = ' '", "`ttl`: the value is empty; set a value or remove the setting"),
+        ("ttl = [1, 2]", "`ttl`: expected a single value, not a list"),
+        ("ttl = 1e9", &format!("`ttl`: invalid duration \"1e9\"; {DURATION}")),
+        ("durable_nodes = 'perhaps'", "`durable_nodes`: expected true or false"),
+        ("drift_factor = 'much'", "`drift_factor`: expected a number such as 0.01"),
+        ("username = 'locker'", "`username`: a user name requires a password; set `password_file`"),
+        ("password_env = 'REDIS_PW'", "`password_env`: the named environment variable is not set"),
+        ("Nodes = 'redis://a'", "`Nodes` is set twice; remove one"),
     ] {
-        assert_eq!(wrong(line), error);
+        assert_eq!(error_for_line(line), error);
     }
     for (line, part) in [
         ("ttl = 2m", "string values must be quoted"),
         ("ttl\u{a0}= 5", "a no-break space"),
-        ("zzz = 1", "`zzz`: there is no such setting. There are: nodes, "),
-        (
-            "[redis]",
-            "`redis`: no value that a setting can have. All settings stand at the top level",
-        ),
-        ("ttl = '2m'", "`ttl`: a TTL of 120s is above `max_ttl`, which is 60s"),
-        ("max_ttl = '5s'", "`max_ttl`: a TTL of 10s is above `max_ttl`, which is 5s"),
+        ("zzz = 1", "`zzz`: unknown setting; expected one of: nodes, "),
+        ("[redis]", "`redis`: unsupported type of value; all settings must be at the top level"),
+        ("ttl = '2m'", "`ttl`: a TTL of 120s exceeds `max_ttl`, which is 60s"),
+        ("ttl = '2m'", "Only `quorlock hold` needs manual renewal"),
+        ("max_ttl = '5s'", "`max_ttl`: a TTL of 10s exceeds `max_ttl`, which is 5s"),
         ("max_ttl = '1000 days'", "`max_ttl`: "),
-        ("time_limit = 0", "`time_limit`: `time_limit` is zero"),
+        ("time_limit = 0", "`time_limit`: `time_limit` must be greater than zero"),
         ("drift_factor = 7", "`drift_factor`: "),
-        ("node_names = 'a, b'", "`node_names`: 2 names for 3 nodes"),
+        ("node_names = 'a, b'", "`node_names`: found 2 names for 3 nodes"),
         ("prefix = 'quorlock:'", "`prefix`: "),
-        ("password_file = 'missing'", "`password_file`: ~/.config/missing cannot be read: "),
+        ("password_file = 'missing'", "`password_file`: cannot read ~/.config/missing: "),
     ] {
-        let error = wrong(line);
+        let error = error_for_line(line);
         assert!(error.contains(part), "{line}: {error}");
     }
 }
 
 #[test]
-fn an_error_says_where_else_it_comes_from() {
-    let error = |machine: &Machine| machine.error(&nodes(&[]));
-    let none = error(&Machine::new().with("XDG_CONFIG_HOME", "/nowhere"));
+fn an_error_names_the_variable_or_setting_that_caused_it() {
+    let error = |host: &Host| host.error(&nodes(&[]));
+    let none = error(&Host::new().with("XDG_CONFIG_HOME", "/nowhere"));
     assert!(none.starts_with("no nodes are configured: set QUORLOCK_NODES="), "{none}");
-    let none = error(&Machine::new().saved("ttl = 5"));
+    let none = error(&Host::new().with_default_file("ttl = 5"));
     assert!(none.ends_with("to ~/.config/quorlock.toml"), "{none}");
-    let scheme = error(&Machine::new().with("QUORLOCK_NODES", "redis://a,b:6379"));
-    assert!(scheme.starts_with("QUORLOCK_NODES: node 0 has a bad URL: "), "{scheme}");
-    let machine = Machine::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_TTL", "x");
-    assert!(error(&machine).starts_with("QUORLOCK_TTL: \"x\" is no duration"));
-    let empty = error(&Machine::new().with("QUORLOCK_CONFIG", ""));
-    assert_eq!(empty, "--config or QUORLOCK_CONFIG is empty: name a file");
-    let one = Machine::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_TLS_KEY", "/key");
-    assert_eq!(error(&one), "`tls_certificate` and `tls_key` need one another: set both");
+    let scheme = error(&Host::new().with("QUORLOCK_NODES", "redis://a,b:6379"));
+    assert!(scheme.starts_with("QUORLOCK_NODES: invalid URL for node 0: "), "{scheme}");
+    let password = error(&Host::new().with("QUORLOCK_NODES", "redis://:pass/word@a"));
+    assert!(password.ends_with("the `username` and `password_file` settings)"), "{password}");
+    let host = Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_TTL", "x");
+    assert!(error(&host).starts_with("QUORLOCK_TTL: invalid duration \"x\""));
+    let empty = error(&Host::new().with("QUORLOCK_CONFIG", ""));
+    assert_eq!(empty, "--config or QUORLOCK_CONFIG is empty; expected the path of a file");
+    let one = Host::new().with("QUORLOCK_NODES", THREE).with("QUORLOCK_TLS_KEY", "/key");
+    assert_eq!(error(&one), "`tls_certificate` and `tls_key` must be set together");
 }
 
 #[test]
 fn no_error_shows_a_password() {
-    let machine = Machine::new();
-    let in_option = machine.error(&nodes(&["redis://:hunter2@a"]));
-    assert!(in_option.contains("put it into QUORLOCK_PASSWORD"), "{in_option}");
+    let host = Host::new();
+    let in_option = host.error(&nodes(&["redis://:hunter2@a"]));
+    assert!(in_option.contains("set QUORLOCK_PASSWORD"), "{in_option}");
     for text in [
         "password = hunter2",
         "password = \"hunter2",
@@ -291,14 +289,14 @@ fn no_error_shows_a_password() {
     ] {
         let nodes_missing = !text.starts_with("nodes");
         let first = if nodes_missing { format!("nodes = '{THREE}'\n") } else { String::new() };
-        let error = Machine::new().saved(first + text).error(&nodes(&[]));
+        let error = Host::new().with_default_file(first + text).error(&nodes(&[]));
         assert!(!error.contains("ter2") && error.contains("quorlock.toml:"), "{error}");
     }
 }
 
 #[cfg(unix)]
 #[test]
-fn nodes_lose_their_logins_and_nothing_else() {
+fn removing_credentials_leaves_the_rest_of_the_urls_unchanged() {
     for (urls, expected) in [
         ("redis://a:1,redis://b", Some("redis://a:1,redis://b")),
         ("redis://:p@a:1/2 redis://u:p%2F@[::1]/", Some("redis://a:1/2 redis://[::1]/")),

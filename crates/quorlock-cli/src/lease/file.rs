@@ -1,4 +1,4 @@
-//! Reads and writes leases: in regular files, in pipes, and on standard input and output.
+//! Reads and writes leases using regular files, pipes, or standard input and output.
 
 use std::fs::{File, TryLockError};
 use std::io::{self, IsTerminal, Seek, Write, stdin, stdout};
@@ -34,42 +34,44 @@ impl Record {
     }
 }
 
-/// Where a new lease will be written. Dropping it leaves no file behind.
+/// The destination of a new lease. Dropping it without saving leaves no file behind.
 pub(super) enum Destination {
     Stdout,
     /// A pipe, a device or an inherited descriptor, which must be written to and not replaced.
     Stream(File),
     /// A temporary file that will replace the file at the path.
-    Draft(NamedTempFile, PathBuf),
+    Temporary(NamedTempFile, PathBuf),
 }
 
 impl Destination {
-    /// Prepares to write to `path`, or to standard output.
+    /// Prepares to write to `path`, or to standard output if `path` is `None`.
     ///
     /// # Errors
     ///
-    /// The file cannot be written, or has a lease that is needed to release its lock.
+    /// Fails if the file is not writable, or if it contains an unexpired lease, which is still
+    /// needed to release its lock.
     pub(super) fn open(path: Option<PathBuf>) -> Result<Self, String> {
         let Some(path) = path.filter(|path| path != Path::new("/dev/stdout")) else {
             return Ok(Self::Stdout);
         };
         let shown = path.display().to_string();
-        let unwritable = |error| format!("{shown} cannot be written: {error}");
+        let unwritable = |error| format!("cannot write {shown}: {error}");
         if is_one_shot(&path) {
             let file = wait_for(&shown, || File::options().append(true).open(&path));
             return file.map(Self::Stream).map_err(unwritable);
         }
-        if let Ok(Stored { record, .. }) = Stored::read(Some(path.clone()))
+        if let Ok(StoredLease { record, .. }) = StoredLease::read(Some(path.clone()))
             && !record.has_expired()
         {
             return Err(format!(
-                "{shown} has the lease of a lock that is still held: release it, or name another file"
+                "{shown} contains the lease of a lock that may still be held; release that lock, \
+                 or use another file"
             ));
         }
-        // In the same folder, since a file cannot be moved to another disk. A name alone has the
-        // parent "".
-        let folder = Path::new(".").join(path.parent().unwrap_or(&path));
-        Ok(Self::Draft(NamedTempFile::new_in(folder).map_err(unwritable)?, path))
+        // Use the same directory, because a file cannot be renamed across file systems. The parent
+        // of a bare file name is "", so start from ".".
+        let directory = Path::new(".").join(path.parent().unwrap_or(&path));
+        Ok(Self::Temporary(NamedTempFile::new_in(directory).map_err(unwritable)?, path))
     }
 
     /// Writes the lease. A regular file is replaced by one that only its owner can read.
@@ -82,7 +84,7 @@ impl Destination {
                 out.flush()?;
             }
             Self::Stream(mut file) => file.write_all(line.as_bytes())?,
-            Self::Draft(mut file, path) => {
+            Self::Temporary(mut file, path) => {
                 file.write_all(line.as_bytes())?;
                 file.persist(path).map_err(|error| error.error)?;
             }
@@ -91,58 +93,59 @@ impl Destination {
     }
 }
 
-/// A lease as the script has passed it on.
-pub(super) struct Stored {
-    /// Other commands that use the file wait until it is closed. `None` if the lease came from
-    /// standard input or a pipe.
+/// An existing lease that was passed to `extend` or `release`.
+pub(super) struct StoredLease {
+    /// The lease file and its path, or `None` if the lease came from standard input or a pipe. The
+    /// file is locked, so other commands that use it wait until it is closed.
     file: Option<(File, PathBuf)>,
     pub(super) record: Record,
 }
 
-impl Stored {
-    /// Reads the lease from this file, or from standard input.
+impl StoredLease {
+    /// Reads the lease from `path`, or from standard input if `path` is `None`.
     pub(super) fn read(path: Option<PathBuf>) -> Result<Self, String> {
         let Some(path) = path else {
             const STDIN: &str = "standard input";
             if stdin().is_terminal() {
-                let why = "no lease: name its file with --lease, or pass it on standard input";
+                let why = "no lease was given; use --lease FILE, or pass it on standard input";
                 return Err(why.to_owned());
             }
             return Self::parse(&wait_for(STDIN, || read_from(stdin(), STDIN))?, STDIN, None);
         };
         let shown = path.display().to_string();
-        // A descriptor can be updated only if a named file is behind it, unlike a here-document.
+        // A descriptor can be updated only if it refers to a named file. A here-document does not.
         if is_stream(&path)
             || (is_descriptor(&path) && !path.canonicalize().is_ok_and(|it| it.is_file()))
         {
             return Self::parse(&read(&path)?, &shown, None);
         }
-        let file =
-            open_locked(&path).map_err(|error| format!("{shown} cannot be opened: {error}"))?;
+        let file = open_locked(&path).map_err(|error| format!("cannot open {shown}: {error}"))?;
         Self::parse(&read_from(&file, &shown)?, &shown, Some((file, path)))
     }
 
-    /// Reads a lease, and shows nothing of the text in an error.
+    /// Parses a lease. The error never quotes `text`, because a lease is a secret.
     fn parse(text: &str, shown: &str, file: Option<(File, PathBuf)>) -> Result<Self, String> {
         let record = serde_json::from_str(text.trim()).map_err(|_| {
-            format!("{shown} has no lease: pass on what `quorlock hold` has printed")
+            format!("{shown} does not contain a lease; expected the output of `quorlock hold`")
         })?;
         Ok(Self { file, record })
     }
 
-    /// Writes to the same file, so that one that was removed meanwhile stays removed, or to
-    /// standard output.
+    /// Overwrites the lease file with `record`, or prints `record` if there is no file.
+    ///
+    /// This writes through the open file, so a file that was deleted in the meantime is not
+    /// recreated.
     pub(super) fn replace(&mut self, record: &Record) -> Result<(), Failure> {
         let Some((file, _)) = &mut self.file else { return Destination::Stdout.save(record) };
         let line = record.line()?;
         file.rewind()?;
         file.write_all(line.as_bytes())?;
-        // Last, so that there is a lease in the file at any time.
+        // Truncate last, so that the file is never empty.
         file.set_len(line.len() as u64)?;
         Ok(())
     }
 
-    /// Removes the file, if the lease was read from a regular file by its name.
+    /// Deletes the lease file, unless the lease came from a pipe or an inherited descriptor.
     pub(super) fn remove(self) -> Result<(), Failure> {
         let file = self.file.filter(|(_, path)| !is_descriptor(path));
         Ok(file.map_or(Ok(()), |(_, path)| std::fs::remove_file(path))?)

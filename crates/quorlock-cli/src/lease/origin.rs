@@ -1,10 +1,12 @@
-//! The settings with which a lease was acquired, and how they compare with the current ones.
+//! Records the settings with which a lease was acquired, and compares them with the current
+//! settings.
 //!
-//! With another prefix or other nodes, a lock that is still held looks exactly like a lost one.
+//! With a different prefix or different nodes, a lock that is still held looks exactly like a lost
+//! one.
 
 use serde::{Deserialize, Serialize};
 
-/// The settings that determine where the keys of a lock are. They contain no credentials.
+/// The settings that determine where a lock's keys are stored. They contain no credentials.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Origin {
     prefix: String,
@@ -15,12 +17,14 @@ pub(super) struct Origin {
     node_names: Vec<String>,
 }
 
-/// Whether the current settings lead to the keys of a lease. A string describes the difference.
+/// Whether the current settings refer to the same keys as a lease. The strings describe the
+/// difference.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Match {
     Same,
     Different(String),
-    /// The addresses differ, but may belong to the same servers. Only trying them can tell.
+    /// The addresses differ, but may belong to the same servers. The only way to find out is to try
+    /// them.
     OtherAddresses(String),
     /// The lease was written by the library or by an older release, and has no origin.
     Unknown,

@@ -1,4 +1,4 @@
-//! Nodes for the tests of the command, and the command on them.
+//! Provides helpers for the CLI's tests, which start nodes, run the binary and inspect processes.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
@@ -10,27 +10,29 @@ use quorlock_testkit::{Backend, Cluster};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::runtime::{Builder, Runtime};
 
-/// Longer than any process of these tests runs.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// The default of `max_ttl`.
+/// The timeout for every wait. No process in these tests should run this long.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// Begins a command in the background that is as far from its parent as `run` can follow.
+/// A command prefix that detaches a background process as far as `quorlock run` can still track it
+/// on this platform.
 pub(crate) const DETACH: &str = if cfg!(linux) { "setsid" } else { "env" };
 
-/// Begins a command without variables, but for the one by which it finds its caller without Linux.
+/// A command prefix that clears the environment. Except on Linux, it keeps the variable that a
+/// nested `quorlock` needs to find the enclosing one.
 pub(crate) const BARE: &str =
     if cfg!(linux) { "env -i" } else { "env -i QUORLOCK_KEEPERS=$QUORLOCK_KEEPERS" };
 
-/// Five nodes that grant locks, of the kind that `QUORLOCK_BACKEND` chooses.
+/// Five bootstrapped nodes, using the backend that `QUORLOCK_BACKEND` selects.
 pub(crate) struct Nodes {
     cluster: Cluster,
-    /// Runs embedded nodes while a test waits for a process.
+    /// The runtime that serves embedded nodes while a test is blocked on a process.
     runtime: Runtime,
 }
 
 impl Nodes {
-    /// Nodes of one test alone, for faults.
+    /// Starts dedicated nodes for a test that injects faults.
     pub(crate) fn start() -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let cluster = runtime.block_on(async {
@@ -41,40 +43,42 @@ impl Nodes {
         Self { cluster, runtime }
     }
 
-    /// Nodes of all tests that do them no harm. Each test has names of its own.
+    /// Returns the nodes shared by all tests that inject no faults. Each test must use its own lock
+    /// names.
     pub(crate) fn shared() -> &'static Self {
         static SHARED: LazyLock<Nodes> = LazyLock::new(Nodes::start);
         &SHARED
     }
 
-    /// Whether they are no real servers, which have settings.
+    /// Returns `true` if the nodes are embedded, and so lack the settings of a real server.
     pub(crate) fn are_embedded(&self) -> bool {
         self.cluster.backend() == Backend::Embedded
     }
 
-    /// The value of `QUORLOCK_NODES`.
+    /// Returns the value for `QUORLOCK_NODES`.
     pub(crate) fn urls(&self) -> String {
         self.cluster.urls().join(",")
     }
 
-    /// `quorlock run ARGS`, without standard input.
+    /// Returns a command that runs `quorlock run ARGS` without standard input.
     pub(crate) fn run<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Command {
         self.quorlock(["run"].into_iter().chain(args))
     }
 
-    /// `quorlock ARGS`, without standard input.
+    /// Returns a command that runs `quorlock ARGS` without standard input.
     pub(crate) fn quorlock<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
         command.args(args).env("QUORLOCK_NODES", self.urls()).stdin(Stdio::null());
         command
     }
 
-    /// `quorlock run OPTIONS -- sh -c SCRIPT`. The options are separated by blanks.
+    /// Returns a command that runs `quorlock run OPTIONS -- sh -c SCRIPT`. `options` is split at
+    /// spaces.
     pub(crate) fn script(&self, options: &str, script: &str) -> Command {
         self.run(options.split(' ').chain(["--", "sh", "-c", script]))
     }
 
-    /// A shell in which `"$QUORLOCK" run` is known.
+    /// Returns a command that runs `script` in a shell, with the binary's path in `$QUORLOCK`.
     pub(crate) fn shell(&self, script: &str) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", script]).env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
@@ -82,7 +86,7 @@ impl Nodes {
         command
     }
 
-    /// How many nodes have a key for this lock.
+    /// Returns the number of nodes that have the key of the lock `name`.
     pub(crate) fn keys(&self, name: &str) -> usize {
         let count = async {
             let mut count = 0;
@@ -94,7 +98,7 @@ impl Nodes {
         self.runtime.block_on(count)
     }
 
-    /// These nodes answer nothing from now on, and all others do.
+    /// Pauses the nodes with the given indices, and resumes all others.
     pub(crate) fn freeze_only(&self, frozen: &[usize]) {
         self.runtime.block_on(async {
             for (index, node) in self.cluster.nodes().iter().enumerate() {
@@ -105,7 +109,7 @@ impl Nodes {
         });
     }
 
-    /// A numeric field of `INFO` on each node.
+    /// Returns the value of a numeric `INFO` field on each node.
     pub(crate) fn info(&self, field: &str) -> Vec<u64> {
         let read = |node: &quorlock_testkit::Node| {
             let info = self.runtime.block_on(node.command(&["INFO"])).unwrap();
@@ -116,7 +120,7 @@ impl Nodes {
         self.cluster.nodes().iter().map(read).collect()
     }
 
-    /// A majority loses the key of this lock.
+    /// Deletes the key of the lock `name` from a majority of the nodes.
     pub(crate) fn delete(&self, name: &str) {
         self.type_into(3, &["DEL", name]);
     }
@@ -131,8 +135,8 @@ impl Nodes {
     }
 }
 
-/// The same command with no signal ignored. A shell ignores SIGINT for tests that it starts in the
-/// background, and `run` leaves that as it is.
+/// Wraps `command` so that it starts with no signals ignored. If a shell runs the tests in the
+/// background, they inherit an ignored SIGINT, which `quorlock run` would preserve.
 pub(crate) fn with_default_signals(command: &Command) -> Command {
     let mut env = Command::new("env");
     env.arg("--default-signal").arg(command.get_program()).args(command.get_args());
@@ -141,7 +145,7 @@ pub(crate) fn with_default_signals(command: &Command) -> Command {
     env
 }
 
-/// A process whose output is read line by line. It is killed if the test ends before it.
+/// A running process whose output is read line by line. It is killed when dropped.
 pub(crate) struct Started {
     child: Child,
     lines: Receiver<String>,
@@ -158,11 +162,11 @@ impl Started {
         Self { child, lines }
     }
 
-    /// The next line, or nothing at the end.
+    /// Returns the next line, or an empty string at the end of the output.
     #[track_caller]
     pub(crate) fn line(&self) -> String {
-        match self.lines.recv_timeout(PATIENCE) {
-            Err(RecvTimeoutError::Timeout) => panic!("not in time: a line"),
+        match self.lines.recv_timeout(TIMEOUT) {
+            Err(RecvTimeoutError::Timeout) => panic!("timed out waiting for a line of output"),
             line => line.unwrap_or_default(),
         }
     }
@@ -177,7 +181,7 @@ impl Started {
 
     #[track_caller]
     pub(crate) fn wait(&mut self) -> ExitStatus {
-        until("the process has ended", || self.ended())
+        until("the process has exited", || self.ended())
     }
 }
 
@@ -188,20 +192,21 @@ impl Drop for Started {
     }
 }
 
-/// Any process, by its id.
+/// A process, identified by its PID. It need not be a child of the test.
 #[derive(Clone, Copy)]
 pub(crate) struct Process(Pid);
 
 impl Process {
-    fn numbered(id: &str) -> Self {
+    fn from_id(id: &str) -> Self {
         Self(Pid::from_raw(id.parse().unwrap()).unwrap())
     }
 
-    /// A `sleep` that a shell has started. Before that, it is a shell that may ignore signals.
+    /// Waits until the process `id` has executed `sleep`, and returns it. Until then, it is a
+    /// forked shell, which may ignore signals.
     pub(crate) fn sleeping(id: &str) -> Self {
         let name = || std::fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
-        until("it sleeps", || (name() == "sleep\n").then_some(()));
-        Self::numbered(id)
+        until("the process runs `sleep`", || (name() == "sleep\n").then_some(()));
+        Self::from_id(id)
     }
 
     pub(crate) fn signal(self, signal: Signal) {
@@ -222,15 +227,16 @@ impl Process {
         stat.is_ok_and(|stat| stat.contains(") T "))
     }
 
-    /// The keeper of a front, the command of a keeper.
+    /// Waits for this process to have a child, and returns it. The launcher's child is the
+    /// supervisor, and the supervisor's child is the command.
     pub(crate) fn child(self) -> Self {
-        until("there is a child", || self.children().first().copied())
+        until("the process has a child", || self.children().first().copied())
     }
 
     pub(crate) fn children(self) -> Vec<Self> {
         let id = self.id();
         let list = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
-        list.unwrap_or_default().split_whitespace().map(Self::numbered).collect()
+        list.unwrap_or_default().split_whitespace().map(Self::from_id).collect()
     }
 
     pub(crate) fn id(self) -> String {
@@ -238,22 +244,23 @@ impl Process {
     }
 }
 
-/// How often a test of chance is repeated: `QUORLOCK_ROUNDS`, or as often as CI has time for.
-pub(crate) fn rounds(few: usize) -> usize {
-    std::env::var("QUORLOCK_ROUNDS").map_or(few, |rounds| rounds.parse().unwrap())
+/// Returns how many times to repeat a timing-dependent test. `QUORLOCK_ROUNDS` overrides `default`,
+/// which should be small enough for CI.
+pub(crate) fn rounds(default: usize) -> usize {
+    std::env::var("QUORLOCK_ROUNDS").map_or(default, |rounds| rounds.parse().unwrap())
 }
 
-/// Looks again until there is a result.
+/// Polls `check` until it returns a value. Panics after [`TIMEOUT`], naming the condition `what`.
 #[track_caller]
-pub(crate) fn until<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
-    in_time(look).unwrap_or_else(|| panic!("not in time: {what}"))
+pub(crate) fn until<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
+    in_time(check).unwrap_or_else(|| panic!("timed out waiting until {what}"))
 }
 
-/// The same, or nothing after a long time.
-pub(crate) fn in_time<T>(mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let begun = Instant::now();
-    while begun.elapsed() < PATIENCE {
-        if let Some(found) = look() {
+/// Polls `check` until it returns a value. Returns `None` after [`TIMEOUT`].
+pub(crate) fn in_time<T>(mut check: impl FnMut() -> Option<T>) -> Option<T> {
+    let started = Instant::now();
+    while started.elapsed() < TIMEOUT {
+        if let Some(found) = check() {
             return Some(found);
         }
         std::thread::sleep(Duration::from_millis(2));
@@ -261,12 +268,13 @@ pub(crate) fn in_time<T>(mut look: impl FnMut() -> Option<T>) -> Option<T> {
     None
 }
 
-/// What a command prints, errors included.
+/// Returns a process's standard output followed by its standard error.
 pub(crate) fn text(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
 }
 
-/// Starts a command as PID 1 of a new PID namespace, like a container runtime.
+/// A command prefix that starts a process as PID 1 of a new PID namespace, as a container runtime
+/// does.
 pub(crate) const AS_PID_1: &str = "unshare --pid --kill-child --mount-proc";
 
 /// Returns whether a shell command that needs root or an optional tool succeeds here. If it does

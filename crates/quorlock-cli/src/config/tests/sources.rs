@@ -1,22 +1,23 @@
-//! Settings in several places: which ones are used together, and which ones are refused.
+//! Tests how settings from several sources are merged, and which combinations are rejected.
 
 use super::*;
 
-/// Settings in several places, and what becomes of them.
+/// A combination of configuration sources, and the expected result.
 #[derive(Clone, Copy)]
 struct Case {
     options: &'static [&'static str],
-    /// The file that `--config` names.
+    /// The contents of the file given with `--config`.
     config: &'static str,
     variables: &'static [(&'static str, &'static str)],
+    /// The contents of the default configuration file.
     found: &'static str,
-    /// The nodes, the prefix and the user with the password. Or a part of the error.
+    /// The expected nodes, prefix and `user:password`, or a substring of the expected error.
     expected: Result<(&'static str, &'static str, &'static str), &'static str>,
-    /// A part of what the user is told.
+    /// A substring of the expected warning. It is empty if there should be no warning.
     notice: &'static str,
 }
 
-const NOTHING: Case =
+const EMPTY: Case =
     Case { options: &[], config: "", variables: &[], found: "", expected: Err(""), notice: "" };
 
 const PRODUCTION: &str =
@@ -28,11 +29,11 @@ const CONFIG: (&str, &str) = ("QUORLOCK_CONFIG", "production");
 const LOGIN: [(&str, &str); 2] = [("QUORLOCK_USERNAME", "v"), ("QUORLOCK_PASSWORD", "q")];
 
 const fn case(expected: Result<(&'static str, &'static str, &'static str), &'static str>) -> Case {
-    Case { expected, ..NOTHING }
+    Case { expected, ..EMPTY }
 }
 
 const CASES: &[Case] = &[
-    // One machine exports the nodes, the others have the file only.
+    // One host also exports `QUORLOCK_NODES`, while the others have only the file.
     Case { found: PRODUCTION, ..case(Ok(("a b c", "cron:", "u:p"))) },
     Case { found: PRODUCTION, variables: &[SAME], ..case(Ok(("c b a", "cron:", "u:p"))) },
     Case { found: "prefix = 'p:'", variables: &[SAME], ..case(Ok(("c b a", "p:", ""))) },
@@ -45,13 +46,13 @@ const CASES: &[Case] = &[
     Case {
         found: PRODUCTION,
         variables: &[("QUORLOCK_NODES", "redis://a,redis://x")],
-        ..case(Err("QUORLOCK_NODES and ~/.config/quorlock.toml:1: `nodes` name different nodes"))
+        ..case(Err("QUORLOCK_NODES and ~/.config/quorlock.toml:1: `nodes` list different nodes"))
     },
-    // Another cluster than that of the file.
+    // The environment lists different nodes than the default file.
     Case {
         found: PRODUCTION,
         variables: &[OTHER],
-        notice: "~/.config/quorlock.toml:2: `prefix` is not used",
+        notice: "~/.config/quorlock.toml:2: `prefix` is ignored",
         ..case(Ok(("x", "", "")))
     },
     Case {
@@ -62,10 +63,10 @@ const CASES: &[Case] = &[
     Case {
         found: "nodes = ",
         variables: &[OTHER],
-        notice: "a settings file is not used: ~/.config/quorlock.toml:1: ",
+        notice: "ignoring the default configuration file: ~/.config/quorlock.toml:1: ",
         ..case(Ok(("x", "", "")))
     },
-    // The command line comes first, and no login goes to other nodes.
+    // The command line takes priority, and credentials are never sent to other nodes.
     Case { config: PRODUCTION, variables: &[OTHER], ..case(Ok(("a b c", "cron:", "u:p"))) },
     Case {
         config: "nodes = 'redis://a'",
@@ -81,7 +82,7 @@ const CASES: &[Case] = &[
     Case {
         options: &["redis://a"],
         variables: &[OTHER, LOGIN[0], LOGIN[1], ("QUORLOCK_PREFIX", "v:")],
-        notice: "--nodes and QUORLOCK_NODES name different nodes, so QUORLOCK_PREFIX is not used",
+        notice: "--nodes and QUORLOCK_NODES list different nodes, so QUORLOCK_PREFIX is ignored",
         ..case(Ok(("a", "", "")))
     },
     Case {
@@ -93,44 +94,44 @@ const CASES: &[Case] = &[
     Case {
         options: &["redis://x"],
         variables: &[CONFIG],
-        notice: "`prefix` is not used",
+        notice: "`prefix` is ignored",
         ..case(Ok(("x", "", "")))
     },
-    // Two lists beside one another.
+    // An explicitly named file and another source both list nodes.
     Case {
         options: &["redis://x"],
         config: PRODUCTION,
-        ..case(Err("--nodes and ~/named.toml:1: `nodes` name different nodes"))
+        ..case(Err("--nodes and ~/named.toml:1: `nodes` list different nodes"))
     },
     Case {
         variables: &[OTHER, CONFIG],
-        ..case(Err("QUORLOCK_NODES and ~/production:1: `nodes` name different nodes"))
+        ..case(Err("QUORLOCK_NODES and ~/production:1: `nodes` list different nodes"))
     },
     Case { variables: &[SAME, CONFIG], ..case(Ok(("c b a", "cron:", "u:p"))) },
 ];
 
 #[test]
-fn what_makes_one_cluster_comes_from_one_place() {
+fn node_specific_settings_are_merged_only_for_the_same_nodes() {
     for (index, case) in CASES.iter().enumerate() {
         let Case { options, config, variables, found, expected, notice } = *case;
-        let mut machine = Machine::new();
+        let mut host = Host::new();
         if !found.is_empty() {
-            machine = machine.saved(found);
+            host = host.with_default_file(found);
         }
-        let production = machine.write("production", PRODUCTION).display().to_string();
+        let production = host.write("production", PRODUCTION).display().to_string();
         for (name, value) in variables {
-            machine = machine.with(name, if *value == CONFIG.1 { &production } else { value });
+            host = host.with(name, if *value == CONFIG.1 { &production } else { value });
         }
-        let named = (!config.is_empty()).then(|| machine.write("named.toml", config));
+        let named = (!config.is_empty()).then(|| host.write("named.toml", config));
         let options = ClusterArgs { config: named, ..nodes(options) };
-        let home = machine.home.path().display().to_string();
-        match (options.resolve_in(machine.environment(), None), expected) {
-            (Ok((cluster, told)), Ok((nodes, prefix, login))) => {
+        let home = host.home.path().display().to_string();
+        match (options.resolve_in(host.environment(), None), expected) {
+            (Ok((cluster, warnings)), Ok((nodes, prefix, login))) => {
                 let names = names(&cluster).join(" ").replace(":6379/0", "");
-                let told = told.concat().replace(&home, "~");
+                let warnings = warnings.concat().replace(&home, "~");
                 assert!(
-                    told.contains(notice) && told.is_empty() == notice.is_empty(),
-                    "{index}: {told}"
+                    warnings.contains(notice) && warnings.is_empty() == notice.is_empty(),
+                    "{index}: {warnings}"
                 );
                 let data = data(&cluster);
                 let text = |value: Option<&serde_json::Value>| {
@@ -147,16 +148,16 @@ fn what_makes_one_cluster_comes_from_one_place() {
                 assert!(error.contains(part), "{index}: {error}");
             }
             (Err(error), _) => panic!("{index}: {error}"),
-            (Ok(_), _) => panic!("{index}: it is accepted"),
+            (Ok(_), _) => panic!("{index}: the settings should be rejected"),
         }
     }
 }
 
 #[test]
-fn variables_are_checked_as_a_file_is() {
+fn misspelled_and_quoted_variables_are_rejected() {
     let error = |name: &str, value: &str| {
-        let machine = Machine::new().with("QUORLOCK_NODES", THREE).with(name, value);
-        machine.resolve(&nodes(&[])).err().unwrap_or_default()
+        let host = Host::new().with("QUORLOCK_NODES", THREE).with(name, value);
+        host.resolve(&nodes(&[])).err().unwrap_or_default()
     };
     for (name, right) in [
         ("QUORLOCK_MAXTTL", "QUORLOCK_MAX_TTL"),
@@ -167,10 +168,10 @@ fn variables_are_checked_as_a_file_is() {
         ("QUORLOCK_DURABLE", "QUORLOCK_DURABLE_NODES"),
         ("QUORLOCK_CONFIG_FILE", "QUORLOCK_CONFIG"),
     ] {
-        let expected = format!("{name}: there is no such setting: did you mean {right}?");
+        let expected = format!("{name}: unknown setting; did you mean {right}?");
         assert_eq!(error(name, "60"), expected);
     }
-    // Those of `quorlock run`, of Kubernetes for a service, and of others.
+    // Variables set by `quorlock run`, by Kubernetes for a service, or by other tools are accepted.
     for name in [
         "QUORLOCK_NAME",
         "QUORLOCK_VALID_UNTIL",
@@ -194,19 +195,19 @@ fn variables_are_checked_as_a_file_is() {
 
 #[cfg(unix)]
 #[test]
-fn a_command_under_a_lock_has_the_settings_of_its_caller_unless_it_names_nodes() {
-    let caller = Machine::new().with("QUORLOCK_NODES", "redis://y").with("QUORLOCK_TTL", "20s");
+fn a_nested_command_inherits_the_settings_unless_it_specifies_nodes() {
+    let caller = Host::new().with("QUORLOCK_NODES", "redis://y").with("QUORLOCK_TTL", "20s");
     let file = caller.write("production", PRODUCTION);
     let (cluster, _) = named(file)
         .resolve_in(caller.environment(), None)
         .unwrap_or_else(|error| panic!("{error}"));
     let withheld = Withheld::new(cluster.settings, &caller.environment());
-    let below = |variables: &[(&str, &str)], options: &[&str], withheld: &Withheld| {
-        let mut machine = Machine::new().saved("nodes = 'redis://z'");
+    let nested = |variables: &[(&str, &str)], options: &[&str], withheld: &Withheld| {
+        let mut host = Host::new().with_default_file("nodes = 'redis://z'");
         for (name, value) in variables {
-            machine = machine.with(name, value);
+            host = host.with(name, value);
         }
-        let resolved = nodes(options).resolve_in(machine.environment(), Some(withheld.clone()));
+        let resolved = nodes(options).resolve_in(host.environment(), Some(withheld.clone()));
         let (cluster, _) = resolved.unwrap_or_else(|error| panic!("{error}"));
         let data = data(&cluster);
         let login = data.get("login").map(|login| login["password"]["Text"].clone());
@@ -215,13 +216,13 @@ fn a_command_under_a_lock_has_the_settings_of_its_caller_unless_it_names_nodes()
     };
     let (own, production) =
         (("QUORLOCK_NODES", "redis://y"), (3, "cron:".into(), Some("p".into())));
-    // Inherited, or dropped by `sudo`.
-    assert_eq!(below(&[own], &[], &withheld), production);
-    assert_eq!(below(&[], &[], &withheld), production);
-    assert_eq!(below(&[own, ("QUORLOCK_PREFIX", "p:")], &[], &withheld).1, "p:");
+    // The result is the same whether the variable is inherited or removed by `sudo`.
+    assert_eq!(nested(&[own], &[], &withheld), production);
+    assert_eq!(nested(&[], &[], &withheld), production);
+    assert_eq!(nested(&[own, ("QUORLOCK_PREFIX", "p:")], &[], &withheld).1, "p:");
     let other =
-        below(&[("QUORLOCK_NODES", "redis://x"), ("QUORLOCK_PREFIX", "p:")], &[], &withheld);
+        nested(&[("QUORLOCK_NODES", "redis://x"), ("QUORLOCK_PREFIX", "p:")], &[], &withheld);
     assert_eq!(other, (1, "p:".into(), None));
-    assert_eq!(below(&[own, ("QUORLOCK_PREFIX", "p:")], &["redis://x"], &withheld).2, None);
-    assert_eq!(below(&[], &["redis://a"], &withheld), (1, "cron:".into(), Some("p".into())));
+    assert_eq!(nested(&[own, ("QUORLOCK_PREFIX", "p:")], &["redis://x"], &withheld).2, None);
+    assert_eq!(nested(&[], &["redis://a"], &withheld), (1, "cron:".into(), Some("p".into())));
 }
