@@ -1,4 +1,4 @@
-//! One check for each promise that a history can break.
+//! Implements one check for each guarantee that a history can violate.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -7,41 +7,42 @@ use super::leases::{Lease, Leases};
 use super::violation::{Ended, Hold, Limit, Violation, Window};
 use crate::history::{Action, Event, History, Verdict};
 
-/// Reports every lease that began while an earlier one of its resource still counted. Readers may
-/// overlap, and a writer that goes on as a reader counts as one from then on.
+/// Reports every lease that started while an earlier lease on the same resource was still held.
+///
+/// Readers may overlap each other. A writer counts as a reader from the moment it downgrades.
 pub(super) fn overlaps(leases: &Leases) -> impl Iterator<Item = Violation> {
-    leases.by_resource().flat_map(of_one_resource)
+    leases.by_resource().flat_map(overlaps_on_resource)
 }
 
-fn of_one_resource(leases: &[Lease]) -> Vec<Violation> {
+fn overlaps_on_resource(leases: &[Lease]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let (mut longest, mut longest_alone): (Option<&Lease>, Option<&Lease>) = (None, None);
+    let (mut longest, mut longest_exclusive): (Option<&Lease>, Option<&Lease>) = (None, None);
     for lease in leases.iter().filter(|lease| lease.hold.counted()) {
         let from = lease.hold.from;
-        let other = if lease.alone_until() > from {
+        let other = if lease.exclusive_until() > from {
             longest.filter(|first| from < first.hold.until)
         } else {
-            longest_alone.filter(|first| from < first.alone_until())
+            longest_exclusive.filter(|first| from < first.exclusive_until())
         };
         let (first, second) = (other.map(|first| first.hold.clone()), lease.hold.clone());
         found.extend(first.map(|first| Violation::Overlap { first, second }));
         if longest.is_none_or(|first| first.hold.until < lease.hold.until) {
             longest = Some(lease);
         }
-        if longest_alone.is_none_or(|first| first.alone_until() < lease.alone_until()) {
-            longest_alone = Some(lease);
+        if longest_exclusive.is_none_or(|first| first.exclusive_until() < lease.exclusive_until()) {
+            longest_exclusive = Some(lease);
         }
     }
     found
 }
 
-/// Reports leases of one resource with the same token.
+/// Reports leases on the same resource that have the same fencing token.
 pub(super) fn repeated_tokens(leases: &Leases) -> impl Iterator<Item = Violation> {
     leases.by_resource().flat_map(|leases| {
         let mut fenced: Vec<&Lease> = leases.iter().filter(|l| l.hold.token.is_some()).collect();
         fenced.sort_by_key(|lease| lease.hold.token);
-        let twins = fenced.windows(2).filter(|pair| pair[0].hold.token == pair[1].hold.token);
-        twins
+        let duplicates = fenced.windows(2).filter(|pair| pair[0].hold.token == pair[1].hold.token);
+        duplicates
             .map(|pair| Violation::TokenTwice {
                 first: pair[0].hold.clone(),
                 second: pair[1].hold.clone(),
@@ -50,9 +51,10 @@ pub(super) fn repeated_tokens(leases: &Leases) -> impl Iterator<Item = Violation
     })
 }
 
-/// Reports leases with a smaller token than an earlier one of the same resource. A lease is earlier
-/// if its acquire had returned before the other acquire began, or if it had ended before the other
-/// began to count.
+/// Reports leases that have a smaller fencing token than an earlier lease on the same resource.
+///
+/// Lease A is earlier than lease B if A's acquisition returned before B's was requested, or if A
+/// ended before B started.
 pub(super) fn tokens_out_of_order(leases: &Leases) -> impl Iterator<Item = Violation> {
     leases.by_resource().flat_map(|leases| {
         let acquires =
@@ -61,10 +63,10 @@ pub(super) fn tokens_out_of_order(leases: &Leases) -> impl Iterator<Item = Viola
             .iter()
             .filter(|lease| lease.hold.counted())
             .filter_map(|lease| Span::new(lease, lease.hold.from, lease.hold.until));
-        // A lease that begins at the instant at which another ends came after it.
-        let pairs = out_of_order(held, Touching::InTurn)
+        // A lease that starts at the instant another one ends counts as later.
+        let pairs = out_of_order(held, Adjacent::Ordered)
             .into_iter()
-            .chain(out_of_order(acquires, Touching::Together));
+            .chain(out_of_order(acquires, Adjacent::Unordered));
         let mut reported = HashSet::new();
         pairs
             .filter(|(_, later)| reported.insert((&later.hold.client, later.hold.attempt)))
@@ -76,14 +78,14 @@ pub(super) fn tokens_out_of_order(leases: &Leases) -> impl Iterator<Item = Viola
     })
 }
 
-/// Reports accepted writes with a smaller token than an accepted write before them.
+/// Reports accepted writes that have a smaller fencing token than an earlier accepted write.
 pub(super) fn writes_out_of_order(history: &History) -> Vec<Violation> {
     let mut writes: Vec<(&str, Span<'_, Event>)> =
         history.events().iter().filter_map(accepted).collect();
     writes.sort_by_key(|(resource, _)| *resource);
     writes
         .chunk_by(|a, b| a.0 == b.0)
-        .flat_map(|writes| out_of_order(writes.iter().map(|(_, span)| *span), Touching::Together))
+        .flat_map(|writes| out_of_order(writes.iter().map(|(_, span)| *span), Adjacent::Unordered))
         .map(|(earlier, later)| Violation::WriteOrder {
             earlier: earlier.clone(),
             later: later.clone(),
@@ -101,7 +103,7 @@ fn accepted(event: &Event) -> Option<(&str, Span<'_, Event>)> {
     }
 }
 
-/// A token, and the time in which it may have been issued or used.
+/// A fencing token and the interval in which it may have been issued or used.
 struct Span<'a, T> {
     of: &'a T,
     from: Duration,
@@ -123,20 +125,20 @@ impl<'a> Span<'a, Lease> {
     }
 }
 
-/// How to order two spans if one ends at the instant at which the other begins.
+/// How to order two spans when one ends at the instant the other starts.
 #[derive(Clone, Copy)]
-enum Touching {
-    /// Their order is not known.
-    Together,
-    /// The second came after the first.
-    InTurn,
+enum Adjacent {
+    /// The order is unknown.
+    Unordered,
+    /// The span that starts comes after the span that ends.
+    Ordered,
 }
 
-/// For each span, finds the greatest token among the spans that ended before it began. Returns both
-/// if that token is greater.
+/// Returns a pair `(earlier, later)` for each span whose token is smaller than the largest token
+/// among the spans that ended before it started. `earlier` is the span with that largest token.
 fn out_of_order<'a, T>(
     spans: impl Iterator<Item = Span<'a, T>>,
-    touching: Touching,
+    touching: Adjacent,
 ) -> Vec<(&'a T, &'a T)> {
     let mut by_begin: Vec<Span<'a, T>> = spans.collect();
     by_begin.sort_by_key(|span| span.from);
@@ -146,8 +148,8 @@ fn out_of_order<'a, T>(
     let mut found = Vec::new();
     for later in by_begin {
         while by_end.get(ended).is_some_and(|earlier| match touching {
-            Touching::Together => earlier.until < later.from,
-            Touching::InTurn => earlier.until <= later.from,
+            Adjacent::Unordered => earlier.until < later.from,
+            Adjacent::Ordered => earlier.until <= later.from,
         }) {
             let next = by_end[ended];
             greatest = greatest.filter(|earlier| earlier.token >= next.token).or(Some(next));
@@ -160,18 +162,20 @@ fn out_of_order<'a, T>(
     found
 }
 
-/// Whether the clients of a history recorded the losses that their guards reported.
+/// Whether the clients in a history recorded the losses that their guards reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Losses {
-    /// Every client did: a lease that expired without a reported loss is a violation.
+    /// Every client recorded its losses, so a lease that expired without a report is a violation.
     #[default]
     Heard,
-    /// Not every client did: only a recorded loss can be late.
+    /// Some clients may not have recorded their losses, so only recorded losses are checked.
     Unheard,
 }
 
-/// The leases whose validity ended before their guard reported the loss, or without a report. `end`
-/// is the end of the history: a lease that expires later is no violation.
+/// Reports leases that expired before their guard reported the loss, or without any report.
+///
+/// `end` is the end of the history. A missing report is not a violation if the lease expires after
+/// that.
 pub(super) fn late_losses(
     leases: &Leases,
     end: Duration,
@@ -198,39 +202,42 @@ fn is_late(lease: &Lease, end: Duration, losses: Losses) -> bool {
     }
 }
 
-/// Reports each leader that acts although another one has acted since. `Redlock::lead` drops its
-/// work in time, so that this holds without a store that compares fencing tokens.
+/// Reports each action by a leader after a different leader has acted in the meantime.
+///
+/// `lead` must cancel its work early enough for this to hold even without a store that checks
+/// fencing tokens.
 pub(super) fn two_leaders(history: &History) -> Vec<Violation> {
     let mut acts: Vec<&Event> = history.events().iter().collect();
     acts.sort_by_key(|event| event.inv);
-    let mut terms: BTreeMap<&str, Terms<'_>> = BTreeMap::new();
+    let mut terms: BTreeMap<&str, LeaderTerms<'_>> = BTreeMap::new();
     let mut found = Vec::new();
     for act in acts {
         let Action::Leads { resource, term } = &act.action else { continue };
         let own = (act.client.as_str(), *term);
-        let terms =
-            terms.entry(resource).or_insert_with(|| Terms { last: act, over: BTreeSet::new() });
+        let terms = terms
+            .entry(resource)
+            .or_insert_with(|| LeaderTerms { last: act, finished: BTreeSet::new() });
         let last = terms.last_term();
         if last != own {
-            if terms.over.contains(&own) {
+            if terms.finished.contains(&own) {
                 found
                     .push(Violation::TwoLeaders { first: terms.last.clone(), second: act.clone() });
             }
-            terms.over.insert(last);
+            terms.finished.insert(last);
         }
         terms.last = act;
     }
     found
 }
 
-/// The leaders of one resource so far.
-struct Terms<'a> {
-    /// What a leader did last.
+/// The leadership terms seen so far for one resource.
+struct LeaderTerms<'a> {
+    /// The most recent action by any leader.
     last: &'a Event,
-    over: BTreeSet<(&'a str, u64)>,
+    finished: BTreeSet<(&'a str, u64)>,
 }
 
-impl<'a> Terms<'a> {
+impl<'a> LeaderTerms<'a> {
     fn last_term(&self) -> (&'a str, u64) {
         match self.last.action {
             Action::Leads { term, .. } => (&self.last.client, term),
@@ -240,12 +247,13 @@ impl<'a> Terms<'a> {
 }
 
 impl Limit {
-    /// The first moment at which there were too many, with all that held a resource then.
+    /// Returns a violation for the first time at which the limit was exceeded, listing all holders
+    /// at that time.
     pub(super) fn violation(&self, leases: &Leases) -> Option<Violation> {
         let mut holding: Vec<(Duration, &Hold)> = Vec::new();
         for lease in leases.by_begin().filter(|lease| self.resources.contains(&lease.hold.resource))
         {
-            let (hold, until) = (&lease.hold, lease.alone_until());
+            let (hold, until) = (&lease.hold, lease.exclusive_until());
             if until <= hold.from {
                 continue;
             }
@@ -260,7 +268,7 @@ impl Limit {
     }
 }
 
-/// A time in which no client held the resource, with the leases before and after it.
+/// An interval in which no client held the resource, with the leases before and after it.
 #[derive(Debug)]
 pub(super) struct Gap<'a> {
     from: Duration,
@@ -276,7 +284,7 @@ impl Gap<'_> {
 }
 
 impl Window {
-    /// The violation, if the longest gap is longer than the window allows.
+    /// Returns a violation if the longest gap exceeds the window's limit.
     pub(super) fn violation(&self, leases: &Leases) -> Option<Violation> {
         let gap = self.longest_gap(leases);
         (gap.length() > self.within).then(|| Violation::Unavailable {
@@ -287,7 +295,7 @@ impl Window {
         })
     }
 
-    /// The longest time within the window in which no client held the resource.
+    /// Returns the longest interval within the window in which no client held the resource.
     pub(super) fn longest_gap<'a>(&self, leases: &'a Leases) -> Gap<'a> {
         let mut gap = Gap { from: self.from, until: self.from, before: None, after: None };
         let mut longest = Gap { ..gap };

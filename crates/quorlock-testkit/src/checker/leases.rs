@@ -1,4 +1,4 @@
-//! Reads the leases out of the events of a history, and reports events that make no sense.
+//! Reconstructs leases from the events in a history, and reports malformed events.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -6,29 +6,28 @@ use std::time::Duration;
 use super::violation::{Ended, Flaw, Hold, Violation};
 use crate::history::{Action, Event, History, Outcome};
 
-/// A lease, with what only the checks need.
+/// A [`Hold`] with the additional data that the checks need.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) hold: Hold,
-    /// The last deadline that the lease had while it counted.
+    /// The last deadline that the lease had while it was held.
     pub(super) deadline: Duration,
-    /// From when on the client only reads, and shares the lease with others that do. Never, for
-    /// most.
+    /// When the lease became a read lease, or `Duration::MAX` if it stayed exclusive.
     pub(super) shared_from: Duration,
-    /// When the guard reported the loss, less the delay of the machine itself.
+    /// When the guard reported the loss, minus the host's scheduling delay.
     pub(super) reported: Option<Duration>,
 }
 
-/// The leases of a history, sorted by resource, then by begin.
+/// The leases in a history, sorted by resource and then by start time.
 #[derive(Debug)]
 pub(super) struct Leases(Vec<Lease>);
 
 impl Leases {
-    /// Reads the leases. Also returns a violation for each event that makes no sense.
+    /// Returns the leases in `history`, and a violation for each malformed event.
     pub(super) fn read(history: &History) -> (Self, Vec<Violation>) {
         let mut reader = Reader::default();
         let mut events: Vec<&Event> = history.events().iter().collect();
-        // An extend takes effect when it returns, everything else when it begins.
+        // A renewal takes effect when it returns. Every other event takes effect when it starts.
         events.sort_by_key(|event| (event.attempt(), order(event)));
         events.iter().for_each(|event| reader.read(event));
         let mut leases: Vec<Lease> =
@@ -42,19 +41,19 @@ impl Leases {
         &self.0
     }
 
-    /// The leases of each resource, by their begin.
+    /// Returns the leases grouped by resource. Each group is sorted by start time.
     pub(super) fn by_resource(&self) -> impl Iterator<Item = &[Lease]> {
         self.0.chunk_by(|a, b| a.hold.resource == b.hold.resource)
     }
 
-    /// The leases of one resource, by their begin.
+    /// Returns the leases on one resource, sorted by start time.
     pub(super) fn of(&self, resource: &str) -> &[Lease] {
         let from = self.0.partition_point(|lease| lease.hold.resource.as_str() < resource);
         let until = self.0.partition_point(|lease| lease.hold.resource.as_str() <= resource);
         &self.0[from..until]
     }
 
-    /// All leases of all resources, by their begin.
+    /// Returns the leases on all resources, sorted by start time.
     pub(super) fn by_begin(&self) -> impl Iterator<Item = &Lease> {
         let mut leases: Vec<&Lease> = self.0.iter().collect();
         leases.sort_by_key(|lease| lease.hold.from);
@@ -62,8 +61,8 @@ impl Leases {
     }
 }
 
-/// Sorts the events of one lease: its acquire first, then the others in the order in which they
-/// take effect.
+/// Returns the sort key for the events of one lease. The acquisition comes first, followed by the
+/// other events in the order in which they take effect.
 fn order(event: &Event) -> (u8, Duration) {
     match event.action {
         Action::Acquire { .. } => (0, event.inv),
@@ -76,7 +75,7 @@ fn order(event: &Event) -> (u8, Duration) {
 struct Reader {
     leases: BTreeMap<(String, u64), Lease>,
     deaths: BTreeMap<String, Duration>,
-    /// All acquires, also those that were not granted.
+    /// All acquisitions, including those that were not granted.
     seen: BTreeSet<(String, u64)>,
     flaws: Vec<Violation>,
 }
@@ -158,8 +157,8 @@ impl Lease {
         Self { hold, deadline, shared_from: Duration::MAX, reported: None }
     }
 
-    /// Until when no other client may have the resource, not even a reader.
-    pub(super) fn alone_until(&self) -> Duration {
+    /// Returns the time at which the lease stops being exclusive.
+    pub(super) fn exclusive_until(&self) -> Duration {
         self.hold.until.min(self.shared_from)
     }
 
@@ -167,8 +166,7 @@ impl Lease {
     fn follow(&mut self, event: &Event) {
         match event.action {
             Action::Extend { outcome: Outcome::Granted { deadline, .. }, .. } => {
-                // An extend cannot revive a lease that was lost or released, or whose deadline has
-                // passed.
+                // A renewal cannot revive a lease that has been lost, released or has expired.
                 let limit = self.deadline.min(self.hold.until);
                 if event.ret.is_some_and(|ret| ret < limit) {
                     self.deadline = deadline;
@@ -191,7 +189,7 @@ impl Lease {
         }
     }
 
-    /// Ends the lease at the end of its process or at its deadline, if nothing has ended it before.
+    /// Ends the lease when its process exits or its deadline passes, unless it ended earlier.
     fn ended(mut self, deaths: &BTreeMap<String, Duration>) -> Self {
         if let Some(death) = deaths.get(&self.hold.client) {
             self.end(*death, Ended::Died);

@@ -1,5 +1,7 @@
-//! Generated histories of a lock that works. The checker accepts each of them, in any order of its
-//! events, and finds one added violation of each kind.
+//! Property tests that run the checker on generated histories.
+//!
+//! The checker must accept every legal history regardless of the order of its events, and must find
+//! each kind of violation when one is added.
 
 use std::time::Duration;
 
@@ -9,9 +11,9 @@ use proptest::sample::Index;
 use super::{Checker, Flaw, Hold, Residue, Violation, Window, longest_unavailability};
 use crate::history::{Action, Event, History, Recorder, Verdict};
 
-/// One lease of a resource: the times from one step to the next, in microseconds.
+/// The parameters of one generated lease. Times are the gaps between its steps, in microseconds.
 #[derive(Clone, Debug)]
-struct Turn {
+struct LeaseParams {
     resource: usize,
     client: usize,
     asked: u64,
@@ -33,19 +35,19 @@ enum End {
     Death,
 }
 
-/// What a second client gets that tries to lock the resource meanwhile.
+/// The result for a second client that tries to lock the resource during the lease.
 #[derive(Clone, Copy, Debug)]
 enum Rival {
     Nobody,
     Refused,
-    /// The outcome is not known.
+    /// The call never returns, so its outcome is unknown.
     Open,
 }
 
 const SLACK: u64 = 1_000;
 const RESOURCES: [&str; 2] = ["r", "s"];
 
-fn turn() -> impl Strategy<Value = Turn> {
+fn lease_params() -> impl Strategy<Value = LeaseParams> {
     let end = prop_oneof![
         Just(End::Release),
         Just(End::OpenRelease),
@@ -57,10 +59,10 @@ fn turn() -> impl Strategy<Value = Turn> {
     ];
     let rival =
         prop_oneof![3 => Just(Rival::Nobody), 1 => Just(Rival::Refused), 1 => Just(Rival::Open)];
-    // The first resource is drawn more often, so that its leases follow each other closely.
+    // Pick the first resource more often, so that its leases follow each other closely.
     let resource = prop_oneof![3 => Just(0usize), 1 => Just(1)];
     (resource, 0..4usize, 0..500u64, 1..500u64, 2..5_000u64, 0..500u64, end, rival).prop_map(
-        |(resource, client, asked, granted, held, free, end, rival)| Turn {
+        |(resource, client, asked, granted, held, free, end, rival)| LeaseParams {
             resource,
             client,
             asked,
@@ -77,44 +79,44 @@ fn us(us: u64) -> Duration {
     Duration::from_micros(us)
 }
 
-/// Makes a legal history: each lease of a resource begins after the end of the one before.
-fn legal(turns: &[Turn]) -> Vec<Event> {
+/// Builds a legal history, in which each lease on a resource starts after the previous one ends.
+fn legal(leases: &[LeaseParams]) -> Vec<Event> {
     let mut clients: Vec<Recorder> = (0..4).map(|i| Recorder::new(format!("client-{i}"))).collect();
     let (mut events, mut now) = (Vec::new(), [SLACK; RESOURCES.len()]);
-    for (turn, token) in turns.iter().zip(1..) {
-        let now = &mut now[turn.resource];
-        let asked = now.saturating_sub(turn.asked);
-        let from = *now + turn.granted;
-        let until = from + turn.held;
-        // A client that has ended acquires nothing any more.
-        let mut mortal = Recorder::new(format!("mortal-{token}"));
-        let client = match turn.end {
-            End::Death => &mut mortal,
-            _ => &mut clients[turn.client],
+    for (params, token) in leases.iter().zip(1..) {
+        let now = &mut now[params.resource];
+        let asked = now.saturating_sub(params.asked);
+        let from = *now + params.granted;
+        let until = from + params.held;
+        // A dead client cannot acquire more locks, so each death needs its own client.
+        let mut dying = Recorder::new(format!("mortal-{token}"));
+        let client = match params.end {
+            End::Death => &mut dying,
+            _ => &mut clients[params.client],
         };
-        play(client, turn, (asked, from, until), token, &mut events);
+        play(client, params, (asked, from, until), token, &mut events);
         let mut rival = Recorder::new(format!("rival-{token}"));
-        match turn.rival {
+        match params.rival {
             Rival::Nobody => {}
             Rival::Refused => {
-                events.push(rival.acquire(RESOURCES[turn.resource], us(from)).refused(us(until)));
+                events.push(rival.acquire(RESOURCES[params.resource], us(from)).refused(us(until)));
             }
-            Rival::Open => events.push(rival.acquire(RESOURCES[turn.resource], us(from))),
+            Rival::Open => events.push(rival.acquire(RESOURCES[params.resource], us(from))),
         }
-        *now = until + turn.free;
+        *now = until + params.free;
     }
     events
 }
 
 fn play(
     client: &mut Recorder,
-    turn: &Turn,
+    params: &LeaseParams,
     (asked, from, until): (u64, u64, u64),
     token: u64,
     events: &mut Vec<Event>,
 ) {
-    let resource = RESOURCES[turn.resource];
-    let deadline = match turn.end {
+    let resource = RESOURCES[params.resource];
+    let deadline = match params.end {
         End::ExtendThenRelease => from + 2,
         End::LostAtItsDeadline => until,
         _ => until + SLACK,
@@ -125,7 +127,7 @@ fn play(
     events
         .push(client.write(resource, Some(token), us(from)).answered(us(from), Verdict::Accepted));
     let extend = client.extend(attempt, us(from));
-    match turn.end {
+    match params.end {
         End::Lost | End::LostAtItsDeadline => {
             return events.push(client.lost(attempt, us(until), Duration::ZERO));
         }
@@ -145,10 +147,10 @@ fn shuffled(events: Vec<Event>) -> impl Strategy<Value = Vec<Event>> {
 }
 
 fn legal_histories() -> impl Strategy<Value = Vec<Event>> {
-    prop::collection::vec(turn(), 1..40).prop_flat_map(|turns| shuffled(legal(&turns)))
+    prop::collection::vec(lease_params(), 1..40).prop_flat_map(|leases| shuffled(legal(&leases)))
 }
 
-/// A legal history, and one of its leases.
+/// Generates a legal history and picks one of its leases.
 fn with_a_hold() -> impl Strategy<Value = (Vec<Event>, Hold)> {
     (legal_histories(), any::<Index>()).prop_map(|(events, index)| {
         let mut holds = super::holds(&events.iter().cloned().collect());
@@ -199,7 +201,7 @@ proptest! {
     }
 
     #[test]
-    fn rejects_a_planted_token_that_another_had((mut events, hold) in with_a_hold()) {
+    fn rejects_a_planted_duplicate_token((mut events, hold) in with_a_hold()) {
         let end = end(&events) + us(1);
         let mut intruder = Recorder::new("intruder");
         let asked = intruder.acquire(&hold.resource, end);
@@ -213,7 +215,7 @@ proptest! {
     }
 
     #[test]
-    fn rejects_a_planted_loss_that_is_told_late_or_never(
+    fn rejects_a_planted_loss_that_is_reported_late_or_never(
         mut events in legal_histories(),
         late in prop::option::of(0..3u64),
         lag in 0..3u64,
@@ -224,7 +226,7 @@ proptest! {
         if let Some(late) = late {
             events.push(intruder.lost(1, end + us(5 + late), us(lag)));
         }
-        // The history goes on, since a lease that outlives it is no violation.
+        // Extend the history past the deadline, since a lease that outlives the history is legal.
         events.push(intruder.write("s", None, end + us(9)));
         let found = check(events);
         let legal = late.is_some_and(|late| late <= lag);
@@ -257,27 +259,27 @@ proptest! {
     }
 
     #[test]
-    fn rejects_what_belongs_to_an_acquire_that_is_not_there((mut events, hold) in with_a_hold()) {
-        let is_it = |event: &Event| event.client == hold.client && event.attempt() == Some(hold.attempt);
-        let rest = events.iter().filter(|event| is_it(event)).count() - 1;
-        events.retain(|event| !(is_it(event) && matches!(event.action, Action::Acquire { .. })));
+    fn rejects_events_whose_acquisition_is_missing((mut events, hold) in with_a_hold()) {
+        let is_same_lease = |event: &Event| event.client == hold.client && event.attempt() == Some(hold.attempt);
+        let rest = events.iter().filter(|event| is_same_lease(event)).count() - 1;
+        events.retain(|event| !(is_same_lease(event) && matches!(event.action, Action::Acquire { .. })));
         let found = check(events);
         prop_assert_eq!(found.len(), rest);
         for violation in &found {
             prop_assert!(matches!(violation, Violation::Malformed { flaw: Flaw::NothingHeld, event }
-                if is_it(event)), "{}", violation);
+                if is_same_lease(event)), "{}", violation);
         }
     }
 
     #[test]
-    fn rejects_a_key_that_is_left_and_nothing_else(events in legal_histories()) {
+    fn a_leftover_key_is_the_only_violation_in_a_legal_history(events in legal_histories()) {
         let residue = Residue { node: "n0".to_owned(), key: "r".to_owned() };
         let found = Checker::new().residue([residue.clone()]).check(&events.into_iter().collect());
         prop_assert_eq!(found, [Violation::Residue(residue)]);
     }
 
     #[test]
-    fn accepts_what_it_wrote_as_lines(events in legal_histories()) {
+    fn histories_round_trip_through_json_lines(events in legal_histories()) {
         let history: History = events.into_iter().collect();
         let mut lines = Vec::new();
         history.write_lines(&mut lines)?;

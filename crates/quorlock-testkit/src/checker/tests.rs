@@ -1,4 +1,4 @@
-//! The checker rejects every kind of violation, and accepts the most similar legal history.
+//! Tests that the checker rejects each kind of violation and accepts the closest legal history.
 
 mod availability;
 mod exclusion;
@@ -17,7 +17,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A client that locks resource `r`, with its events.
+/// Builds the events of one client. Operations use the resource `r` unless stated otherwise.
 struct Client(Recorder, Vec<Event>);
 
 impl Client {
@@ -25,8 +25,8 @@ impl Client {
         Self(Recorder::new(name), Vec::new())
     }
 
-    /// Acquires `r`: the call begins at `from` ms and returns at `to` ms. The lease is valid until
-    /// `from` + 100 ms.
+    /// Acquires `r` with a call that starts at `from` ms and returns at `to` ms. The lease is valid
+    /// until `from` + 100 ms.
     fn takes(self, from: u64, to: u64) -> Self {
         self.takes_token(from, to, None)
     }
@@ -36,7 +36,7 @@ impl Client {
         self
     }
 
-    /// As `takes_token`, for another resource.
+    /// Like `takes_token`, but for a different resource.
     fn takes_other(mut self, resource: &str, from: u64, to: u64, token: Option<u64>) -> Self {
         self.1.push(self.0.acquire(resource, ms(from)).granted(ms(to), ms(from + 100), token));
         self
@@ -48,7 +48,7 @@ impl Client {
         self
     }
 
-    /// From now on it only reads.
+    /// Turns the latest lease into a read lease.
     fn shares(mut self, at: u64) -> Self {
         self.1.push(self.0.shares(self.0.attempt(), ms(at)));
         self
@@ -109,14 +109,14 @@ fn accepts_an_empty_history() {
 }
 
 #[test]
-fn rejects_a_key_that_is_left() {
+fn rejects_a_leftover_key() {
     let key = Residue { node: "node-3".to_owned(), key: "r".to_owned() };
     rejects(&Checker::new().residue([key]).check(&History::new()), "key \"r\" was left on node-3");
     accepts(&Checker::new().residue([]).check(&History::new()));
 }
 
 #[test]
-fn rejects_each_key_that_is_left() {
+fn rejects_each_leftover_key() {
     let key = |node: &str| Residue { node: node.to_owned(), key: "r".to_owned() };
     let found = Checker::new().residue([key("n1")]).residue([key("n2"), key("n3")]);
     let left = |node| Violation::Residue(key(node));
@@ -124,7 +124,7 @@ fn rejects_each_key_that_is_left() {
 }
 
 #[test]
-fn accepts_holds_in_the_order_of_their_begin() {
+fn holds_are_sorted_by_start_time() {
     let holds = holds(&history([b().takes(1, 20).releases(30), a().takes(0, 5).releases(20)]));
     let order: Vec<&str> = holds.iter().map(|hold| hold.client.as_str()).collect();
     assert_eq!(order, ["a", "b"]);

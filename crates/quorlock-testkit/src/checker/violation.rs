@@ -1,146 +1,151 @@
-//! The violations that the checker reports, with the leases that prove them.
+//! The violations that the checker reports, and the types that describe them.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::history::Event;
 
-/// A broken promise, with the events that prove it.
+/// A violated guarantee, with the events that prove it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Violation {
-    /// Two valid leases of one resource at the same time (G1).
+    /// Two conflicting leases on the same resource were held at the same time (G1).
     Overlap {
-        /// The lease that began first.
+        /// The lease that started first.
         first: Hold,
-        /// The lease that began while the first one still counted.
+        /// The lease that started while the first one was still held.
         second: Hold,
     },
-    /// Two leases of one resource have the same fencing token (G2).
+    /// Two leases on the same resource have the same fencing token (G2).
     TokenTwice {
-        /// One lease.
+        /// One of the two leases.
         first: Hold,
         /// The other lease.
         second: Hold,
     },
-    /// A later lease has a smaller fencing token (G2).
+    /// A lease has a smaller fencing token than an earlier lease (G2).
     TokenOrder {
-        /// The earlier lease, with the greater token.
+        /// The earlier lease, which has the larger token.
         earlier: Hold,
         /// The later lease.
         later: Hold,
     },
-    /// The store accepted an older fencing token after a newer one.
+    /// The store accepted a write with an older fencing token after a write with a newer one.
     WriteOrder {
         /// The write with the newer token.
         earlier: Event,
         /// The later write, with the older token.
         later: Event,
     },
-    /// A validity ended before the guard reported the loss (G5).
+    /// A lease expired before its guard reported the loss (G5).
     LostLate {
         /// The lease.
         hold: Hold,
-        /// Its last deadline.
+        /// The lease's last deadline.
         deadline: Duration,
-        /// When the guard reported the loss, less the delay of the machine itself. `None`: never.
+        /// When the guard reported the loss, minus the host's scheduling delay. This is `None` if
+        /// the loss was never reported.
         told: Option<Duration>,
     },
-    /// No client held the resource for longer than the window allows.
+    /// A resource went without a holder for longer than a [`Window`] allows.
     Unavailable {
-        /// The window.
+        /// The window that was violated.
         window: Window,
-        /// How long no client held it.
+        /// The length of the longest period without a holder.
         gap: Duration,
-        /// The last lease before that.
+        /// The last lease before the gap.
         before: Option<Hold>,
-        /// The first lease after it.
+        /// The first lease after the gap.
         after: Option<Hold>,
     },
-    /// More clients than allowed held one of several resources at the same time.
+    /// More clients held resources from a set at the same time than a [`Limit`] allows.
     TooMany {
-        /// What is allowed.
+        /// The limit that was exceeded.
         limit: Limit,
-        /// Those that held one.
+        /// The leases that were held at that time.
         holds: Vec<Hold>,
     },
-    /// A leader acted although another one had acted since.
+    /// A leader acted after a different leader had taken over.
     TwoLeaders {
-        /// What the other one did.
+        /// The action of the other leader.
         first: Event,
-        /// What the old one did after that.
+        /// The later action of the old leader.
         second: Event,
     },
     /// A key was left on a node (G4).
     Residue(Residue),
-    /// An event makes no sense: the history itself is wrong.
+    /// An event is malformed, which means that the history was recorded incorrectly.
     Malformed {
         /// The event.
         event: Event,
-        /// What is wrong with it.
+        /// The problem with the event.
         flaw: Flaw,
     },
 }
 
-/// A time in which a resource had to be available, for instance after the end of a fault.
+/// A period in which a resource had to be available, such as the time after a fault has ended.
 ///
-/// The checker does not know whether a client wanted the lock: choose times in which one always
-/// did.
+/// The checker cannot tell whether any client wanted the lock, so choose a period in which at least
+/// one always did.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// A name for the reader of a violation.
+    /// The name that identifies the window in a violation.
     pub name: String,
-    /// The resource.
+    /// The resource that had to be available.
     pub resource: String,
-    /// When the window begins.
+    /// The start of the window.
     pub from: Duration,
-    /// When the window ends.
+    /// The end of the window.
     pub until: Duration,
-    /// The longest time for which the resource may be held by no client.
+    /// The longest time for which the resource may have no holder.
     pub within: Duration,
 }
 
-/// How many clients may hold one of several resources at a time. Readers do not count.
+/// A limit on how many resources from a set may be locked at the same time. Read locks do not
+/// count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// The resources.
+    /// The set of resources.
     pub resources: Vec<String>,
-    /// How many clients.
+    /// The maximum number of concurrent holders.
     pub most: usize,
 }
 
-/// A key that was found on a node at a moment when none should have been there.
+/// A key that was found on a node when none should have remained.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Residue {
-    /// The node.
+    /// The name of the node.
     pub node: String,
-    /// The key.
+    /// The name of the key.
     pub key: String,
 }
 
-/// What is wrong with an event.
+/// The reason why an event is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Flaw {
-    /// It ends before it begins.
+    /// The event ends before it starts.
     EndsBeforeItBegins,
-    /// Its outcome is known, but not when it ended.
+    /// The event has an outcome but no return time.
     OutcomeWithoutEnd,
-    /// Another acquire of this client has the same number.
+    /// Another acquisition by the same client has the same number.
     NumberUsedTwice,
-    /// It belongs to an acquire that was not granted.
+    /// The event refers to an acquisition that was not granted.
     NothingHeld,
 }
 
 impl Violation {
-    /// Whether it is the order of the tokens of two acquires that overlapped in time. G2 promises
-    /// this order only if exclusion holds and nodes keep their counters.
+    /// Returns whether this is a [`TokenOrder`](Self::TokenOrder) violation between two concurrent
+    /// acquisitions.
+    ///
+    /// The tokens of concurrent acquisitions are only ordered if mutual exclusion holds and the
+    /// nodes keep their fencing counters (see G2).
     #[must_use]
     pub fn is_order_of_one_time(&self) -> bool {
         matches!(self, Self::TokenOrder { earlier, later } if later.asked <= earlier.from)
     }
 
-    /// All moments that belong to it; the last one is when it was found.
+    /// Returns the times that are relevant to the violation. The last one is the time of detection.
     #[must_use]
     pub fn moments(&self) -> Vec<Duration> {
         match self {
@@ -167,13 +172,9 @@ impl fmt::Display for Violation {
                 write!(f, "two holders of {}: {first} and {second}", first.resource)
             }
             Self::TokenTwice { first, second } => {
-                write!(
-                    f,
-                    "fencing token {} of {}",
-                    first.token.unwrap_or_default(),
-                    first.resource
-                )?;
-                write!(f, " given twice: to {first} and to {second}")
+                let token = first.token.unwrap_or_default();
+                write!(f, "fencing token {token} of {}", first.resource)?;
+                write!(f, " was issued twice: to {first} and to {second}")
             }
             Self::TokenOrder { earlier, later } => {
                 let old = earlier.token.unwrap_or_default();
@@ -188,34 +189,38 @@ impl fmt::Display for Violation {
                 let late = told.saturating_sub(*deadline);
                 write!(
                     f,
-                    "lost {} told {late:?} too late: {hold} heard it at {told:?}",
+                    "loss of {} reported {late:?} too late, at {told:?}: {hold}",
                     hold.resource
                 )
             }
             Self::LostLate { hold, told: None, .. } => {
-                write!(f, "lost {} without a word: {hold}", hold.resource)
+                write!(f, "loss of {} never reported: {hold}", hold.resource)
             }
             Self::Unavailable { window, gap, before, after } => {
                 let Window { name, resource, within, .. } = window;
                 write!(
                     f,
-                    "{resource} was held by nobody for {gap:?} in \"{name}\", allowed {within:?}: "
+                    "{resource} had no holder for {gap:?} in \"{name}\" (limit {within:?}): "
                 )?;
-                let before =
-                    before.as_ref().map_or_else(|| "its begin".to_owned(), ToString::to_string);
-                let after =
-                    after.as_ref().map_or_else(|| "its end".to_owned(), ToString::to_string);
+                let before = before
+                    .as_ref()
+                    .map_or_else(|| "the start of the window".to_owned(), ToString::to_string);
+                let after = after
+                    .as_ref()
+                    .map_or_else(|| "the end of the window".to_owned(), ToString::to_string);
                 write!(f, "between {before} and {after}")
             }
             Self::TooMany { limit, holds } => {
-                write!(f, "{} holders, allowed {}:", holds.len(), limit.most)?;
+                write!(f, "{} holders exceed the limit of {}:", holds.len(), limit.most)?;
                 holds.iter().try_for_each(|hold| write!(f, " {} by {hold};", hold.resource))
             }
             Self::TwoLeaders { first, second } => {
-                write!(f, "two leaders at a time: {} after {}", line(second)?, line(first)?)
+                write!(f, "two concurrent leaders: {} after {}", line(second)?, line(first)?)
             }
             Self::Residue(Residue { node, key }) => write!(f, "key {key:?} was left on {node}"),
-            Self::Malformed { event, flaw } => write!(f, "no sense in {}: {flaw}", line(event)?),
+            Self::Malformed { event, flaw } => {
+                write!(f, "malformed event {}: {flaw}", line(event)?)
+            }
         }
     }
 }
@@ -223,28 +228,28 @@ impl fmt::Display for Violation {
 impl fmt::Display for Flaw {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::EndsBeforeItBegins => "it ends before it begins",
-            Self::OutcomeWithoutEnd => "its outcome is known, but not its end",
-            Self::NumberUsedTwice => "another acquire of this client has the same number",
-            Self::NothingHeld => "this acquisition was not granted",
+            Self::EndsBeforeItBegins => "it ends before it starts",
+            Self::OutcomeWithoutEnd => "it has an outcome but no return time",
+            Self::NumberUsedTwice => "another acquisition by this client has the same number",
+            Self::NothingHeld => "it refers to an acquisition that was not granted",
         })
     }
 }
 
-/// One lease, and the time in which it counted: from `from` on, and before `until`.
+/// A lease and the interval `from..until` in which it was held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
     /// The client that held the lock.
     pub client: String,
-    /// The number of the acquire, counted per client.
+    /// The number of the acquisition, counted per client.
     pub attempt: u64,
     /// The resource that was locked.
     pub resource: String,
-    /// When the acquire began.
+    /// When the acquisition was requested.
     pub asked: Duration,
-    /// When the acquire returned.
+    /// When the acquisition returned.
     pub from: Duration,
-    /// When the lease ended. If this is not after `from`, the lease never counted.
+    /// When the lease ended. If this is not after `from`, the lease was never held.
     pub until: Duration,
     /// Why the lease ended.
     pub ended: Ended,
@@ -255,18 +260,18 @@ pub struct Hold {
 /// Why a lease ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// Its release began.
+    /// The client started to release the lock.
     Released,
-    /// Its validity ran out.
+    /// The deadline passed.
     Expired,
-    /// Its guard reported the loss.
+    /// The guard reported that the lock was lost.
     Lost,
-    /// Its process ended.
+    /// The client's process exited.
     Died,
 }
 
 impl Hold {
-    /// Whether the lease ever counted.
+    /// Returns whether the lease was held for a nonzero time.
     #[must_use]
     pub fn counted(&self) -> bool {
         self.from < self.until

@@ -1,4 +1,5 @@
-//! A resource may stay unheld only for as long as the window allows.
+//! Tests for the check that a resource does not go without a holder for longer than a window
+//! allows.
 
 use super::*;
 
@@ -18,7 +19,7 @@ fn rejects_a_gap_longer_than_the_window_allows() {
     let history = history([a().takes(0, 5).releases(20), b().takes(1, 30).releases(40)]);
     rejects(
         &Checker::new().window(window(0, 50, 9)).check(&history)[..],
-        "r was held by nobody for 10ms in \"healed\", allowed 9ms: \
+        "r had no holder for 10ms in \"healed\" (limit 9ms): \
          between a#1 from 5ms until 20ms (released) and b#1 from 30ms until 40ms (released)",
     );
 }
@@ -42,7 +43,7 @@ fn accepts_a_window_inside_one_hold() {
 }
 
 #[test]
-fn accepts_a_gap_at_either_edge_and_an_empty_window_as_long_as_the_window_allows() {
+fn accepts_edge_gaps_and_an_empty_window_within_the_limit() {
     let one = history([a().takes(0, 20).releases(30)]);
     for window in [window(0, 35, 20), window(15, 60, 30), window(40, 60, 20)] {
         accepts(&Checker::new().window(window).check(&one));
@@ -65,13 +66,13 @@ fn rejects_the_longest_of_several_gaps() {
 }
 
 #[test]
-fn what_was_never_held_or_is_another_resource_fills_no_gap() {
+fn expired_grants_and_other_resources_do_not_fill_a_gap() {
     let taken = |to, resource: &str| {
         let never = a().takes_other(resource, 0, to, None).releases(110);
         history([never, Client::new("c").takes(1, 105).releases(106)])
     };
     let within = |to, resource| longest_unavailability(&taken(to, resource), &window(90, 110, 0));
-    assert_eq!(within(100, "r"), ms(20), "granted at its deadline, as was the other after its own");
+    assert_eq!(within(100, "r"), ms(20), "neither lease was granted before its deadline");
     assert_eq!(within(99, "r"), ms(10));
     assert_eq!(within(99, "s"), ms(20));
 }

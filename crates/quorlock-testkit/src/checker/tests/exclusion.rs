@@ -1,4 +1,4 @@
-//! Leases of one resource may touch, but not overlap.
+//! Tests for mutual exclusion. Leases on one resource may be adjacent, but must not overlap.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn accepts_one_holder_after_another() {
 }
 
 #[test]
-fn rejects_two_holders_at_a_time() {
+fn rejects_two_concurrent_holders() {
     rejects(
         &check([a().takes(0, 5).releases(20), b().takes(1, 19).releases(30)]),
         "two holders of r: a#1 from 5ms until 20ms (released) and b#1 from 19ms until 30ms (released)",
@@ -16,7 +16,7 @@ fn rejects_two_holders_at_a_time() {
 }
 
 #[test]
-fn rejects_a_holder_inside_the_time_of_another_that_came_before_a_third() {
+fn rejects_each_lease_that_overlaps_one_long_lease() {
     let short = Client::new("c").takes(0, 10).releases(11);
     let found = check([a().takes(0, 5).releases(50), short, b().takes(1, 40).releases(60)]);
     assert_eq!(found.len(), 2, "{found:?}");
@@ -35,12 +35,12 @@ fn accepts_two_holders_of_two_resources() {
 }
 
 #[test]
-fn accepts_a_holder_after_the_deadline_of_another() {
+fn accepts_a_holder_after_the_previous_deadline() {
     accepts(&check([a().takes(0, 5).loses(99, 0), b().takes(90, 100).releases(110)]));
 }
 
 #[test]
-fn rejects_a_holder_before_the_deadline_of_another() {
+fn rejects_a_holder_before_the_previous_deadline() {
     let found = check([a().takes(0, 5).releases(130), b().takes(90, 99).releases(110)]);
     assert!(matches!(&found[0], Violation::Overlap { first, .. } if first.ended == Ended::Expired));
 }
@@ -71,23 +71,23 @@ fn accepts_a_holder_after_an_extension_that_returned_too_late() {
 }
 
 #[test]
-fn accepts_a_holder_after_another_was_told_it_lost() {
+fn accepts_a_holder_after_the_previous_loss_was_reported() {
     accepts(&check([a().takes(0, 5).loses(40, 0), b().takes(1, 41).releases(60)]));
 }
 
 #[test]
-fn rejects_a_holder_before_another_is_told_it_lost() {
+fn rejects_a_holder_before_the_previous_loss_was_reported() {
     let found = check([a().takes(0, 5).loses(42, 0), b().takes(1, 41).releases(60)]);
     assert!(matches!(&found[..], [Violation::Overlap { .. }]), "{found:?}");
 }
 
 #[test]
-fn accepts_a_holder_after_the_process_of_another_died() {
+fn accepts_a_holder_after_the_previous_holder_died() {
     accepts(&check([a().takes(0, 5).dies(30), b().takes(1, 30).releases(60)]));
 }
 
 #[test]
-fn rejects_a_holder_before_the_process_of_another_died() {
+fn rejects_a_holder_before_the_previous_holder_died() {
     let found = check([a().takes(0, 5).dies(31), b().takes(1, 30).releases(60)]);
     assert!(matches!(&found[0], Violation::Overlap { first, .. } if first.ended == Ended::Died));
 }
@@ -109,22 +109,22 @@ fn accepts_a_grant_that_came_after_its_deadline() {
 }
 
 #[test]
-fn rejects_two_holders_from_the_same_instant_on_and_accepts_one_of_them() {
+fn rejects_leases_that_start_together_unless_one_is_empty() {
     let both = check([a().takes(0, 5).releases(20), b().takes(1, 5).releases(30)]);
     assert!(matches!(&both[..], [Violation::Overlap { .. }]), "{both:?}");
-    // A lease that ends at the instant at which it begins never counted.
+    // A lease that ends at the instant it starts was never held.
     accepts(&check([a().takes(0, 5).releases(5), b().takes(1, 5).releases(30)]));
 }
 
 #[test]
-fn rejects_one_client_that_holds_twice_and_accepts_it_in_turn() {
+fn one_client_may_hold_leases_in_sequence_but_not_concurrently() {
     let twice = check([a().takes(0, 5).takes(1, 6).releases(9)]);
     assert!(matches!(&twice[..], [Violation::Overlap { .. }]), "{twice:?}");
     accepts(&check([a().takes(0, 5).releases(9).takes(6, 9).releases(12)]));
 }
 
 #[test]
-fn accepts_a_grant_at_its_deadline_and_rejects_one_before_it() {
+fn a_grant_only_conflicts_if_it_returns_before_its_deadline() {
     let holder = || a().takes(80, 99).releases(130);
     let late = check([holder(), b().takes(0, 100).releases(101)]);
     accepts(&late);
@@ -133,7 +133,7 @@ fn accepts_a_grant_at_its_deadline_and_rejects_one_before_it() {
 }
 
 #[test]
-fn an_extension_that_returns_at_the_deadline_changes_nothing_and_one_before_it_does() {
+fn an_extension_only_applies_if_it_returns_before_the_deadline() {
     let with = |ret| {
         let extended = a().takes(0, 5).extends(50, ret, 150).releases(140);
         let history = history([extended, b().takes(90, 100).releases(130)]);
@@ -156,8 +156,8 @@ fn an_extension_keeps_the_resource_until_its_own_deadline_and_no_longer() {
 }
 
 #[test]
-fn extensions_are_taken_in_the_order_of_their_returns() {
-    // The extend that began first returned last, so its deadline counts.
+fn extensions_apply_in_the_order_in_which_they_return() {
+    // The renewal that started first returned last, so its deadline applies.
     let extended = |last| a().takes(0, 5).extends(10, 60, last).extends(20, 40, 130).releases(140);
     accepts(&check([extended(120), b().takes(90, 120).releases(150)])[1..]);
     let found = check([extended(121), b().takes(90, 120).releases(150)]);
@@ -176,7 +176,7 @@ fn an_extension_that_was_refused_or_is_open_changes_nothing() {
 }
 
 #[test]
-fn the_death_of_one_client_ends_only_what_it_holds() {
+fn the_death_of_a_client_only_ends_its_own_leases() {
     let found = check([a().takes(0, 5).releases(50), b().takes(1, 30).releases(40), {
         Client::new("c").dies(10)
     }]);
@@ -184,7 +184,7 @@ fn the_death_of_one_client_ends_only_what_it_holds() {
 }
 
 #[test]
-fn the_first_of_several_ends_counts() {
+fn a_lease_ends_at_the_earliest_release_loss_or_death() {
     for ended in [
         a().takes(0, 5).releases(20).dies(30).loses(40, 0),
         a().takes(0, 5).releases(40).dies(30).loses(20, 0),
@@ -198,7 +198,7 @@ fn the_first_of_several_ends_counts() {
 }
 
 #[test]
-fn accepts_readers_at_a_time_and_a_writer_that_becomes_one() {
+fn accepts_concurrent_readers_including_a_downgraded_writer() {
     let readers =
         [a().takes(0, 5).shares(5).releases(30), b().takes(1, 10).shares(10).releases(40)];
     accepts(&check(readers));
@@ -207,7 +207,7 @@ fn accepts_readers_at_a_time_and_a_writer_that_becomes_one() {
 }
 
 #[test]
-fn rejects_a_writer_among_readers_and_a_reader_that_comes_before_the_writer_only_reads() {
+fn rejects_any_overlap_between_a_writer_and_a_reader() {
     let reads = |client: Client, from, until| client.takes(0, from).shares(from).releases(until);
     let writes = |client: Client, from, until| client.takes(0, from).releases(until);
     assert_eq!(check([reads(a(), 5, 30), writes(b(), 29, 40)]).len(), 1);
@@ -215,7 +215,7 @@ fn rejects_a_writer_among_readers_and_a_reader_that_comes_before_the_writer_only
     let downgraded = || a().takes(0, 5).shares(20).releases(50);
     assert_eq!(check([downgraded(), reads(b(), 19, 40)]).len(), 1);
     assert_eq!(check([downgraded(), writes(b(), 40, 45)]).len(), 1);
-    // A short reader does not hide the long one before it.
+    // A short read lease must not hide a longer one that started earlier.
     let short = reads(Client::new("c"), 10, 11);
     assert_eq!(check([reads(a(), 5, 50), short, writes(b(), 40, 45)]).len(), 1);
 }
@@ -236,7 +236,7 @@ fn rejects_more_clients_than_allowed_on_several_resources() {
 }
 
 #[test]
-fn rejects_a_leader_that_acts_after_the_next_one_has() {
+fn rejects_a_leader_that_acts_after_its_successor() {
     let [one, two] = ["a", "b"].map(Recorder::new);
     let mut history: History =
         [one.leads("r", 1, ms(1)), one.leads("r", 1, ms(2))].into_iter().collect();

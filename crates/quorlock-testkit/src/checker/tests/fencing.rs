@@ -1,19 +1,20 @@
-//! Fencing tokens are unique and grow, and the store obeys them.
+//! Tests for the checks that fencing tokens are unique and increasing, and that the store enforces
+//! them.
 
 use super::*;
 
 #[test]
-fn accepts_growing_tokens() {
+fn accepts_increasing_tokens() {
     let first = a().takes_token(0, 5, Some(1)).releases(20);
     accepts(&check([first, b().takes_token(1, 25, Some(2)).releases(30)]));
 }
 
 #[test]
-fn rejects_a_token_that_is_given_twice() {
+fn rejects_a_duplicate_token() {
     let first = a().takes_token(0, 5, Some(1)).releases(20);
     rejects(
         &check([first, b().takes_token(1, 25, Some(1)).releases(30)]),
-        "fencing token 1 of r given twice: to a#1 from 5ms until 20ms (released) \
+        "fencing token 1 of r was issued twice: to a#1 from 5ms until 20ms (released) \
          and to b#1 from 25ms until 30ms (released)",
     );
 }
@@ -29,7 +30,7 @@ fn rejects_a_smaller_token_for_a_later_holder() {
 }
 
 #[test]
-fn rejects_a_smaller_token_for_a_later_acquire_though_both_held_at_once() {
+fn rejects_a_smaller_token_for_a_later_acquire_even_if_leases_overlap() {
     let first = a().takes_token(0, 5, Some(2)).releases(50);
     let found = check([first, b().takes_token(10, 20, Some(1)).releases(30)]);
     assert!(
@@ -39,7 +40,7 @@ fn rejects_a_smaller_token_for_a_later_acquire_though_both_held_at_once() {
 }
 
 #[test]
-fn accepts_a_smaller_token_for_an_acquire_at_the_same_time() {
+fn accepts_a_smaller_token_for_a_concurrent_acquire() {
     let first = a().takes_token(0, 5, Some(2)).releases(50);
     let found = check([first, b().takes_token(5, 20, Some(1)).releases(30)]);
     assert!(matches!(&found[..], [Violation::Overlap { .. }]), "{found:?}");
@@ -76,7 +77,7 @@ fn accepts_one_token_for_two_resources() {
 }
 
 #[test]
-fn rejects_a_token_that_is_given_twice_at_a_time_or_out_of_turn() {
+fn rejects_a_reused_token_as_both_duplicate_and_out_of_order() {
     let first = || a().takes_token(0, 5, Some(3)).releases(20);
     let between = || Client::new("c").takes_token(21, 25, Some(4)).releases(30);
     let found = check([first(), between(), b().takes_token(31, 35, Some(3)).releases(40)]);
@@ -96,7 +97,7 @@ fn accepts_smaller_tokens_of_another_resource_and_holders_without_one() {
 }
 
 #[test]
-fn an_acquire_comes_after_a_grant_only_if_it_begins_later() {
+fn an_acquire_is_ordered_after_a_grant_if_it_starts_later() {
     let first = || a().takes_token(0, 5, Some(2)).releases(50);
     let found = check([first(), b().takes_token(6, 20, Some(1)).releases(30)]);
     assert!(
@@ -106,7 +107,7 @@ fn an_acquire_comes_after_a_grant_only_if_it_begins_later() {
 }
 
 #[test]
-fn a_holder_comes_after_another_only_if_that_holds_no_more() {
+fn a_lease_is_ordered_after_another_only_once_the_other_has_ended() {
     let first = || a().takes_token(0, 5, Some(2)).releases(20);
     let second = |from| b().takes_token(1, from, Some(1)).releases(30);
     let found = check([first(), second(19)]);
@@ -116,7 +117,7 @@ fn a_holder_comes_after_another_only_if_that_holds_no_more() {
 }
 
 #[test]
-fn a_grant_that_never_counted_comes_only_after_those_before_its_acquire() {
+fn an_expired_grant_is_only_ordered_after_grants_before_its_request() {
     let first = |asked| a().takes_token(asked, asked + 5, Some(2)).releases(asked + 20);
     let never = || b().takes_token(10, 110, Some(1)).releases(120);
     accepts(&check([first(5), never()]));
@@ -125,7 +126,7 @@ fn a_grant_that_never_counted_comes_only_after_those_before_its_acquire() {
 }
 
 #[test]
-fn every_later_holder_with_a_smaller_token_is_reported_once_and_beside_the_greatest() {
+fn each_out_of_order_token_is_reported_once_with_the_largest_earlier_token() {
     let found = check([
         a().takes_token(0, 5, Some(7)).releases(10),
         b().takes_token(11, 15, Some(9)).releases(20),
@@ -143,7 +144,7 @@ fn every_later_holder_with_a_smaller_token_is_reported_once_and_beside_the_great
 }
 
 #[test]
-fn accepts_an_old_write_after_one_whose_answer_is_not_known() {
+fn accepts_an_old_write_after_a_write_with_an_unknown_result() {
     let open = || Recorder::new("b").write("r", Some(2), ms(1));
     let mut endless = open().answered(ms(2), Verdict::Accepted);
     endless.ret = None;

@@ -1,8 +1,8 @@
-//! Events that make no sense are rejected, and the most similar ones that do are accepted.
+//! Tests that malformed events are rejected and that the closest well-formed events are accepted.
 
 use super::*;
 
-/// The flaws that the checker finds in these events.
+/// Returns the flaws that the checker finds in `events`.
 fn flaws(events: impl IntoIterator<Item = Event>) -> Vec<Flaw> {
     let found = Checker::new().check(&events.into_iter().collect());
     let flaw = |violation: &Violation| match violation {
@@ -12,7 +12,7 @@ fn flaws(events: impl IntoIterator<Item = Event>) -> Vec<Flaw> {
     found.iter().map(flaw).collect()
 }
 
-/// An acquire by `a` that was granted, and its recorder.
+/// Returns the recorder of client `a` and a granted acquisition.
 fn granted() -> (Recorder, Event) {
     let mut a = Recorder::new("a");
     let event = a.acquire("r", ms(0)).granted(ms(5), ms(100), None);
@@ -37,7 +37,7 @@ fn rejects_an_operation_that_ends_before_it_begins() {
 }
 
 #[test]
-fn rejects_a_known_outcome_without_an_end() {
+fn rejects_an_outcome_without_a_return_time() {
     let endless = |mut event: Event| {
         event.ret = None;
         event
@@ -59,49 +59,49 @@ fn rejects_a_known_outcome_without_an_end() {
 }
 
 #[test]
-fn rejects_a_number_that_is_used_twice() {
+fn rejects_a_duplicate_attempt_number() {
     let first = || Recorder::new("a").acquire("r", ms(7)).refused(ms(8));
     let again = |client: &str| Recorder::new(client).acquire("r", ms(9));
     assert_eq!(flaws([first(), again("a")]), [Flaw::NumberUsedTwice]);
-    assert_eq!(flaws([first(), again("b")]), [], "numbers are counted for each client");
+    assert_eq!(flaws([first(), again("b")]), [], "each client has its own numbering");
     let mut a = Recorder::new("a");
     let both = [a.acquire("r", ms(7)).refused(ms(8)), a.acquire("r", ms(9))];
     assert_eq!(flaws(both), []);
 }
 
 #[test]
-fn rejects_what_is_done_with_a_lock_that_was_not_granted() {
+fn rejects_operations_on_a_lock_that_was_not_granted() {
     let (a, event) = granted();
     let refused = Recorder::new("a").acquire("r", ms(0)).refused(ms(5));
     let open = Recorder::new("a").acquire("r", ms(0));
     let b = Recorder::new("b");
-    for (own, anothers) in [
+    for (own, foreign) in [
         (a.release(1, ms(6)), b.release(1, ms(6))),
         (a.extend(1, ms(6)).refused(ms(7)), b.extend(1, ms(6)).refused(ms(7))),
         (a.lost(1, ms(6), ms(0)), b.lost(1, ms(6), ms(0))),
     ] {
         assert_eq!(flaws([event.clone(), own.clone()]), []);
-        assert_eq!(flaws([own.clone(), event.clone()]), [], "in any order");
+        assert_eq!(flaws([own.clone(), event.clone()]), [], "the order of events does not matter");
         for before in [Some(refused.clone()), Some(open.clone()), None] {
             let events = before.into_iter().chain([own.clone()]);
             assert_eq!(flaws(events), [Flaw::NothingHeld]);
         }
-        assert_eq!(flaws([event.clone(), anothers]), [Flaw::NothingHeld]);
+        assert_eq!(flaws([event.clone(), foreign]), [Flaw::NothingHeld]);
     }
     assert_eq!(flaws([event, a.release(2, ms(6))]), [Flaw::NothingHeld]);
-    // A client can write or end without a lock.
+    // A client can write or exit without holding a lock.
     let write = b.write("r", None, ms(6)).answered(ms(7), Verdict::Accepted);
     assert_eq!(flaws([write, b.died(ms(8))]), []);
 }
 
 #[test]
-fn an_event_that_makes_no_sense_says_so_and_is_not_counted() {
+fn a_malformed_event_is_reported_and_otherwise_ignored() {
     let (_, event) = granted();
     let twin = Recorder::new("a").acquire("r", ms(6)).granted(ms(7), ms(100), None);
     rejects(
         &Checker::new().losses(Losses::Unheard).check(&[event, twin].into_iter().collect()),
-        "no sense in {\"client\":\"a\",\"inv\":6000000,\"ret\":7000000,\"op\":\"acquire\",\"attempt\":1,\
+        "malformed event {\"client\":\"a\",\"inv\":6000000,\"ret\":7000000,\"op\":\"acquire\",\"attempt\":1,\
          \"resource\":\"r\",\"outcome\":{\"granted\":{\"deadline\":100000000,\"token\":null}}}: \
-         another acquire of this client has the same number",
+         another acquisition by this client has the same number",
     );
 }

@@ -1,9 +1,9 @@
-//! A guard reports the loss of its lock before the validity ends.
+//! Tests for the check that a guard reports a loss before the lock's validity ends.
 
 use super::*;
 
 #[test]
-fn accepts_an_extension_after_the_loss_that_changes_nothing() {
+fn ignores_an_extension_after_the_loss() {
     let stubborn = a().takes(0, 5).loses(40, 0).extends(41, 42, 200);
     accepts(&check([stubborn, b().takes(1, 43).releases(60)]));
 }
@@ -17,17 +17,17 @@ fn accepts_a_loss_reported_at_the_deadline() {
 fn rejects_a_loss_reported_after_the_deadline() {
     rejects(
         &check([a().takes(0, 5).loses(101, 0)]),
-        "lost r told 1ms too late: a#1 from 5ms until 100ms (expired) heard it at 101ms",
+        "loss of r reported 1ms too late, at 101ms: a#1 from 5ms until 100ms (expired)",
     );
 }
 
 #[test]
-fn accepts_a_loss_that_is_late_because_the_machine_was() {
+fn accepts_a_late_report_that_scheduling_delay_explains() {
     accepts(&check([a().takes(0, 5).loses(130, 30)]));
 }
 
 #[test]
-fn rejects_a_loss_that_was_later_than_the_machine() {
+fn rejects_a_late_report_that_exceeds_the_scheduling_delay() {
     let found = check([a().takes(0, 5).loses(130, 29)]);
     assert!(matches!(&found[..], [Violation::LostLate { told: Some(_), .. }]), "{found:?}");
 }
@@ -38,7 +38,7 @@ fn accepts_a_loss_reported_before_the_extended_deadline() {
 }
 
 #[test]
-fn rejects_a_loss_reported_after_a_deadline_that_an_extension_did_not_move_in_time() {
+fn a_late_extension_does_not_excuse_a_late_report() {
     let found = check([a().takes(0, 5).extends(50, 100, 150).loses(149, 0)]);
     assert!(matches!(&found[..], [Violation::LostLate { .. }]), "{found:?}");
 }
@@ -52,7 +52,7 @@ fn accepts_a_lease_that_outlives_the_history() {
 fn rejects_a_lease_that_expired_without_a_report() {
     rejects(
         &check([a().takes(0, 5), b().takes(101, 102).releases(103)]),
-        "lost r without a word: a#1 from 5ms until 100ms (expired)",
+        "loss of r never reported: a#1 from 5ms until 100ms (expired)",
     );
 }
 
@@ -70,7 +70,7 @@ fn accepts_a_late_report_about_a_lease_that_was_released_in_time() {
 }
 
 #[test]
-fn accepts_silence_of_a_process_that_died_at_the_deadline_and_rejects_it_after() {
+fn no_report_is_required_if_the_process_died_by_the_deadline() {
     let later = || b().takes(101, 102).releases(103);
     accepts(&check([a().takes(0, 5).dies(100), later()]));
     let found = check([a().takes(0, 5).dies(101), later()]);
@@ -78,7 +78,7 @@ fn accepts_silence_of_a_process_that_died_at_the_deadline_and_rejects_it_after()
 }
 
 #[test]
-fn accepts_silence_until_the_deadline_and_rejects_it_after() {
+fn no_report_is_required_if_the_history_ends_by_the_deadline() {
     let goes_on = |end: u64| Client::new("c").takes_other("s", 1, 2, None).releases(end - 1);
     accepts(&check([a().takes(0, 5), goes_on(100)]));
     let found = check([a().takes(0, 5), goes_on(101)]);
@@ -86,7 +86,7 @@ fn accepts_silence_until_the_deadline_and_rejects_it_after() {
 }
 
 #[test]
-fn the_first_report_counts() {
+fn only_the_first_loss_report_counts() {
     accepts(&check([a().takes(0, 5).loses(100, 0).loses(130, 0)]));
     let found = check([a().takes(0, 5).loses(101, 0).loses(130, 0)]);
     assert!(
@@ -96,7 +96,7 @@ fn the_first_report_counts() {
 }
 
 #[test]
-fn rejects_a_late_report_also_where_losses_were_not_recorded() {
+fn rejects_a_late_report_even_if_not_all_losses_were_recorded() {
     let unheard = |at| {
         let history = history([a().takes(0, 5).loses(at, 0)]);
         Checker::new().losses(Losses::Unheard).check(&history)
@@ -106,7 +106,7 @@ fn rejects_a_late_report_also_where_losses_were_not_recorded() {
 }
 
 #[test]
-fn accepts_silence_about_a_grant_that_came_at_its_deadline_and_rejects_it_for_one_before() {
+fn no_report_is_required_for_a_grant_that_arrives_expired() {
     let later = || b().takes(130, 131).releases(132);
     accepts(&check([a().takes(0, 100), later()]));
     let found = check([a().takes(0, 99), later()]);
@@ -114,7 +114,7 @@ fn accepts_silence_about_a_grant_that_came_at_its_deadline_and_rejects_it_for_on
 }
 
 #[test]
-fn an_extension_before_the_deadline_moves_what_is_late_and_one_at_it_does_not() {
+fn only_a_timely_extension_postpones_the_report_deadline() {
     let extended = |ret, told| check([a().takes(0, 5).extends(50, ret, 150).loses(told, 0)]);
     accepts(&extended(99, 150));
     assert!(matches!(&extended(99, 151)[..], [Violation::LostLate { .. }]));
@@ -123,14 +123,14 @@ fn an_extension_before_the_deadline_moves_what_is_late_and_one_at_it_does_not() 
 }
 
 #[test]
-fn an_extension_to_an_earlier_deadline_is_one_too() {
+fn an_extension_can_move_the_deadline_earlier() {
     let shortened = |told| check([a().takes(0, 5).extends(10, 20, 60).loses(told, 0)]);
     accepts(&shortened(60));
     assert!(matches!(&shortened(61)[..], [Violation::LostLate { .. }]));
 }
 
 #[test]
-fn an_extension_that_returns_after_the_loss_moves_no_deadline_back_and_one_before_it_does() {
+fn an_extension_only_shortens_a_lease_if_it_returns_before_the_loss() {
     let shortened = |ret| check([a().takes(0, 5).loses(40, 0).extends(20, ret, 30)]);
     accepts(&shortened(41));
     accepts(&shortened(40));
