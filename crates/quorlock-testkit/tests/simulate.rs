@@ -1,4 +1,4 @@
-//! The program `simulate` as somebody who runs it sees it; and a hundred seeds, run without it.
+//! End-to-end tests for the `simulate` binary, and a run of 100 seeds through the library API.
 
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,66 +9,63 @@ use quorlock_testkit::simulation::{self, Assumptions, Plan};
 
 fn simulate(arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_simulate"));
-    command
-        .args(arguments.split_whitespace())
-        .output()
-        .expect("the program was built with the test")
+    command.args(arguments.split_whitespace()).output().expect("failed to run the simulate binary")
 }
 
 fn code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
-fn said(output: &Output) -> String {
+fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn complained(output: &Output) -> String {
+fn stderr(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// What is printed, but for the line that may differ.
+/// Returns the lines of stdout, except for the `time:` line, which varies between runs.
 fn report(output: &Output) -> Vec<String> {
-    said(output).lines().filter(|line| !line.starts_with("time: ")).map(str::to_owned).collect()
+    stdout(output).lines().filter(|line| !line.starts_with("time: ")).map(str::to_owned).collect()
 }
 
 #[test]
-fn the_number_of_jobs_changes_nothing() {
+fn the_report_does_not_depend_on_the_number_of_jobs() {
     let run = |jobs| simulate(&format!("--seeds 0..12 --jobs {jobs}"));
     let (one, three) = (run(1), run(3));
-    assert_eq!(code(&one), Some(0), "{}{}", said(&one), complained(&one));
+    assert_eq!(code(&one), Some(0), "{}{}", stdout(&one), stderr(&one));
     assert_eq!(report(&one), report(&three));
     let digest =
         report(&one).into_iter().find_map(|line| line.strip_prefix("digest: ").map(str::len));
-    assert_eq!(digest, Some(40), "{}", said(&one));
-    assert!(said(&one).contains("\ntime: "), "{}", said(&one));
+    assert_eq!(digest, Some(40), "{}", stdout(&one));
+    assert!(stdout(&one).contains("\ntime: "), "{}", stdout(&one));
 }
 
 #[test]
-fn scripts_may_name_a_depth() {
+fn the_depth_option_is_accepted_and_ignored() {
     let digest = |depth| {
         let output = simulate(&format!("--seeds 0..2 {depth}"));
-        said(&output).lines().find(|line| line.starts_with("digest")).map(str::to_owned)
+        stdout(&output).lines().find(|line| line.starts_with("digest")).map(str::to_owned)
     };
     assert_eq!(digest("--depth wire"), digest(""));
     assert_eq!(digest("--depth node"), digest(""));
 }
 
 #[test]
-fn every_seed_is_the_same_twice() {
+fn running_a_seed_twice_gives_the_same_result() {
     let twice = simulate("--seeds 20..26 --twice");
-    assert_eq!(code(&twice), Some(0), "{}", said(&twice));
+    assert_eq!(code(&twice), Some(0), "{}", stdout(&twice));
     let digest =
         |output: &Output| report(output).into_iter().find(|line| line.starts_with("digest"));
     assert_eq!(digest(&twice), digest(&simulate("--seeds 20..26")));
 }
 
 #[test]
-fn bad_usage_ends_with_2_and_says_what_would_be_right() {
+fn invalid_options_exit_with_status_2_and_a_hint() {
     for (arguments, hint) in [
         ("--seeds 5..5", "B must be greater than A"),
         ("--seeds 7..2", "B must be greater than A"),
-        ("--seeds few", "write A..B"),
+        ("--seeds few", "expected a number or A..B"),
         ("--seeds 0..9 --depth sea", "node, wire"),
         ("--seeds 0..9 --faults freeze,thaw", "script-flush"),
         ("--seeds 0..9 --faults client-suspend", "--beyond-assumptions"),
@@ -78,51 +75,52 @@ fn bad_usage_ends_with_2_and_says_what_would_be_right() {
         ("--seed", "--seeds <A..B>"),
     ] {
         let output = simulate(arguments);
-        assert_eq!(code(&output), Some(2), "{arguments}: {}", complained(&output));
-        assert!(complained(&output).contains(hint), "{arguments}: {}", complained(&output));
-        assert_eq!(said(&output), "", "{arguments}");
+        assert_eq!(code(&output), Some(2), "{arguments}: {}", stderr(&output));
+        assert!(stderr(&output).contains(hint), "{arguments}: {}", stderr(&output));
+        assert_eq!(stdout(&output), "", "{arguments}");
     }
 }
 
 #[test]
-fn a_plan_is_accepted_as_it_is_printed() {
+fn a_printed_plan_is_accepted_as_arguments() {
     for (seed, assumptions) in [(3, Assumptions::Kept), (4, Assumptions::Broken)] {
         let mut plan = Plan::draw(seed, assumptions);
         (plan.nodes, plan.clients, plan.deals) = (3, 2, 2);
         let output = simulate(&plan.to_string());
-        assert_eq!(code(&output), Some(0), "{}{}", said(&output), complained(&output));
-        // One seed is drawn, with the command that runs it again.
-        assert!(said(&output).contains(&format!("-- {plan}\n")), "{}", said(&output));
-        assert!(said(&output).contains("c0.w0"), "{}", said(&output));
+        assert_eq!(code(&output), Some(0), "{}{}", stdout(&output), stderr(&output));
+        // A single seed is printed with its replay command and its timeline.
+        assert!(stdout(&output).contains(&format!("-- {plan}\n")), "{}", stdout(&output));
+        assert!(stdout(&output).contains("c0.w0"), "{}", stdout(&output));
     }
 }
 
 #[test]
 fn one_seed_is_written_as_a_history_and_as_a_picture() {
-    let folder = tempfile::tempdir().unwrap();
-    let (lines, picture) = (folder.path().join("lines"), folder.path().join("page.html"));
+    let dir = tempfile::tempdir().unwrap();
+    let (lines, picture) = (dir.path().join("lines"), dir.path().join("page.html"));
     let (history, html) = (lines.display(), picture.display());
     let output = simulate(&format!("--seed 3 --history {history} --html {html}"));
-    assert_eq!(code(&output), Some(0), "{}", complained(&output));
+    assert_eq!(code(&output), Some(0), "{}", stderr(&output));
     let written = std::fs::read(lines).unwrap();
     let plan = Plan::draw(3, Assumptions::Kept);
     let expected = simulation::run(&plan).history;
     assert_eq!(History::read_lines(written.as_slice()).unwrap().events(), expected.events());
     assert!(std::fs::read_to_string(picture).unwrap().contains("</svg>"));
-    let nowhere = folder.path().join("no/folder");
+    let nowhere = dir.path().join("missing/page.html");
     assert_eq!(code(&simulate(&format!("--seed 3 --html {}", nowhere.display()))), Some(2));
 }
 
 #[test]
-fn what_is_stuck_in_real_time_is_told_with_its_seed() {
+fn a_stuck_simulation_is_reported_with_its_seed() {
     let output = simulate("--seeds 0..1000000 --patience 0");
-    assert_eq!(code(&output), Some(3), "{}", said(&output));
-    assert!(complained(&output).contains("simulate -- --seed "));
+    assert_eq!(code(&output), Some(3), "{}", stdout(&output));
+    assert!(stderr(&output).contains("simulate -- --seed "));
 }
 
-/// What the mutants are run against: cheap, and with the plan of a seed that fails.
+/// A quick check that is cheap enough for mutation testing. On failure, it prints the plan of each
+/// failing seed.
 #[test]
-fn a_hundred_seeds_break_no_promise() {
+fn a_hundred_seeds_violate_no_guarantee() {
     let next = AtomicU64::new(0);
     let run = || {
         let mut failed = Vec::new();
@@ -141,7 +139,7 @@ fn a_hundred_seeds_break_no_promise() {
     let jobs = thread::available_parallelism().map_or(1, usize::from);
     let failed: Vec<String> = thread::scope(|scope| {
         let jobs: Vec<_> = (0..jobs).map(|_| scope.spawn(run)).collect();
-        jobs.into_iter().flat_map(|job| job.join().expect("a panic was printed")).collect()
+        jobs.into_iter().flat_map(|job| job.join().expect("a simulation thread panicked")).collect()
     });
     assert!(failed.is_empty(), "{} seeds failed:\n{}", failed.len(), failed.join("\n"));
 }

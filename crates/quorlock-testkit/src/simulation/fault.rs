@@ -1,4 +1,4 @@
-//! The kinds of faults, their names, and in which simulations they exist.
+//! Defines the kinds of faults that a simulation can inject.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -7,92 +7,94 @@ use std::str::FromStr;
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
 
-/// Whether the simulation keeps the assumptions A1 to A4, on which the promise of exclusion rests.
+/// Whether a simulation respects assumptions A1 to A4, which mutual exclusion depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Assumptions {
-    /// It does: no promise may break.
+    /// The assumptions hold, so every guarantee must hold.
     Kept,
-    /// It does not: exclusion may break, but no other promise.
+    /// Faults may violate the assumptions. Mutual exclusion may then fail, but all other guarantees
+    /// must hold.
     Broken,
 }
 
-/// What can go wrong in a simulation.
+/// A kind of fault that a simulation can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum)]
 #[non_exhaustive]
 pub enum Kind {
-    /// A request or a reply takes 5 ms and more.
+    /// Requests and replies are delayed by at least 5 ms.
     Delay,
-    /// A request does not arrive.
+    /// Requests are dropped.
     LostRequest,
-    /// A node runs a request, but its reply does not arrive.
+    /// A node executes requests, but its replies are dropped.
     LostReply,
-    /// A connection breaks.
+    /// A connection is closed or reset.
     Disconnect,
-    /// A request arrives after its client has closed the connection, perhaps after requests of the
-    /// next connection.
+    /// A request arrives after its client has closed the connection, possibly after requests that
+    /// were sent on the next connection.
     LateArrival,
-    /// Everything between a client and a node is lost.
+    /// All traffic between a client and a node is dropped.
     Partition,
-    /// Everything in one direction is lost.
+    /// All traffic in one direction between a client and a node is dropped.
     OneWayPartition,
-    /// Everything between a client and a node is held back, and delivered at the end.
+    /// All traffic between a client and a node is buffered until the fault ends.
     Hold,
-    /// A node receives commands, but runs them only at the end of the fault.
+    /// A node receives commands, but does not execute them until the fault ends.
     Freeze,
     /// A node restarts without its data.
     CrashEmpty,
-    /// A node restarts with all its data.
+    /// A node restarts with all of its data.
     CrashIntact,
     /// A node restarts without its last few changes.
     CrashRolledBack,
-    /// A node loses all keys without a restart: FLUSHALL.
+    /// A node loses all of its keys without restarting, as with `FLUSHALL`.
     Flush,
-    /// The names of a majority of nodes lead to other servers, and back after a while. A server has
-    /// restarted by then, unless every client has used the other one.
+    /// The host names of a majority of the nodes temporarily point to different servers. The
+    /// original server restarts before it returns, unless every client has used its replacement.
     OtherServer,
-    /// A majority of nodes loses all keys at the same time.
+    /// A majority of the nodes lose all of their keys at the same time.
     MajorityFlush,
-    /// The clock of a node jumps: back, or forward while the node has no lock and no quarantine.
+    /// A node's clock jumps. It only jumps forward if the node holds no locks and is not in
+    /// quarantine.
     ClockJump,
-    /// The clock of a node runs slower, or faster within the allowed drift.
+    /// A node's clock runs slow, or runs fast within the allowed drift.
     ClockRate,
-    /// A node answers with errors for a while.
+    /// A node temporarily replies with errors.
     ErrorReply,
-    /// A node loses its scripts.
+    /// A node's script cache is flushed.
     ScriptFlush,
-    /// All tasks of a client stop for a while. Its clock goes on.
+    /// All of a client's tasks are paused while its clock keeps running.
     ClientPause,
-    /// The process of a client ends.
+    /// A client's process is killed.
     ClientDeath,
-    /// A future of the library is dropped before it is ready.
+    /// A future returned by the library is dropped before it completes.
     Cancel,
     /// A guard is dropped instead of released.
     GuardDrop,
-    /// The clock of a node runs far ahead of the allowed drift.
+    /// A node's clock gains much more time than the allowed drift.
     ClockBeyondDrift,
-    /// All tasks of a client stop for a while, and so does its clock.
+    /// All of a client's tasks are paused, and its monotonic clock stops too.
     ClientSuspend,
     /// Another program deletes or overwrites a lock key.
     ForeignWrite,
-    /// A majority of nodes loses all keys while no client can reach it; then a new client connects
-    /// first.
+    /// A majority of the nodes lose all of their keys while the running clients cannot reach them,
+    /// and a new client is the first to connect afterward.
     UnseenFlush,
 }
 
-/// What a kind of fault affects.
+/// The part of the system that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Scope {
     /// The connection between a client and a node.
-    Wire,
+    Connection,
     Node,
     Majority,
     Client,
-    /// One call or guard of a client. Workers do this themselves.
+    /// A single call or guard. Workers inject these faults themselves.
     Worker,
 }
 
 impl Kind {
-    pub(super) fn place(self) -> Place {
+    pub(super) fn scope(self) -> Scope {
         match self {
             Self::Delay
             | Self::LostRequest
@@ -101,21 +103,21 @@ impl Kind {
             | Self::LateArrival
             | Self::Partition
             | Self::OneWayPartition
-            | Self::Hold => Place::Wire,
-            Self::ClientPause | Self::ClientDeath | Self::ClientSuspend => Place::Client,
-            Self::Cancel | Self::GuardDrop => Place::Worker,
-            Self::MajorityFlush | Self::UnseenFlush | Self::OtherServer => Place::Majority,
-            _ => Place::Node,
+            | Self::Hold => Scope::Connection,
+            Self::ClientPause | Self::ClientDeath | Self::ClientSuspend => Scope::Client,
+            Self::Cancel | Self::GuardDrop => Scope::Worker,
+            Self::MajorityFlush | Self::UnseenFlush | Self::OtherServer => Scope::Majority,
+            _ => Scope::Node,
         }
     }
 
-    /// Whether exclusion may break after this fault.
+    /// Returns whether this fault violates an assumption that mutual exclusion depends on.
     #[must_use]
     pub fn breaks_assumptions(self) -> bool {
         matches!(self, Self::ClockBeyondDrift | Self::ClientSuspend | Self::ForeignWrite)
     }
 
-    /// All kinds that such a simulation can have.
+    /// Returns every kind of fault that is allowed under `assumptions`.
     pub fn all(assumptions: Assumptions) -> impl Iterator<Item = Self> {
         let exists =
             move |kind: &Self| assumptions == Assumptions::Broken || !kind.breaks_assumptions();
@@ -129,29 +131,31 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A set of kinds of faults. As text: names with commas, or `none`.
+/// A set of fault kinds.
+///
+/// The string form is a comma-separated list of names, or `none` for the empty set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Faults(BTreeSet<Kind>);
 
 impl Faults {
-    /// Whether the set has this kind.
+    /// Returns whether the set contains `kind`.
     #[must_use]
     pub fn contains(&self, kind: Kind) -> bool {
         self.0.contains(&kind)
     }
 
-    /// The kinds, in the order of reports.
+    /// Iterates over the kinds in declaration order, which is also the order used in reports.
     pub fn iter(&self) -> impl Iterator<Item = Kind> {
         self.0.iter().copied()
     }
 
-    /// The set without one kind.
+    /// Returns a copy of the set with `kind` removed.
     #[must_use]
     pub fn without(&self, kind: Kind) -> Self {
         Self(self.0.iter().copied().filter(|other| *other != kind).collect())
     }
 
-    /// The kinds that are in both sets.
+    /// Returns the intersection of the two sets.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         Self(self.0.intersection(&other.0).copied().collect())
@@ -183,7 +187,7 @@ impl FromStr for Faults {
         let kind = |name| {
             Kind::from_str(name, false).map_err(|_| {
                 let all = names(Kind::value_variants()).join(", ");
-                format!("no fault is called '{name}'; there are {all}")
+                format!("unknown fault '{name}'; expected one of: {all}")
             })
         };
         text.split(',').map(kind).collect()
@@ -199,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_read_as_it_is_written() {
+    fn a_fault_set_round_trips_through_its_string_form() {
         let all: Faults = Kind::value_variants().iter().copied().collect();
         for set in [all.clone(), Faults::default(), all.without(Kind::Freeze)] {
             assert_eq!(set.to_string().parse(), Ok(set));

@@ -1,4 +1,4 @@
-//! What the nodes themselves know of a lease or of the success of a job.
+//! Checks leases and job completions against the data that the nodes actually store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,18 +11,21 @@ use tokio::time::Instant;
 
 use super::outcome::Finding;
 use super::plan::Plan;
-use super::world::{Key, MOST_GAIN, World};
+use super::world::{Key, MAX_CLOCK_RATE, World};
 use crate::embedded::EmbeddedNode;
 use crate::proxy::wire::lock;
 
-/// Checks a lease against the nodes: a quorum has to hold its keys, or to refuse every other
-/// client, for as long as the lease is valid.
+/// Checks that leases are backed by the nodes.
+///
+/// For as long as a lease is valid, a quorum of nodes must either store its keys or refuse to grant
+/// the lock to any other client.
 pub(crate) struct Backing {
     world: Arc<World>,
     nodes: usize,
-    /// The keys that each node had when it crashed or was flushed, with the time of that.
+    /// The keys that each node stored when it crashed or was flushed, with the time of that fault.
     forgotten: Mutex<BTreeMap<usize, Vec<(Instant, Key)>>>,
-    /// Keys that were repaired on a node, as far as clients have received the reply.
+    /// The keys that were repaired on each node. A repair counts once the client has received the
+    /// reply.
     repaired: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
 }
 
@@ -32,24 +35,24 @@ impl Backing {
         Self { world: Arc::clone(world), nodes, forgotten, repaired }
     }
 
-    pub(crate) fn forgot(&self, node: usize, kept: Vec<Key>) {
+    pub(crate) fn record_data_loss(&self, node: usize, keys: Vec<Key>) {
         let forgotten = &mut *lock(&self.forgotten);
         let known = forgotten.entry(node).or_default();
         known.retain(|(at, key)| at.elapsed() < key.left);
-        known.extend(kept.into_iter().map(|key| (Instant::now(), key)));
+        known.extend(keys.into_iter().map(|key| (Instant::now(), key)));
     }
 
-    /// Notes that this node has these locks again, and that their client knows it.
+    /// Records that a client has received the reply to its repair of `resources` on `node`.
     pub(crate) fn repaired<'a>(&self, node: usize, resources: impl Iterator<Item = &'a str>) {
         let keys = self.world.keys(node);
         let repaired = &mut *lock(&self.repaired);
         for resource in resources {
             let held = keys.iter().filter(|key| key.key == resource);
-            repaired.extend(held.map(|key| (node, key.key.clone(), Arc::clone(&key.token))));
+            repaired.extend(held.map(|key| (node, key.key.clone(), Arc::clone(&key.lock_value))));
         }
     }
 
-    /// Whether a crash has ever restored an older state of one of these keys on this node.
+    /// Returns whether a crash has ever restored an older state of any of these keys on `node`.
     pub(crate) fn is_rolled_back<'a>(
         &self,
         node: usize,
@@ -58,53 +61,63 @@ impl Backing {
         resources.any(|resource| self.world.is_rolled_back(node, resource))
     }
 
-    /// `None` if a quorum holds `resource` with `token` for at least `needed`, even if the clocks
-    /// of the nodes run as fast as allowed. Otherwise the number of nodes that do. A node that has
-    /// lost the key counts too, while it refuses new locks.
-    pub(crate) fn is_short(&self, resource: &str, token: &str, needed: Duration) -> Option<usize> {
+    /// Checks that a quorum will keep `resource` locked with `lock_value` for at least `needed`,
+    /// even if the nodes' clocks run as fast as allowed.
+    ///
+    /// Returns `None` on success, and otherwise the number of nodes that will. A node that has lost
+    /// the key still counts for as long as it refuses new locks.
+    pub(crate) fn missing_quorum(
+        &self,
+        resource: &str,
+        lock_value: &str,
+        needed: Duration,
+    ) -> Option<usize> {
         let forgotten = lock(&self.forgotten);
-        let nodes = self.count(resource, token, |node| {
-            let lasts = |left: Duration| left.div_f64(MOST_GAIN) >= needed;
+        let nodes = self.count(resource, lock_value, |node| {
+            let lasts = |left: Duration| left.div_f64(MAX_CLOCK_RATE) >= needed;
             let live = self.world.keys(node).into_iter().filter(|key| lasts(key.left));
             let refuses_others =
                 !self.world.nodes[node].is_up() || lasts(self.world.quarantined_for(node));
             let known = forgotten.get(&node).filter(|_| refuses_others).into_iter().flatten();
             let known = known.filter(|(at, key)| {
-                key.left.div_f64(MOST_GAIN).saturating_sub(at.elapsed()) >= needed
+                key.left.div_f64(MAX_CLOCK_RATE).saturating_sub(at.elapsed()) >= needed
             });
             live.chain(known.map(|(_, key)| key.clone())).collect()
         });
         (!self.is_quorum(nodes)).then_some(nodes)
     }
 
-    /// Whether a quorum has held `resource` with `token` all the time. Keys that a crash or a
-    /// repair has restored do not count: the client may have got its answer before that.
-    pub(crate) fn is_held(&self, resource: &str, token: &str) -> bool {
+    /// Returns whether a quorum has stored `lock_value` under `resource` without interruption.
+    ///
+    /// Keys that a crash or a repair restored do not count, because the client may have received
+    /// its reply while the key was missing.
+    pub(crate) fn is_held(&self, resource: &str, lock_value: &str) -> bool {
         let (forgotten, repaired) = (lock(&self.forgotten), lock(&self.repaired));
-        let is_repaired =
-            |node, key: &Key| repaired.contains(&(node, key.key.clone(), Arc::clone(&key.token)));
-        let forgot = |node, key: &Key| {
+        let is_repaired = |node, key: &Key| {
+            repaired.contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
+        };
+        let was_lost = |node, key: &Key| {
             let mut known = forgotten.get(&node).into_iter().flatten();
-            known.any(|(_, known)| known.key == key.key && known.token == key.token)
+            known.any(|(_, known)| known.key == key.key && known.lock_value == key.lock_value)
         };
         let held = |node| {
-            // A node that refuses new locks has lost its keys: what it has now was repaired.
+            // A quarantined node has lost its keys, so any key on it comes from a repair.
             let grants_locks = self.world.quarantined_for(node).is_zero();
             let keys = self.world.keys(node).into_iter().filter(|_| grants_locks);
-            let held = keys.filter(|key| !self.world.is_excused(node, key));
-            held.filter(|key| !forgot(node, key) && !is_repaired(node, key)).collect()
+            let held = keys.filter(|key| !self.world.is_restored(node, key));
+            held.filter(|key| !was_lost(node, key) && !is_repaired(node, key)).collect()
         };
-        self.is_quorum(self.count(resource, token, held))
+        self.is_quorum(self.count(resource, lock_value, held))
     }
 
     fn is_quorum(&self, nodes: usize) -> bool {
         nodes > self.nodes / 2
     }
 
-    /// How many nodes have this key with this token.
-    fn count(&self, resource: &str, token: &str, known: impl Fn(usize) -> Vec<Key>) -> usize {
-        let has_it = |key: &Key| key.key == resource && *key.token == *token;
-        (0..self.nodes).filter(|node| known(*node).iter().any(has_it)).count()
+    /// Counts the nodes for which `known` returns a key with this resource and lock value.
+    fn count(&self, resource: &str, lock_value: &str, known: impl Fn(usize) -> Vec<Key>) -> usize {
+        let is_match = |key: &Key| key.key == resource && *key.lock_value == *lock_value;
+        (0..self.nodes).filter(|node| known(*node).iter().any(is_match)).count()
     }
 }
 
@@ -114,54 +127,54 @@ impl fmt::Debug for Backing {
     }
 }
 
-/// The name of all jobs. No other worker locks it.
+/// The resource that all jobs lock. Regular workers never use it.
 pub(super) const JOB: &str = "job";
 
 impl Plan {
-    /// Whether clients run jobs. Depends only on the seed, so it stays the same while a failing
-    /// plan is made smaller.
+    /// Returns whether clients also run `run_once` jobs. This depends only on the seed, so
+    /// shrinking a plan does not change it.
     pub(super) fn has_jobs(&self) -> bool {
         self.dice("jobs").chance(0.25)
     }
 }
 
-/// The jobs that succeed once for a label: what their runs have done, and which nodes have the
-/// record of a success.
+/// Tracks the progress of `run_once` jobs, and checks which nodes store their completion records.
 pub(crate) struct Jobs {
     world: Arc<World>,
     nodes: usize,
     state: Mutex<State>,
-    /// Notified when a run has taken a step.
+    /// Notified whenever a run reaches a new step.
     steps: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// Whether each label has succeeded.
-    labels: BTreeMap<String, bool>,
+    /// Whether the job has succeeded for each run ID.
+    run_ids: BTreeMap<String, bool>,
     /// The latest run of each client.
     runs: BTreeMap<usize, Run>,
-    /// The client whose run has taken the latest step.
+    /// The client whose run most recently reached a new step.
     latest: usize,
-    /// When a node may have lost records for the last time.
-    forgot_at: Option<Duration>,
+    /// The last time at which a node may have lost completion records.
+    data_lost_at: Option<Duration>,
 }
 
 struct Run {
-    label: String,
-    step: Step,
-    /// Notified when it has the lock.
+    run_id: String,
+    step: JobStep,
+    /// Notified when the run acquires the lock.
     granted: Arc<Notify>,
 }
 
-/// What a run has done last.
+/// The last step that a run has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
-    Begun,
+pub(super) enum JobStep {
+    Started,
     Granted,
-    Looked,
-    /// At this time.
-    Worked(Duration),
+    /// The library found no completion record and started the work.
+    Working,
+    /// The work succeeded at this time.
+    Succeeded(Duration),
     Released,
 }
 
@@ -170,117 +183,125 @@ impl Jobs {
         Self { world: Arc::clone(world), nodes, state: Mutex::default(), steps: Notify::new() }
     }
 
-    pub(super) fn labels(&self) -> Vec<String> {
-        lock(&self.state).labels.keys().cloned().collect()
+    pub(super) fn run_ids(&self) -> Vec<String> {
+        lock(&self.state).run_ids.keys().cloned().collect()
     }
 
-    pub(super) fn begin(&self, client: usize, label: &str) -> Arc<Notify> {
+    pub(super) fn begin(&self, client: usize, run_id: &str) -> Arc<Notify> {
         let granted = Arc::new(Notify::new());
         let state = &mut *lock(&self.state);
-        state.labels.entry(label.to_owned()).or_default();
-        let run = Run { label: label.to_owned(), step: Step::Begun, granted: Arc::clone(&granted) };
+        state.run_ids.entry(run_id.to_owned()).or_default();
+        let run = Run {
+            run_id: run_id.to_owned(),
+            step: JobStep::Started,
+            granted: Arc::clone(&granted),
+        };
         state.runs.insert(client, run);
         granted
     }
 
-    pub(super) fn step(&self, client: usize, step: Step) {
-        let State { labels, runs, latest, .. } = &mut *lock(&self.state);
+    pub(super) fn step(&self, client: usize, step: JobStep) {
+        let State { run_ids, runs, latest, .. } = &mut *lock(&self.state);
         let Some(run) = runs.get_mut(&client) else { return };
         *latest = client;
         self.steps.notify_waiters();
         run.step = step;
         match step {
-            Step::Granted => run.granted.notify_one(),
-            Step::Worked(_) => _ = labels.insert(run.label.clone(), true),
+            JobStep::Granted => run.granted.notify_one(),
+            JobStep::Succeeded(_) => _ = run_ids.insert(run.run_id.clone(), true),
             _ => {}
         }
     }
 
-    /// Waits until a run has taken a step, or until its work has succeeded. Returns its client.
-    pub(super) async fn next_step(&self, is_success: bool) -> usize {
+    /// Waits until any run reaches a new step, and returns that run's client. If `success_only` is
+    /// set, only successful work counts.
+    pub(super) async fn next_step(&self, success_only: bool) -> usize {
         loop {
             self.steps.notified().await;
             let client = lock(&self.state).latest;
-            let has_worked = matches!(self.run(client), Some((_, Step::Worked(_))));
-            if has_worked || !is_success {
+            let has_succeeded = matches!(self.run(client), Some((_, JobStep::Succeeded(_))));
+            if has_succeeded || !success_only {
                 return client;
             }
         }
     }
 
-    /// The label and the step of the latest run of a client.
-    fn run(&self, client: usize) -> Option<(String, Step)> {
-        lock(&self.state).runs.get(&client).map(|run| (run.label.clone(), run.step))
+    /// Returns the run ID and current step of a client's latest run.
+    fn run(&self, client: usize) -> Option<(String, JobStep)> {
+        lock(&self.state).runs.get(&client).map(|run| (run.run_id.clone(), run.step))
     }
 
-    pub(super) fn has_succeeded(&self, label: &str) -> bool {
-        lock(&self.state).labels.get(label) == Some(&true)
+    pub(super) fn has_succeeded(&self, run_id: &str) -> bool {
+        lock(&self.state).run_ids.get(run_id) == Some(&true)
     }
 
-    /// A node may have lost records.
-    pub(super) fn forgot(&self, now: Duration) {
-        lock(&self.state).forgot_at = Some(now);
+    /// Records that a node may have lost completion records.
+    pub(super) fn record_data_loss(&self, now: Duration) {
+        lock(&self.state).data_lost_at = Some(now);
     }
 
-    /// Checks that so many nodes have the record for `label`.
-    pub(super) fn check(&self, label: &str, needed: usize, at: Duration) -> Option<Finding> {
-        let nodes = self.records(label);
+    /// Returns a finding if fewer than `needed` nodes store the completion record for `run_id`.
+    pub(super) fn check(&self, run_id: &str, needed: usize, at: Duration) -> Option<Finding> {
+        let nodes = self.records(run_id);
         (nodes < needed).then(|| {
             let text = format!(
-                "{nodes} nodes and not {needed} know of the success for {label}, at {at:?}"
+                "only {nodes} of {needed} required nodes have the record for run {run_id} at {at:?}"
             );
-            Finding::new("success not once", text).at(at)
+            Finding::new("run_once violated", text).at(at)
         })
     }
 
-    fn records(&self, label: &str) -> usize {
-        let has_it = |node: &&EmbeddedNode| node.run(&["GET", &key(label)]).text().is_some();
-        self.world.nodes.iter().filter(has_it).count()
+    fn records(&self, run_id: &str) -> usize {
+        let is_match =
+            |node: &&EmbeddedNode| node.run(&["GET", &completion_key(run_id)]).text().is_some();
+        self.world.nodes.iter().filter(is_match).count()
     }
 
-    /// Follows the lock of a run. When it is released after a success, a quorum of nodes has to
-    /// have the record.
+    /// Tracks a run's lock through the library's events, and checks that a quorum stores the
+    /// completion record by the time a successful run releases its lock.
     pub(super) fn observe(&self, client: usize, event: &Event, at: Duration) -> Option<Finding> {
         match event {
             Event::Acquired { resources, .. } if resources.names().eq([JOB]) => {
-                self.step(client, Step::Granted);
+                self.step(client, JobStep::Granted);
                 None
             }
             Event::Released { resources, valid_for, .. } if resources.names().eq([JOB]) => {
                 let run = self.run(client);
-                self.step(client, Step::Released);
-                let Some((label, Step::Worked(since))) = run else { return None };
-                let has_forgotten = lock(&self.state).forgot_at.is_some_and(|at| at >= since);
-                let is_excused = valid_for.is_zero() || has_forgotten;
-                self.check(&label, self.nodes / 2 + 1, at).filter(|_| !is_excused)
+                self.step(client, JobStep::Released);
+                let Some((run_id, JobStep::Succeeded(since))) = run else { return None };
+                let may_have_lost_records =
+                    lock(&self.state).data_lost_at.is_some_and(|at| at >= since);
+                let is_exempt = valid_for.is_zero() || may_have_lost_records;
+                self.check(&run_id, self.nodes / 2 + 1, at).filter(|_| !is_exempt)
             }
             _ => None,
         }
     }
 
-    /// After which step of its run a client has died.
+    /// Returns the outcome to count for a client that was killed, based on the step that its run
+    /// had reached.
     pub(super) fn died_after(&self, client: usize) -> Option<&'static str> {
-        let (label, step) = self.run(client)?;
+        let (run_id, step) = self.run(client)?;
         Some(match step {
-            Step::Begun => return None,
-            Step::Granted => "died after the grant",
-            Step::Looked => "died after the look",
-            Step::Worked(_) => match self.records(&label) {
-                0 => "died after the work",
-                few if few <= self.nodes / 2 => "died after a record",
-                _ => "died after the quorum",
+            JobStep::Started => return None,
+            JobStep::Granted => "job killed: lock held",
+            JobStep::Working => "job killed: working",
+            JobStep::Succeeded(_) => match self.records(&run_id) {
+                0 => "job killed: work done",
+                few if few <= self.nodes / 2 => "job killed: recording",
+                _ => "job killed: recorded",
             },
-            Step::Released => "died after the release",
+            JobStep::Released => "job killed: released",
         })
     }
 }
 
 impl fmt::Debug for Jobs {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Jobs").field("labels", &self.labels()).finish_non_exhaustive()
+        f.debug_struct("Jobs").field("run_ids", &self.run_ids()).finish_non_exhaustive()
     }
 }
 
-pub(super) fn key(label: &str) -> String {
-    format!("quorlock:done:{JOB} {label}")
+pub(super) fn completion_key(run_id: &str) -> String {
+    format!("quorlock:done:{JOB} {run_id}")
 }

@@ -1,29 +1,38 @@
-//! Runs the real library in virtual time, with simulated nodes and networks and with faults, all
-//! drawn from one seed.
+//! Deterministic simulation testing for quorlock.
 //!
-//! The [`checker`](crate::checker) judges the history of each run. The same [`Plan`] always gives
-//! the same history, byte for byte. The program `simulate` runs many seeds, and runs one again.
+//! A simulation runs the real library in virtual time, against simulated nodes and a simulated
+//! network, while it injects faults. Every random choice is derived from one seed, so the same
+//! [`Plan`] always produces the same history, byte for byte. The [`checker`](crate::checker) then
+//! searches that history for violations of quorlock's guarantees.
 //!
-//! | question | file |
+//! Call [`run`](fn@run) to simulate one plan. The `simulate` binary runs many seeds in parallel,
+//! and can replay a seed that failed.
+//!
+//! # Source layout
+//!
+//! | Topic | Modules |
 //! |---|---|
-//! | What does a seed decide? | `plan`, `names`, `deal` |
-//! | How does one simulation run? | `run` |
-//! | What does a client do? | `worker`, `holding`, `once`; `process` has its tasks and clocks |
-//! | Which faults happen, and when? | `fault`, `nemesis` |
-//! | Does a held lock survive an outage? | `outage` |
-//! | Does a client cope with thousands of locks? | `burst` |
-//! | What are nodes and networks? | `world`, `route` |
-//! | How are broken promises found? | `record`, `ground_truth`, `results`; each is a `Finding` |
-//! | How is a run shown? | `timeline`; `shrink` makes a failing plan smaller |
+//! | Random choices derived from the seed | `plan`, `names`, `operation_plan` |
+//! | The phases of a simulation | `run` |
+//! | Client workloads | `worker`, `holding`, `once` |
+//! | A client's tasks and clocks | `process` |
+//! | Fault kinds and fault injection | `fault`, `nemesis` |
+//! | Holding a lock through an outage | `outage` |
+//! | Holding thousands of concurrent locks | `burst` |
+//! | Simulated nodes and connections | `world`, `route` |
+//! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results` |
+//! | Findings and statistics | `outcome` |
+//! | Rendering a run | `timeline` |
+//! | Minimizing a failing plan | `shrink` |
 
 mod burst;
-mod deal;
 mod fault;
 mod ground_truth;
 mod holding;
 mod names;
 mod nemesis;
 mod once;
+mod operation_plan;
 mod outage;
 mod outcome;
 mod plan;

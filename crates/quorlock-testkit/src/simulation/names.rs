@@ -1,10 +1,10 @@
-//! The resource names and client labels of a simulation, which vary in length.
+//! Generates resource names and client labels of varying lengths.
 
 use super::plan::Plan;
 
-/// The limits in the reference, in bytes.
-pub(super) const LONGEST_NAME: usize = 1024;
-const LONGEST_LABEL: usize = 64;
+/// The documented maximum lengths, in bytes.
+pub(super) const MAX_NAME_LEN: usize = 1024;
+const MAX_LABEL_LEN: usize = 64;
 
 /// Pads `start` to `length` bytes with characters that could confuse a parser.
 pub(super) fn padded(start: &str, length: usize) -> String {
@@ -13,26 +13,26 @@ pub(super) fn padded(start: &str, length: usize) -> String {
 }
 
 impl Plan {
-    /// The name of a resource. Most names are short, which keeps timelines readable.
+    /// Returns the name of a resource. Most names are short, which keeps timelines readable.
     pub(super) fn resource(&self, number: usize) -> String {
         let start = format!("r{number}");
         let mut dice = self.dice(&start);
         let length = match dice.below(20) {
-            0 => LONGEST_NAME,
-            1..4 => dice.below(LONGEST_NAME).min(dice.below(LONGEST_NAME)),
+            0 => MAX_NAME_LEN,
+            1..4 => dice.below(MAX_NAME_LEN).min(dice.below(MAX_NAME_LEN)),
             _ => 0,
         };
         padded(&start, length)
     }
 
-    /// The label of a client, which may be empty.
+    /// Returns a client's label, which may be empty.
     pub(super) fn label(&self, client: usize) -> String {
         let mut dice = self.dice("labels");
         let length = match dice.below(if self.is_crowded() { 10 } else { 3 }) {
             0 => 0,
-            1 => self.dice(&format!("c{client} label")).below(LONGEST_LABEL + 1),
-            // Like host names, where `web-9` is followed by `web-10`.
-            _ => 1 + dice.below(LONGEST_LABEL - 1) + usize::from(client * self.workers >= 9),
+            1 => self.dice(&format!("c{client} label")).below(MAX_LABEL_LEN + 1),
+            // Imitate host names, which grow by one character from `web-9` to `web-10`.
+            _ => 1 + dice.below(MAX_LABEL_LEN - 1) + usize::from(client * self.workers >= 9),
         };
         padded("", length)
     }

@@ -1,10 +1,11 @@
-//! Injects random faults while the clients work, several at a time. Unless the plan breaks the
-//! assumptions of the promises, its faults keep to them: what a node may lose, and how far its
-//! clock may drift.
+//! Injects random, overlapping faults while the clients run.
 //!
-//! Any node may lose its data at any time, if a restart or a flush shows it: the quarantine has to
-//! keep exclusion then. To spare the nodes that a lock still needs would spare the cases that
-//! matter.
+//! Unless the plan allows violating the assumptions, the faults stay within the limits on data loss
+//! and clock drift that the guarantees require.
+//!
+//! Any node may lose its data at any time, as long as a restart or a flush makes the loss
+//! detectable. The quarantine must then preserve mutual exclusion. The nemesis does not spare nodes
+//! that a lock depends on, because those are the cases most worth testing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -13,22 +14,23 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::fault::{Kind, Place};
-use super::outcome::{Affected, Counting};
+use super::fault::{Kind, Scope};
+use super::outcome::{Affected, Counters};
 use super::plan::{Dice, Plan};
-use super::process::{ClockIs, Phase, Process};
+use super::process::{PausedClock, Phase, Process};
 use super::record::Record;
 use super::route::{Flow, later};
-use super::world::{MOST_GAIN, Memory, World};
+use super::world::{MAX_CLOCK_RATE, RetainedData, World};
 use crate::embedded::ClockJump;
 use crate::proxy::wire::lock;
 
-/// The outcome to count if a node lost a lock, and was up again before the lock had expired.
-const BACK_WITHIN_TTL: &str = "back within a TTL";
-/// How long to wait for a call that a fault can meet.
-const PATIENCE: Duration = Duration::from_millis(500);
-/// How long another server is a node at least after its quarantine, so that clients use it.
-const OTHER_VOTES: Duration = Duration::from_secs(2);
+/// The outcome that is counted when a node loses a lock and restarts before the lock expires.
+const RESTART_WITHIN_TTL: &str = "restart within a TTL";
+/// How long the nemesis waits for an operation to start, so that a fault can hit it.
+const OPERATION_WAIT: Duration = Duration::from_millis(500);
+/// The minimum time for which a replacement server stays in place after its quarantine, so that
+/// clients actually use it.
+const REPLACEMENT_MIN_SERVICE: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(super) struct Nemesis {
@@ -36,34 +38,35 @@ pub(super) struct Nemesis {
     pub(super) world: Arc<World>,
     pub(super) processes: Vec<Process>,
     pub(super) record: Record,
-    pub(super) counting: Counting,
-    pub(super) marks: Arc<Mutex<Marks>>,
-    /// Notified when clients that have not started yet should start.
-    pub(super) strangers: Arc<Notify>,
+    pub(super) counters: Counters,
+    pub(super) state: Arc<Mutex<NemesisState>>,
+    /// Notified to wake up the clients that are still waiting to start.
+    pub(super) start_late_clients: Arc<Notify>,
 }
 
-/// What later faults and the end of faults need to know.
+/// The state that the nemesis needs to inject further faults and to undo them.
 #[derive(Debug, Default)]
-pub(super) struct Marks {
-    /// How far each node's clock was moved, in milliseconds.
-    moved: BTreeMap<usize, i64>,
-    /// How often each lasting fault has begun at each place: so the end of an older one does not
-    /// end a newer one.
-    turns: BTreeMap<(Lasting, usize, usize), u64>,
-    /// Whether the names of nodes lead to other servers.
-    is_elsewhere: bool,
-    /// When an assumption was broken first.
+pub(super) struct NemesisState {
+    /// The net offset of each node's clock, in milliseconds.
+    clock_offsets: BTreeMap<usize, i64>,
+    /// How many times each lasting fault has started for each client and node. This keeps the timer
+    /// of an older fault from ending a newer one.
+    generations: BTreeMap<(LastingFault, usize, usize), u64>,
+    /// Whether node names currently point to replacement servers.
+    servers_replaced: bool,
+    /// When a fault first violated an assumption.
     broken_at: Option<Duration>,
 }
 
-/// A fault that lasts. Another of its kind at the same place replaces it.
+/// A fault that stays active until it is healed. A new fault of the same kind on the same target
+/// replaces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Lasting {
+enum LastingFault {
     Cut,
     ErrorReply,
 }
 
-/// Where a fault happens, and for how long.
+/// The target and duration of a fault.
 #[derive(Clone, Copy)]
 struct Target {
     client: usize,
@@ -71,109 +74,113 @@ struct Target {
     length: Duration,
 }
 
-/// How long a fault lasts. Zero: it happens in a moment, or stays. `None`: it could not happen.
-type Length = Option<Duration>;
+/// The duration of an injected fault, or `None` if it could not be injected. The duration is zero
+/// for instantaneous and permanent faults.
+type Injected = Option<Duration>;
 
 impl Nemesis {
     pub(super) async fn run(self) {
         let kinds: Vec<Kind> =
-            self.plan.faults.iter().filter(|kind| kind.place() != Place::Worker).collect();
+            self.plan.faults.iter().filter(|kind| kind.scope() != Scope::Worker).collect();
         let mut dice = self.plan.dice("nemesis");
         let pace = dice.millis(20, 2_000);
         while !kinds.is_empty() {
             sleep(pace.mul_f64(dice.within(0.0, 2.0))).await;
             let mut client = dice.below(self.plan.clients);
-            // Many errors are possible only in the few milliseconds of a round of requests.
+            // Many bugs can only be triggered in the few milliseconds that a round takes, so most
+            // faults are timed to hit an operation that has just started.
             if dice.chance(0.6) {
-                let next = self.counting.next_operation();
-                client = timeout(PATIENCE, next).await.unwrap_or(client);
+                let next = self.counters.next_operation();
+                client = timeout(OPERATION_WAIT, next).await.unwrap_or(client);
                 sleep(dice.millis(0, 6)).await;
             }
             if let Some(kind) = dice.pick(&kinds) {
                 if let (Kind::ClientDeath, Some(jobs)) = (kind, self.record.jobs()) {
-                    // The steps of a job are short: a death at any other moment hardly meets one.
+                    // A job's steps are short, so a kill at a random time would rarely hit one.
                     let step = jobs.next_step(dice.chance(0.5));
-                    client = timeout(6 * PATIENCE, step).await.unwrap_or(client);
+                    client = timeout(6 * OPERATION_WAIT, step).await.unwrap_or(client);
                     sleep(dice.millis(0, 3)).await;
                 }
-                self.strike(kind, client, &mut dice);
+                self.inject(kind, client, &mut dice);
             }
         }
     }
 
-    fn strike(&self, kind: Kind, client: usize, dice: &mut Dice) {
+    fn inject(&self, kind: Kind, client: usize, dice: &mut Dice) {
         let at =
             Target { client, node: dice.below(self.plan.nodes), length: dice.millis(1, 4_000) };
-        let struck = match kind.place() {
-            Place::Wire => self.strike_wire(kind, at, dice),
-            Place::Node => self.strike_node(kind, at, dice),
-            Place::Client => self.strike_client(kind, at, dice),
-            Place::Majority => self.strike_majority(kind, at),
-            Place::Worker => None,
+        let injected = match kind.scope() {
+            Scope::Connection => self.inject_network(kind, at, dice),
+            Scope::Node => self.inject_node(kind, at, dice),
+            Scope::Client => self.inject_client(kind, at, dice),
+            Scope::Majority => self.inject_majority(kind, at),
+            Scope::Worker => None,
         };
-        if let Some(length) = struck {
-            let affected = match kind.place() {
-                Place::Wire | Place::Client => Affected::Client(client),
-                Place::Node | Place::Majority | Place::Worker => Affected::All,
+        if let Some(length) = injected {
+            let affected = match kind.scope() {
+                Scope::Connection | Scope::Client => Affected::Client(client),
+                Scope::Node | Scope::Majority | Scope::Worker => Affected::All,
             };
-            self.counting.count_fault(kind, affected);
+            self.counters.count_fault(kind, affected);
             if kind == Kind::ClientDeath {
-                self.counting.died(client);
+                self.counters.died(client);
             }
             if kind.breaks_assumptions() {
-                lock(&self.marks).broken_at.get_or_insert_with(|| self.record.now());
+                lock(&self.state).broken_at.get_or_insert_with(|| self.record.now());
             }
-            let place = match kind.place() {
-                Place::Wire => format!(" between c{client} and n{}", at.node),
-                Place::Node => format!(" of n{}", at.node),
-                Place::Client => format!(" of c{client}"),
-                Place::Majority | Place::Worker => String::new(),
+            let location = match kind.scope() {
+                Scope::Connection => format!(" between c{client} and n{}", at.node),
+                Scope::Node => format!(" of n{}", at.node),
+                Scope::Client => format!(" of c{client}"),
+                Scope::Majority | Scope::Worker => String::new(),
             };
             let length = match length.as_millis() {
                 0 => String::new(),
                 millis => format!(" for {millis} ms"),
             };
-            self.record.note(format!("{kind}{place}{length}"));
+            self.record.note(format!("{kind}{location}{length}"));
         }
     }
 
-    fn strike_wire(&self, kind: Kind, at: Target, dice: &mut Dice) -> Length {
+    fn inject_network(&self, kind: Kind, at: Target, dice: &mut Dice) -> Injected {
         if self.processes[at.client].phase() == Phase::Dead {
             return None;
         }
         match kind {
             Kind::Disconnect => self.world.disconnect(at.client, at.node).then_some(Duration::ZERO),
-            Kind::Partition => self.cut(at, Flow::IsLost, Flow::IsLost),
-            Kind::OneWayPartition if dice.chance(0.5) => self.cut(at, Flow::IsLost, Flow::Passes),
-            Kind::OneWayPartition => self.cut(at, Flow::Passes, Flow::IsLost),
-            Kind::Hold => self.cut(at, Flow::Waits, Flow::Waits),
+            Kind::Partition => self.cut(at, Flow::Drop, Flow::Drop),
+            Kind::OneWayPartition if dice.chance(0.5) => self.cut(at, Flow::Drop, Flow::Pass),
+            Kind::OneWayPartition => self.cut(at, Flow::Pass, Flow::Drop),
+            Kind::Hold => self.cut(at, Flow::Buffer, Flow::Buffer),
             conditions => {
-                let struck = self.world.disturb(conditions, at.client, at.node, at.length);
-                struck.then_some(at.length)
+                let injected = self.world.disturb(conditions, at.client, at.node, at.length);
+                injected.then_some(at.length)
             }
         }
     }
 
-    fn strike_node(&self, kind: Kind, at: Target, dice: &mut Dice) -> Length {
+    fn inject_node(&self, kind: Kind, at: Target, dice: &mut Dice) -> Injected {
         let Target { node, length, .. } = at;
         match kind {
             Kind::Freeze => return self.freeze(at),
-            Kind::CrashEmpty => return self.crash(at, Memory::Empty),
-            Kind::CrashIntact => return self.crash(at, Memory::Intact),
+            Kind::CrashEmpty => return self.crash(at, RetainedData::Empty),
+            Kind::CrashIntact => return self.crash(at, RetainedData::Intact),
             Kind::CrashRolledBack => {
-                return self.crash(at, Memory::RolledBack(1 + dice.below(4)));
+                return self.crash(at, RetainedData::RolledBack(1 + dice.below(4)));
             }
             Kind::ErrorReply | Kind::ScriptFlush if !self.world.nodes[node].is_up() => return None,
             Kind::ErrorReply => {
                 self.world.fail(node);
-                self.end_after((Lasting::ErrorReply, 0, node), length, move |world| {
+                self.end_after((LastingFault::ErrorReply, 0, node), length, move |world| {
                     world.nodes[node].fail_with(None);
                 });
                 return Some(length);
             }
             Kind::ClockJump => return self.jump(node, dice),
             Kind::ForeignWrite => return self.foreign_write(node, dice),
-            Kind::ClockRate => self.world.nodes[node].set_clock_rate(dice.within(0.5, MOST_GAIN)),
+            Kind::ClockRate => {
+                self.world.nodes[node].set_clock_rate(dice.within(0.5, MAX_CLOCK_RATE))
+            }
             Kind::ScriptFlush => self.world.nodes[node].flush_scripts(),
             Kind::Flush => return self.flush(node).then_some(Duration::ZERO),
             Kind::ClockBeyondDrift => {
@@ -185,95 +192,95 @@ impl Nemesis {
         Some(Duration::ZERO)
     }
 
-    fn strike_client(&self, kind: Kind, at: Target, dice: &mut Dice) -> Length {
+    fn inject_client(&self, kind: Kind, at: Target, dice: &mut Dice) -> Injected {
         match kind {
             Kind::ClientPause if self.plan.has(Kind::Flush) && dice.chance(0.3) => {
-                // Between two replies of one attempt, mostly: a node forgets what it has granted,
-                // and the round takes about a TTL.
+                // The pause usually falls between two replies of one attempt. The flushed node then
+                // loses a lock that it has just granted, and the round takes about one TTL.
                 let ttl = dice.pick(&self.plan.ttls()).unwrap_or_default();
                 let length = ttl.mul_f64(dice.within(0.8, 1.1));
-                let struck = self.pause(Target { length, ..at }, ClockIs::Running);
-                if struck.is_some() && self.flush(at.node) {
-                    self.counting.count_fault(Kind::Flush, Affected::All);
+                let injected = self.pause(Target { length, ..at }, PausedClock::Running);
+                if injected.is_some() && self.flush(at.node) {
+                    self.counters.count_fault(Kind::Flush, Affected::All);
                     self.record.note(format!("{} of n{}", Kind::Flush, at.node));
                 }
-                struck
+                injected
             }
-            Kind::ClientPause => self.pause(at, ClockIs::Running),
-            Kind::ClientSuspend => self.pause(at, ClockIs::Stopped),
+            Kind::ClientPause => self.pause(at, PausedClock::Running),
+            Kind::ClientSuspend => self.pause(at, PausedClock::Stopped),
             Kind::ClientDeath => self.kill(at.client, dice),
             _ => None,
         }
     }
 
-    /// Ends a fault after a while, unless a newer one has replaced it.
+    /// Calls `heal` after `length`, unless a newer fault has replaced this one.
     fn end_after(
         &self,
-        place: (Lasting, usize, usize),
+        slot: (LastingFault, usize, usize),
         length: Duration,
         heal: impl FnOnce(&World) + Send + 'static,
     ) {
-        let turn = {
-            let marks = &mut *lock(&self.marks);
-            let turn = marks.turns.entry(place).or_default();
-            *turn += 1;
-            *turn
+        let generation = {
+            let state = &mut *lock(&self.state);
+            let generation = state.generations.entry(slot).or_default();
+            *generation += 1;
+            *generation
         };
-        let (marks, world) = (Arc::clone(&self.marks), Arc::clone(&self.world));
+        let (state, world) = (Arc::clone(&self.state), Arc::clone(&self.world));
         later(length, move || {
-            if lock(&marks).turns.get(&place) == Some(&turn) {
+            if lock(&state).generations.get(&slot) == Some(&generation) {
                 heal(&world);
             }
         });
     }
 
-    /// Deletes all keys of a node. Returns whether there were any.
+    /// Deletes all keys on a node. Returns whether the node had any lock keys.
     fn flush(&self, node: usize) -> bool {
-        let kept = self.world.keys(node);
-        let held = !kept.is_empty();
+        let keys = self.world.keys(node);
+        let held = !keys.is_empty();
         self.world.wipe(node);
-        self.record.forgot(node, kept);
+        self.record.record_data_loss(node, keys);
         held
     }
 
-    fn cut(&self, at: Target, requests: Flow, replies: Flow) -> Length {
+    fn cut(&self, at: Target, requests: Flow, replies: Flow) -> Injected {
         let Target { client, node, length } = at;
         self.world.routes[client][node].cut(requests, replies);
-        self.end_after((Lasting::Cut, client, node), length, move |world| {
-            world.routes[client][node].cut(Flow::Passes, Flow::Passes);
+        self.end_after((LastingFault::Cut, client, node), length, move |world| {
+            world.routes[client][node].cut(Flow::Pass, Flow::Pass);
         });
         Some(length)
     }
 
-    fn freeze(&self, at: Target) -> Length {
+    fn freeze(&self, at: Target) -> Injected {
         let node = self.world.nodes[at.node].clone();
-        let struck = node.is_running();
-        if struck {
+        let injected = node.is_running();
+        if injected {
             node.pause();
             later(at.length, move || node.resume());
         }
-        struck.then_some(at.length)
+        injected.then_some(at.length)
     }
 
-    fn crash(&self, at: Target, memory: Memory) -> Length {
+    fn crash(&self, at: Target, retained: RetainedData) -> Injected {
         let Target { node, length, .. } = at;
-        let kept = self.world.keys(node);
-        let struck = self.world.crash(node, memory);
-        if struck {
-            let longest = kept.iter().map(|key| key.left).max().unwrap_or_default();
-            if memory != Memory::Intact && longest > length {
-                self.counting.count_outcome(BACK_WITHIN_TTL);
+        let keys = self.world.keys(node);
+        let injected = self.world.crash(node, retained);
+        if injected {
+            let longest = keys.iter().map(|key| key.left).max().unwrap_or_default();
+            if retained != RetainedData::Intact && longest > length {
+                self.counters.count_outcome(RESTART_WITHIN_TTL);
             }
-            self.record.forgot(node, kept);
+            self.record.record_data_loss(node, keys);
             let world = Arc::clone(&self.world);
             later(length, move || world.restart(node));
         }
-        struck.then_some(length)
+        injected.then_some(length)
     }
 
-    /// Lets the clock of a node jump: back by any time, but forward only if no key and no
-    /// quarantine can end by it.
-    fn jump(&self, node: usize, dice: &mut Dice) -> Length {
+    /// Makes a node's clock jump. A backward jump is always allowed, but a forward jump only if it
+    /// cannot cut short a key's TTL or a quarantine.
+    fn jump(&self, node: usize, dice: &mut Dice) -> Injected {
         let by = dice.millis(1, 60_000);
         if dice.chance(0.5) {
             self.move_clock(node, by, ClockJump::Backward);
@@ -289,14 +296,14 @@ impl Nemesis {
 
     fn move_clock(&self, node: usize, by: Duration, direction: ClockJump) {
         let millis = i64::try_from(by.as_millis()).unwrap_or_default();
-        *lock(&self.marks).moved.entry(node).or_default() += match direction {
+        *lock(&self.state).clock_offsets.entry(node).or_default() += match direction {
             ClockJump::Forward => millis,
             ClockJump::Backward => -millis,
         };
         self.world.nodes[node].jump_clock(by, direction);
     }
 
-    fn foreign_write(&self, node: usize, dice: &mut Dice) -> Length {
+    fn foreign_write(&self, node: usize, dice: &mut Dice) -> Injected {
         let key = self.world.keys(node).pop()?;
         let node = &self.world.nodes[node];
         if dice.chance(0.5) {
@@ -308,27 +315,27 @@ impl Nemesis {
         Some(Duration::ZERO)
     }
 
-    fn pause(&self, at: Target, clock: ClockIs) -> Length {
+    fn pause(&self, at: Target, clock: PausedClock) -> Injected {
         let Target { client, length, .. } = at;
-        let struck = self.processes[client].pause(clock);
-        if struck {
+        let injected = self.processes[client].pause(clock);
+        if injected {
             let nemesis = self.clone();
             later(length, move || nemesis.resume(client));
         }
-        struck.then_some(length)
+        injected.then_some(length)
     }
 
     fn resume(&self, client: usize) {
         if let Some(since) = self.processes[client].resume() {
-            self.record.stood_still(client, since);
+            self.record.record_suspension(client, since);
         }
     }
 
-    /// Ends the process of a client, but never the last one.
-    fn kill(&self, client: usize, dice: &mut Dice) -> Length {
+    /// Kills a client's process, unless it is the last one alive.
+    fn kill(&self, client: usize, dice: &mut Dice) -> Injected {
         let alive = self.processes.iter().filter(|process| process.phase() != Phase::Dead).count();
         let process = &self.processes[client];
-        // This is rare, since no process starts again.
+        // Processes never restart, so most kills are skipped.
         if process.phase() == Phase::Dead || alive < 2 || !dice.chance(0.3) {
             return None;
         }
@@ -336,47 +343,49 @@ impl Nemesis {
         self.world.client_died(client);
         self.record.died(client, self.plan.workers_of(client), since);
         if let Some(step) = self.record.jobs().and_then(|jobs| jobs.died_after(client)) {
-            self.counting.count_outcome(step);
+            self.counters.count_outcome(step);
         }
         Some(Duration::ZERO)
     }
 
-    /// When the first fault broke an assumption, if one did.
+    /// Returns when a fault first violated an assumption, if any did.
     pub(super) fn broken_at(&self) -> Option<Duration> {
-        lock(&self.marks).broken_at
+        lock(&self.state).broken_at
     }
 
-    /// Lets the clocks of the nodes run again.
+    /// Restarts the nodes' clocks after [`heal`](Self::heal) has stopped them.
     pub(super) fn run_clocks(&self) {
         self.world.nodes.iter().for_each(|node| node.set_clock_rate(1.0));
     }
 
-    /// Ends all faults. The clocks of the nodes show the right time again, but stand still: so no
-    /// key expires, and a key that is gone later was deleted.
+    /// Ends all faults, undoes all clock jumps and stops the nodes' clocks.
+    ///
+    /// Keys cannot expire while a clock is stopped, so a key that disappears afterward must have
+    /// been deleted.
     pub(super) fn heal(&self) {
         self.record.healed();
-        self.world.calm();
+        self.world.heal_network();
         for (number, node) in self.world.nodes.iter().enumerate() {
             node.resume();
             self.world.restart(number);
             node.fail_with(None);
-            let moved = lock(&self.marks).moved.remove(&number).unwrap_or_default();
-            let by = Duration::from_millis(moved.unsigned_abs());
-            let back = if moved > 0 { ClockJump::Backward } else { ClockJump::Forward };
+            let offset = lock(&self.state).clock_offsets.remove(&number).unwrap_or_default();
+            let by = Duration::from_millis(offset.unsigned_abs());
+            let back = if offset > 0 { ClockJump::Backward } else { ClockJump::Forward };
             node.jump_clock(by, back);
             node.set_clock_rate(1.0);
             self.world.stop_clock(number);
             for routes in &self.world.routes {
-                routes[number].cut(Flow::Passes, Flow::Passes);
+                routes[number].cut(Flow::Pass, Flow::Pass);
             }
         }
         (0..self.plan.clients).for_each(|client| self.resume(client));
     }
 }
 
-/// Faults that strike a majority of the nodes at the same moment.
+/// Faults that affect a majority of the nodes at the same time.
 impl Nemesis {
-    fn strike_majority(&self, kind: Kind, at: Target) -> Length {
+    fn inject_majority(&self, kind: Kind, at: Target) -> Injected {
         let length = at.length;
         if kind == Kind::OtherServer {
             return self.change_servers(at);
@@ -387,7 +396,7 @@ impl Nemesis {
         }
         let flushed = self.majority().filter(|node| self.flush(*node)).count();
         if unseen {
-            self.strangers.notify_waiters();
+            self.start_late_clients.notify_waiters();
         }
         (flushed > 0).then_some(if unseen { length } else { Duration::ZERO })
     }
@@ -396,42 +405,44 @@ impl Nemesis {
         0..=self.plan.nodes / 2
     }
 
-    /// Gives the names of a majority to other servers, and back when these have granted locks for a
-    /// while. One client cannot reach them then, so it does not hear at once that its locks are
-    /// gone.
-    fn change_servers(&self, at: Target) -> Length {
-        if std::mem::replace(&mut lock(&self.marks).is_elsewhere, true) {
+    /// Points the names of a majority of the nodes at replacement servers, and switches back after
+    /// those have granted locks for a while.
+    ///
+    /// One client is partitioned from these nodes when they switch back, so it does not immediately
+    /// learn that its locks are gone.
+    fn change_servers(&self, at: Target) -> Injected {
+        if std::mem::replace(&mut lock(&self.state).servers_replaced, true) {
             return None;
         }
-        let length = self.plan.max_ttl() + OTHER_VOTES + at.length;
+        let length = self.plan.max_ttl() + REPLACEMENT_MIN_SERVICE + at.length;
         let change = |nemesis: &Self, node: &usize| {
-            let kept = nemesis.world.keys(*node);
-            let struck = nemesis.world.change_server(*node);
-            if struck {
-                nemesis.record.forgot(*node, kept);
+            let keys = nemesis.world.keys(*node);
+            let injected = nemesis.world.change_server(*node);
+            if injected {
+                nemesis.record.record_data_loss(*node, keys);
             }
-            struck
+            injected
         };
         let changed: Vec<usize> = self.majority().filter(|node| change(self, node)).collect();
-        let (nemesis, struck) = (self.clone(), !changed.is_empty());
+        let (nemesis, injected) = (self.clone(), !changed.is_empty());
         later(length, move || {
             if !nemesis.record.is_healed() {
                 for node in changed {
-                    nemesis.cut(Target { node, ..at }, Flow::IsLost, Flow::IsLost);
+                    nemesis.cut(Target { node, ..at }, Flow::Drop, Flow::Drop);
                     change(&nemesis, &node);
                 }
-                lock(&nemesis.marks).is_elsewhere = false;
+                lock(&nemesis.state).servers_replaced = false;
             }
         });
-        struck.then_some(length)
+        injected.then_some(length)
     }
 
-    /// Cuts the clients that have started off from a majority of nodes.
+    /// Partitions the clients that started at the beginning from a majority of the nodes.
     fn cut_off_majority(&self, length: Duration) {
         let started = (0..self.plan.clients).filter(|c| self.plan.starts_after(*c).is_none());
         for client in started {
             for node in self.majority() {
-                self.cut(Target { client, node, length }, Flow::IsLost, Flow::IsLost);
+                self.cut(Target { client, node, length }, Flow::Drop, Flow::Drop);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A client that runs jobs which succeed once for a label (G9).
+//! The workload that checks `run_once`, which must succeed only once per run ID (G9).
 
 use std::future::pending;
 use std::pin::pin;
@@ -10,139 +10,146 @@ use quorlock::Error;
 use tokio::time::sleep;
 
 use super::fault::Kind;
-use super::ground_truth::{JOB, Step, key};
-use super::worker::{MS, Worker, time_limit};
+use super::ground_truth::{JOB, JobStep, completion_key};
+use super::worker::{MS, Worker, request_timeout};
 
-/// For how long a label is the latest one, in seconds.
-const DAY: u64 = 2;
+/// The number of seconds after which a new run ID becomes the latest one.
+const RUN_ID_PERIOD_SECS: u64 = 2;
 
-/// What a run has returned; `None` if the call was dropped.
+/// The result of `run_once`, or `None` if the call was canceled.
 type Outcome = Option<Result<Option<Result<(), ()>>, Error>>;
 
 /// One run of a job.
 pub(super) struct Job {
-    label: String,
+    run_id: String,
     ttl: Duration,
     wait: Duration,
-    takes: Duration,
+    work_time: Duration,
     succeeds: bool,
-    /// When the call is dropped, if it is.
+    /// If set, the call is canceled after this long.
     cancel: Option<Duration>,
 }
 
 impl Job {
-    /// One that succeeds.
-    pub(super) fn new(label: String, ttl: Duration, wait: Duration) -> Self {
-        Self { label, ttl, wait, takes: Duration::ZERO, succeeds: true, cancel: None }
+    /// Creates a job that succeeds and is never canceled.
+    pub(super) fn new(run_id: String, ttl: Duration, wait: Duration) -> Self {
+        Self { run_id, ttl, wait, work_time: Duration::ZERO, succeeds: true, cancel: None }
     }
 }
 
 impl Worker {
-    /// Runs one job after the other: half of them for the latest label, the others for any that
-    /// there was.
+    /// Runs a sequence of jobs. Half of them use the latest run ID, and the rest pick any run ID so
+    /// far.
     pub(super) async fn run_jobs(self) {
         let ttls = self.plan.ttls();
         for number in 0..2 * self.plan.deals {
             let mut dice = self.plan.dice(&format!("{} {number}", self.name));
             sleep(dice.millis(0, 3_000)).await;
-            let latest = (self.record.now().as_secs() / DAY) as usize;
-            let label = if dice.chance(0.5) { latest } else { dice.below(latest + 1) };
+            let latest = (self.record.now().as_secs() / RUN_ID_PERIOD_SECS) as usize;
+            let run_id = if dice.chance(0.5) { latest } else { dice.below(latest + 1) };
             let ttl = dice.pick(&ttls).unwrap_or_default();
             let job = Job {
-                takes: dice.millis(0, 300),
+                work_time: dice.millis(0, 300),
                 succeeds: dice.chance(0.6),
                 cancel: (self.plan.has(Kind::Cancel) && dice.chance(0.2))
                     .then(|| dice.millis(0, 500)),
-                ..Job::new(label.to_string(), ttl, dice.millis(0, 4_000))
+                ..Job::new(run_id.to_string(), ttl, dice.millis(0, 4_000))
             };
             self.run_job(&job).await;
         }
     }
 
-    /// Runs a job. Returns whether it has succeeded, now or before.
+    /// Runs a job. Returns whether this run succeeded or found that an earlier run had.
     pub(super) async fn run_job(&self, job: &Job) -> bool {
         let Some(jobs) = self.record.jobs() else { return false };
-        let (label, limit) = (&job.label, time_limit(job.ttl));
-        let (has_begun, is_known) = (AtomicBool::new(false), AtomicBool::new(false));
-        let _in_flight = self.counting.operation(self.client);
-        let granted = jobs.begin(self.client, label);
+        let (run_id, limit) = (&job.run_id, request_timeout(job.ttl));
+        let (has_started, has_record) = (AtomicBool::new(false), AtomicBool::new(false));
+        let _in_flight = self.counters.operation(self.client);
+        let granted = jobs.begin(self.client, run_id);
         let work = async {
-            let _in_flight = self.counting.operation(self.client);
-            has_begun.store(true, Ordering::Relaxed);
-            jobs.step(self.client, Step::Looked);
-            self.record.note(format!("{} works for {label}", self.name));
-            // At least until every node has answered the look in time, or has not.
-            sleep(limit + job.takes).await;
+            let _in_flight = self.counters.operation(self.client);
+            has_started.store(true, Ordering::Relaxed);
+            jobs.step(self.client, JobStep::Working);
+            self.record.note(format!("{} starts run {run_id}", self.name));
+            // Work at least until every node has replied to the record lookup or timed out.
+            sleep(limit + job.work_time).await;
             if !job.succeeds {
                 return Err(());
             }
-            self.record.note(format!("{} has succeeded for {label}", self.name));
-            jobs.step(self.client, Step::Worked(self.record.now()));
-            // The next faults may meet the record.
-            drop(self.counting.operation(self.client));
+            self.record.note(format!("{} completes run {run_id}", self.name));
+            jobs.step(self.client, JobStep::Succeeded(self.record.now()));
+            // Signal a new operation, so that the nemesis can hit the write of the completion
+            // record.
+            drop(self.counters.operation(self.client));
             Ok(())
         };
-        let look = async {
+        let lookup = async {
             granted.notified().await;
-            let _in_flight = self.counting.operation(self.client);
-            self.look_behind(&key(label), limit, &is_known).await;
+            let _in_flight = self.counters.operation(self.client);
+            self.read_completion_records(&completion_key(run_id), limit, &has_record).await;
             pending().await
         };
         let request = self.redlock.lock(JOB).ttl(job.ttl).wait_for(job.wait);
-        let mut run = pin!(request.run_once(label, work));
+        let mut run = pin!(request.run_once(run_id, work));
         let outcome = tokio::select! {
             biased;
             outcome = &mut run => Some(outcome),
-            () = look => None,
+            () = lookup => None,
             () = sleep(job.cancel.unwrap_or(Duration::MAX)) => None,
         };
         if outcome.is_none() {
-            // Its lock may be released before a quorum has the record.
-            jobs.step(self.client, Step::Begun);
+            // A canceled run may release its lock before a quorum stores the completion record.
+            jobs.step(self.client, JobStep::Started);
         }
-        let has_begun = has_begun.load(Ordering::Relaxed);
-        if has_begun && is_known.load(Ordering::Relaxed) {
-            let what = format!("worked for {label}, and a node knew of its success");
-            self.report("success not once", &what);
+        let has_started = has_started.load(Ordering::Relaxed);
+        if has_started && has_record.load(Ordering::Relaxed) {
+            let what = format!("started run {run_id} although a node had its completion record");
+            self.report("run_once violated", &what);
         }
-        self.check_outcome(&outcome, has_begun, jobs.has_succeeded(label));
+        self.check_outcome(&outcome, has_started, jobs.has_succeeded(run_id));
         matches!(outcome, Some(Ok(None | Some(Ok(())))))
     }
 
-    /// Only what has succeeded is found, and only a loss ends the work.
-    fn check_outcome(&self, outcome: &Outcome, has_begun: bool, has_succeeded: bool) {
-        self.counting.count_outcome(match outcome {
-            None => "job cancelled",
-            Some(Ok(None)) => "job done before",
+    /// Counts the outcome, and checks that a job is only skipped after a real success, and that
+    /// started work only fails with a lost lock.
+    fn check_outcome(&self, outcome: &Outcome, has_started: bool, has_succeeded: bool) {
+        self.counters.count_outcome(match outcome {
+            None => "job canceled",
+            Some(Ok(None)) => "job already done",
             Some(Ok(Some(Ok(())))) => "job succeeded",
             Some(Ok(Some(Err(())))) => "job failed",
             Some(Err(Error::Lost { .. })) => "job lost",
-            Some(Err(_)) => "job not begun",
+            Some(Err(_)) => "job not started",
         });
         match outcome {
             Some(Ok(None)) if !has_succeeded => {
-                self.report_untrue("a job has succeeded before that never did".to_owned());
+                self.report_wrong_result(
+                    "a job was skipped although it never succeeded".to_owned(),
+                );
             }
-            Some(Err(error)) if has_begun && !matches!(error, Error::Lost { .. }) => {
-                self.report_untrue(format!("a job has begun, and then: {error}"));
+            Some(Err(error)) if has_started && !matches!(error, Error::Lost { .. }) => {
+                self.report_wrong_result(format!("unexpected error after a job started: {error}"));
             }
             Some(Err(error)) => self.check_error(error),
             _ => {}
         }
     }
 
-    /// Asks every node for a record, behind the look of the library and on the same connection. So
-    /// whoever answers this in time has answered the look.
-    async fn look_behind(&self, key: &str, limit: Duration, is_known: &AtomicBool) {
-        let in_time = self.record.now() + limit.saturating_sub(2 * MS);
+    /// Reads the completion record from every node, and sets `has_record` if any node returns it in
+    /// time.
+    ///
+    /// These requests follow the library's own lookup on the same connections. A node that replies
+    /// to them in time has therefore also replied to the library.
+    async fn read_completion_records(&self, key: &str, limit: Duration, has_record: &AtomicBool) {
+        let deadline = self.record.now() + limit.saturating_sub(2 * MS);
         let nodes = self.redlock.nodes();
-        let looks = nodes.iter().map(|(node, _)| async move {
+        let lookups = nodes.iter().map(|(node, _)| async move {
             let found = self.redlock.raw_command(node, &["GET", key]).await;
-            let found = found.is_ok_and(|texts| !texts.is_empty());
-            if found && self.record.now() <= in_time {
-                is_known.store(true, Ordering::Relaxed);
+            let found = found.is_ok_and(|values| !values.is_empty());
+            if found && self.record.now() <= deadline {
+                has_record.store(true, Ordering::Relaxed);
             }
         });
-        join_all(looks).await;
+        join_all(lookups).await;
     }
 }

@@ -1,7 +1,7 @@
-//! Checks a liveness property: a held lock survives the outage that the reference promises.
+//! Checks that a held lock survives an outage of the length that the reference guarantees.
 //!
-//! A majority of the nodes is unavailable for up to six tenths of the TTL, starting at any phase of
-//! the lease. Each node fails in its own way, and a minority may also lose the lock.
+//! A majority of the nodes is unavailable for up to 60% of the TTL, starting at any point in the
+//! lease. Each node gets its own kind of fault, and a minority may also lose the lock.
 
 use std::time::Duration;
 
@@ -9,23 +9,24 @@ use quorlock::seam::guard_of;
 use quorlock::{Error, Guard};
 use tokio::time::{sleep, timeout};
 
-use super::deal::validity;
 use super::fault::Kind;
-use super::plan::{Dice, SHORTEST_MAX_TTL};
-use super::process::ClockIs;
+use super::operation_plan::validity;
+use super::plan::{Dice, MIN_MAX_TTL};
+use super::process::PausedClock;
 use super::route::{Disturbance, Flow, later};
 use super::worker::Worker;
-use super::world::{Memory, World};
+use super::world::{RetainedData, World};
 
-/// The reference states its promise for this TTL.
+/// The TTL for which the reference states the guarantee.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// With a shorter TTL, the time to reconnect and renew is a noticeable part of the outage.
-const RECONNECT: Duration = Duration::from_millis(80);
-/// The time after which a new lock is on all nodes.
-const SPREAD: Duration = Duration::from_millis(30);
+/// The time allowed for reconnecting and renewing. With a TTL below the default, this time is
+/// significant, so the outage is shortened by this much.
+const RECONNECT_TIME: Duration = Duration::from_millis(80);
+/// The time that a new lock needs to reach all nodes.
+const PROPAGATION_TIME: Duration = Duration::from_millis(30);
 const NAME: &str = "outage";
 
-/// The faults after which a node still has the lock.
+/// The faults that leave the lock on the node.
 const TEMPORARY: [Kind; 12] = [
     Kind::Delay,
     Kind::LostRequest,
@@ -40,41 +41,44 @@ const TEMPORARY: [Kind; 12] = [
     Kind::ErrorReply,
     Kind::ScriptFlush,
 ];
-/// The faults that only a minority may have.
+/// The faults that can destroy the lock, and so may only affect a minority of the nodes.
 const DESTRUCTIVE: [Kind; 3] = [Kind::CrashEmpty, Kind::CrashRolledBack, Kind::Flush];
 
 impl Worker {
-    /// Must be called when all nodes are healthy and grant locks.
+    /// Runs the outage check in half of all simulations. All nodes must be healthy and out of
+    /// quarantine.
     pub(super) async fn hold_through_an_outage(&self, world: &World) {
         let mut dice = self.plan.dice("outage");
         if dice.chance(0.5) {
             return;
         }
         let max_ttl = self.plan.max_ttl();
-        let ttl = (max_ttl / (1 + dice.below(3) as u32)).max(SHORTEST_MAX_TTL);
+        let ttl = (max_ttl / (1 + dice.below(3) as u32)).max(MIN_MAX_TTL);
         let ttl = if max_ttl >= DEFAULT_TTL { DEFAULT_TTL } else { ttl };
         let guard = match self.lock_for_an_outage(ttl, &mut dice).await {
             Ok(guard) => guard,
             Err(error) => return self.report("lock not available", &error.to_string()),
         };
-        let longest = ttl * 6 / 10 - if ttl < DEFAULT_TTL { RECONNECT } else { Duration::ZERO };
+        let longest =
+            ttl * 6 / 10 - if ttl < DEFAULT_TTL { RECONNECT_TIME } else { Duration::ZERO };
         let length = longest.mul_f64(dice.within(0.2, 1.8).min(1.0));
-        sleep(SPREAD + ttl.mul_f64(dice.within(0.0, 0.7))).await;
-        self.record.note(format!("an outage of {length:?} begins; the TTL is {ttl:?}"));
+        sleep(PROPAGATION_TIME + ttl.mul_f64(dice.within(0.0, 0.7))).await;
+        self.record.note(format!("an outage of {length:?} starts (TTL {ttl:?})"));
         self.begin_outage(world, length, &mut dice);
         match timeout(length + ttl, guard.lost()).await {
             Ok(reason) => {
                 let what = format!("lost its lock after an outage of {length:?}: {reason}");
                 self.report("outage not survived", &what);
             }
-            Err(_) => self.counting.count_outcome("outage survived"),
+            Err(_) => self.counters.count_outcome("outage survived"),
         }
         drop(guard);
         // A lock with `hold_at_least` stays on the nodes until it expires.
         sleep(max_ttl).await;
     }
 
-    /// Acquires a lock of a random kind. Some are downgraded, or resumed late in their lease.
+    /// Acquires a lock of a random kind. Some locks are then downgraded, or resumed late in their
+    /// lease.
     async fn lock_for_an_outage(&self, ttl: Duration, dice: &mut Dice) -> Result<Guard, Error> {
         let at_least =
             if dice.chance(0.4) { validity(self.plan.max_ttl()) } else { Duration::ZERO };
@@ -94,14 +98,14 @@ impl Worker {
 
     fn begin_outage(&self, world: &World, length: Duration, dice: &mut Dice) {
         if self.plan.has(Kind::ClientPause) && dice.chance(0.1) {
-            self.process.pause(ClockIs::Running);
+            self.process.pause(PausedClock::Running);
             let process = self.process.clone();
             return later(length, move || _ = process.resume());
         }
-        let of_plan = |kinds: &[Kind]| -> Vec<Kind> {
+        let enabled = |kinds: &[Kind]| -> Vec<Kind> {
             kinds.iter().copied().filter(|kind| self.plan.has(*kind)).collect()
         };
-        let (temporary, destructive) = (of_plan(&TEMPORARY), of_plan(&DESTRUCTIVE));
+        let (temporary, destructive) = (enabled(&TEMPORARY), enabled(&DESTRUCTIVE));
         let nodes = self.plan.nodes;
         let minority = (nodes - 1) / 2;
         let (first, spared) = (dice.below(nodes), dice.below(minority + 1));
@@ -117,31 +121,32 @@ impl Worker {
         }
     }
 
-    /// Injects a fault that is over, with all its effects on the network, after `length`.
+    /// Injects a fault on one node. The fault and all of its effects on the network end within
+    /// `length`.
     fn fail_node(&self, world: &World, kind: Kind, index: usize, length: Duration) {
         let (node, route) = (world.nodes[index].clone(), world.routes[self.client][index].clone());
-        let crash = |memory| _ = world.crash(index, memory);
+        let crash = |retained| _ = world.crash(index, retained);
         match kind {
             Kind::Delay => later(length / 2, route.begin(Disturbance::Delay(length / 4))),
-            Kind::LostRequest | Kind::OneWayPartition => route.cut(Flow::IsLost, Flow::Passes),
-            Kind::LostReply => route.cut(Flow::Passes, Flow::IsLost),
-            Kind::Partition => route.cut(Flow::IsLost, Flow::IsLost),
-            Kind::Hold => route.cut(Flow::Waits, Flow::Waits),
+            Kind::LostRequest | Kind::OneWayPartition => route.cut(Flow::Drop, Flow::Pass),
+            Kind::LostReply => route.cut(Flow::Pass, Flow::Drop),
+            Kind::Partition => route.cut(Flow::Drop, Flow::Drop),
+            Kind::Hold => route.cut(Flow::Buffer, Flow::Buffer),
             Kind::LateArrival => _ = route.relay().delay_open_links(),
             Kind::Disconnect => _ = world.disconnect(self.client, index),
             Kind::Freeze => node.pause(),
             Kind::ErrorReply => world.fail(index),
             Kind::ScriptFlush => node.flush_scripts(),
-            Kind::CrashIntact => crash(Memory::Intact),
-            Kind::CrashRolledBack => crash(Memory::RolledBack(1)),
-            Kind::CrashEmpty => crash(Memory::Empty),
+            Kind::CrashIntact => crash(RetainedData::Intact),
+            Kind::CrashRolledBack => crash(RetainedData::RolledBack(1)),
+            Kind::CrashEmpty => crash(RetainedData::Empty),
             _ => world.wipe(index),
         }
         later(length, move || {
-            route.clear_up();
+            route.heal();
             node.resume();
             node.fail_with(None);
-            node.restart().expect("a node without a port needs none");
+            node.restart().expect("an in-memory node can always restart");
         });
     }
 }

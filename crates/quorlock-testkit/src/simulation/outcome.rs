@@ -1,5 +1,4 @@
-//! What a simulation shows: what clients did, what was wrong, and how often each fault and each
-//! outcome occurred.
+//! The results of a simulation: its history, its findings, and statistics on faults and outcomes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,50 +16,52 @@ use crate::proxy::wire::lock;
 /// The result of a simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// The operations of the workers.
+    /// The operations that the workers performed.
     pub history: History,
-    /// The broken promises; none, if all is well.
+    /// The problems that were found. This is empty if the simulation passed.
     pub findings: Vec<Finding>,
-    /// How often exclusion broke after a fault that breaks the assumptions. This is allowed.
+    /// The number of mutual exclusion violations that followed a fault beyond the assumptions.
+    /// These are allowed, so they are not included in `findings`.
     pub beyond: usize,
     /// How often each fault and each outcome occurred.
     pub census: Census,
-    /// Faults, and events that the library reported to its observers.
+    /// The injected faults, and events that the library reported to its observers.
     pub notes: Vec<Note>,
 }
 
-/// A broken promise, or another reason why a simulation has failed.
+/// A violated guarantee, or another reason for a simulation to fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// A short name for all findings of this kind.
+    /// A short name for the category of the finding.
     pub kind: &'static str,
-    /// What is wrong.
+    /// A description of the problem.
     pub text: String,
-    /// All moments that belong to it; the last one is when it was found. None, if it belongs to no
-    /// moment.
+    /// The times that are relevant to the finding. The last one is the time of detection. This is
+    /// empty if the finding is not tied to a specific time.
     pub moments: Vec<Duration>,
-    /// Whether exclusion is broken, which is allowed after a fault that breaks the assumptions.
+    /// Whether this is a violation of mutual exclusion, which is allowed after a fault beyond the
+    /// assumptions.
     pub is_exclusion: bool,
 }
 
 impl Finding {
-    /// One that belongs to no moment.
+    /// Creates a finding that is not tied to a specific time.
     pub fn new(kind: &'static str, text: impl Into<String>) -> Self {
         Self { kind, text: text.into(), moments: Vec::new(), is_exclusion: false }
     }
 
-    /// A panic with this message.
+    /// Creates a finding for a panic with this message.
     #[must_use]
     pub fn panic(message: &str) -> Self {
         Self::new("panic", format!("panic: {message}"))
     }
 
-    /// The same, found at this moment.
+    /// Sets the time of detection.
     pub(super) fn at(self, moment: Duration) -> Self {
         Self { moments: vec![moment], ..self }
     }
 
-    /// When it was found, if that was at one moment.
+    /// Returns the time of detection, if the finding has one.
     #[must_use]
     pub fn found_at(&self) -> Option<Duration> {
         self.moments.last().copied()
@@ -73,15 +74,15 @@ impl From<Violation> for Finding {
             Violation::Overlap { .. } => ("two holders", true),
             Violation::TooMany { .. } => ("too many holders", true),
             Violation::TwoLeaders { .. } => ("two leaders", true),
-            Violation::TokenTwice { .. } => ("fencing token twice", false),
+            Violation::TokenTwice { .. } => ("duplicate fencing token", false),
             Violation::TokenOrder { .. } => {
                 ("fencing tokens out of order", violation.is_order_of_one_time())
             }
             Violation::WriteOrder { .. } => ("old write accepted", false),
-            Violation::LostLate { .. } => ("lost told late", false),
-            Violation::Unavailable { .. } => ("held by nobody", false),
-            Violation::Residue(_) => ("key left", false),
-            Violation::Malformed { .. } => ("history without sense", false),
+            Violation::LostLate { .. } => ("loss reported late", false),
+            Violation::Unavailable { .. } => ("no holder for too long", false),
+            Violation::Residue(_) => ("leftover key", false),
+            Violation::Malformed { .. } => ("malformed history", false),
         };
         let (text, moments) = (violation.to_string(), violation.moments());
         Self { kind, text, moments, is_exclusion }
@@ -94,24 +95,26 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The counts of one simulation, or the sum of many. A fault that never happens during a call
-/// proves nothing, and these counts show it.
+/// Statistics for one simulation, or the totals for many.
+///
+/// A fault only tests something if it happens during an operation. These counts show whether it
+/// did.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Census {
-    /// How often each fault happened.
+    /// How often each fault was injected.
     pub faults: BTreeMap<Kind, Struck>,
     /// How often each outcome of an operation occurred.
     pub outcomes: BTreeMap<&'static str, u64>,
-    /// The number of operations of workers.
+    /// The number of operations that the workers started.
     pub operations: u64,
 }
 
-/// How often a fault happened.
+/// How often one kind of fault was injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Struck {
-    /// In total.
+    /// The total count.
     pub times: u64,
-    /// During an operation that it could affect.
+    /// The number of times that the fault was injected during an operation that it could affect.
     pub in_flight: u64,
 }
 
@@ -130,35 +133,35 @@ impl Census {
     }
 }
 
-/// Whose operations a fault affects.
+/// The clients whose operations a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Affected {
     Client(usize),
     All,
 }
 
-/// The counts of a running simulation.
+/// A shared handle to the statistics of a running simulation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counting(Arc<Shared>);
+pub(crate) struct Counters(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     counts: Mutex<Counts>,
-    /// Notified when an operation begins.
+    /// Notified when an operation starts.
     begins: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Counts {
     census: Census,
-    /// The number of running operations of each client.
+    /// The number of operations in flight for each client.
     in_flight: BTreeMap<usize, u64>,
-    /// The client that began the latest operation.
+    /// The client that started the latest operation.
     latest: usize,
 }
 
-impl Counting {
-    /// Counts a fault.
+impl Counters {
+    /// Counts a fault, and whether it hit an operation in flight.
     pub(crate) fn count_fault(&self, kind: Kind, affected: Affected) {
         let Counts { census, in_flight, .. } = &mut *lock(&self.0.counts);
         let struck = census.faults.entry(kind).or_default();
@@ -169,7 +172,7 @@ impl Counting {
         });
     }
 
-    /// Forgets the running operations of a client whose process has ended.
+    /// Discards the in-flight operations of a client that was killed.
     pub(crate) fn died(&self, client: usize) {
         lock(&self.0.counts).in_flight.remove(&client);
     }
@@ -178,7 +181,7 @@ impl Counting {
         *lock(&self.0.counts).census.outcomes.entry(outcome).or_default() += 1;
     }
 
-    /// Counts an operation. It runs until the returned value is dropped.
+    /// Counts an operation, which is in flight until the returned value is dropped.
     pub(crate) fn operation(&self, client: usize) -> InFlight {
         let mut counts = lock(&self.0.counts);
         counts.census.operations += 1;
@@ -186,10 +189,10 @@ impl Counting {
         counts.latest = client;
         drop(counts);
         self.0.begins.notify_waiters();
-        InFlight { counting: self.clone(), client }
+        InFlight { counters: self.clone(), client }
     }
 
-    /// Waits until an operation begins, and returns its client.
+    /// Waits until an operation starts, and returns its client.
     pub(crate) async fn next_operation(&self) -> usize {
         self.0.begins.notified().await;
         lock(&self.0.counts).latest
@@ -202,13 +205,13 @@ impl Counting {
 
 #[derive(Debug)]
 pub(crate) struct InFlight {
-    counting: Counting,
+    counters: Counters,
     client: usize,
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let mut counts = lock(&self.counting.0.counts);
+        let mut counts = lock(&self.counters.0.counts);
         if let Some(operations) = counts.in_flight.get_mut(&self.client) {
             *operations -= 1;
             if *operations == 0 {

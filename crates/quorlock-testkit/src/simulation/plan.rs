@@ -1,5 +1,4 @@
-//! Everything that one seed decides: the plan of a simulation, and a random stream for each
-//! purpose.
+//! Derives the plan of a simulation, and independent random streams, from a seed.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,37 +8,37 @@ use rand::{RngExt, SeedableRng};
 
 use super::fault::{Assumptions, Faults, Kind};
 
-/// The locks at the end of a simulation use this TTL: enough for one round over the slowest
-/// connection.
-pub(super) const SHORTEST_MAX_TTL: Duration = Duration::from_millis(500);
+/// The lower bound for `max_ttl`. The checks at the end of a simulation use `max_ttl` as their TTL,
+/// so it must allow a round over the slowest connection.
+pub(super) const MIN_MAX_TTL: Duration = Duration::from_millis(500);
 
-/// The largest number of readers that hold one lock at the same time.
-pub(super) const MOST_READERS: usize = 40;
+/// The maximum number of readers in a crowd.
+pub(super) const MAX_READERS: usize = 40;
 
-/// Everything that decides a simulation: the same plan always gives the same history, byte for
+/// The complete input of a simulation. The same plan always produces the same history, byte for
 /// byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Everything that the fields below leave open is drawn from this.
+    /// The seed for every choice that the other fields do not determine.
     pub seed: u64,
-    /// Whether the simulation keeps the assumptions of the promises.
+    /// Whether faults may violate the assumptions behind the guarantees.
     pub assumptions: Assumptions,
-    /// How many nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// How many client processes, each with one `Redlock`.
+    /// The number of client processes. Each has one `Redlock`.
     pub clients: usize,
-    /// How many tasks of each client take locks.
+    /// The number of tasks per client that acquire locks.
     pub workers: usize,
-    /// How many resources the workers compete for.
+    /// The number of resources that the workers compete for.
     pub resources: usize,
-    /// How many locks each worker tries to get, one after the other.
+    /// The number of locks that each worker tries to acquire, one after another.
     pub deals: usize,
-    /// Which kinds of faults can happen.
+    /// The kinds of faults that may be injected.
     pub faults: Faults,
 }
 
 impl Plan {
-    /// Draws the plan of a seed.
+    /// Generates a random plan from `seed`.
     #[must_use]
     pub fn draw(seed: u64, assumptions: Assumptions) -> Self {
         let mut dice = Dice::new(seed, "plan");
@@ -48,10 +47,10 @@ impl Plan {
         let mut workers = dice.pick(&[1, 1, 2]).unwrap_or(1);
         let mut resources = dice.pick(&[1, 1, 1, 2, 3]).unwrap_or(1);
         let mut deals = 3 + dice.below(8);
-        // Not all kinds in every simulation: one fault can hide the effect of another.
+        // Enable only a subset of the faults, because one fault can mask the effect of another.
         let share = dice.within(0.1, 1.0);
         let faults = Kind::all(assumptions).filter(|_| dice.chance(share)).collect();
-        if gathering(seed).is_some() {
+        if release_interval(seed).is_some() {
             (workers, resources) = (3, 5);
         }
         if let Some(readers_per_client) = crowd(seed) {
@@ -60,7 +59,8 @@ impl Plan {
         Self { seed, assumptions, nodes, clients, workers, resources, deals, faults }
     }
 
-    /// A random stream for one purpose.
+    /// Returns the random stream for `purpose`. The string is part of the stream's seed, so
+    /// changing it changes the run that every seed produces.
     pub(crate) fn dice(&self, purpose: &str) -> Dice {
         Dice::new(self.seed, purpose)
     }
@@ -69,14 +69,15 @@ impl Plan {
         self.faults.contains(kind)
     }
 
-    /// The names of the workers of one client.
+    /// Returns the names of a client's workers.
     pub(crate) fn workers_of(&self, client: usize) -> impl Iterator<Item = String> + use<> {
         (0..self.workers).map(move |number| format!("c{client}.w{number}"))
     }
 
-    /// Whether nodes may lose their fencing counters (A5). Then the order of tokens rests on the
-    /// clocks of the clients, and two acquires that overlap in time may get tokens in another order
-    /// than that of their leases.
+    /// Returns whether nodes may lose their fencing counters (A5).
+    ///
+    /// If they do, the order of fencing tokens depends on the clients' clocks, and two concurrent
+    /// acquisitions may get tokens in a different order than their leases.
     pub(crate) fn may_lose_counters(&self) -> bool {
         let kinds = [
             Kind::CrashEmpty,
@@ -89,49 +90,53 @@ impl Plan {
         kinds.into_iter().any(|kind| self.has(kind))
     }
 
-    /// The TTLs that workers use: one or two, so that locks with the same TTL meet.
+    /// Returns the TTLs that workers use. There are only one or two, so that concurrent locks often
+    /// have the same TTL.
     pub(crate) fn ttls(&self) -> Vec<Duration> {
         let mut dice = self.dice("ttls");
         let all = [6, 10, 20, 50, 100, 250, 500, 1_000, 2_000, 10_000, 60_000];
-        // A crowd needs time to gather.
+        // A crowd of readers needs longer TTLs to build up.
         let all = if self.is_crowded() { &all[6..] } else { &all[..] };
         let count = 1 + dice.below(2);
         (0..count).filter_map(|_| dice.pick(all)).map(Duration::from_millis).collect()
     }
 
-    /// How many locks of ten are those of readers. In some simulations most are, so that several
-    /// writers wait for them.
+    /// Returns how many out of ten locks are read locks. In some simulations they are the majority,
+    /// so that several writers have to wait for readers.
     pub(crate) fn readers(&self) -> usize {
         self.dice("readers").pick(&[3, 3, 3, 7]).unwrap_or(3)
     }
 
-    /// In some simulations all workers release their locks at common moments; this is the time
-    /// between two of these. Depends only on the seed, so it stays the same while a failing plan is
-    /// made smaller.
-    pub(crate) fn gathering(&self) -> Option<Duration> {
-        gathering(self.seed)
+    /// Returns the interval at which all workers release their locks together, if they do so in
+    /// this simulation. This depends only on the seed, so shrinking a plan does not change it.
+    pub(crate) fn release_interval(&self) -> Option<Duration> {
+        release_interval(self.seed)
     }
 
-    /// Whether a crowd of readers shares one resource. Depends only on the seed.
+    /// Returns whether a crowd of readers shares one resource. This depends only on the seed.
     pub(super) fn is_crowded(&self) -> bool {
         crowd(self.seed).is_some()
     }
 
-    /// The setting `max_ttl` of all clients. It often equals the longest TTL, so that a quarantine
-    /// is as short as allowed, and is never much longer, so that quarantines end.
+    /// Returns the `max_ttl` setting for all clients.
+    ///
+    /// It often equals the longest TTL, which makes the quarantine as short as is allowed. It is
+    /// never much longer, so that quarantines end during the simulation.
     pub(crate) fn max_ttl(&self) -> Duration {
-        let longest = self.ttls().into_iter().max().unwrap_or_default().max(SHORTEST_MAX_TTL);
+        let longest = self.ttls().into_iter().max().unwrap_or_default().max(MIN_MAX_TTL);
         let mut dice = self.dice("max ttl");
         let more = if dice.chance(0.5) { 0.0 } else { dice.within(0.0, 0.5) };
         longest + Duration::from_millis(longest.mul_f64(more).as_millis() as u64)
     }
 
-    /// In half of all simulations no node was bootstrapped. In most of those, every server has run
-    /// for longer than any lock lasts.
+    /// Returns the initial state of each node.
+    ///
+    /// In about half of all simulations, no node is bootstrapped. In most of those, every server's
+    /// uptime already exceeds `max_ttl`.
     pub(super) fn node_starts(&self) -> Vec<NodeStart> {
         let mut dice = self.dice("beginning");
         let (is_unused, is_mixed) = (dice.chance(0.5), dice.chance(0.25));
-        // After a quarantine, a crowd would arrive all together instead of growing.
+        // After a quarantine, the readers would all arrive together instead of gradually.
         let is_unused = is_unused && !self.is_crowded();
         let mut age = || {
             let ages = self.max_ttl() + Duration::from_secs(3);
@@ -141,21 +146,23 @@ impl Plan {
         (0..self.nodes).map(node).collect()
     }
 
-    /// When a client starts, if not at the beginning. The first client always starts then.
+    /// Returns a client's start delay, if it has one. The first client always starts immediately.
     pub(super) fn starts_after(&self, client: usize) -> Option<Duration> {
         let mut dice = self.dice(&format!("c{client} comes"));
         (client > 0 && !self.is_crowded() && dice.chance(0.25)).then(|| dice.millis(1, 20_000))
     }
 }
 
-/// In some simulations four clients mostly read one resource. Returns how many tasks each has.
+/// Returns the number of workers per client if this seed has a crowd, in which four clients mostly
+/// take read locks on one resource.
 fn crowd(seed: u64) -> Option<usize> {
     let mut dice = Dice::new(seed, "crowd");
-    dice.chance(0.025).then(|| (3 + dice.below(16)).min(MOST_READERS / 4))
+    dice.chance(0.025).then(|| (3 + dice.below(16)).min(MAX_READERS / 4))
 }
 
-/// The library sends releases of the same moment together.
-fn gathering(seed: u64) -> Option<Duration> {
+/// Returns the interval between synchronized releases, if this seed has them. They exercise the
+/// library's batching of simultaneous releases.
+fn release_interval(seed: u64) -> Option<Duration> {
     let mut dice = Dice::new(seed, "gathering");
     dice.chance(0.12).then(|| dice.millis(20, 500))
 }
@@ -163,13 +170,13 @@ fn gathering(seed: u64) -> Option<Duration> {
 /// The state of a node when the first client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NodeStart {
-    /// It grants locks at once.
+    /// The node grants locks immediately.
     Bootstrapped,
-    /// It was never used for locks, and its server has run for this long.
+    /// The node has never been used for locks, and its server has this uptime.
     Unused(Duration),
 }
 
-/// The arguments of `simulate` that run this plan again.
+/// Formats the plan as the `simulate` arguments that replay it.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seed, nodes, clients, workers, resources, deals, faults, .. } = self;
@@ -185,13 +192,15 @@ impl fmt::Display for Plan {
     }
 }
 
-/// A random stream that depends only on a seed and a purpose. So a plan with one client less leaves
-/// the others unchanged, and a failing plan can be made smaller.
+/// A random number generator that depends only on a seed and a purpose.
+///
+/// Each part of a simulation has its own stream. Removing a client from a plan therefore does not
+/// change the choices of the other clients, which makes it possible to shrink a failing plan.
 #[derive(Debug)]
 pub struct Dice(StdRng);
 
 impl Dice {
-    /// The stream of this seed and purpose.
+    /// Creates the stream for this seed and purpose.
     #[must_use]
     pub fn new(seed: u64, purpose: &str) -> Self {
         let digest = sha1_smol::Sha1::from(format!("{seed} {purpose}")).digest().bytes();
@@ -200,7 +209,7 @@ impl Dice {
         Self(StdRng::from_seed(start))
     }
 
-    /// A number of at least 0 and below `end`.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         self.0.random_range(0..end.max(1))
     }
@@ -218,12 +227,13 @@ impl Dice {
         low + (high - low) * self.0.random::<f64>()
     }
 
-    /// One of these, each equally likely. `None` if there are none.
+    /// Returns a uniformly chosen element, or `None` if the slice is empty.
     pub fn pick<T: Copy>(&mut self, of: &[T]) -> Option<T> {
         (!of.is_empty()).then(|| of[self.below(of.len())])
     }
 
-    /// Whole milliseconds from `low` to `high`. Each order of magnitude is equally likely.
+    /// Returns a whole number of milliseconds in `low..=high`. The distribution is log-uniform, so
+    /// each order of magnitude is equally likely.
     pub fn millis(&mut self, low: u64, high: u64) -> Duration {
         let (low, high) = ((low + 1) as f64, (high + 2) as f64);
         let drawn = low * (high / low).powf(self.0.random());
@@ -236,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_repeats_itself_and_is_no_other() {
+    fn a_stream_is_determined_by_its_seed_and_purpose() {
         let draw = |seed, purpose| Dice::new(seed, purpose).number();
         assert_eq!(draw(1, "a"), draw(1, "a"));
         assert_ne!(draw(1, "a"), draw(1, "b"));
@@ -244,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_reach_both_ends_and_go_beyond_none() {
+    fn millis_covers_exactly_its_inclusive_range() {
         let mut dice = Dice::new(1, "delays");
         let drawn: Vec<_> = (0..10_000).map(|_| dice.millis(0, 5).as_millis()).collect();
         assert_eq!((drawn.iter().min(), drawn.iter().max()), (Some(&0), Some(&5)));

@@ -1,5 +1,4 @@
-//! The simulated process of one client: its tasks, its monotonic clock, and the time of day that it
-//! believes.
+//! Simulates a client process, with its tasks, its monotonic clock and its wall clock.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,10 +16,10 @@ use super::plan::Plan;
 use crate::embedded::clock::EPOCH_US;
 use crate::proxy::wire::lock;
 
-/// The precision of timers.
-const MOMENT: Duration = Duration::from_millis(1);
+/// The resolution of tokio's timers.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// The process of one client. While it is paused or dead, none of its tasks is polled.
+/// A simulated client process. Its tasks are not polled while it is paused or dead.
 #[derive(Clone, Debug)]
 pub(crate) struct Process(Arc<Shared>);
 
@@ -36,24 +35,24 @@ struct Shared {
 struct State {
     phase: Phase,
     wakers: Vec<Waker>,
-    /// Begin and end of the last pause, together with pauses directly before it.
+    /// The start and end of the latest pause. Back-to-back pauses are merged.
     paused: Option<(Instant, Option<Instant>)>,
     paused_since: Option<Instant>,
-    /// The length of all pauses that have ended.
+    /// The total duration of all completed pauses.
     paused_for: Duration,
-    /// The length of those pauses in which the clock stood still.
+    /// The total duration of the completed pauses during which the clock was stopped.
     suspended_for: Duration,
-    stopped: ClockIs,
+    stopped: PausedClock,
     live: usize,
     panics: Vec<String>,
 }
 
-/// What the clock of a process does during a pause.
+/// The behavior of a process's monotonic clock during a pause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ClockIs {
+pub(crate) enum PausedClock {
     #[default]
     Running,
-    /// As the monotonic clock of Linux while the machine is suspended.
+    /// The clock stops, as Linux's monotonic clock does while the host is suspended.
     Stopped,
 }
 
@@ -74,15 +73,17 @@ impl Process {
         lock(&self.0.state).phase
     }
 
-    /// Returns whether the process was running.
-    pub(crate) fn pause(&self, clock: ClockIs) -> bool {
+    /// Pauses the process if it is running, and returns whether it was.
+    pub(crate) fn pause(&self, clock: PausedClock) -> bool {
         let mut state = lock(&self.0.state);
         let running = state.phase == Phase::Running;
         if running {
             state.phase = Phase::Paused;
             let now = Instant::now();
-            // A task that had no time to run between two pauses is late because of both.
-            let before = state.paused.filter(|(_, end)| end.is_some_and(|end| now - end <= MOMENT));
+            // A task that could not run between two pauses is delayed by both of them.
+            let before = state
+                .paused
+                .filter(|(_, end)| end.is_some_and(|end| now - end <= TIMER_RESOLUTION));
             state.paused = Some((before.map_or(now, |(begun, _)| begun), None));
             state.paused_since = Some(now);
             state.stopped = clock;
@@ -90,7 +91,7 @@ impl Process {
         running
     }
 
-    /// Ends a pause. Returns since when the clock had stood still, if it had.
+    /// Ends a pause. If the clock was stopped, returns the time at which it stopped.
     pub(crate) fn resume(&self) -> Option<Instant> {
         let mut state = lock(&self.0.state);
         if state.phase != Phase::Paused {
@@ -103,7 +104,7 @@ impl Process {
         }
         let since = state.paused_since.take().unwrap_or(now);
         state.paused_for += now - since;
-        let stopped = state.stopped == ClockIs::Stopped;
+        let stopped = state.stopped == PausedClock::Stopped;
         if stopped {
             state.suspended_for += now - since;
         }
@@ -113,7 +114,7 @@ impl Process {
         stopped.then_some(since)
     }
 
-    /// Returns when the process is dead.
+    /// Waits until the process is killed.
     pub(crate) async fn died(&self) {
         loop {
             let ended = self.0.ended.notified();
@@ -124,9 +125,11 @@ impl Process {
         }
     }
 
-    /// Ends the process: none of its tasks runs again. Their values are dropped only at the end of
-    /// the simulation. A drop could send releases, and a killed process sends nothing. Returns
-    /// since when the process had been paused, if it was.
+    /// Kills the process, so that none of its tasks runs again. If the process was paused, returns
+    /// the time at which the pause started.
+    ///
+    /// The tasks are not dropped until the simulation ends. Dropping them could send releases,
+    /// which a killed process cannot do.
     pub(crate) fn kill(&self) -> Option<Instant> {
         let mut state = lock(&self.0.state);
         let since = state.paused_since;
@@ -137,30 +140,30 @@ impl Process {
         since
     }
 
-    /// How long the process has been paused so far.
+    /// Returns the total duration of all completed pauses.
     pub(crate) fn paused_for(&self) -> Duration {
         lock(&self.0.state).paused_for
     }
 
-    /// How far its clock is behind the time of the simulation.
+    /// Returns how far the process's monotonic clock is behind the simulation's clock.
     pub(crate) fn suspended_for(&self) -> Duration {
         let state = lock(&self.0.state);
         let present = match (state.stopped, state.paused_since) {
-            (ClockIs::Stopped, Some(since)) => since.elapsed(),
+            (PausedClock::Stopped, Some(since)) => since.elapsed(),
             _ => Duration::ZERO,
         };
         state.suspended_for + present
     }
 
-    /// How late something that happens now may be because of a pause that has just ended.
+    /// Returns the delay that a pause may have caused if it has just ended, and otherwise zero.
     pub(crate) fn lag(&self) -> Duration {
         match lock(&self.0.state).paused {
-            Some((begun, Some(end))) if end.elapsed() <= MOMENT => begun.elapsed(),
+            Some((begun, Some(end))) if end.elapsed() <= TIMER_RESOLUTION => begun.elapsed(),
             _ => Duration::ZERO,
         }
     }
 
-    /// The number of tasks that have not ended.
+    /// Returns the number of unfinished tasks.
     pub(crate) fn live(&self) -> usize {
         lock(&self.0.state).live
     }
@@ -169,24 +172,24 @@ impl Process {
         lock(&self.0.state).panics.clone()
     }
 
-    /// Makes a task of this process: it is polled only while the process runs.
-    pub(crate) fn gated(&self, task: impl Future<Output = ()> + Send + 'static) -> Gated {
+    /// Wraps `task` so that it is only polled while this process is running.
+    pub(crate) fn gated(&self, task: impl Future<Output = ()> + Send + 'static) -> ProcessTask {
         lock(&self.0.state).live += 1;
-        Gated { process: self.clone(), task: Some(Box::pin(task)) }
+        ProcessTask { process: self.clone(), task: Some(Box::pin(task)) }
     }
 }
 
 impl Spawner for Process {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        // Values that are dropped after the end of the runtime cannot start tasks, as with the
-        // library's own spawner.
+        // Like the library's own spawner, do nothing if a destructor spawns a task after the
+        // runtime has shut down.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             drop(runtime.spawn(self.gated(task)));
         }
     }
 }
 
-/// The clocks of the process. The monotonic one stands still while the process is suspended.
+/// The monotonic clock stops while the process is suspended.
 impl Clock for Process {
     fn now(&self) -> std::time::Instant {
         (Instant::now() - self.suspended_for()).into_std()
@@ -210,13 +213,13 @@ impl Clock for Process {
     }
 }
 
-/// One task of a client.
-pub(crate) struct Gated {
+/// A task that only makes progress while its process is running.
+pub(crate) struct ProcessTask {
     process: Process,
     task: Option<BoxFuture<'static, ()>>,
 }
 
-impl Future for Gated {
+impl Future for ProcessTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
@@ -245,87 +248,92 @@ impl Future for Gated {
     }
 }
 
-impl Gated {
+impl ProcessTask {
     fn end(&mut self) -> Poll<()> {
         drop(self.task.take());
         Poll::Ready(())
     }
 }
 
-impl Drop for Gated {
+impl Drop for ProcessTask {
     fn drop(&mut self) {
         lock(&self.process.0.state).live -= 1;
     }
 }
 
-impl fmt::Debug for Gated {
+impl fmt::Debug for ProcessTask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Gated")
+        f.write_str("ProcessTask")
     }
 }
 
-/// The wall clock of one client, from which fencing tokens are proposed.
+/// A client's wall clock, which the library uses to propose fencing tokens.
 #[derive(Clone, Debug)]
 pub(crate) struct WallClock {
     begun: Instant,
-    shows: Shows,
-    /// The last time that any client has read, in microseconds: no two readings are equal.
+    mode: WallClockMode,
+    /// The latest reading by any client, in microseconds. It keeps the underlying readings
+    /// distinct.
     last_us: Arc<Mutex<u64>>,
 }
 
-/// What a wall clock shows.
+/// How a wall clock relates to the true time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shows {
-    /// The right time, plus this many microseconds.
+enum WallClockMode {
+    /// The clock is ahead by this many microseconds, or behind if the offset is negative.
     AheadBy(i64),
-    /// Always the same.
-    Nothing,
+    /// The clock always shows the same time.
+    Frozen,
 }
 
 impl WallClock {
-    /// A clock that shows the right time.
-    pub(crate) fn right() -> Self {
-        Self { begun: Instant::now(), shows: Shows::AheadBy(0), last_us: Arc::default() }
+    /// Creates a clock that shows the true time.
+    pub(crate) fn accurate() -> Self {
+        Self { begun: Instant::now(), mode: WallClockMode::AheadBy(0), last_us: Arc::default() }
     }
 
-    /// Draws a clock for each client. If no node loses its counters, the order of tokens does not
-    /// depend on clocks (G2): then a clock may be behind, ahead, further ahead than nodes accept,
-    /// or stand still.
+    /// Generates a clock for each client.
+    ///
+    /// If no node can lose its fencing counters, the order of tokens must not depend on clocks
+    /// (G2). In that case a clock may be behind, ahead, further ahead than the nodes accept, or
+    /// frozen.
     pub(crate) fn draw(plan: &Plan) -> Vec<Self> {
         const DAY: i64 = 24 * 3600 * 1_000_000;
         let wrong = [
-            Shows::Nothing,
-            Shows::AheadBy(0),
-            Shows::AheadBy(-3),
-            Shows::AheadBy(700_000),
-            Shows::AheadBy(-30 * DAY),
-            Shows::AheadBy(DAY - 1_000_000),
-            Shows::AheadBy(2 * DAY),
+            WallClockMode::Frozen,
+            WallClockMode::AheadBy(0),
+            WallClockMode::AheadBy(-3),
+            WallClockMode::AheadBy(700_000),
+            WallClockMode::AheadBy(-30 * DAY),
+            WallClockMode::AheadBy(DAY - 1_000_000),
+            WallClockMode::AheadBy(2 * DAY),
         ];
         let may_lose_counters = plan.may_lose_counters();
-        let right = Self::right();
-        // Without any working clock, the counters of the nodes differ most often.
-        let is_timeless = !may_lose_counters && plan.dice("days").chance(0.6);
+        let accurate = Self::accurate();
+        // The nodes' counters diverge most often when no client has a working clock.
+        let all_frozen = !may_lose_counters && plan.dice("days").chance(0.6);
         (0..plan.clients)
             .map(|client| {
                 let mut dice = plan.dice(&format!("c{client} day"));
-                let shows = dice.pick(&wrong).filter(|_| !may_lose_counters && dice.chance(0.7));
-                let shows = if is_timeless { Some(Shows::Nothing) } else { shows };
-                Self { shows: shows.unwrap_or(Shows::AheadBy(0)), ..right.clone() }
+                let mode = dice.pick(&wrong).filter(|_| !may_lose_counters && dice.chance(0.7));
+                let mode = if all_frozen { Some(WallClockMode::Frozen) } else { mode };
+                Self { mode: mode.unwrap_or(WallClockMode::AheadBy(0)), ..accurate.clone() }
             })
             .collect()
     }
 
     pub(crate) fn now(&self) -> SystemTime {
-        /// Between two readings. More than one, since a node may count the same time up a few
-        /// times.
-        const APART_US: u64 = 50;
+        /// The minimum gap between two readings. It is larger than 1 because a node may increment
+        /// its counter several times past a proposed timestamp.
+        const MIN_GAP_US: u64 = 50;
         let elapsed = u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX);
         let mut last = lock(&self.last_us);
-        *last = elapsed.max(*last + APART_US);
-        let shown = match self.shows {
-            Shows::AheadBy(us) => EPOCH_US.saturating_add_unsigned(*last).saturating_add(us),
-            Shows::Nothing => EPOCH_US,
+        *last = elapsed.max(*last + MIN_GAP_US);
+        let shown = match self.mode {
+            WallClockMode::AheadBy(us) => {
+                EPOCH_US.saturating_add_unsigned(*last).saturating_add(us)
+            }
+            WallClockMode::Frozen => EPOCH_US,
         };
         SystemTime::UNIX_EPOCH + Duration::from_micros(shown.unsigned_abs())
     }

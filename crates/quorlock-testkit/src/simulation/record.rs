@@ -1,5 +1,5 @@
-//! The record of one simulation: its history for the checker, and what is wrong at the moment at
-//! which a lock is acquired or extended.
+//! Records the history of a simulation, and checks invariants whenever a lock is acquired or
+//! renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -10,23 +10,23 @@ use quorlock::{Event, Guard, Observer, Resources};
 use tokio::time::Instant;
 
 use super::ground_truth::{Backing, Jobs};
-use super::outcome::{Counting, Finding};
+use super::outcome::{Counters, Finding};
 use super::process::Process;
 use super::world::Key;
 use crate::history::{History, Recorder, Verdict};
 use crate::picture::Note;
 use crate::proxy::wire::lock;
 
-/// The record of one simulation. Clones are handles to the same record.
+/// The history, findings and notes of one simulation. Clones refer to the same record.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     begun: Instant,
     inner: Arc<Mutex<Inner>>,
-    /// The nodes, for checks; not set if the plan breaks the assumptions.
+    /// Checks leases against the nodes. This is unset if the plan may violate the assumptions.
     backing: Arc<OnceLock<Backing>>,
-    /// The jobs that succeed once; not set if clients run none.
+    /// Tracks `run_once` jobs. This is unset if the clients do not run any.
     jobs: Arc<OnceLock<Jobs>>,
-    /// Set when all faults have ended.
+    /// Set once all faults have ended.
     healed: Arc<OnceLock<()>>,
 }
 
@@ -35,11 +35,12 @@ struct Inner {
     history: History,
     findings: Vec<Finding>,
     notes: Vec<Note>,
-    /// The guards that workers hold, by worker.
+    /// The guard that each worker currently holds.
     held: BTreeMap<String, Held>,
     store: FencedStore,
-    /// The values of keys that stay after the release of their lock, until they expire.
-    kept: BTreeSet<Arc<str>>,
+    /// The values of locks that use `hold_at_least`. Their keys remain after the release, until
+    /// they expire.
+    may_remain: BTreeSet<Arc<str>>,
 }
 
 #[derive(Clone, Debug)]
@@ -47,15 +48,14 @@ struct Held {
     client: usize,
     process: Process,
     resources: Vec<String>,
-    /// The value of its keys.
-    token: Arc<str>,
-    /// The acquires in the history, one for each resource.
+    lock_value: Arc<str>,
+    /// The acquisition numbers in the history, one per resource.
     attempts: Vec<u64>,
     recorder: Recorder,
     guard: Arc<Guard>,
-    /// Whether it is held for reading.
+    /// Whether this is a read lock.
     is_shared: bool,
-    /// The last known deadline, on the clock of the process.
+    /// The last known deadline, on the client's clock.
     deadline: Option<std::time::Instant>,
 }
 
@@ -78,18 +78,18 @@ impl Record {
         instant.saturating_duration_since(self.begun)
     }
 
-    /// Converts an instant of the clock of a client to the time of the history.
+    /// Converts an instant on a client's clock to a time in the history.
     pub(crate) fn time(&self, instant: std::time::Instant, process: &Process) -> Duration {
         Instant::from_std(instant).saturating_duration_since(self.begun) + process.suspended_for()
     }
 
-    /// From now on leases are also compared with the nodes.
-    pub(crate) fn watch(&self, backing: Backing) {
+    /// Enables checking leases against the nodes.
+    pub(crate) fn set_backing(&self, backing: Backing) {
         drop(self.backing.set(backing));
     }
 
-    /// From now on clients may run jobs.
-    pub(crate) fn follow(&self, jobs: Jobs) {
+    /// Enables `run_once` jobs.
+    pub(crate) fn set_jobs(&self, jobs: Jobs) {
         drop(self.jobs.set(jobs));
     }
 
@@ -97,61 +97,68 @@ impl Record {
         self.jobs.get()
     }
 
-    /// Checks that a quorum of nodes backs the lease of this worker until its deadline.
+    /// Checks that a quorum of nodes backs this worker's lease until its deadline.
     fn check_backing(&self, worker: &str) {
         let held = lock(&self.inner).held.get(worker).cloned();
         let Some(held) = held.filter(|held| held.guard.is_valid()) else { return };
         let needed = held.guard.valid_for();
         for resource in &held.resources {
-            if let Some(nodes) = self.is_short(resource, &held.token, needed) {
+            if let Some(nodes) = self.missing_quorum(resource, &held.lock_value, needed) {
                 let at = self.now();
                 let text = format!(
-                    "the lease of {worker} on {resource} at {at:?} is valid for {needed:?}, and only \
-                     {nodes} nodes hold it for as long"
+                    "the lease of {worker} on {resource} at {at:?} is valid for {needed:?}, \
+                     but only {nodes} nodes will keep it that long"
                 );
-                self.found(Finding::new("lease not backed", text).at(at));
+                self.add_finding(Finding::new("lease not backed", text).at(at));
             }
         }
     }
 
-    /// Notes that a node may have lost these keys.
-    pub(crate) fn forgot(&self, node: usize, kept: Vec<Key>) {
+    /// Records that a node may have lost these keys.
+    pub(crate) fn record_data_loss(&self, node: usize, keys: Vec<Key>) {
         if let Some(jobs) = self.jobs() {
-            jobs.forgot(self.now());
+            jobs.record_data_loss(self.now());
         }
         if let Some(backing) = self.backing.get() {
-            backing.forgot(node, kept);
+            backing.record_data_loss(node, keys);
         }
     }
 
-    /// See [`Backing::is_short`].
-    pub(crate) fn is_short(&self, resource: &str, token: &str, needed: Duration) -> Option<usize> {
-        self.backing.get().and_then(|backing| backing.is_short(resource, token, needed))
+    /// See [`Backing::missing_quorum`].
+    pub(crate) fn missing_quorum(
+        &self,
+        resource: &str,
+        lock_value: &str,
+        needed: Duration,
+    ) -> Option<usize> {
+        self.backing.get().and_then(|backing| backing.missing_quorum(resource, lock_value, needed))
     }
 
-    /// Whether a quorum is known to hold the lock of this worker.
+    /// Returns whether a quorum is known to hold this worker's lock.
     pub(crate) fn is_held(&self, worker: &str) -> bool {
         let held = lock(&self.inner).held.get(worker).cloned();
         self.backing.get().zip(held).is_some_and(|(backing, held)| {
-            held.resources.iter().all(|resource| backing.is_held(resource, &held.token))
+            held.resources.iter().all(|resource| backing.is_held(resource, &held.lock_value))
         })
     }
 
-    /// Notes the end of all faults. The clocks of nodes jump after it, when no lock is held any
-    /// more.
+    /// Records that all faults have ended. The nodes' clocks are reset after this call, when no
+    /// lock is held.
     pub(crate) fn healed(&self) {
         let _ = self.healed.set(());
-        self.note("everything is healed");
+        self.note("all faults healed");
     }
 
     pub(crate) fn is_healed(&self) -> bool {
         self.healed.get().is_some()
     }
 
-    /// A client has reported a clock that runs too fast. Within the assumptions that is a false
-    /// alarm, unless a crash has restored older keys, which also expire early. Returns whether the
-    /// plan breaks the assumptions.
-    fn clock_accused(
+    /// Checks a client's report that a node's clock runs too fast. Returns whether the plan may
+    /// violate the assumptions.
+    ///
+    /// Within the assumptions, such a report is a false alarm. The exception is a key that a crash
+    /// rolled back to an older state, because that key also expires early.
+    fn check_clock_anomaly(
         &self,
         client: usize,
         node: &str,
@@ -159,26 +166,28 @@ impl Record {
         missing: Duration,
     ) -> bool {
         let Some(backing) = self.backing.get() else { return true };
-        let node = number_of(node).unwrap_or(usize::MAX);
+        let node = node_index(node).unwrap_or(usize::MAX);
         if !self.is_healed() && !backing.is_rolled_back(node, resources.names()) {
             let at = self.now();
-            let text =
-                format!("c{client} misses {missing:?} on n{node} at {at:?}, whose clock is right");
-            self.found(Finding::new("clock accused", text).at(at));
+            let text = format!(
+                "c{client} reported a clock anomaly of {missing:?} on n{node} at {at:?}, \
+                 but that clock is within the allowed drift"
+            );
+            self.add_finding(Finding::new("false clock anomaly", text).at(at));
         }
         false
     }
 
-    /// Notes that a node has these locks again, and that their client knows it.
+    /// Records that a client has received the reply to its repair of `resources` on `node`.
     fn repaired(&self, node: &str, resources: &Resources) {
-        // This only matters for the locks of workers, and is slow on a node with many keys.
+        // This only matters for the workers' locks, and would be slow during a burst.
         let backing = self.backing.get().filter(|_| !self.is_healed());
-        if let (Some(backing), Some(node)) = (backing, number_of(node)) {
+        if let (Some(backing), Some(node)) = (backing, node_index(node)) {
             backing.repaired(node, resources.names());
         }
     }
 
-    /// Writes to the store of this resource.
+    /// Writes to the fenced store that protects `resource`.
     pub(crate) fn write(&self, resource: &str, token: u64) -> Verdict {
         lock(&self.inner).store.write(resource, token)
     }
@@ -187,7 +196,7 @@ impl Record {
         lock(&self.inner).history.push(event);
     }
 
-    pub(crate) fn found(&self, finding: Finding) {
+    pub(crate) fn add_finding(&self, finding: Finding) {
         lock(&self.inner).findings.push(finding);
     }
 
@@ -196,7 +205,7 @@ impl Record {
         lock(&self.inner).notes.push(note);
     }
 
-    /// Notes that a worker holds `guard` from now on.
+    /// Records that a worker holds `guard`, and checks the new lease.
     pub(crate) fn hold(
         &self,
         (client, process): (usize, &Process),
@@ -209,7 +218,7 @@ impl Record {
         let held = Held {
             client,
             process: process.clone(),
-            token: token_of(guard).into(),
+            lock_value: token_of(guard).into(),
             resources,
             attempts: attempts.to_vec(),
             recorder: recorder.clone(),
@@ -222,39 +231,40 @@ impl Record {
         self.check_backing(worker);
     }
 
-    /// How many different leases of readers are valid now.
+    /// Returns the number of distinct read leases that are currently valid.
     pub(crate) fn readers(&self) -> usize {
         let inner = lock(&self.inner);
         let readers = inner.held.values().filter(|held| held.is_shared && held.guard.is_valid());
-        readers.map(|held| &held.token).collect::<BTreeSet<_>>().len()
+        readers.map(|held| &held.lock_value).collect::<BTreeSet<_>>().len()
     }
 
-    /// The last known deadline of the guard of this worker, also if the lock is lost.
+    /// Returns the last known deadline of this worker's guard, even if the lock has been lost.
     pub(crate) fn deadline(&self, worker: &str) -> Option<std::time::Instant> {
         lock(&self.inner).held.get(worker).and_then(|held| held.deadline)
     }
 
-    /// Notes that the keys of this worker's lock stay after its release.
-    pub(crate) fn keeps(&self, worker: &str) {
+    /// Records that the keys of this worker's lock will remain after its release.
+    pub(crate) fn expect_keys_to_remain(&self, worker: &str) {
         let inner = &mut *lock(&self.inner);
-        inner.kept.extend(inner.held.get(worker).map(|held| Arc::clone(&held.token)));
+        inner.may_remain.extend(inner.held.get(worker).map(|held| Arc::clone(&held.lock_value)));
     }
 
-    /// Whether a key with this value may be there although its lock was released.
-    pub(crate) fn is_kept(&self, token: &str) -> bool {
-        lock(&self.inner).kept.contains(token)
+    /// Returns whether a key with this lock value may remain after its lock was released.
+    pub(crate) fn may_remain(&self, lock_value: &str) -> bool {
+        lock(&self.inner).may_remain.contains(lock_value)
     }
 
-    /// Notes that a worker holds its guard no longer.
+    /// Removes a worker's guard from the record.
     pub(crate) fn drop_guard(&self, worker: &str) {
-        // Dropped while the record is unlocked: the drop may send releases and call observers.
+        // Drop the guard outside the mutex, because that may send releases and call observers.
         let held = lock(&self.inner).held.remove(worker);
         drop(held);
     }
 
-    /// Checks that no other guard of the same resource is valid while that of this worker is. The
-    /// history alone does not show that: a lease ends there when its loss is reported, which hides
-    /// a missing clock drift.
+    /// Checks that no conflicting guard is valid at the same time as this worker's guard.
+    ///
+    /// The history alone cannot show this. There, a lease ends as soon as its loss is reported,
+    /// which would hide a missing allowance for clock drift.
     fn check_exclusion(&self, worker: &str) {
         let at = self.now();
         let inner = &mut *lock(&self.inner);
@@ -265,16 +275,17 @@ impl Record {
                 && !(own.is_shared && held.is_shared)
                 && held.guard.is_valid()
             {
-                let text =
-                    format!("two valid guards of {resource} at {at:?}: {other}'s and {worker}'s");
+                let text = format!(
+                    "{other} and {worker} both have a valid guard for {resource} at {at:?}"
+                );
                 let found = Finding::new("two valid guards", text).at(at);
                 inner.findings.push(Finding { is_exclusion: true, ..found });
             }
         }
     }
 
-    /// Records an extend that a client has reported. It belongs to the guard that has the new
-    /// deadline.
+    /// Records a renewal that a client reported. The event does not identify a guard, so it is
+    /// matched by its resources and its new deadline.
     fn extended(&self, client: usize, resources: Vec<String>, valid_for: Duration) {
         let now = self.now();
         let deadline = now + valid_for;
@@ -301,9 +312,9 @@ impl Record {
         }
     }
 
-    /// The clock of a client stood still from `since` until now, which has moved the deadlines of
-    /// its guards. Records that as extends.
-    pub(crate) fn stood_still(&self, client: usize, since: Instant) {
+    /// Records that a client's clock was stopped from `since` until now. This postpones the
+    /// deadlines of the client's guards, so it appears in the history as a renewal.
+    pub(crate) fn record_suspension(&self, client: usize, since: Instant) {
         let since = self.offset(since);
         let inner = &mut *lock(&self.inner);
         for held in inner.held.values().filter(|held| held.client == client) {
@@ -316,8 +327,8 @@ impl Record {
         }
     }
 
-    /// Records the end of the process of a client, now or at the begin of its last pause: its
-    /// guards count no longer.
+    /// Records that a client was killed, which ends its leases. If the client was paused, `since`
+    /// is the start of the pause and is used as the time of death.
     pub(crate) fn died(
         &self,
         client: usize,
@@ -329,7 +340,7 @@ impl Record {
             self.push(Recorder::new(worker.as_str()).died(now));
             self.drop_guard(&worker);
         }
-        self.note(format!("c{client} is dead"));
+        self.note(format!("c{client} was killed"));
     }
 
     pub(crate) fn take(&self) -> (History, Vec<Finding>, Vec<Note>) {
@@ -339,11 +350,11 @@ impl Record {
     }
 }
 
-/// The observer of one client.
+/// The observer that forwards one client's events to the record.
 pub(crate) struct ClientEvents {
     pub(crate) client: usize,
     pub(crate) record: Record,
-    pub(crate) counting: Counting,
+    pub(crate) counters: Counters,
 }
 
 impl Observer for ClientEvents {
@@ -352,18 +363,21 @@ impl Observer for ClientEvents {
         if let Some(jobs) = self.record.jobs()
             && let Some(finding) = jobs.observe(client, event, self.record.now())
         {
-            self.record.found(finding);
+            self.record.add_finding(finding);
         }
         match event {
-            Event::Acquired { rounds: 2, .. } => self.counting.count_outcome("certified"),
+            Event::Acquired { rounds: 2, .. } => {
+                self.counters.count_outcome("fencing second round")
+            }
             Event::Extended { resources, valid_for, .. } => {
                 let resources = resources.names().map(str::to_owned).collect();
                 self.record.extended(client, resources, *valid_for);
             }
             Event::ClockAnomaly { node, resources, missing, .. } => {
-                self.record.note(format!("c{client} misses {missing:?} on {node}"));
-                if self.record.clock_accused(client, node, resources, *missing) {
-                    self.counting.count_outcome("clock anomaly");
+                self.record
+                    .note(format!("c{client} detected a clock anomaly of {missing:?} on {node}"));
+                if self.record.check_clock_anomaly(client, node, resources, *missing) {
+                    self.counters.count_outcome("clock anomaly");
                 }
             }
             Event::Repaired { resources, node, .. } => {
@@ -371,30 +385,34 @@ impl Observer for ClientEvents {
                 self.record.repaired(node, resources);
             }
             Event::NodeQuarantined { node, ends_in, .. } => {
-                self.record.note(format!("c{client} joins {node}: no vote for {ends_in:.1?}"));
+                self.record.note(format!("c{client} found {node} in quarantine for {ends_in:.1?}"));
             }
             Event::NodeRefused { error, .. } => {
-                self.record.note(format!("c{client} refuses: {error}"));
+                self.record.note(format!("c{client} rejected a node: {error}"));
             }
-            Event::OwedReleaseDropped { .. } => self.counting.count_outcome("release dropped"),
+            Event::OwedReleaseDropped { .. } => {
+                self.counters.count_outcome("pending release dropped")
+            }
+            // `picture` looks for " hears" and " repaired " to choose the color of a note.
             Event::NodeDown { error, .. } => self.record.note(format!("c{client} hears: {error}")),
             _ => {}
         }
     }
 }
 
-/// The number of a node, from its name.
-fn number_of(node: &str) -> Option<usize> {
+/// Parses a node's index from its name.
+fn node_index(node: &str) -> Option<usize> {
     node.trim_start_matches('n').split(':').next()?.parse().ok()
 }
 
-/// A store that a lock protects with fencing tokens: it refuses a write with a smaller token than
-/// one before it.
+/// A store that is protected by fencing tokens.
+///
+/// It rejects a write if it has already seen a larger token for the same resource.
 #[derive(Debug, Default)]
 pub struct FencedStore(BTreeMap<String, u64>);
 
 impl FencedStore {
-    /// Writes under the lock on this resource.
+    /// Attempts a write to `resource` with this fencing token.
     pub fn write(&mut self, resource: &str, token: u64) -> Verdict {
         let highest = self.0.entry(resource.to_owned()).or_default();
         if token < *highest {

@@ -1,65 +1,73 @@
-//! Checks that the results of calls are true, as far as the caller can see. The rules are those of
-//! the documentation.
+//! Checks the result of each library call against the documented behavior, using only what the
+//! caller can observe.
 
 use std::time::{Duration, Instant};
 
 use quorlock::{Error, ReadGuard, ReleaseReport};
 
-use super::deal::{Acquired, Call, Deal, validity};
+use super::operation_plan::{Acquired, Call, OperationPlan, validity};
 use super::outcome::Finding;
 use super::worker::{HeldLock, MS, Worker};
 
-/// Whether so many nodes refuse the handle for good that no quorum is left: then a call does not
-/// wait.
-fn is_final(error: &Error) -> bool {
+/// Returns whether so many nodes permanently reject the client that a quorum is impossible. A call
+/// does not keep waiting in that case.
+fn is_permanent(error: &Error) -> bool {
     matches!(error, Error::NoQuorum { .. }) && !error.is_worth_retrying()
 }
 
-/// Whether a quarantine ends too late for this call: then it does not wait.
+/// Returns whether a quarantine outlasts the remaining wait time. A call does not keep waiting in
+/// that case.
 fn outlasts(error: &Error, left: Duration) -> bool {
     matches!(error, Error::Quarantined { ends_in, .. } if *ends_in + MS >= left)
 }
 
 impl Worker {
-    /// A call that waits for a lock fails at the end of its wait, not before.
+    /// Checks the result of an acquisition. In particular, a waiting call must not give up before
+    /// its wait timeout.
     pub(super) fn check_acquire(
         &self,
-        deal: &Deal,
+        op: &OperationPlan,
         result: Option<&Result<Option<Acquired>, Error>>,
         took: Duration,
     ) {
-        match (deal.call, result) {
+        match (op.call, result) {
             (Call::Lock(wait), Some(Err(error)))
-                if took < wait && !is_final(error) && !outlasts(error, wait - took) =>
+                if took < wait && !is_permanent(error) && !outlasts(error, wait - took) =>
             {
-                self.report_untrue(format!("a wait of {wait:?} ended after {took:?}: {error}"));
+                self.report_wrong_result(format!(
+                    "gave up after {took:?} of a {wait:?} wait: {error}"
+                ));
             }
             (Call::TryLock, Some(Err(Error::Held { .. }))) | (Call::Lock(_), Some(Ok(None))) => {
-                self.report_untrue("an answer to another question".to_owned());
+                self.report_wrong_result("the result does not match the kind of call".to_owned());
             }
             (_, Some(Err(error))) => self.check_error(error),
             (_, Some(Ok(Some((guard, _))))) => {
                 let names: Vec<_> = guard.resources().names().collect();
-                if !deal.locks().any(|lock| lock == names) {
-                    self.report_untrue(format!("{names:?} are no lock that was asked for"));
+                if !op.locks().any(|lock| lock == names) {
+                    self.report_wrong_result(format!(
+                        "acquired {names:?}, which was not requested"
+                    ));
                 }
-                if deal.max_hold.is_none() {
-                    self.check_verdict("acquired", guard.valid_for(), deal.ttl);
+                if op.max_hold.is_none() {
+                    self.check_verdict("acquired", guard.valid_for(), op.ttl);
                 }
             }
             (_, None | Some(Ok(None))) => {}
         }
     }
 
-    /// A verdict counts only within a third of the TTL after the start of its round.
-    fn check_verdict(&self, did: &str, valid_for: Duration, ttl: Duration) {
+    /// Checks that a successful round reached its verdict within a third of the TTL.
+    fn check_verdict(&self, operation: &str, valid_for: Duration, ttl: Duration) {
         let least = validity(ttl).saturating_sub(ttl / 3 + MS);
         if valid_for < least {
-            self.report_untrue(format!("{did} after more than a third of {ttl:?}"));
+            self.report_wrong_result(format!(
+                "{operation} after more than a third of the {ttl:?} TTL"
+            ));
         }
     }
 
-    /// After a successful extend, the lock is valid for the new TTL.
+    /// Checks that a successful `extend` leaves the lock valid for the new TTL.
     pub(super) fn check_extend(
         &self,
         hold: &HeldLock,
@@ -69,24 +77,29 @@ impl Worker {
     ) {
         let valid = hold.guard.is_valid();
         match result {
-            Ok(()) if !valid => self.report_untrue("extended, and not valid".to_owned()),
+            Ok(()) if !valid => {
+                self.report_wrong_result("extend succeeded, but the guard is invalid".to_owned())
+            }
             Ok(()) => {
                 let least = validity(ttl).saturating_sub(MS);
                 let until = hold.guard.valid_until();
                 let short = until.is_none_or(|until| until < called_at + least);
-                // The maximum hold time may end it sooner, which another check covers.
-                if short && hold.longest.is_none() {
-                    self.report_untrue(format!("extended for {ttl:?}, and not valid for so long"));
-                } else if hold.longest.is_none() {
+                // `max_hold` may end the lock sooner. `check_max_hold` covers that case.
+                if short && hold.max_hold_until.is_none() {
+                    self.report_wrong_result(format!(
+                        "extended for {ttl:?}, but the validity is too short"
+                    ));
+                } else if hold.max_hold_until.is_none() {
                     self.check_verdict("extended", hold.guard.valid_for(), ttl);
                 }
             }
-            Err(Error::Lost { .. }) if valid => self.report_untrue("lost, and valid".to_owned()),
+            Err(Error::Lost { .. }) if valid => self
+                .report_wrong_result("extend reported a loss, but the guard is valid".to_owned()),
             Err(error) => self.check_error(error),
         }
     }
 
-    /// A release reports whether the lock was still held.
+    /// Checks that a release correctly reports whether the lock was still held.
     pub(super) fn check_release(
         &self,
         was_valid: bool,
@@ -94,23 +107,29 @@ impl Worker {
     ) {
         match result {
             Some(Err(Error::Lost { .. })) if was_valid => {
-                self.report_untrue("released as lost, and it was valid".to_owned());
+                self.report_wrong_result(
+                    "release reported a loss, but the guard was valid".to_owned(),
+                );
             }
             Some(Ok(_)) if !was_valid => {
-                self.report_untrue("released, and not said that it was lost".to_owned());
+                self.report_wrong_result(
+                    "release did not report that the lock was lost".to_owned(),
+                );
             }
             Some(Err(Error::Lost { .. }) | Ok(_)) | None => {}
             Some(Err(error)) => {
-                self.report_untrue(format!("a release failed without a reason: {error}"))
+                self.report_wrong_result(format!("unexpected error from release: {error}"))
             }
         }
     }
 
-    /// A downgrade fails only if the lock was lost.
+    /// Checks that a downgrade only fails if the lock was lost.
     pub(super) fn check_downgrade(&self, result: Option<&Result<ReadGuard, Error>>) {
         match result {
             Some(Err(Error::Lost { .. }) | Ok(_)) | None => {}
-            Some(Err(error)) => self.report_untrue(format!("a downgrade failed: {error}")),
+            Some(Err(error)) => {
+                self.report_wrong_result(format!("unexpected error from downgrade: {error}"))
+            }
         }
     }
 
@@ -121,18 +140,18 @@ impl Worker {
             | Error::Quarantined { .. }
             | Error::TooLate { .. }
             | Error::Lost { .. } => {}
-            other => self.report_untrue(format!("told without a reason: {other}")),
+            other => self.report_wrong_result(format!("unexpected error: {other}")),
         }
     }
 
-    pub(super) fn report_untrue(&self, what: String) {
-        self.report("told what is not true", &what);
+    pub(super) fn report_wrong_result(&self, what: String) {
+        self.report("wrong result", &what);
     }
 
-    /// Reports what is wrong now.
+    /// Records a finding for this worker at the current time.
     pub(super) fn report(&self, kind: &'static str, what: &str) {
         let at = self.record.now();
         let text = format!("{} at {at:?}: {what}", self.name);
-        self.record.found(Finding::new(kind, text).at(at));
+        self.record.add_finding(Finding::new(kind, text).at(at));
     }
 }

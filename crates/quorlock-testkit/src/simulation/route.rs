@@ -1,5 +1,6 @@
-//! The connection between one client and one node, with its usual delay and all its faults. Of
-//! several faults at a time, the worst counts.
+//! Models the network path between one client and one node, with its base delay and its faults.
+//!
+//! When several faults overlap, the most severe one applies.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,25 +16,25 @@ use crate::proxy::{Direction, Fate, Relay};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Flow {
     #[default]
-    Passes,
-    /// They wait until the direction is free again.
-    Waits,
-    IsLost,
+    Pass,
+    /// Messages are buffered until the fault ends.
+    Buffer,
+    Drop,
 }
 
-/// A fault of a connection that lasts for a while.
+/// A temporary fault on a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Disturbance {
-    /// In both directions.
+    /// Delays messages in both directions.
     Delay(Duration),
     Loss(Direction),
 }
 
-/// The faults of one connection. Clones are handles to the same.
+/// Controls the faults on one route. Clones refer to the same route.
 #[derive(Clone)]
 pub(super) struct Route {
     relay: Relay,
-    usual_delay: Duration,
+    base_delay: Duration,
     conditions: Arc<Mutex<Conditions>>,
 }
 
@@ -46,8 +47,8 @@ struct Conditions {
 }
 
 impl Route {
-    pub(super) fn new(relay: Relay, usual_delay: Duration) -> Self {
-        let route = Self { relay, usual_delay, conditions: Arc::default() };
+    pub(super) fn new(relay: Relay, base_delay: Duration) -> Self {
+        let route = Self { relay, base_delay, conditions: Arc::default() };
         route.change(|_| ());
         route
     }
@@ -60,7 +61,7 @@ impl Route {
         self.change(|conditions| (conditions.requests, conditions.replies) = (requests, replies));
     }
 
-    /// Begins a disturbance. The returned function ends it.
+    /// Starts a disturbance, and returns a function that ends it.
     pub(super) fn begin(&self, disturbance: Disturbance) -> impl FnOnce() + Send + 'static {
         let number = self.change(|conditions| {
             conditions.next += 1;
@@ -73,8 +74,8 @@ impl Route {
         }
     }
 
-    /// Ends all faults, and delivers what was held.
-    pub(super) fn clear_up(&self) {
+    /// Ends all faults and delivers any buffered messages.
+    pub(super) fn heal(&self) {
         self.change(|conditions| {
             *conditions = Conditions { next: conditions.next, ..Conditions::default() }
         });
@@ -86,7 +87,7 @@ impl Route {
         let result = change(conditions);
         let requests = conditions.fate(Direction::Requests, conditions.requests);
         let replies = conditions.fate(Direction::Replies, conditions.replies);
-        self.relay.set(requests, replies, conditions.delay().max(self.usual_delay));
+        self.relay.set(requests, replies, conditions.delay().max(self.base_delay));
         result
     }
 }
@@ -98,10 +99,10 @@ impl Conditions {
             .values()
             .any(|disturbance| *disturbance == Disturbance::Loss(direction));
         match cut {
-            Flow::IsLost => Fate::Lose,
+            Flow::Drop => Fate::Lose,
             _ if is_lossy => Fate::Lose,
-            Flow::Waits => Fate::Hold,
-            Flow::Passes => Fate::Pass,
+            Flow::Buffer => Fate::Hold,
+            Flow::Pass => Fate::Pass,
         }
     }
 
@@ -114,7 +115,7 @@ impl Conditions {
     }
 }
 
-/// Ends a fault after a while.
+/// Spawns a task that calls `end` after a delay.
 pub(super) fn later(after: Duration, end: impl FnOnce() + Send + 'static) {
     drop(tokio::spawn(async move {
         sleep(after).await;
@@ -140,28 +141,28 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_counts_and_what_has_ended_does_not() {
+    fn the_most_severe_active_fault_applies() {
         let route = Route::new(Relay::new(), MS);
         let [first, second] = [0, 1].map(|_| route.begin(Disturbance::Loss(Direction::Replies)));
-        route.cut(Flow::Waits, Flow::Waits);
+        route.cut(Flow::Buffer, Flow::Buffer);
         assert_eq!(seen(&route), [Fate::Hold, Fate::Lose]);
         first();
         assert_eq!(seen(&route), [Fate::Hold, Fate::Lose]);
         second();
         assert_eq!(seen(&route), [Fate::Hold, Fate::Hold]);
-        route.clear_up();
+        route.heal();
         assert_eq!(seen(&route), [Fate::Pass, Fate::Pass]);
     }
 
     #[test]
-    fn it_is_never_faster_than_usual() {
+    fn the_delay_never_drops_below_the_base_delay() {
         let route = Route::new(Relay::new(), 3 * MS);
         let end = route.begin(Disturbance::Delay(2 * MS));
         assert_eq!(route.relay.conditions().delay, 3 * MS);
         drop(route.begin(Disturbance::Delay(5 * MS)));
         end();
         assert_eq!(route.relay.conditions().delay, 5 * MS);
-        route.clear_up();
+        route.heal();
         assert_eq!(route.relay.conditions().delay, 3 * MS);
     }
 }

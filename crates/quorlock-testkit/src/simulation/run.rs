@@ -1,10 +1,12 @@
-//! One simulation, from its plan to its findings:
+//! Runs one simulation and collects its findings.
 //!
-//! 1. Clients take locks, while faults happen.
-//! 2. All faults end. After a while, no key of a living client may be left on any node.
-//! 3. Every living client has to get every lock.
-//! 4. In some simulations, one client takes a burst of locks, or holds a lock through an outage.
-//! 5. Every living client has to close in order.
+//! A simulation has five phases:
+//!
+//! 1. The clients acquire locks while the nemesis injects faults.
+//! 2. All faults end. After a settling period, no key of a surviving client may remain on any node.
+//! 3. Every surviving client must be able to acquire every lock.
+//! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage.
+//! 5. Every surviving client must close cleanly.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,7 +20,7 @@ use super::fault::{Assumptions, Kind};
 use super::ground_truth::{Backing, Jobs};
 use super::nemesis::Nemesis;
 use super::once::Job;
-use super::outcome::{Counting, Finding, Outcome};
+use super::outcome::{Counters, Finding, Outcome};
 use super::plan::Plan;
 use super::process::{Phase, Process, WallClock};
 use super::record::{ClientEvents, Record};
@@ -26,22 +28,22 @@ use super::worker::Worker;
 use super::world::{World, leak_tracking_entries};
 use crate::checker::{Checker, Limit, Residue, Violation};
 
-/// In virtual time. A simulation that takes longer does not end at all.
+/// A simulation that runs for this long in virtual time is considered hung.
 const HUNG_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// How long after the end of all faults a release may still take. The longest case: a release is
-/// sent again after the TTL, because a node refused to close an old connection.
+/// How long releases may take after all faults have ended. In the worst case, a node refused to
+/// close an old connection, so the library repeats the release after one TTL.
 const SETTLED_WITHIN: Duration = Duration::from_secs(20);
-/// How long it may take to get a free lock from nodes without faults.
-const AT_ONCE: Duration = Duration::from_secs(3);
-/// How long after its quarantine a node may take to grant locks again: clocks differ, and messages
-/// take time.
+/// How long it may take to acquire a free lock on healthy nodes.
+const FREE_LOCK_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node may take to grant locks again after its quarantine. This allows for clock
+/// differences and network delay.
 const JOINED_WITHIN: Duration = Duration::from_millis(100);
 
-/// Runs a simulation.
+/// Runs the simulation that `plan` describes.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
     let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let runtime = runtime.expect("a runtime without I/O needs nothing that could be missing");
+    let runtime = runtime.expect("building a runtime without I/O cannot fail");
     let plan = Arc::new(plan.clone());
     runtime.block_on(async {
         let simulation = Simulation::start(&plan);
@@ -52,7 +54,7 @@ pub fn run(plan: &Plan) -> Outcome {
 
 struct Simulation {
     plan: Arc<Plan>,
-    counting: Counting,
+    counters: Counters,
     record: Record,
     world: Arc<World>,
     processes: Vec<Process>,
@@ -61,14 +63,14 @@ struct Simulation {
 
 impl Simulation {
     fn start(plan: &Arc<Plan>) -> Self {
-        let (counting, record) = (Counting::default(), Record::begin());
+        let (counters, record) = (Counters::default(), Record::begin());
         let world = Arc::new(World::start(plan));
         leak_tracking_entries(&world.nodes, plan);
         if plan.assumptions == Assumptions::Kept {
-            record.watch(Backing::new(&world, plan.nodes));
+            record.set_backing(Backing::new(&world, plan.nodes));
         }
         if plan.has_jobs() {
-            record.follow(Jobs::new(&world, plan.nodes));
+            record.set_jobs(Jobs::new(&world, plan.nodes));
         }
         let processes: Vec<Process> = WallClock::draw(plan).into_iter().map(Process::new).collect();
         let nemesis = Nemesis {
@@ -76,11 +78,11 @@ impl Simulation {
             world: Arc::clone(&world),
             processes: processes.clone(),
             record: record.clone(),
-            counting: counting.clone(),
-            marks: Arc::default(),
-            strangers: Arc::default(),
+            counters: counters.clone(),
+            state: Arc::default(),
+            start_late_clients: Arc::default(),
         };
-        Self { plan: Arc::clone(plan), counting, record, world, processes, nemesis }
+        Self { plan: Arc::clone(plan), counters, record, world, processes, nemesis }
     }
 
     async fn run(&self) {
@@ -92,12 +94,12 @@ impl Simulation {
         if let Err(error) = nemesis.await
             && error.is_panic()
         {
-            self.record.found(Finding::panic("the nemesis"));
+            self.record.add_finding(Finding::panic("the nemesis task panicked"));
         }
         self.nemesis.heal();
         sleep(SETTLED_WITHIN).await;
         self.report_residue(&handles);
-        self.report_touched();
+        self.report_foreign_changes();
         self.nemesis.run_clocks();
         self.lock_everything(&handles).await;
         self.finish_jobs(&handles).await;
@@ -123,16 +125,16 @@ impl Simulation {
             .observer(ClientEvents {
                 client,
                 record: self.record.clone(),
-                counting: self.counting.clone(),
+                counters: self.counters.clone(),
             })
             .seed(self.plan.dice(&format!("c{client}")).number());
-        builder.build().expect("the settings are the defaults, but for the longest TTL")
+        builder.build().expect("the simulation's client settings are valid")
     }
 
-    /// Runs the workers of a client until all are done, or until its process ends.
+    /// Runs a client's workers until they finish or the client is killed.
     async fn work(&self, client: usize, handle: &Redlock) {
         if let Some(later) = self.plan.starts_after(client) {
-            let _ = timeout(later, self.nemesis.strangers.notified()).await;
+            let _ = timeout(later, self.nemesis.start_late_clients.notified()).await;
         }
         let process = &self.processes[client];
         let connects_since = Arc::new(OnceLock::new());
@@ -162,7 +164,7 @@ impl Simulation {
             redlock: handle.clone(),
             process: self.processes[client].clone(),
             record: self.record.clone(),
-            counting: self.counting.clone(),
+            counters: self.counters.clone(),
         }
     }
 
@@ -170,17 +172,17 @@ impl Simulation {
         (0..self.plan.clients).filter(|client| self.processes[*client].phase() != Phase::Dead)
     }
 
-    /// Keys of living clients that are left on nodes, except those that a repeated message or a
-    /// crash has brought back.
+    /// Returns the keys that surviving clients left on the nodes. Keys are ignored if a crash or a
+    /// returning server restored them, or if their lock used `hold_at_least`.
     fn residue(&self, handles: &[Redlock]) -> Vec<Residue> {
         let owners: Vec<String> = self.living().map(|client| handles[client].id()).collect();
         let mut found = Vec::new();
         for node in 0..self.plan.nodes {
             for key in self.world.keys(node) {
-                let lives = owners.iter().any(|owner| key.token.starts_with(owner));
-                let is_excused =
-                    self.world.is_excused(node, &key) || self.record.is_kept(&key.token);
-                if lives && !is_excused {
+                let owner_is_alive = owners.iter().any(|owner| key.lock_value.starts_with(owner));
+                let is_exempt =
+                    self.world.is_restored(node, &key) || self.record.may_remain(&key.lock_value);
+                if owner_is_alive && !is_exempt {
                     found.push(Residue { node: format!("n{node}"), key: key.key });
                 }
             }
@@ -190,39 +192,39 @@ impl Simulation {
 
     fn report_residue(&self, handles: &[Redlock]) {
         for residue in self.residue(handles) {
-            self.record.found(Violation::Residue(residue).into());
+            self.record.add_finding(Violation::Residue(residue).into());
         }
     }
 
-    fn report_touched(&self) {
+    fn report_foreign_changes(&self) {
         for node in 0..self.plan.nodes {
             for key in self.world.foreign_changes(node) {
-                let text = format!("a command touched {key} on n{node}, which was another's");
-                self.record.found(Finding::new("another's key touched", text));
+                let text = format!("a client modified {key} on n{node}, which it did not own");
+                self.record.add_finding(Finding::new("foreign key modified", text));
             }
             for _ in 0..self.world.nodes[node].joint_releases() {
-                self.counting.count_outcome("released together");
+                self.counters.count_outcome("release batched");
             }
         }
     }
 
-    /// Checks that every living client gets every lock, when the locks of ended clients have
-    /// expired and all nodes grant locks.
+    /// Checks that every surviving client can acquire every lock, once the locks of killed clients
+    /// have expired and all quarantines have ended.
     async fn lock_everything(&self, handles: &[Redlock]) {
-        // Some nodes cannot notify clients that their keys were lost. Clients notice it with their
-        // next request.
+        // Some nodes cannot notify clients of data loss, so make each client send a request that
+        // detects it.
         for client in self.living() {
             drop(handles[client].try_lock("noticed").await);
         }
         let left = (0..self.plan.nodes).flat_map(|node| self.world.keys(node));
         let longest = left.map(|key| key.left).max().unwrap_or_default();
-        // A client may notice it only at the end of a quarantine, and then another one begins: so
-        // this takes up to twice as long.
+        // A client may only detect the loss at the end of a quarantine, which starts another one.
+        // Wait long enough for both.
         sleep(longest.max(self.plan.max_ttl() * 2) + JOINED_WITHIN).await;
         for client in self.living() {
             for resource in 0..self.plan.resources {
                 let request = handles[client].lock(self.plan.resource(resource));
-                if let Err(error) = request.wait_for(AT_ONCE).await {
+                if let Err(error) = request.wait_for(FREE_LOCK_TIMEOUT).await {
                     self.report_unavailable(client, &error.to_string());
                 }
             }
@@ -230,25 +232,29 @@ impl Simulation {
     }
 
     fn report_unavailable(&self, client: usize, error: &str) {
-        let text = format!("c{client} cannot lock although everything is healed: {error}");
-        self.record.found(Finding::new("lock not available", text));
+        let text = format!("c{client} failed to lock after all faults were healed: {error}");
+        self.record.add_finding(Finding::new("lock not available", text));
     }
 
-    /// Checks that each job succeeds, now or before, and that every node knows it then.
+    /// Checks that the job for every run ID succeeds or has already succeeded, and that every node
+    /// then stores its completion record.
     async fn finish_jobs(&self, handles: &[Redlock]) {
         let Some(jobs) = self.record.jobs() else { return };
         let living: Vec<usize> = self.living().collect();
-        for (label, &client) in jobs.labels().into_iter().zip(living.iter().cycle()) {
+        for (run_id, &client) in jobs.run_ids().into_iter().zip(living.iter().cycle()) {
             let worker =
                 self.worker(client, format!("c{client}"), &handles[client], &Arc::default());
-            if !worker.run_job(&Job::new(label.clone(), self.plan.max_ttl(), AT_ONCE)).await {
-                self.report_unavailable(client, &format!("no success for {label}"));
+            if !worker
+                .run_job(&Job::new(run_id.clone(), self.plan.max_ttl(), FREE_LOCK_TIMEOUT))
+                .await
+            {
+                self.report_unavailable(client, &format!("run {run_id} did not succeed"));
             }
         }
-        sleep(AT_ONCE).await;
-        for label in jobs.labels() {
-            if let Some(finding) = jobs.check(&label, self.plan.nodes, self.record.now()) {
-                self.record.found(finding);
+        sleep(FREE_LOCK_TIMEOUT).await;
+        for run_id in jobs.run_ids() {
+            if let Some(finding) = jobs.check(&run_id, self.plan.nodes, self.record.now()) {
+                self.record.add_finding(finding);
             }
         }
     }
@@ -256,8 +262,9 @@ impl Simulation {
     async fn close(&self, handles: Vec<Redlock>) {
         for client in self.living() {
             if let Err(error) = handles[client].close(SETTLED_WITHIN).await {
-                let text = format!("c{client} cannot close although everything is healed: {error}");
-                self.record.found(Finding::new("close not confirmed", text));
+                let text =
+                    format!("c{client} failed to close after all faults were healed: {error}");
+                self.record.add_finding(Finding::new("close not confirmed", text));
             }
         }
         self.report_residue(&handles);
@@ -268,7 +275,7 @@ impl Simulation {
             if tasks > 0 {
                 let text =
                     format!("c{client} has {tasks} tasks left after its last handle was dropped");
-                self.record.found(Finding::new("tasks left", text));
+                self.record.add_finding(Finding::new("leaked tasks", text));
             }
         }
     }
@@ -278,9 +285,9 @@ impl Simulation {
         let panics = self.processes.iter().flat_map(Process::panics);
         findings.extend(panics.map(|message| Finding::panic(&message)));
         if hung {
-            findings.push(Finding::new("hung", "it did not come to an end"));
+            findings.push(Finding::new("hung", "the simulation did not finish"));
         }
-        let mut census = self.counting.census();
+        let mut census = self.counters.census();
         let resources: Vec<_> =
             (0..self.plan.resources).map(|number| self.plan.resource(number)).collect();
         let limit = Limit { most: resources.len(), resources };

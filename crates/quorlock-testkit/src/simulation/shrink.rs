@@ -1,17 +1,20 @@
-//! Makes a failing plan smaller, as long as it still fails.
+//! Reduces a failing plan to a smaller plan that still fails.
 
 use std::time::{Duration, Instant};
 
 use super::fault::{Faults, Kind};
 use super::plan::Plan;
 
-const MOST_RUNS: usize = 300;
-/// In real time, since a person waits for the result.
-const LONGEST: Duration = Duration::from_secs(10);
+const MAX_RUNS: usize = 300;
+/// The time budget for shrinking. It is measured in real time, because a person is waiting for the
+/// result.
+const TIME_BUDGET: Duration = Duration::from_secs(10);
 
-/// Removes clients, workers, resources, deals, nodes and faults from a plan, one after the other,
-/// as long as it still fails. `fails` runs a plan and returns whether it fails in the same way. It
-/// is called about 300 times at most, for about 10 seconds.
+/// Returns the smallest failing plan that a greedy search finds, starting from `plan`.
+///
+/// The search reduces the number of clients, workers, resources, locks per worker, nodes and fault
+/// kinds. `fails` must run a candidate plan and return whether it fails in the same way. The search
+/// stops after 300 candidates or about 10 seconds.
 pub fn shrink(plan: &Plan, fails: impl Fn(&Plan) -> bool) -> Plan {
     let mut search = Search { best: plan.clone(), runs: 0, begun: Instant::now(), fails };
     while search.pass() && !search.is_over() {}
@@ -27,10 +30,11 @@ struct Search<F> {
 
 impl<F: Fn(&Plan) -> bool> Search<F> {
     fn is_over(&self) -> bool {
-        self.runs >= MOST_RUNS || self.begun.elapsed() >= LONGEST
+        self.runs >= MAX_RUNS || self.begun.elapsed() >= TIME_BUDGET
     }
 
-    /// Tries every change once. Returns whether one worked: then the others may work now, too.
+    /// Tries each reduction once. Returns whether any succeeded, in which case the others are worth
+    /// trying again.
     fn pass(&mut self) -> bool {
         let before = self.best.clone();
         self.lower(|plan| &mut plan.clients);
@@ -65,8 +69,8 @@ impl<F: Fn(&Plan) -> bool> Search<F> {
         }
     }
 
-    /// Tries fewer nodes, but at least 3. An odd number stays odd, and an even one even, since
-    /// their quorums differ.
+    /// Tries fewer nodes, down to 3. The count stays odd or even, because quorums behave
+    /// differently in the two cases.
     fn fewer_nodes(&mut self) {
         let nodes = self.best.nodes;
         for fewer in (3..nodes).filter(|fewer| fewer % 2 == nodes % 2) {
@@ -76,7 +80,7 @@ impl<F: Fn(&Plan) -> bool> Search<F> {
         }
     }
 
-    /// Removes all faults at once, then half of them, then one at a time.
+    /// Tries removing all faults, then half of them, and then one at a time.
     fn fewer_faults(&mut self) {
         let kinds: Vec<Kind> = self.best.faults.iter().collect();
         let (first, second) = kinds.split_at(kinds.len() / 2);
@@ -114,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_needed_stays() {
+    fn removes_everything_that_the_failure_does_not_need() {
         let needs = |plan: &Plan| {
             let both = plan.faults.contains(Kind::Delay) && plan.faults.contains(Kind::Freeze);
             both && plan.clients >= 2 && plan.deals >= 4
@@ -126,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn what_helps_late_makes_room_for_the_rest() {
-        // Fewer clients only help when there is no delay any more, which is tried after them.
+    fn retries_earlier_reductions_after_a_later_one_succeeds() {
+        // Clients can only be removed once the delay is gone, and faults are removed last.
         let needs = |plan: &Plan| plan.clients == 4 || !plan.faults.contains(Kind::Delay);
         let small = shrink(&large(), needs);
         assert_eq!((small.clients, small.faults), (1, Faults::default()));
     }
 
     #[test]
-    fn what_fails_only_as_it_is_stays_as_it_is() {
+    fn keeps_a_plan_that_cannot_be_reduced() {
         let runs = Cell::new(0);
         let small = shrink(&large(), |plan| {
             runs.set(runs.get() + 1);
@@ -145,14 +149,14 @@ mod tests {
     }
 
     #[test]
-    fn it_asks_so_often_and_no_more() {
+    fn stops_after_the_maximum_number_of_runs() {
         let runs = Cell::new(0);
         let deep = Plan { deals: 100_000, ..large() };
         shrink(&deep, |_| {
             runs.set(runs.get() + 1);
             false
         });
-        assert_eq!(runs.get(), MOST_RUNS);
+        assert_eq!(runs.get(), MAX_RUNS);
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! Shows one simulation: as text with a line for each moment and a column for each worker, or as a
-//! page with a picture.
+//! Renders a simulation as a plain-text timeline or as an HTML page.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,26 +8,27 @@ use super::plan::Plan;
 use crate::checker::{self, Ended, Hold};
 use crate::picture::{Found, Operation, Picture, millis, operations};
 
-/// Lines before and after the first finding.
+/// The number of rows shown before and after the first finding.
 const BEFORE: usize = 40;
 const AFTER: usize = 10;
-/// Lines around every other moment of a finding.
+/// The number of rows shown around every other time that a finding refers to.
 const AROUND: usize = 2;
-/// The width of the text, unless a note needs more.
+/// The target line width. Lines get longer if this leaves too little room for notes.
 const WIDTH: usize = 150;
-const LEAST_NOTE: usize = 30;
-const TIME: usize = 12;
+const MIN_NOTE_WIDTH: usize = 30;
+const TIME_WIDTH: usize = 12;
 
-/// How much of a time line is drawn.
+/// How much of a timeline to render.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Extent {
-    /// All lines, at full length.
+    /// Every row, without truncating notes.
     Full,
-    /// Only the lines around the findings; the first lines, if there is none.
+    /// Only the rows around the findings, or the first rows if there are no findings.
     NearFindings,
 }
 
-/// Draws the time line of a simulation.
+/// Renders a simulation as a plain-text table, with time running downward and one column per
+/// worker.
 #[must_use]
 pub fn timeline(plan: &Plan, outcome: &Outcome, extent: Extent) -> String {
     let table = Table::of(plan, outcome);
@@ -39,7 +39,7 @@ pub fn timeline(plan: &Plan, outcome: &Outcome, extent: Extent) -> String {
     table.draw(&keep, extent)
 }
 
-/// The names of all workers, one for each column.
+/// Returns the names of all workers, in column order.
 pub(super) fn lanes(plan: &Plan) -> Vec<String> {
     let clients = 0..plan.clients;
     clients.flat_map(|client| plan.workers_of(client)).collect()
@@ -50,8 +50,8 @@ struct Table {
     operations: Vec<Operation>,
     holds: Vec<Hold>,
     rows: Vec<Row>,
-    /// Findings without a time.
-    rest: Vec<String>,
+    /// The findings that are not tied to a specific time.
+    untimed_findings: Vec<String>,
 }
 
 struct Row {
@@ -82,21 +82,26 @@ impl Table {
     fn of(plan: &Plan, outcome: &Outcome) -> Self {
         let holds = checker::holds(&outcome.history);
         let operations = operations(&outcome.history);
-        let mut table =
-            Self { lanes: lanes(plan), operations, holds, rows: Vec::new(), rest: Vec::new() };
+        let mut table = Self {
+            lanes: lanes(plan),
+            operations,
+            holds,
+            rows: Vec::new(),
+            untimed_findings: Vec::new(),
+        };
         for (at, entry) in table.entries(outcome) {
             table.add(at, entry);
         }
-        let rest = outcome.findings.iter().filter(|finding| finding.moments.is_empty());
-        table.rest = rest.map(ToString::to_string).collect();
+        let untimed_findings = outcome.findings.iter().filter(|finding| finding.moments.is_empty());
+        table.untimed_findings = untimed_findings.map(ToString::to_string).collect();
         table
     }
 
-    /// Sorts all entries by time. Of the same moment, faults come first.
+    /// Returns all entries, sorted by time. Notes come first among entries with the same time.
     fn entries(&self, outcome: &Outcome) -> Vec<(Duration, Entry)> {
         let lane = |client: &str| self.lanes.iter().position(|lane| lane == client);
         let notes = outcome.notes.iter().map(|note| (note.at, Entry::Note(note.text.clone())));
-        let told = self.operations.iter().flat_map(|operation| {
+        let cells = self.operations.iter().flat_map(|operation| {
             let lane = lane(&operation.event.client);
             let moments = lane.map(|lane| (lane, operation.moments())).into_iter();
             moments.flat_map(|(lane, moments)| {
@@ -111,13 +116,13 @@ impl Table {
         let found = outcome.findings.iter().filter_map(|finding| {
             Some((finding.found_at()?, Entry::Finding(finding.text.clone())))
         });
-        let mut all: Vec<_> = notes.chain(told).chain(expired).chain(found).collect();
+        let mut all: Vec<_> = notes.chain(cells).chain(expired).chain(found).collect();
         all.sort_by_key(|(at, _)| *at);
         all
     }
 
-    /// Puts an entry on the first free line of its moment, but not before an earlier entry of the
-    /// same column.
+    /// Adds an entry to the first row for `at` that has room for it, while keeping the entries of
+    /// each column in order.
     fn add(&mut self, at: Duration, entry: Entry) {
         let has_room = |row: &&mut Row| {
             row.at == at
@@ -151,7 +156,7 @@ impl Table {
         };
         match findings.iter().find_map(Finding::found_at) {
             Some(at) => around(at, BEFORE, AFTER),
-            None if self.rest.is_empty() => around(Duration::ZERO, 0, BEFORE + AFTER),
+            None if self.untimed_findings.is_empty() => around(Duration::ZERO, 0, BEFORE + AFTER),
             None => around(Duration::MAX, BEFORE, 0),
         }
         for finding in findings.iter().take(8) {
@@ -162,7 +167,8 @@ impl Table {
         keep
     }
 
-    /// Whether this worker holds a lock or waits for a reply.
+    /// Returns the character that shows whether a worker holds a lock, is waiting for a call, or is
+    /// idle.
     fn mark(&self, lane: usize, at: Duration) -> char {
         let name = &self.lanes[lane];
         let holds = |hold: &&Hold| hold.client == *name && hold.from <= at && at < hold.until;
@@ -194,28 +200,28 @@ impl Table {
                 longest.unwrap_or_default().max(self.lanes[lane].len() + 2)
             })
             .collect();
-        let left = TIME + 3 + widths.iter().map(|width| width + 1).sum::<usize>();
+        let left = TIME_WIDTH + 3 + widths.iter().map(|width| width + 1).sum::<usize>();
         let note_width = match extent {
             Extent::Full => usize::MAX,
-            Extent::NearFindings => WIDTH.saturating_sub(left).max(LEAST_NOTE),
+            Extent::NearFindings => WIDTH.saturating_sub(left).max(MIN_NOTE_WIDTH),
         };
-        let mut text = format!("{:>TIME$}  ", "ms");
+        let mut text = format!("{:>TIME_WIDTH$}  ", "ms");
         for (lane, width) in self.lanes.iter().zip(&widths) {
             let _ = write!(text, " {:<width$}", format!("  {lane}"));
         }
-        text.push_str(" what went wrong, and what clients heard\n");
-        let mut left_out = 0;
+        text.push_str(" faults and client events\n");
+        let mut omitted = 0;
         for (row, keep) in self.rows.iter().zip(keep) {
             if !keep {
-                left_out += 1;
+                omitted += 1;
                 continue;
             }
-            leave_out(&mut text, &mut left_out);
+            write_omitted(&mut text, &mut omitted);
             self.draw_row(&mut text, row, &widths, note_width);
         }
-        leave_out(&mut text, &mut left_out);
-        for finding in &self.rest {
-            let _ = writeln!(text, "!! {:>1$} {finding}", "", TIME - 3);
+        write_omitted(&mut text, &mut omitted);
+        for finding in &self.untimed_findings {
+            let _ = writeln!(text, "!! {:>1$} {finding}", "", TIME_WIDTH - 3);
         }
         text
     }
@@ -233,24 +239,24 @@ impl Table {
         }
         let _ = writeln!(text, "{}", line.trim_end());
         for finding in &row.findings {
-            let _ = writeln!(text, "!! {:>1$} {finding}", "", TIME - 3);
+            let _ = writeln!(text, "!! {:>1$} {finding}", "", TIME_WIDTH - 3);
         }
     }
 }
 
-fn leave_out(text: &mut String, lines: &mut usize) {
+fn write_omitted(text: &mut String, lines: &mut usize) {
     match std::mem::take(lines) {
         0 => {}
-        1 => text.push_str("           ... 1 line left out\n"),
-        lines => drop(writeln!(text, "           ... {lines} lines left out")),
+        1 => text.push_str("           ... 1 line omitted\n"),
+        lines => drop(writeln!(text, "           ... {lines} lines omitted")),
     }
 }
 
-/// A time, with the decimal points of all times in one column.
+/// Formats a time so that the decimal points of all rows line up.
 fn aligned(at: Duration) -> String {
     let text = millis(at);
     let decimals = text.split_once('.').map_or(0, |(_, decimals)| decimals.len() + 1);
-    let width = TIME - 2 - (4 - decimals);
+    let width = TIME_WIDTH - 2 - (4 - decimals);
     format!("{text:>width$}{:1$}", "", 4 - decimals)
 }
 
@@ -261,7 +267,7 @@ fn shortened(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(3)).chain("...".chars()).collect()
 }
 
-/// Returns an HTML page that shows a simulation.
+/// Renders a simulation as a self-contained HTML page.
 #[must_use]
 pub fn html(plan: &Plan, outcome: &Outcome) -> String {
     let found = outcome.findings.iter();
@@ -299,8 +305,8 @@ mod tests {
         Plan { clients: 2, workers: 1, resources: 1, deals: 1, ..drawn }
     }
 
-    /// Two workers hold the same lock, after `refusals` attempts that failed. Then one lease
-    /// expires.
+    /// Returns an outcome in which two workers hold the same lock after `refusals` failed attempts,
+    /// and one of the leases then expires.
     fn two_holders(refusals: u64) -> Outcome {
         let (mut a, mut b) = (Recorder::new("c0.w0"), Recorder::new("c1.w0"));
         let mut history = History::new();
@@ -322,10 +328,10 @@ mod tests {
     }
 
     #[test]
-    fn every_moment_has_a_line_and_the_finding_its_own() {
+    fn each_event_time_and_each_finding_gets_its_own_line() {
         let text = timeline(&plan(), &two_holders(0), Extent::NearFindings);
         let expected = [
-            "          ms     c0.w0              c1.w0            what went wrong, and what clients heard",
+            "          ms     c0.w0              c1.w0            faults and client events",
             "     100       ┊ ask r0",
             "     101       ┃ got r0 until 150 ┊ ask r0           freeze of n1",
             "     101       ┃                  ┊                  freeze of n2",
@@ -340,28 +346,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_far_from_the_finding_is_left_out_and_counted() {
+    fn rows_far_from_a_finding_are_omitted_and_counted() {
         let outcome = two_holders(90);
         let text = timeline(&plan(), &outcome, Extent::NearFindings);
-        assert!(text.contains("... 53 lines left out"), "{text}");
+        assert!(text.contains("... 53 lines omitted"), "{text}");
         assert!(text.contains("\n      53 ") && !text.contains("\n      52 "), "{text}");
         let full = timeline(&plan(), &outcome, Extent::Full);
-        assert!(full.contains("\n       0 ") && !full.contains("left out"), "{full}");
+        assert!(full.contains("\n       0 ") && !full.contains("omitted"), "{full}");
     }
 
     #[test]
-    fn a_finding_without_a_moment_stands_at_the_end() {
+    fn a_finding_without_a_time_is_printed_last() {
         let outcome = Outcome {
-            findings: vec![Finding::new("hung", "it did not come to an end")],
+            findings: vec![Finding::new("hung", "the simulation did not finish")],
             ..two_holders(90)
         };
         let text = timeline(&plan(), &outcome, Extent::NearFindings);
-        assert!(text.ends_with("!!           it did not come to an end\n"), "{text}");
-        assert!(text.contains("r0 expires") && text.contains("lines left out"), "{text}");
+        assert!(text.ends_with("!!           the simulation did not finish\n"), "{text}");
+        assert!(text.contains("r0 expires") && text.contains("lines omitted"), "{text}");
     }
 
     #[test]
-    fn every_lane_is_there_and_nothing_from_elsewhere() {
+    fn the_html_page_has_every_lane_and_no_external_resources() {
         let plan = Plan::draw(1, Assumptions::Kept);
         let page = html(&plan, &run(&plan));
         let nodes = (0..plan.nodes).map(|node| format!("n{node}"));

@@ -1,4 +1,4 @@
-//! One task of a client: it acquires locks, holds and ends them, and records every result.
+//! The client task that acquires, holds and releases locks, and records every result.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,20 +9,20 @@ use quorlock::seam::Clock;
 use quorlock::{Error, Guard, NodeErrorKind, Redlock};
 use tokio::time::{Instant, sleep};
 
-use super::deal::{Acquired, Call, Deal, Ending, Wanted, request, validity};
 use super::fault::Kind;
-use super::outcome::{Affected, Counting, Finding};
-use super::plan::{MOST_READERS, Plan};
+use super::operation_plan::{Acquired, Call, Ending, LockKind, OperationPlan, request, validity};
+use super::outcome::{Affected, Counters, Finding};
+use super::plan::{MAX_READERS, Plan};
 use super::process::Process;
 use super::record::Record;
 use crate::history::{Action, Event, Recorder};
 
-/// How long the library waits for connections at most before it sends requests.
-const CONNECT_LIMIT: Duration = Duration::from_millis(2500);
-/// How long clients that ask for a lock at the same moment go on at most until one of them has it.
-const CONTEST: Duration = Duration::from_secs(10);
+/// The longest time that the library waits for its initial connections before sending requests.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+/// The longest time that competing clients may need to resolve a split vote.
+const SPLIT_VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MS: Duration = Duration::from_millis(1);
-/// How much longer a call may take: it may use several timers, and each is rounded up to a
+/// The extra time allowed for each call. A call may use several timers, and each is rounded up to a
 /// millisecond.
 const SLACK: Duration = Duration::from_millis(8);
 
@@ -33,116 +33,118 @@ pub(super) struct Worker {
     pub(super) redlock: Redlock,
     pub(super) process: Process,
     pub(super) record: Record,
-    pub(super) counting: Counting,
-    /// When the `Redlock` of the client began to connect. Pauses of the process do not count.
+    pub(super) counters: Counters,
+    /// When the client's `Redlock` started connecting, not counting time in which the process was
+    /// paused.
     pub(super) connects_since: Arc<OnceLock<Duration>>,
 }
 
-/// A held lock, with what the history and the checks need.
+/// A held lock, with the data that the history and the checks need.
 pub(super) struct HeldLock {
     pub(super) guard: Arc<Guard>,
-    /// The fencing token, if the lock has one.
-    pub(super) token: Option<u64>,
-    /// When the lock was acquired, on the clock of the process.
+    pub(super) fencing_token: Option<u64>,
+    /// When the lock was acquired, on the client's clock.
     pub(super) since: std::time::Instant,
-    /// The acquires in the history, one for each resource.
+    /// The acquisition numbers in the history, one per resource.
     pub(super) attempts: Vec<u64>,
     pub(super) ttl: Duration,
-    /// The time limit of calls with this TTL.
+    /// The request timeout for this TTL.
     pub(super) limit: Duration,
-    /// The end of the maximum hold time, on the clock of the process.
-    pub(super) longest: Option<Duration>,
+    /// When the maximum hold time ends, on the client's clock.
+    pub(super) max_hold_until: Option<Duration>,
     pub(super) max_hold: Option<Duration>,
-    /// Until when no other client gets the lock, even if it is released.
-    pub(super) kept_until: Duration,
+    /// The time until which other clients are locked out, even if the lock is released.
+    pub(super) min_hold_until: Duration,
 }
 
 impl Worker {
-    /// Runs the locks of the worker with this number among those of its client.
+    /// Runs the worker's operations. `number` is the worker's index within its client.
     pub(super) async fn run(self, number: usize) {
         let mut recorder = Recorder::new(&self.name);
         let ttls = self.plan.ttls();
-        for deal in 0..self.plan.deals {
-            let mut dice = self.plan.dice(&format!("{} deal {deal}", self.name));
-            let mut fencing = self.plan.dice(&format!("{} deal {deal} fencing", self.name));
-            let mut kind = self.plan.dice(&format!("{} deal {deal} kind", self.name));
-            let drawn = Deal::draw(&self.plan, &ttls, &mut dice);
-            let mut keeping = self.plan.dice(&format!("{} deal {deal} keeping", self.name));
-            let deal = drawn.of_a_kind(&self.plan, &mut kind);
-            let deal =
-                deal.crowded(&self.plan, (self.client, number), &mut kind).fenced(&mut fencing);
-            let mut deal = deal.kept(&self.plan, &mut keeping);
-            sleep(deal.think).await;
-            if deal.wanted == Wanted::Lead {
-                self.lead(&deal, &recorder).await;
+        // The stream names below are part of the random seeds, so they must not change.
+        for index in 0..self.plan.deals {
+            let mut dice = self.plan.dice(&format!("{} deal {index}", self.name));
+            let mut fencing = self.plan.dice(&format!("{} deal {index} fencing", self.name));
+            let mut kind = self.plan.dice(&format!("{} deal {index} kind", self.name));
+            let drawn = OperationPlan::draw(&self.plan, &ttls, &mut dice);
+            let mut min_hold = self.plan.dice(&format!("{} deal {index} keeping", self.name));
+            let op = drawn.with_kind(&self.plan, &mut kind);
+            let op = op
+                .with_crowding(&self.plan, (self.client, number), &mut kind)
+                .with_fencing(&mut fencing);
+            let mut op = op.with_min_hold(&self.plan, &mut min_hold);
+            sleep(op.think_time).await;
+            if op.kind == LockKind::Lead {
+                self.lead(&op, &recorder).await;
                 continue;
             }
-            if let Some(hold) = self.acquire(&deal, &mut recorder).await {
-                // Of several, it is one.
-                deal.resources = hold.guard.resources().names().map(str::to_owned).collect();
-                self.hold(&deal, &recorder, &hold).await;
-                self.end(&deal, &mut recorder, hold).await;
+            if let Some(hold) = self.acquire(&op, &mut recorder).await {
+                // For `any_of`, continue with only the resources that were acquired.
+                op.resources = hold.guard.resources().names().map(str::to_owned).collect();
+                self.hold(&op, &recorder, &hold).await;
+                self.end(&op, &mut recorder, hold).await;
             }
         }
     }
 
-    async fn acquire(&self, deal: &Deal, recorder: &mut Recorder) -> Option<HeldLock> {
+    async fn acquire(&self, op: &OperationPlan, recorder: &mut Recorder) -> Option<HeldLock> {
         let inv = self.record.now();
         let begun: Vec<Event> =
-            deal.resources.iter().map(|resource| recorder.acquire(resource, inv)).collect();
+            op.resources.iter().map(|resource| recorder.acquire(resource, inv)).collect();
         begun.iter().for_each(|event| self.record.push(event.clone()));
-        let limit = time_limit(deal.ttl);
+        let limit = request_timeout(op.ttl);
         let connecting = self.connecting();
-        // To confirm a fencing token on more nodes takes another round of requests.
-        let certifying = if deal.fenced { limit } else { Duration::ZERO };
-        // Where others ask for the lock at the same moment, it is decided first who gets it. A
-        // reader only makes a last attempt.
-        let contest = if deal.wanted == Wanted::Read { limit * 2 } else { CONTEST };
+        // Confirming a fencing token on more nodes takes another round.
+        let certifying = if op.fenced { limit } else { Duration::ZERO };
+        // Clients that request the lock at the same time first resolve the split vote. A reader
+        // only makes one final attempt.
+        let split_vote = if op.kind == LockKind::Read { limit * 2 } else { SPLIT_VOTE_TIMEOUT };
         let bound = certifying
-            + contest
-            + match deal.call {
-                // A second round finds out whether a non-lock key denies the lock.
-                Call::TryLock if matches!(deal.wanted, Wanted::AnyOf(_)) => {
-                    connecting + limit * (1 + 2 * deal.resources.len() as u32)
+            + split_vote
+            + match op.call {
+                // A second round checks whether an unrelated, non-lock key is in the way.
+                Call::TryLock if matches!(op.kind, LockKind::AnyOf(_)) => {
+                    connecting + limit * (1 + 2 * op.resources.len() as u32)
                 }
                 Call::TryLock => connecting + limit * 2,
                 Call::Lock(wait) => wait.max(limit) + limit,
             };
-        let result = self.call("acquire", bound, deal.cancel, request(&self.redlock, deal)).await;
+        let result = self.call("acquire", bound, op.cancel, request(&self.redlock, op)).await;
         let ret = self.record.now();
-        self.check_acquire(deal, result.as_ref(), ret - inv);
+        self.check_acquire(op, result.as_ref(), ret - inv);
         if let Some(Err(error)) = &result
-            && has_forgotten(error)
+            && has_discarded_grant(error)
         {
-            self.counting.count_outcome("void grant");
+            self.counters.count_outcome("grant discarded");
         }
         let (guard, token) = match result {
-            Some(Ok(Some(had))) => had,
+            Some(Ok(Some(acquired))) => acquired,
             other => {
-                self.counting.count_outcome(outcome_of_acquire(other.as_ref()));
+                self.counters.count_outcome(outcome_of_acquire(other.as_ref()));
                 begun.into_iter().for_each(|event| self.record.push(event.refused(ret)));
                 return None;
             }
         };
-        self.counting.count_outcome(match deal.wanted {
-            Wanted::Lock | Wanted::Lead => "acquire granted",
-            Wanted::Read => "read granted",
-            Wanted::AnyOf(_) => "one of several granted",
+        self.counters.count_outcome(match op.kind {
+            LockKind::Lock | LockKind::Lead => "acquire granted",
+            LockKind::Read => "read granted",
+            LockKind::AnyOf(_) => "any_of granted",
         });
-        Some(self.held(deal, recorder, begun, (guard, token), ret))
+        Some(self.record_acquired(op, recorder, begun, (guard, token), ret))
     }
 
-    /// Records an acquired lock.
-    pub(super) fn held(
+    /// Completes the history events of a successful acquisition, and starts tracking the lock.
+    pub(super) fn record_acquired(
         &self,
-        deal: &Deal,
+        op: &OperationPlan,
         recorder: &Recorder,
         begun: Vec<Event>,
         (guard, token): Acquired,
         ret: Duration,
     ) -> HeldLock {
         if !guard.is_valid() {
-            self.report("guard not valid", "was given a guard that was not valid any more");
+            self.report("guard not valid", "received a guard that was already invalid");
         }
         let deadline =
             guard.valid_until().map_or(ret, |until| self.record.time(until, &self.process));
@@ -156,16 +158,16 @@ impl Worker {
         for event in begun {
             self.record.push(event.granted(ret, deadline, token));
         }
-        if deal.wanted == Wanted::Read {
+        if op.kind == LockKind::Read {
             attempts.iter().for_each(|attempt| self.record.push(recorder.shares(*attempt, ret)));
         }
-        self.holding(deal, recorder, attempts, (guard, token), ret)
+        self.track_guard(op, recorder, attempts, (guard, token), ret)
     }
 
-    /// Notes a lock that this worker holds from now on.
-    pub(super) fn holding(
+    /// Registers a guard with the record and returns the held lock.
+    pub(super) fn track_guard(
         &self,
-        deal: &Deal,
+        op: &OperationPlan,
         recorder: &Recorder,
         attempts: Vec<u64>,
         (guard, token): Acquired,
@@ -173,100 +175,103 @@ impl Worker {
     ) -> HeldLock {
         let guard = Arc::new(guard);
         let holder = (self.client, &self.process);
-        let is_shared = deal.wanted == Wanted::Read;
+        let is_shared = op.kind == LockKind::Read;
         self.record.hold(holder, &self.name, recorder, &attempts, (&guard, is_shared));
         match self.record.readers() {
-            9 => self.counting.count_outcome("9 readers at once"),
-            MOST_READERS => self.counting.count_outcome("40 readers at once"),
+            9 => self.counters.count_outcome("9 concurrent readers"),
+            MAX_READERS => self.counters.count_outcome("40 concurrent readers"),
             _ => {}
         }
-        if !deal.hold_at_least.is_zero() {
-            self.record.keeps(&self.name);
+        if !op.hold_at_least.is_zero() {
+            self.record.expect_keys_to_remain(&self.name);
         }
         let deadline = guard.valid_until().map(|until| self.record.time(until, &self.process));
-        let asked = deadline.unwrap_or_default().saturating_sub(validity(deal.ttl));
-        let longest = deal.max_hold.map(|max| ret + max - self.process.suspended_for());
+        let requested_at = deadline.unwrap_or_default().saturating_sub(validity(op.ttl));
+        let max_hold_until = op.max_hold.map(|max| ret + max - self.process.suspended_for());
         let hold = HeldLock {
             guard,
-            token,
+            fencing_token: token,
             since: Clock::now(&self.process),
             attempts,
-            ttl: deal.ttl,
-            limit: time_limit(deal.ttl),
-            longest,
-            max_hold: deal.max_hold,
-            kept_until: asked + deal.hold_at_least,
+            ttl: op.ttl,
+            limit: request_timeout(op.ttl),
+            max_hold_until,
+            max_hold: op.max_hold,
+            min_hold_until: requested_at + op.hold_at_least,
         };
         self.check_max_hold(&hold);
         hold
     }
 
-    /// Checks that the deadline is not later than the maximum hold time allows.
+    /// Checks that the deadline does not exceed the maximum hold time.
     pub(super) fn check_max_hold(&self, hold: &HeldLock) {
-        let (Some(longest), Some(until)) = (hold.longest, hold.guard.valid_until()) else { return };
-        let by = self.record.offset(Instant::from_std(until)).saturating_sub(longest);
+        let (Some(max_hold_until), Some(until)) = (hold.max_hold_until, hold.guard.valid_until())
+        else {
+            return;
+        };
+        let by = self.record.offset(Instant::from_std(until)).saturating_sub(max_hold_until);
         if !by.is_zero() {
-            self.report("held too long", &format!("its guard is valid until {by:?} after its end"));
+            self.report("held too long", &format!("the deadline exceeds max_hold by {by:?}"));
         }
     }
 
-    /// How long a call may still wait for the first connections.
+    /// Returns how much longer a call may wait for the initial connections.
     pub(super) fn connecting(&self) -> Duration {
         let running = self.record.now().saturating_sub(self.process.paused_for());
         let since = *self.connects_since.get_or_init(|| running);
-        (since + CONNECT_LIMIT).saturating_sub(running)
+        (since + CONNECT_TIMEOUT).saturating_sub(running)
     }
 
-    /// Ends the lock as its deal says: releases it, drops it or transfers it.
-    pub(super) async fn end(&self, deal: &Deal, recorder: &mut Recorder, hold: HeldLock) {
-        if let Ending::Downgrade(reading) = deal.ending {
-            return self.downgrade(deal, recorder, hold, reading).await;
+    /// Releases, drops, transfers or downgrades the lock, as `op` specifies.
+    pub(super) async fn end(&self, op: &OperationPlan, recorder: &mut Recorder, hold: HeldLock) {
+        if let Ending::Downgrade(reading) = op.ending {
+            return self.downgrade(op, recorder, hold, reading).await;
         }
-        let HeldLock { guard, attempts, limit, kept_until, .. } = hold;
+        let HeldLock { guard, attempts, limit, min_hold_until, .. } = hold;
         let now = self.record.now();
         let mut free_at = now;
-        if !deal.hold_at_least.is_zero() && kept_until > now && guard.is_valid() {
-            // As if the lock were held until then.
-            free_at = kept_until;
+        if !op.hold_at_least.is_zero() && min_hold_until > now && guard.is_valid() {
+            // Record the lock as held until `hold_at_least` has elapsed.
+            free_at = min_hold_until;
             let extend = |attempt: &u64| recorder.extend(*attempt, now).granted(now, free_at, None);
             attempts.iter().for_each(|attempt| self.record.push(extend(attempt)));
-            self.counting.count_outcome("kept after the release");
+            self.counters.count_outcome("held after release");
         }
         self.record.drop_guard(&self.name);
         let begun: Vec<Event> =
             attempts.iter().map(|attempt| recorder.release(*attempt, free_at)).collect();
         begun.iter().for_each(|event| self.record.push(event.clone()));
-        let cancel = match deal.ending {
+        let cancel = match op.ending {
             Ending::Drop => {
-                self.counting.count_fault(Kind::GuardDrop, Affected::Client(self.client));
-                self.counting.count_outcome("release by drop");
+                self.counters.count_fault(Kind::GuardDrop, Affected::Client(self.client));
+                self.counters.count_outcome("release by drop");
                 drop(guard);
-                return self.ended(begun);
+                return self.finish_releases(begun);
             }
             Ending::Transfer(after) => {
-                self.transfer(deal, recorder, guard, begun, after).await;
+                self.transfer(op, recorder, guard, begun, after).await;
                 return;
             }
-            Ending::ReleaseCancelled(after) => Some(after),
+            Ending::ReleaseCanceled(after) => Some(after),
             Ending::Release | Ending::Downgrade(_) => None,
         };
-        // The record had the only other reference to the guard, and has dropped it above.
+        // The record held the only other reference to the guard, and dropped it above.
         if let Some(guard) = Arc::into_inner(guard) {
             let was_valid = guard.is_valid();
             let outcome = self.call("release", limit, cancel, guard.release()).await;
             self.check_release(was_valid, outcome.as_ref());
-            self.counting.count_outcome(match outcome {
-                None => "release cancelled",
+            self.counters.count_outcome(match outcome {
+                None => "release canceled",
                 Some(Ok(report)) if report.is_confirmed() => "release ok",
                 Some(Ok(_)) => "release no quorum",
                 Some(Err(Error::Lost { .. })) => "release lost",
                 Some(Err(_)) => "release other error",
             });
         }
-        self.ended(begun);
+        self.finish_releases(begun);
     }
 
-    pub(super) fn ended(&self, begun: Vec<Event>) {
+    pub(super) fn finish_releases(&self, begun: Vec<Event>) {
         let now = self.record.now();
         for event in begun {
             let done = now.max(event.inv);
@@ -274,8 +279,10 @@ impl Worker {
         }
     }
 
-    /// Runs one call of the library, and reports it if it takes longer than `bound`, without pauses
-    /// of the process. The call is dropped after `cancel`.
+    /// Runs a library call, and records a finding if it takes longer than `bound`. Time in which
+    /// the process is paused does not count.
+    ///
+    /// If `cancel` elapses first, this drops the call and returns `None`.
     pub(super) async fn call<T>(
         &self,
         call: &'static str,
@@ -283,7 +290,7 @@ impl Worker {
         cancel: Option<Duration>,
         future: impl Future<Output = T>,
     ) -> Option<T> {
-        let _in_flight = self.counting.operation(self.client);
+        let _in_flight = self.counters.operation(self.client);
         let (at, paused) = (self.record.now(), self.process.paused_for());
         let mut future = pin!(future);
         let output = match cancel {
@@ -292,7 +299,7 @@ impl Worker {
                 biased;
                 output = &mut future => Some(output),
                 () = sleep(after) => {
-                    self.counting.count_fault(Kind::Cancel, Affected::Client(self.client));
+                    self.counters.count_fault(Kind::Cancel, Affected::Client(self.client));
                     None
                 }
             },
@@ -301,22 +308,22 @@ impl Worker {
         let took = (self.record.now() - at).saturating_sub(paused);
         let bound = bound + SLACK;
         if took > bound {
-            let text =
-                format!("{call} of {} at {at:?} took {took:?}, its bound is {bound:?}", self.name);
+            let text = format!("{call} by {} at {at:?} took {took:?} (limit {bound:?})", self.name);
             let moments = vec![at, at + took];
-            self.record.found(Finding { moments, ..Finding::new("call overdue", text) });
+            self.record.add_finding(Finding { moments, ..Finding::new("call too slow", text) });
         }
         output
     }
 }
 
-/// The default time limit of requests, from the documentation.
-pub(super) fn time_limit(ttl: Duration) -> Duration {
+/// Returns the documented default request timeout for `ttl`.
+pub(super) fn request_timeout(ttl: Duration) -> Duration {
     (ttl / 20).clamp(Duration::from_millis(5), Duration::from_millis(500)).min(ttl / 3)
 }
 
-/// Whether a node lost its keys after it had granted the lock, so that the grant did not count.
-fn has_forgotten(error: &Error) -> bool {
+/// Returns whether a node's grant was discarded because the node lost its keys after granting the
+/// lock.
+fn has_discarded_grant(error: &Error) -> bool {
     match error {
         Error::NoQuorum { failures, .. } | Error::Quarantined { failures, .. } => {
             failures.iter().any(|failure| failure.kind() == NodeErrorKind::Forgot)
@@ -327,7 +334,7 @@ fn has_forgotten(error: &Error) -> bool {
 
 fn outcome_of_acquire(outcome: Option<&Result<Option<Acquired>, Error>>) -> &'static str {
     match outcome {
-        None => "acquire cancelled",
+        None => "acquire canceled",
         Some(Ok(Some(_))) => "acquire granted",
         Some(Ok(None)) => "acquire denied",
         Some(Err(Error::Held { .. })) => "acquire held",
@@ -338,39 +345,40 @@ fn outcome_of_acquire(outcome: Option<&Result<Option<Acquired>, Error>>) -> &'st
     }
 }
 
-/// What the workers lead. No lock of theirs has this name.
-const OFFICE: &str = "leader";
+/// The resource used for leader election. No other lock uses this name.
+const LEADER_RESOURCE: &str = "leader";
 
-/// How many times a leader acts before it resigns.
-const ACTS: u32 = 12;
+/// The number of actions that a leader performs before it resigns.
+const LEADER_ACTIONS: u32 = 12;
 
 impl Worker {
-    /// Campaigns, acts while it leads, and gives up after a while.
-    pub(super) async fn lead(&self, deal: &Deal, recorder: &Recorder) {
-        let patience = match deal.call {
-            Call::TryLock => deal.ttl * 2,
+    /// Takes part in the leader election and acts while elected, until the work is done or a
+    /// timeout elapses.
+    pub(super) async fn lead(&self, op: &OperationPlan, recorder: &Recorder) {
+        let give_up_after = match op.call {
+            Call::TryLock => op.ttl * 2,
             Call::Lock(wait) => wait,
         };
-        // So long that a term of several acts outlasts a short TTL.
-        let pause = (deal.ttl / 5).clamp(MS, Duration::from_millis(150));
+        // Pause long enough between actions for a term to outlast a short TTL.
+        let interval = (op.ttl / 5).clamp(MS, Duration::from_millis(150));
         let terms = AtomicU32::new(0);
         let work = async |term: quorlock::Term| {
             terms.fetch_add(1, Ordering::Relaxed);
-            for _ in 0..ACTS {
-                sleep(pause).await;
+            for _ in 0..LEADER_ACTIONS {
+                sleep(interval).await;
                 let term = term.fencing_token().get();
-                self.record.push(recorder.leads(OFFICE, term, self.record.now()));
+                self.record.push(recorder.leads(LEADER_RESOURCE, term, self.record.now()));
             }
         };
-        let campaign = self.redlock.lock(OFFICE).ttl(deal.ttl).lead(work);
-        let outcome = tokio::time::timeout(patience, campaign).await;
-        self.counting.count_outcome(match (outcome, terms.into_inner()) {
-            (Ok(Ok(())), _) => "led to the end",
-            // Nodes that refuse this user are not waited for.
+        let campaign = self.redlock.lock(LEADER_RESOURCE).ttl(op.ttl).lead(work);
+        let outcome = tokio::time::timeout(give_up_after, campaign).await;
+        self.counters.count_outcome(match (outcome, terms.into_inner()) {
+            (Ok(Ok(())), _) => "lead completed",
+            // `lead` does not keep waiting for nodes that reject the client.
             (Ok(Err(Error::NoQuorum { .. })), _) => "lead refused",
             (Ok(Err(_)), _) => "lead failed",
-            (Err(_), 0) => "never led",
-            (Err(_), _) => "led and gave up",
+            (Err(_), 0) => "lead never elected",
+            (Err(_), _) => "lead timed out",
         });
     }
 }

@@ -1,5 +1,6 @@
-//! The world of the clients: embedded nodes, which run real commands and scripts, and in-memory
-//! connections to them.
+//! The simulated nodes and the in-memory network that connects clients to them.
+//!
+//! The nodes are embedded servers, which execute the library's real commands and scripts.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -16,24 +17,23 @@ use crate::embedded::{EmbeddedNode, PipeNet};
 use crate::proxy::wire::lock;
 use crate::proxy::{Direction, Relay};
 
-/// How fast the clock of a node may run: the default drift of the library, without the milliseconds
-/// for rounding.
-pub(super) const MOST_GAIN: f64 = 1.01;
+/// The fastest rate at which a node's clock may run. This is the library's default drift, without
+/// the fixed allowance for rounding.
+pub(super) const MAX_CLOCK_RATE: f64 = 1.01;
 const MS: Duration = Duration::from_millis(1);
-/// How long to wait at least for a request that can be delayed.
-const LULL: Duration = Duration::from_millis(300);
-/// How long a message takes at most after the end of all faults.
-const ALL_ARRIVED: Duration = Duration::from_secs(1);
-/// Only simulations with shorter TTLs have nodes that refuse to close old connections. There the
-/// library repeats a release after a whole TTL, and with longer ones its tasks would outlive the
-/// simulation.
-const SOON: Duration = Duration::from_secs(10);
-/// What the library keeps beside the lock keys begins with this.
-const OWN: &str = "quorlock:";
-/// The value of a lock key that readers share begins with the nil UUID. Then comes a line for each,
-/// with the moment until which it reads and its token.
-const READERS: &str = "00000000-0000-0000-0000-000000000000";
-/// Errors of servers that are up, but cannot change keys.
+/// The minimum time to wait for a request to delay before closing a connection.
+const MIN_REQUEST_WAIT: Duration = Duration::from_millis(300);
+/// The longest time that a message can remain in transit after all faults have ended.
+const MAX_TRANSIT_TIME: Duration = Duration::from_secs(1);
+/// Nodes only refuse to close old connections if no TTL exceeds this. The library repeats a release
+/// on such a node after a full TTL, so with longer TTLs its tasks would outlive the simulation.
+const MAX_TTL_FOR_REFUSED_KILL: Duration = Duration::from_secs(10);
+/// The prefix of all keys that the library stores in addition to lock keys.
+const INTERNAL_PREFIX: &str = "quorlock:";
+/// The prefix of a read lock's value, which is the nil UUID. It is followed by one line per reader,
+/// with the reader's expiry time and lock value.
+const READ_LOCK_PREFIX: &str = "00000000-0000-0000-0000-000000000000";
+/// Error replies from servers that are running but cannot modify keys.
 const ERRORS: [&str; 6] = [
     "OOM command not allowed when used memory > 'maxmemory'.",
     "READONLY You can't write against a read only replica.",
@@ -44,66 +44,73 @@ const ERRORS: [&str; 6] = [
     "NOPERM this user has no permissions to access one of the keys used as arguments",
 ];
 
-/// A lock key on a node at this moment.
+/// A snapshot of one holder's entry in a lock key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Key {
     pub(super) key: String,
-    pub(super) token: Arc<str>,
-    /// The time to live, by the clock of the node.
+    pub(super) lock_value: Arc<str>,
+    /// The remaining TTL, on the node's clock.
     pub(super) left: Duration,
 }
 
 impl Key {
-    /// What a node has under one key: an element for its holder, or for each of its readers.
+    /// Parses a stored key into one entry for an exclusive lock, or one entry per reader.
     fn all(key: &str, value: &str, left: Duration) -> Vec<Self> {
-        let key = |token: &str, left| Self { key: key.to_owned(), token: token.into(), left };
-        let Some(readers) = value.strip_prefix(READERS) else { return vec![key(value, left)] };
-        let readers: Vec<(u64, &str)> = readers.lines().filter_map(reader_of).collect();
-        // The key lasts as long as the last reader.
+        let key = |lock_value: &str, left| Self {
+            key: key.to_owned(),
+            lock_value: lock_value.into(),
+            left,
+        };
+        let Some(readers) = value.strip_prefix(READ_LOCK_PREFIX) else {
+            return vec![key(value, left)];
+        };
+        let readers: Vec<(u64, &str)> = readers.lines().filter_map(parse_reader).collect();
+        // The key expires together with its last reader.
         let last = readers.iter().map(|(until, _)| *until).max().unwrap_or_default();
         let left_of = |until| left.saturating_sub(Duration::from_millis(last - until));
-        let readers = readers.iter().map(|(until, token)| key(token, left_of(*until)));
+        let readers = readers.iter().map(|(until, lock_value)| key(lock_value, left_of(*until)));
         readers.filter(|reader| !reader.left.is_zero()).collect()
     }
 }
 
-fn reader_of(line: &str) -> Option<(u64, &str)> {
-    let (until, token) = line.split_once(' ')?;
-    Some((until.parse().ok()?, token))
+fn parse_reader(line: &str) -> Option<(u64, &str)> {
+    let (until, lock_value) = line.split_once(' ')?;
+    Some((until.parse().ok()?, lock_value))
 }
 
-/// What a node still has after a crash.
+/// The data that a node retains after a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Memory {
+pub(super) enum RetainedData {
     Empty,
     Intact,
-    /// Everything but this many of the last changes.
+    /// Everything except this many of the most recent changes.
     RolledBack(usize),
 }
 
-/// All nodes, and the connections of all clients to them. Nodes and clients have numbers from 0.
-/// Every fault has taken effect when its method returns.
+/// All nodes, and every client's connections to them.
+///
+/// Nodes and clients are numbered from 0. A method that injects a fault does so before it returns.
 pub(super) struct World {
     pub(super) nodes: Vec<EmbeddedNode>,
-    /// One network for each client, with all nodes.
+    /// One network per client, each containing all nodes.
     nets: Vec<PipeNet>,
-    /// By client and then by node.
+    /// Indexed by client and then by node.
     pub(super) routes: Vec<Vec<Route>>,
-    /// Whether each client uses RESP2, in which nodes cannot notify it of lost keys.
-    speak_resp2: Vec<bool>,
+    /// Whether each client uses RESP2, in which case nodes cannot notify it of lost keys.
+    uses_resp2: Vec<bool>,
     /// Whether each node refuses to close old connections (`CLIENT KILL`).
-    refuses: Vec<bool>,
-    /// The error of each node while it is failing.
+    refuses_kill: Vec<bool>,
+    /// The error that each node replies with during an `ErrorReply` fault.
     errors: Vec<&'static str>,
     dice: Mutex<Dice>,
-    /// Keys that a crash or the return of a server has brought back.
-    excused: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
+    /// The keys that a crash or a returning server has restored.
+    restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
     max_ttl: Duration,
-    ways_to_forget: Mutex<Dice>,
+    wipe_dice: Mutex<Dice>,
 }
 
 impl World {
-    /// Starts the nodes. Must be called inside a runtime whose time is paused.
+    /// Starts the nodes. This must be called inside a runtime with paused time.
     pub(super) fn start(plan: &Plan) -> Self {
         let mut dice = plan.dice("wire");
         let nodes: Vec<_> =
@@ -111,7 +118,7 @@ impl World {
         nodes.iter().for_each(EmbeddedNode::watch_foreign_changes);
         for (node, beginning) in nodes.iter().zip(plan.node_starts()) {
             if let NodeStart::Unused(age) = beginning {
-                node.bounce().expect("a node without a port needs none");
+                node.bounce().expect("an in-memory node can always restart");
                 node.has_run_for(age);
             }
         }
@@ -121,28 +128,28 @@ impl World {
         if plan.has(Kind::CrashRolledBack) {
             nodes.iter().for_each(EmbeddedNode::remember_changes);
         }
-        let may_refuse = plan.ttls().iter().all(|ttl| *ttl <= SOON) && dice.chance(0.4);
+        let may_refuse =
+            plan.ttls().iter().all(|ttl| *ttl <= MAX_TTL_FOR_REFUSED_KILL) && dice.chance(0.4);
         let share = if may_refuse { 0.7 } else { 0.0 };
         for node in &nodes {
             if let Some(name) = dice.pick(&[None, None, Some("delex"), Some("delifeq")]).flatten() {
                 node.add_native_delete(name);
             }
         }
-        let refuses: Vec<bool> = nodes.iter().map(|_| dice.chance(share)).collect();
-        for (node, refuses) in nodes.iter().zip(&refuses) {
-            node.refuse_kill(*refuses);
+        let refuses_kill: Vec<bool> = nodes.iter().map(|_| dice.chance(share)).collect();
+        for (node, refuses_kill) in nodes.iter().zip(&refuses_kill) {
+            node.refuse_kill(*refuses_kill);
         }
-        // Some nodes cannot notify clients of lost keys. There the library's scripts compare the
-        // membership record.
-        let mut telling = plan.dice("telling");
+        // Some nodes cannot report lost keys, so scripts check the membership record instead.
+        let mut tracking_dice = plan.dice("telling");
         for node in &nodes {
-            match telling.below(10) {
+            match tracking_dice.below(10) {
                 0 => node.refuse_tracking(),
                 1 => node.know_resp2_only(),
                 _ => {}
             }
         }
-        let speak_resp2 = (0..plan.clients).map(|_| telling.chance(0.2)).collect();
+        let uses_resp2 = (0..plan.clients).map(|_| tracking_dice.chance(0.2)).collect();
         let errors = nodes.iter().filter_map(|_| dice.pick(&ERRORS)).collect();
         let nets: Vec<_> = (0..plan.clients).map(|_| PipeNet::new(nodes.iter().cloned())).collect();
         let slowest = dice.below(4) as u64;
@@ -155,20 +162,20 @@ impl World {
             nodes,
             nets,
             routes,
-            speak_resp2,
-            refuses,
+            uses_resp2,
+            refuses_kill,
             errors,
             dice: Mutex::new(dice),
-            excused: Mutex::default(),
+            restored: Mutex::default(),
             max_ttl: plan.max_ttl(),
-            ways_to_forget: Mutex::new(plan.dice("ways to forget")),
+            wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }
     }
 
-    /// Delays everything that is sent on the present connections. Mostly it arrives when the client
-    /// has replaced them, because it has given them up or they are broken.
+    /// Delays all requests on the currently open connections. They usually arrive after the client
+    /// has replaced those connections, because it abandoned them or they were closed.
     fn delay_open_links(&self, route: &Route, length: Duration) -> bool {
-        let struck = route.relay().delay_open_links();
+        let injected = route.relay().delay_open_links();
         let (deliver, hang_up, breaks) = {
             let dice = &mut *lock(&self.dice);
             (dice.millis(200, 8_000), dice.millis(0, 20), dice.chance(0.7))
@@ -178,7 +185,7 @@ impl World {
         if breaks {
             let relay = route.relay().clone();
             drop(tokio::spawn(async move {
-                let (sent, end) = (relay.requests(), Instant::now() + length.max(LULL));
+                let (sent, end) = (relay.requests(), Instant::now() + length.max(MIN_REQUEST_WAIT));
                 while relay.requests() == sent && Instant::now() < end {
                     sleep(MS).await;
                 }
@@ -186,18 +193,18 @@ impl World {
                 relay.hang_up();
             }));
         }
-        struck
+        injected
     }
 
-    /// The builder for the `Redlock` of this client, with all nodes.
+    /// Returns a builder that connects this client to all nodes.
     pub(super) fn builder(&self, client: usize) -> Builder {
-        let protocol = if self.speak_resp2[client] { "/?protocol=resp2" } else { "" };
+        let protocol = if self.uses_resp2[client] { "/?protocol=resp2" } else { "" };
         let urls = self.nodes.iter().map(|node| format!("{}{protocol}", node.url()));
         Redlock::builder(urls).connector(Arc::new(self.nets[client].clone()))
     }
 
-    /// Closes the connections, as the operating system does with those of a killed process. What
-    /// the client has sent arrives at once, late or never.
+    /// Closes a client's connections, as the operating system does for a killed process. Data that
+    /// the client has already sent may arrive immediately, late or never.
     pub(super) fn client_died(&self, client: usize) {
         for route in &self.routes[client] {
             let (is_lost, is_late, length) = {
@@ -216,33 +223,33 @@ impl World {
         }
     }
 
-    /// Returns whether the node was up.
-    pub(super) fn crash(&self, node: usize, memory: Memory) -> bool {
+    /// Crashes a node if it is up, and returns whether it was.
+    pub(super) fn crash(&self, node: usize, retained: RetainedData) -> bool {
         let embedded = &self.nodes[node];
         if !embedded.is_up() {
             return false;
         }
-        match memory {
-            Memory::Empty => embedded.crash(),
-            Memory::Intact => embedded.crash_intact(),
-            Memory::RolledBack(changes) => {
+        match retained {
+            RetainedData::Empty => embedded.crash(),
+            RetainedData::Intact => embedded.crash_intact(),
+            RetainedData::RolledBack(changes) => {
                 let back = embedded.crash_rolled_back(changes).into_iter();
                 let back = back.flat_map(|(key, value)| Key::all(&key, &value, Duration::MAX));
-                lock(&self.excused).extend(back.map(|key| (node, key.key, key.token)));
+                lock(&self.restored).extend(back.map(|key| (node, key.key, key.lock_value)));
             }
         }
         true
     }
 
     pub(super) fn restart(&self, node: usize) {
-        self.nodes[node].restart().expect("a node without a port needs none");
+        self.nodes[node].restart().expect("an in-memory node can always restart");
     }
 
-    /// Deletes all keys without a restart, in one of several ways. The library has to notice each
-    /// by another sign.
+    /// Deletes all keys without a restart. There are several ways to do this, and the library has
+    /// to detect each one differently.
     pub(super) fn wipe(&self, node: usize) {
         let node = &self.nodes[node];
-        match lock(&self.ways_to_forget).below(4) {
+        match lock(&self.wipe_dice).below(4) {
             0 => node.wipe(),
             1 => node.wipe_uncounted(),
             2 => node.wipe_by_promotion(),
@@ -253,41 +260,45 @@ impl World {
         }
     }
 
-    /// The name of the node leads to its other server from now on, which is a new one the first
-    /// time. Returns whether the node was running.
+    /// Points the node's name at its other server, which is created on the first call. Does nothing
+    /// and returns `false` if the node is not running.
     pub(super) fn change_server(&self, node: usize) -> bool {
         let embedded = &self.nodes[node];
-        let struck = embedded.is_running();
-        if struck {
+        let injected = embedded.is_running();
+        if injected {
             embedded.change_server(self.nets.len());
-            let back = self.keys(node).into_iter().map(|key| (node, key.key, key.token));
-            lock(&self.excused).extend(back);
+            let back = self.keys(node).into_iter().map(|key| (node, key.key, key.lock_value));
+            lock(&self.restored).extend(back);
         }
-        struck
+        injected
     }
 
-    /// From now on no key expires, except on a node that refuses to close old connections: there a
-    /// late request may leave a key that only expires.
+    /// Stops a node's clock so that its keys cannot expire.
+    ///
+    /// The clock keeps running on a node that refuses to close old connections, because a late
+    /// request there may leave a key that only expiry removes.
     pub(super) fn stop_clock(&self, node: usize) {
         restart_quarantine(&self.nodes[node], self.max_ttl);
-        if !self.refuses[node] {
+        if !self.refuses_kill[node] {
             self.nodes[node].set_clock_rate(0.0);
         }
     }
 
-    /// How long the node still refuses new locks, by its own clock, because it may have forgotten
-    /// old ones.
+    /// Returns the node's remaining quarantine, on its own clock. During a quarantine, a node
+    /// refuses new locks because it may have lost existing ones.
     pub(super) fn quarantined_for(&self, node: usize) -> Duration {
         quarantined_for(&self.nodes[node], self.max_ttl)
     }
 
-    /// Makes the node answer every command on keys with an error, without running it.
+    /// Makes the node reject every command that accesses keys.
     pub(super) fn fail(&self, node: usize) {
         self.nodes[node].fail_with(Some(self.errors[node].to_owned()));
     }
 
-    /// Closes the connection at both ends, or only at that of the client: then what the client has
-    /// sent still arrives. Returns whether there was one.
+    /// Closes the connections between a client and a node, and returns whether there were any.
+    ///
+    /// Half of the time only the client's end is closed, so data that the client has already sent
+    /// still arrives.
     pub(super) fn disconnect(&self, client: usize, node: usize) -> bool {
         let relay = self.routes[client][node].relay();
         let connected = relay.connections() > 0;
@@ -299,8 +310,8 @@ impl World {
         connected
     }
 
-    /// Delays or loses messages between a client and a node for a while. Returns whether that was
-    /// possible.
+    /// Temporarily delays or drops messages between a client and a node. Returns whether the fault
+    /// could be injected.
     pub(super) fn disturb(&self, kind: Kind, client: usize, node: usize, length: Duration) -> bool {
         let route = &self.routes[client][node];
         if route.relay().connections() == 0 {
@@ -317,15 +328,18 @@ impl World {
         true
     }
 
-    /// From now on no message is lost or late. Nodes close old connections again, and then break
-    /// all connections: so the library repeats pending releases at once, and not after a whole TTL.
-    pub(super) fn calm(&self) {
-        self.routes.iter().flatten().for_each(Route::clear_up);
+    /// Ends all network faults.
+    ///
+    /// Once all messages have arrived, nodes that refused `CLIENT KILL` allow it again and reset
+    /// their connections. The library then repeats its pending releases immediately instead of
+    /// after a full TTL.
+    pub(super) fn heal_network(&self) {
+        self.routes.iter().flatten().for_each(Route::heal);
         for (node, embedded) in self.nodes.iter().enumerate() {
             let embedded = embedded.clone();
             let relays = self.routes.iter().map(|routes| routes[node].relay().clone());
             let relays: Vec<_> = relays.collect();
-            later(ALL_ARRIVED, move || {
+            later(MAX_TRANSIT_TIME, move || {
                 if embedded.refuse_kill(false) {
                     relays.iter().for_each(Relay::reset);
                 }
@@ -333,33 +347,33 @@ impl World {
         }
     }
 
-    /// The lock keys on a node that have not expired, also if the node is down.
+    /// Returns the unexpired lock keys on a node, even if the node is down.
     pub(super) fn keys(&self, node: usize) -> Vec<Key> {
         let texts = self.nodes[node].texts().into_iter();
-        let locks = texts.filter(|(key, ..)| !key.starts_with(OWN));
+        let locks = texts.filter(|(key, ..)| !key.starts_with(INTERNAL_PREFIX));
         locks.flat_map(|(key, value, left)| Key::all(&key, &value, left)).collect()
     }
 
-    /// Keys that a client changed or deleted although their value was not in its command.
+    /// Returns the lock keys that a client modified or deleted without presenting their value.
     pub(super) fn foreign_changes(&self, node: usize) -> impl Iterator<Item = String> {
         let touched = self.nodes[node].foreign_changes().into_iter();
-        touched.filter(|key| !key.starts_with(OWN))
+        touched.filter(|key| !key.starts_with(INTERNAL_PREFIX))
     }
 
-    /// Whether this key may be there although its lock was released: a crash or another server has
-    /// brought it back.
-    pub(super) fn is_excused(&self, node: usize, key: &Key) -> bool {
-        lock(&self.excused).contains(&(node, key.key.clone(), Arc::clone(&key.token)))
+    /// Returns whether a crash or a returning server restored this key, in which case it may exist
+    /// even though its lock was released.
+    pub(super) fn is_restored(&self, node: usize, key: &Key) -> bool {
+        lock(&self.restored).contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
     }
 
-    /// Whether a crash has ever restored an older state of this key.
+    /// Returns whether a crash has ever restored an older state of this key.
     pub(super) fn is_rolled_back(&self, node: usize, key: &str) -> bool {
-        lock(&self.excused).iter().any(|(of, excused, _)| *of == node && excused == key)
+        lock(&self.restored).iter().any(|(of, restored, _)| *of == node && restored == key)
     }
 }
 
-/// Lets closed connections pile up on some nodes, so that the next client that connects rewrites
-/// the membership record while others are using it.
+/// Adds tracking entries for closed connections to the nodes, at random times. Enough of them make
+/// the next client that connects rewrite the membership record while other clients are using it.
 pub(super) fn leak_tracking_entries(nodes: &[EmbeddedNode], plan: &Plan) {
     let mut dice = plan.dice("stale tracking");
     for node in nodes {
@@ -370,8 +384,8 @@ pub(super) fn leak_tracking_entries(nodes: &[EmbeddedNode], plan: &Plan) {
     }
 }
 
-/// How long the node still refuses new locks, by its membership record and the rules of the
-/// library's scripts. Until a client has joined it, that is `max_ttl`.
+/// Computes a node's remaining quarantine from its membership record, following the rules of the
+/// library's scripts. This is `max_ttl` until a client has joined the node.
 fn quarantined_for(node: &EmbeddedNode, max_ttl: Duration) -> Duration {
     let record = node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
     if record.text().is_some_and(|record| node.has_outdated(record)) {
@@ -388,8 +402,8 @@ fn quarantined_for(node: &EmbeddedNode, max_ttl: Duration) -> Duration {
     }
 }
 
-/// Restarts the quarantine of a node, if it has one. The clock of the node stands still, so a
-/// quarantine that is nearly over would make every client send requests again and again.
+/// Restarts a node's quarantine, if it is in one. With the node's clock stopped, a quarantine that
+/// is almost over would make every client retry in a tight loop.
 fn restart_quarantine(node: &EmbeddedNode, max_ttl: Duration) {
     if quarantined_for(node, max_ttl).is_zero() {
         return;
@@ -408,21 +422,21 @@ mod tests {
     use super::*;
     use crate::embedded::ClockJump;
 
-    /// An old connection that could not be closed may deliver its requests late, also after several
-    /// newer connections.
+    /// An old connection that could not be closed may still deliver its requests, even after
+    /// several newer connections have been opened.
     #[tokio::test(start_paused = true)]
     async fn a_release_is_repeated_after_a_ttl_if_an_old_connection_could_not_be_closed() {
         const TTL: Duration = Duration::from_secs(60);
-        let (node, process) = (EmbeddedNode::pipe("n"), Process::new(WallClock::right()));
+        let (node, process) = (EmbeddedNode::pipe("n"), Process::new(WallClock::accurate()));
         let net = PipeNet::new([node.clone()]);
         let builder = Redlock::builder([node.url()]).connector(Arc::new(net.clone()));
         let builder = builder.spawner(Arc::new(process.clone())).without_quarantine();
         let redlock = builder.ttl(TTL).build().unwrap();
-        redlock.try_lock("a").await.unwrap().expect("it is free").release().await.unwrap();
+        redlock.try_lock("a").await.unwrap().expect("the lock is free").release().await.unwrap();
         sleep(MS).await;
         let idle = process.live();
 
-        let guard = redlock.try_lock("a").await.unwrap().expect("it is free");
+        let guard = redlock.try_lock("a").await.unwrap().expect("the lock is free");
         node.refuse_kill(true);
         net.relay("n").hang_up();
         sleep(TTL / 10).await;
@@ -434,23 +448,27 @@ mod tests {
         node.refuse_kill(false);
         net.relay("n").reset();
         sleep(TTL / 10).await;
-        assert_eq!(process.live(), idle, "what waits takes no task");
-        assert_eq!(releases(), 2, "the next one begins with it, since it is pending");
+        assert_eq!(process.live(), idle, "a pending release needs no task");
+        assert_eq!(releases(), 2, "a new connection resends the pending release");
         sleep(TTL).await;
-        assert_eq!(releases(), 3, "once more, when nothing can come any more");
+        assert_eq!(releases(), 3, "it is sent again once no late request can arrive");
         sleep(10 * TTL).await;
-        assert_eq!(releases(), 3, "paid, and no more to do");
+        assert_eq!(releases(), 3, "the release is not pending anymore");
         assert_eq!(process.live(), idle);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_refuses_locks_unless_it_was_bootstrapped_and_after_each_restart() {
+    async fn a_node_is_quarantined_before_bootstrap_and_after_a_restart() {
         let (node, max_ttl) = (EmbeddedNode::pipe("n"), Duration::from_secs(1));
         assert_eq!(quarantined_for(&node, max_ttl), max_ttl);
         EmbeddedNode::bootstrap(std::slice::from_ref(&node), max_ttl);
         assert_eq!(quarantined_for(&node, max_ttl), Duration::ZERO);
         node.crash_intact();
-        assert_eq!(quarantined_for(&node, max_ttl), Duration::ZERO, "it is down");
+        assert_eq!(
+            quarantined_for(&node, max_ttl),
+            Duration::ZERO,
+            "the node has not restarted yet"
+        );
         node.restart().unwrap();
         assert_eq!(quarantined_for(&node, max_ttl), max_ttl);
         let since = node.now_ms();

@@ -1,4 +1,4 @@
-//! Runs many seeds at the same time, and notices each that panics or does not end.
+//! Runs seeds in parallel, and detects simulations that panic or get stuck.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,16 +17,18 @@ use sha1_smol::Sha1;
 
 use super::options::{Options, replay_command};
 
-/// How often progress is printed: on a terminal, where each line replaces the last one, and
-/// elsewhere.
-const ON_TERMINAL: Duration = Duration::from_millis(250);
-const ELSEWHERE: Duration = Duration::from_secs(10);
+/// How often progress is printed on a terminal, where each update overwrites the previous one.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often progress is printed when stderr is not a terminal.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs all seeds, until `take` stops it. `take` gets the number of each seed in the row, and its
-/// verdict, in the order of the seeds: so the report does not depend on the number of jobs.
+/// Runs all seeds, or stops early if `take` breaks.
+///
+/// `take` receives each seed's index in the range and its verdict. It is called in seed order, so
+/// the report does not depend on the number of jobs.
 pub(crate) fn run(
     options: &Options,
-    watch: &Watch,
+    watchdog: &Watchdog,
     take: impl FnMut(u64, Verdict) -> ControlFlow<()>,
 ) {
     let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
@@ -36,10 +38,10 @@ pub(crate) fn run(
             let (next, stop, sender) = (&next, &stop, sender.clone());
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    let place = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(seed) = options.seeds.get(place) else { return };
-                    let outcome = watch.run(job, &options.plan(seed));
-                    if sender.send((place, Verdict::of(outcome))).is_err() {
+                    let index = next.fetch_add(1, Ordering::Relaxed);
+                    let Some(seed) = options.seeds.get(index) else { return };
+                    let outcome = watchdog.run(job, &options.plan(seed));
+                    if sender.send((index, Verdict::of(outcome))).is_err() {
                         return;
                     }
                 }
@@ -60,7 +62,7 @@ fn in_order(
     let (mut early, mut next) = (BTreeMap::new(), 0);
     loop {
         match verdicts.recv_timeout(progress.every) {
-            Ok((place, verdict)) => drop(early.insert(place, verdict)),
+            Ok((index, verdict)) => drop(early.insert(index, verdict)),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => break,
         }
@@ -88,7 +90,7 @@ struct Progress {
 impl Progress {
     fn begin(count: u64) -> Self {
         let on_terminal = stderr().is_terminal();
-        let every = if on_terminal { ON_TERMINAL } else { ELSEWHERE };
+        let every = if on_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL };
         let now = Instant::now();
         Self { begun: now, printed: now, every, on_terminal, count, failed: 0 }
     }
@@ -129,7 +131,7 @@ impl Verdict {
     pub(crate) fn of(outcome: Outcome) -> Self {
         let mut sha1 = Sha1::new();
         sha1.update(&lines(&outcome.history));
-        for line in beside(&outcome) {
+        for line in findings_and_notes(&outcome) {
             sha1.update(format!("{line}\n").as_bytes());
         }
         let Outcome { findings, beyond, census, .. } = outcome;
@@ -143,72 +145,73 @@ fn lines(history: &History) -> Vec<u8> {
     lines
 }
 
-/// The findings and notes of a run, as text.
-fn beside(outcome: &Outcome) -> impl Iterator<Item = String> {
+/// Returns the findings and notes of a run as lines of text.
+fn findings_and_notes(outcome: &Outcome) -> impl Iterator<Item = String> {
     let findings = outcome.findings.iter().map(ToString::to_string);
     findings.chain(outcome.notes.iter().map(|note| format!("{:?} {}", note.at, note.text)))
 }
 
-/// The first line in which two runs of the same plan differ.
+/// Returns a finding that shows the first difference between two runs of the same plan, if any.
 fn difference(first: &Outcome, second: &Outcome) -> Option<Finding> {
     let all = |outcome: &Outcome| -> Vec<String> {
         let history = String::from_utf8_lossy(&lines(&outcome.history)).into_owned();
-        history.lines().map(str::to_owned).chain(beside(outcome)).collect()
+        history.lines().map(str::to_owned).chain(findings_and_notes(outcome)).collect()
     };
     let (first, second) = (all(first), all(second));
     let line = (0..first.len().max(second.len())).find(|n| first.get(*n) != second.get(*n))?;
-    let text = |lines: &[String]| lines.get(line).cloned().unwrap_or_else(|| "nothing".to_owned());
+    let text =
+        |lines: &[String]| lines.get(line).cloned().unwrap_or_else(|| "(no line)".to_owned());
     let (number, first, second) = (line + 1, text(&first), text(&second));
-    let text = format!("not the same twice: line {number} was {first}, and then {second}");
-    Some(Finding::new("not the same twice", text))
+    let text = format!("two runs differ at line {number}: first {first}, then {second}");
+    Some(Finding::new("nondeterministic", text))
 }
 
 const EXIT_STUCK: i32 = 3;
-const LOOKS_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// The messages of panics in this thread, while it runs a simulation.
+    /// The panic messages on this thread. This is `Some` while the thread runs a simulation.
     static MESSAGES: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
 }
 
-/// The simulations that run at this moment. Each job has a place. If one of them does not end in
-/// real time, the program ends and prints its seed.
+/// Tracks the running simulations, with one slot per job.
+///
+/// If a simulation exceeds the real-time limit, the watchdog prints its seed and exits the process.
 #[derive(Debug)]
-pub(crate) struct Watch {
-    places: Vec<Mutex<Option<(Instant, Plan)>>>,
-    patience: Duration,
+pub(crate) struct Watchdog {
+    slots: Vec<Mutex<Option<(Instant, Plan)>>>,
+    timeout: Duration,
     twice: bool,
 }
 
-impl Watch {
-    /// With a place for each job, and one for the seeds that are run again at the end.
+impl Watchdog {
+    /// Creates a watchdog with one slot per job, plus one for replaying seeds at the end.
     pub(crate) fn new(options: &Options) -> Self {
-        let places = (0..=options.jobs()).map(|_| Mutex::default()).collect();
-        Self { places, patience: options.patience(), twice: options.twice }
+        let slots = (0..=options.jobs()).map(|_| Mutex::default()).collect();
+        Self { slots, timeout: options.patience(), twice: options.twice }
     }
 
-    /// Runs a simulation. With `--twice` it runs it again, and adds a finding if the histories
-    /// differ.
-    pub(crate) fn run(&self, place: usize, plan: &Plan) -> Outcome {
-        let mut outcome = self.run_once(place, plan);
+    /// Runs a simulation. With `--twice`, runs it again and adds a finding if the two runs differ.
+    pub(crate) fn run(&self, slot: usize, plan: &Plan) -> Outcome {
+        let mut outcome = self.run_once(slot, plan);
         if self.twice {
-            let again = self.run_once(place, plan);
+            let again = self.run_once(slot, plan);
             outcome.findings.extend(difference(&outcome, &again));
         }
         outcome
     }
 
-    /// Runs a simulation. Its panics become findings.
-    fn run_once(&self, place: usize, plan: &Plan) -> Outcome {
-        *lock(&self.places[place]) = Some((Instant::now(), plan.clone()));
+    /// Runs a simulation and converts its panics to findings.
+    fn run_once(&self, slot: usize, plan: &Plan) -> Outcome {
+        *lock(&self.slots[slot]) = Some((Instant::now(), plan.clone()));
         MESSAGES.set(Some(Vec::new()));
         let result = panic::catch_unwind(AssertUnwindSafe(|| simulation::run(plan)));
         let messages = MESSAGES.take().unwrap_or_default();
-        *lock(&self.places[place]) = None;
+        *lock(&self.slots[slot]) = None;
         match result {
             Ok(mut outcome) => {
-                outcome.findings.iter_mut().for_each(|finding| add_place(finding, &messages));
-                // Panics in tasks whose result is never read count, too.
+                outcome.findings.iter_mut().for_each(|finding| add_location(finding, &messages));
+                // Include panics in tasks that were never joined.
                 for panic in messages.iter().map(|message| Finding::panic(message)) {
                     if !outcome.findings.contains(&panic) {
                         outcome.findings.push(panic);
@@ -223,16 +226,16 @@ impl Watch {
         }
     }
 
-    /// Ends the program when a simulation is stuck. Never returns.
-    pub(crate) fn look(&self) -> ! {
+    /// Polls the slots forever, and exits the process if a simulation is stuck.
+    pub(crate) fn monitor(&self) -> ! {
         loop {
-            thread::sleep(LOOKS_EVERY);
-            for place in &self.places {
-                if let Some((since, plan)) = &*lock(place)
-                    && since.elapsed() >= self.patience
+            thread::sleep(POLL_INTERVAL);
+            for slot in &self.slots {
+                if let Some((since, plan)) = &*lock(slot)
+                    && since.elapsed() >= self.timeout
                 {
-                    let (seed, patience) = (plan.seed, self.patience);
-                    eprintln!("seed {seed} has not ended after {patience:?} of real time:");
+                    let (seed, timeout) = (plan.seed, self.timeout);
+                    eprintln!("seed {seed} did not finish within {timeout:?} of real time:");
                     eprintln!("    {}", replay_command(plan));
                     process::exit(EXIT_STUCK);
                 }
@@ -241,8 +244,9 @@ impl Watch {
     }
 }
 
-/// Keeps the messages of panics in simulations. Other panics are printed as usual.
-pub(crate) fn keep_panics_quiet(verbose: bool) {
+/// Installs a panic hook that captures panics inside simulations, and only prints them if `verbose`
+/// is set. Other panics are printed as usual.
+pub(crate) fn capture_panics(verbose: bool) {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         let kept = MESSAGES.with_borrow_mut(|messages| match messages {
@@ -258,9 +262,9 @@ pub(crate) fn keep_panics_quiet(verbose: bool) {
     }));
 }
 
-/// Replaces the message of a panic by the one with its place in the source, which only the panic
-/// hook knows.
-fn add_place(finding: &mut Finding, messages: &[String]) {
+/// Adds the source location to a panic finding. Only the messages captured by the panic hook
+/// include the location.
+fn add_location(finding: &mut Finding, messages: &[String]) {
     let Some(message) = finding.text.strip_prefix("panic: ") else { return };
     let message = message.replace('\n', " ");
     if let Some(whole) = messages.iter().find(|text| text.ends_with(&message)) {

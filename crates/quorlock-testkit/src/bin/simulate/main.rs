@@ -1,7 +1,7 @@
-//! Runs simulations of quorlock from seeds, many at the same time. Prints counts, and shows the
-//! seeds that failed.
+//! Runs quorlock simulations for a range of seeds in parallel, then prints statistics and the seeds
+//! that failed.
 //!
-//! `simulate --help` lists the options and the exit codes.
+//! Run `simulate --help` for the options and exit codes.
 
 mod jobs;
 mod options;
@@ -18,64 +18,70 @@ use std::time::Instant;
 
 use quorlock_testkit::simulation::{Extent, Finding, Outcome, Plan, html, shrink, timeline};
 
-use self::jobs::Watch;
+use self::jobs::Watchdog;
 use self::options::{Options, replay_command};
 use self::report::{Report, Tally};
 
 const EXIT_FAILED: u8 = 1;
-/// Bad usage, or a file could not be written.
+/// The arguments are invalid, or a file could not be written.
 const EXIT_USAGE: u8 = 2;
 
 fn main() -> ExitCode {
     let options = Options::read();
-    jobs::keep_panics_quiet(options.verbose);
-    let watch = Arc::new(Watch::new(&options));
-    let looks = Arc::clone(&watch);
-    thread::spawn(move || looks.look());
+    jobs::capture_panics(options.verbose);
+    let watchdog = Arc::new(Watchdog::new(&options));
+    let monitor = Arc::clone(&watchdog);
+    thread::spawn(move || monitor.monitor());
     let (begun, mut tally) = (Instant::now(), Tally::default());
-    jobs::run(&options, &watch, |place, verdict| {
-        tally.add(place, verdict);
+    jobs::run(&options, &watchdog, |index, verdict| {
+        tally.add(index, verdict);
         let over = options.fail_fast && tally.first.is_some();
         if over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     });
     let report = Report { options: &options, tally: &tally, took: begun.elapsed() };
     print!("{report}");
-    let doubts = report.doubts();
-    let show = Show { options: &options, watch: &watch };
-    if let Err(error) = show.all(&tally) {
+    let coverage_problems = report.coverage_problems();
+    let printer = SeedPrinter { options: &options, watchdog: &watchdog };
+    if let Err(error) = printer.all(&tally) {
         eprintln!("simulate: {error}");
         return ExitCode::from(EXIT_USAGE);
     }
     println!("\ndigest: {}", tally.digest());
-    match tally.first.and_then(|place| Some((place, options.seeds.get(place)?))) {
+    match tally.first.and_then(|index| Some((index, options.seeds.get(index)?))) {
         None => {
             println!("first failure: none (after {} seeds)", tally.seeds);
-            for doubt in &doubts {
-                println!("the simulation does not do its work: {doubt}");
+            for problem in &coverage_problems {
+                println!("coverage check failed: {problem}");
             }
-            if doubts.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) }
+            if coverage_problems.is_empty() {
+                ExitCode::SUCCESS
+            } else {
+                ExitCode::from(EXIT_FAILED)
+            }
         }
-        Some((place, seed)) => {
-            println!("first failure: seed {seed} (after {} seeds)", place + 1);
+        Some((index, seed)) => {
+            println!("first failure: seed {seed} (after {} seeds)", index + 1);
             ExitCode::from(EXIT_FAILED)
         }
     }
 }
 
-/// How many failing seeds are made smaller and drawn. Of others only the findings are printed.
-const DRAWN: usize = 3;
-/// How many findings are printed of a seed that is drawn, and of another.
-const MOST_FINDINGS: usize = 10;
-const FEW_FINDINGS: usize = 2;
+/// The number of failing seeds that are shrunk and shown as a timeline. For the others, only the
+/// findings are printed.
+const MAX_TIMELINES: usize = 3;
+/// The maximum number of findings printed for a seed with a timeline.
+const MAX_FINDINGS: usize = 10;
+/// The maximum number of findings printed for a seed without a timeline.
+const MAX_FINDINGS_BRIEF: usize = 2;
 
-/// Shows seeds, one after the other.
-struct Show<'a> {
+/// Prints the details of individual seeds.
+struct SeedPrinter<'a> {
     options: &'a Options,
-    watch: &'a Watch,
+    watchdog: &'a Watchdog,
 }
 
-impl Show<'_> {
-    /// Shows the failing seeds; if there are none and only one seed was run, that one.
+impl SeedPrinter<'_> {
+    /// Prints the failing seeds. If only one seed was run, it is printed even if it passed.
     fn all(&self, tally: &Tally) -> Result<(), Box<dyn Error>> {
         let Options { seeds, history, .. } = self.options;
         if let (Some(seed), Some(file)) = (seeds.only(), history) {
@@ -83,15 +89,15 @@ impl Show<'_> {
             self.run(&self.options.plan(seed)).history.write_lines(&mut to)?;
             to.flush()?;
         }
-        for (number, (place, findings)) in tally.listed.iter().enumerate() {
-            let Some(seed) = seeds.get(*place) else { continue };
+        for (number, (index, findings)) in tally.listed.iter().enumerate() {
+            let Some(seed) = seeds.get(*index) else { continue };
             let plan = self.options.plan(seed);
             println!("\nseed {seed} failed: {}", self.command(&plan));
-            if number < DRAWN {
-                print_findings(findings, MOST_FINDINGS);
+            if number < MAX_TIMELINES {
+                print_findings(findings, MAX_FINDINGS);
                 self.draw_failing(&plan, findings, number == 0)?;
             } else {
-                print_findings(findings, FEW_FINDINGS);
+                print_findings(findings, MAX_FINDINGS_BRIEF);
             }
         }
         let more = tally.failed - tally.listed.len() as u64;
@@ -111,7 +117,7 @@ impl Show<'_> {
     }
 
     fn run(&self, plan: &Plan) -> Outcome {
-        self.watch.run(self.options.jobs(), plan)
+        self.watchdog.run(self.options.jobs(), plan)
     }
 
     fn draw_failing(
@@ -126,8 +132,8 @@ impl Show<'_> {
         let small = if self.options.as_is { plan.clone() } else { shrink(plan, fails) };
         let outcome = self.run(&small);
         if small != *plan {
-            println!("smaller, and fails as well: {}", self.command(&small));
-            print_findings(&outcome.findings, MOST_FINDINGS);
+            println!("shrunk to a smaller failing case: {}", self.command(&small));
+            print_findings(&outcome.findings, MAX_FINDINGS);
         }
         self.draw(&small, &outcome, is_first)
     }

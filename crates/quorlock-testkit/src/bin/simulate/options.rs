@@ -1,4 +1,4 @@
-//! The options of the command line.
+//! Parses the command-line options.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -10,74 +10,78 @@ use clap::{CommandFactory as _, Parser};
 use quorlock_testkit::simulation::{Assumptions, Faults, Plan};
 
 const AFTER_HELP: &str = "\
-Exit codes: 0 if no seed failed; 1 if one did, or if in 500 seeds or more a fault or an outcome never occurred; 2 for wrong options;
-3 if a seed did not end within --patience.
+Each seed chooses its own values for --nodes, --clients, --workers, --resources, --deals and
+--faults unless you override them. A failing seed is printed with a command that sets all of these
+options. Copy that command to reproduce the failure.
 
---nodes, --clients, --workers, --resources, --deals and --faults replace what the seed would choose. A failing seed is printed
-with all of them: copy that line to repeat it.";
+Exit status:
+  0  No seed failed
+  1  A seed failed, an unexpected outcome occurred, or a run of 500 or more seeds never
+     produced some fault or outcome
+  2  The options are invalid, or a file could not be written
+  3  A seed did not finish within --patience";
 
-/// Runs the library in simulated worlds with random faults, one for each seed, and reports broken
-/// promises.
+/// Run quorlock under random faults, one simulation per seed, and report violated guarantees.
 ///
-/// No servers are needed, and no real time passes.
+/// Simulations run in virtual time and do not need any servers.
 #[derive(Debug, Parser)]
 #[command(name = "simulate", after_help = AFTER_HELP)]
 pub(crate) struct Options {
-    /// Seeds to run: a range `A..B` (B excluded), or one number
+    /// Run these seeds: a single number, or a range `A..B` that excludes B
     #[arg(long, visible_alias = "seed", value_name = "A..B", default_value = "0..100")]
     #[arg(value_parser = seeds)]
     pub(crate) seeds: Seeds,
-    /// Changes nothing: for scripts that name a depth
+    /// Ignored, and only accepted for compatibility with existing scripts
     #[arg(long = "depth", hide = true, value_parser = ["node", "wire"])]
     _depth: Option<String>,
-    /// Seeds to run at the same time [default: one per core]
+    /// Run this many seeds in parallel [default: one per core]
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
-    /// Faults to inject, comma-separated, or `none`. With one seed all of them occur; with many,
-    /// each seed draws from this list
+    /// Inject only these faults (comma-separated, or `none`). A single seed enables all of them,
+    /// while each seed in a range enables a random subset
     #[arg(long, value_name = "LIST")]
     faults: Option<Faults>,
-    /// Also inject faults that the guarantees exclude, such as wrong clocks. Two clients may then
-    /// hold a lock, which is counted; every other broken promise still fails
+    /// Also inject faults that the guarantees do not cover, such as excessive clock drift. Mutual
+    /// exclusion violations after such a fault are only counted. Any other violation still fails
     #[arg(long)]
     beyond_assumptions: bool,
-    /// Number of nodes
+    /// Set the number of nodes
     #[arg(long)]
     nodes: Option<NonZeroUsize>,
-    /// Number of client processes, each with one handle
+    /// Set the number of client processes, each of which has one handle
     #[arg(long)]
     clients: Option<NonZeroUsize>,
-    /// Tasks per process that acquire locks
+    /// Set the number of tasks per client that acquire locks
     #[arg(long)]
     workers: Option<NonZeroUsize>,
-    /// Number of lock names
+    /// Set the number of lock names
     #[arg(long)]
     resources: Option<NonZeroUsize>,
-    /// Locks that each task tries to acquire
+    /// Set the number of locks that each task tries to acquire
     #[arg(long)]
     deals: Option<NonZeroUsize>,
-    /// Run every seed twice; fail if the two histories differ
+    /// Run every seed twice, and fail if the two runs differ
     #[arg(long)]
     pub(crate) twice: bool,
-    /// Stop at the first failing seed: the lowest, whatever the number of jobs
+    /// Stop at the lowest failing seed, regardless of the number of jobs
     #[arg(long)]
     pub(crate) fail_fast: bool,
-    /// Print failing seeds as they are, without reducing them to a smaller case
+    /// Print failing seeds without shrinking them to a smaller case
     #[arg(long)]
     pub(crate) as_is: bool,
     /// Print complete timelines
     #[arg(long)]
     pub(crate) full: bool,
-    /// Write a picture of the first failing seed, or of the only one
+    /// Write an HTML timeline of the first failing seed, or of the only seed
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
-    /// Write the history of one seed, one JSON object per line
+    /// Write the history of a single seed, with one JSON object per line
     #[arg(long, value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
-    /// Print panics inside of the simulation when they happen
+    /// Print panics inside simulations as they happen
     #[arg(long)]
     pub(crate) verbose: bool,
-    /// Seconds of real time after which a seed counts as stuck
+    /// Treat a seed as stuck after this many seconds of real time
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     patience: u64,
 }
@@ -90,7 +94,7 @@ pub(crate) struct Seeds {
 }
 
 impl Options {
-    /// Reads the command line. Ends the program if it is wrong.
+    /// Parses the command line, and exits the process if it is invalid.
     pub(crate) fn read() -> Self {
         let options = Self::parse();
         if let Err(problem) = options.check() {
@@ -101,14 +105,14 @@ impl Options {
 
     fn check(&self) -> Result<(), String> {
         if self.history.is_some() && self.seeds.only().is_none() {
-            return Err("--history is for one seed".to_owned());
+            return Err("--history requires exactly one seed".to_owned());
         }
         let mut faults = self.faults.iter().flat_map(Faults::iter);
         match faults.find(|kind| kind.breaks_assumptions() && !self.beyond_assumptions) {
             None => Ok(()),
-            Some(kind) => {
-                Err(format!("'{kind}' breaks the assumptions: it needs --beyond-assumptions"))
-            }
+            Some(kind) => Err(format!(
+                "fault '{kind}' violates the assumptions and requires --beyond-assumptions"
+            )),
         }
     }
 
@@ -124,7 +128,7 @@ impl Options {
         Duration::from_secs(self.patience)
     }
 
-    /// Whether all kinds of faults can happen.
+    /// Returns whether every kind of fault is enabled, which is the case without `--faults`.
     pub(crate) fn has_all_faults(&self) -> bool {
         self.faults.is_none()
     }
@@ -152,25 +156,25 @@ impl Seeds {
         self.count
     }
 
-    /// Seed number `place` of the range, counted from 0.
-    pub(crate) fn get(self, place: u64) -> Option<u64> {
-        (place < self.count).then(|| self.first + place)
+    /// Returns the seed at this zero-based index in the range.
+    pub(crate) fn get(self, index: u64) -> Option<u64> {
+        (index < self.count).then(|| self.first + index)
     }
 
-    /// The seed, if there is only one.
+    /// Returns the seed if the range contains exactly one.
     pub(crate) fn only(self) -> Option<u64> {
         (self.count == 1).then_some(self.first)
     }
 }
 
-/// The shell command that runs this plan again.
+/// Returns the shell command that replays `plan`.
 pub(crate) fn replay_command(plan: &Plan) -> String {
     format!("cargo run --release -p quorlock-testkit --bin simulate -- {plan}")
 }
 
 fn seeds(text: &str) -> Result<Seeds, String> {
     let number = |text: &str| {
-        text.parse::<u64>().map_err(|_| format!("'{text}' is no seed: write A..B, or a number"))
+        text.parse::<u64>().map_err(|_| format!("invalid seed '{text}': expected a number or A..B"))
     };
     let Some((from, to)) = text.split_once("..") else {
         return Ok(Seeds { first: number(text)?, count: 1 });

@@ -1,5 +1,6 @@
-//! Counts over all seeds, and the tables that are printed. All lines except `time:` are the same in
-//! every run of the same build with the same options.
+//! Aggregates the results of all seeds and formats them as tables.
+//!
+//! For a given build and options, the report is the same on every run except for the `time:` line.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
@@ -11,100 +12,100 @@ use sha1_smol::Sha1;
 use super::jobs::Verdict;
 use super::options::Options;
 
-/// After this many seeds, every fault and every common outcome has to have happened. Otherwise the
-/// simulation itself is wrong, and fails.
-const ENOUGH: u64 = 500;
-/// The same for rare outcomes.
-const ENOUGH_FOR_RARE: u64 = 10_000;
-/// How many failing seeds are listed.
-const MOST_LISTED: usize = 20;
+/// After this many seeds, every fault and every common outcome must have occurred. Otherwise the
+/// simulation has lost coverage, and the run fails.
+const SEEDS_FOR_COMMON: u64 = 500;
+/// The corresponding threshold for rare outcomes.
+const SEEDS_FOR_RARE: u64 = 10_000;
+/// The maximum number of failing seeds that are listed.
+const MAX_LISTED: usize = 20;
 
-/// The outcomes that happen in most runs.
+/// The outcomes that occur within a few hundred seeds.
 const COMMON: [&str; 43] = [
-    "9 readers at once",
-    "acquire cancelled",
+    "9 concurrent readers",
+    "acquire canceled",
     "acquire denied",
     "acquire granted",
     "acquire held",
     "acquire no quorum",
     "acquire quarantined",
-    "back within a TTL",
+    "any_of granted",
     "burst of locks",
-    "certified",
     "downgrade lost",
     "downgrade ok",
-    "extend cancelled",
+    "extend canceled",
     "extend lost",
     "extend no quorum",
     "extend ok",
-    "hand over lost",
-    "job cancelled",
-    "job done before",
+    "fencing second round",
+    "held after release",
+    "job already done",
+    "job canceled",
     "job failed",
     "job lost",
-    "job not begun",
+    "job not started",
     "job succeeded",
-    "kept after the release",
-    "led and gave up",
-    "led to the end",
+    "lead completed",
+    "lead never elected",
+    "lead timed out",
     "lost: expired",
     "lost: majority gone",
     "lost: maximum hold",
-    "never led",
-    "one of several granted",
     "outage survived",
     "read granted",
+    "release batched",
     "release by drop",
-    "release cancelled",
+    "release canceled",
     "release lost",
     "release no quorum",
     "release ok",
-    "released together",
-    "take up lost",
-    "take up no quorum",
-    "take up ok",
+    "restart within a TTL",
+    "resume lost",
+    "resume no quorum",
+    "resume ok",
+    "transfer lost",
     "write accepted",
 ];
-/// The outcomes that take thousands of seeds.
+/// The outcomes that may take thousands of seeds to occur.
 const RARE: [&str; 14] = [
-    "40 readers at once",
+    "40 concurrent readers",
     "acquire too late",
-    "died after a record",
-    "died after the grant",
-    "died after the look",
-    "died after the quorum",
-    "died after the release",
-    "died after the work",
+    "grant discarded",
+    "job killed: lock held",
+    "job killed: recorded",
+    "job killed: recording",
+    "job killed: released",
+    "job killed: work done",
+    "job killed: working",
     "lead refused",
     "node overloaded",
-    "release dropped",
-    "take up cancelled",
-    "void grant",
+    "pending release dropped",
+    "resume canceled",
     "write refused",
 ];
-/// The outcome that only faults beyond the assumptions have.
+/// The outcome that only occurs with faults beyond the assumptions.
 const BEYOND: &str = "clock anomaly";
 
-/// The counts so far.
+/// The totals for the seeds that have finished so far.
 #[derive(Default)]
 pub(crate) struct Tally {
     pub(crate) seeds: u64,
     pub(crate) failed: u64,
-    /// The number of the first failing seed in the row.
+    /// The index of the first failing seed in the range.
     pub(crate) first: Option<u64>,
-    /// The first failing seeds, with their numbers in the row.
+    /// The index and findings of each of the first few failing seeds.
     pub(crate) listed: Vec<(u64, Vec<Finding>)>,
     pub(crate) census: Census,
     kinds: BTreeMap<&'static str, u64>,
-    /// In how many seeds exclusion broke after a fault that breaks the assumptions, and how often
-    /// in all.
+    /// The number of seeds in which mutual exclusion failed after a fault beyond the assumptions,
+    /// and the total number of such violations.
     beyond: (u64, usize),
     digest: Sha1,
 }
 
 impl Tally {
     /// Adds the verdict of the next seed.
-    pub(crate) fn add(&mut self, place: u64, verdict: Verdict) {
+    pub(crate) fn add(&mut self, index: u64, verdict: Verdict) {
         self.seeds += 1;
         self.census.add(&verdict.census);
         self.beyond.0 += u64::from(verdict.beyond > 0);
@@ -117,9 +118,9 @@ impl Tally {
             return;
         }
         self.failed += 1;
-        self.first.get_or_insert(place);
-        if self.listed.len() < MOST_LISTED {
-            self.listed.push((place, verdict.findings));
+        self.first.get_or_insert(index);
+        if self.listed.len() < MAX_LISTED {
+            self.listed.push((index, verdict.findings));
         }
     }
 
@@ -128,7 +129,7 @@ impl Tally {
     }
 }
 
-/// Prints the counts.
+/// Formats the totals for printing.
 pub(crate) struct Report<'a> {
     pub(crate) options: &'a Options,
     pub(crate) tally: &'a Tally,
@@ -154,7 +155,7 @@ impl Display for Report<'_> {
 
 impl Report<'_> {
     fn faults(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        writeln!(f, "\n{:<24}{:>10}{:>12}", "fault", "struck", "in flight")?;
+        writeln!(f, "\n{:<24}{:>10}{:>12}", "fault", "injected", "in flight")?;
         for kind in Kind::all(self.options.assumptions()) {
             let struck = self.tally.census.faults.get(&kind).copied().unwrap_or_default();
             let count = |count| self.count(&kind.to_string(), count);
@@ -179,39 +180,39 @@ impl Report<'_> {
         Ok(())
     }
 
-    /// The outcomes that have to happen. Any other is marked as unexpected.
+    /// Returns the outcomes that must occur. Any other outcome is marked as unexpected.
     fn expected(&self) -> Vec<&'static str> {
         let beyond = (self.options.assumptions() == Assumptions::Broken).then_some(BEYOND);
         COMMON.into_iter().chain(RARE).chain(beyond).collect()
     }
 
-    /// What is wrong with the simulation itself: faults and outcomes that never happened, and
-    /// unexpected ones.
-    pub(crate) fn doubts(&self) -> Vec<String> {
+    /// Returns the problems with the simulation itself: faults and outcomes that never occurred,
+    /// and outcomes that were not expected.
+    pub(crate) fn coverage_problems(&self) -> Vec<String> {
         let Census { faults, outcomes, .. } = &self.tally.census;
-        let is_missing = |name: &str, count| count == 0 && self.is_enough(name);
+        let is_missing = |name: &str, count| count == 0 && self.is_required(name);
         let faults = Kind::all(self.options.assumptions()).filter(|kind| {
             is_missing(&kind.to_string(), faults.get(kind).map_or(0, |struck| struck.in_flight))
         });
-        let faults = faults.map(|kind| format!("never struck in flight: {kind}"));
+        let faults = faults.map(|kind| format!("fault never hit an operation: {kind}"));
         let expected = self.expected();
         let missing = expected
             .iter()
             .filter(|outcome| is_missing(outcome, outcomes.get(*outcome).copied().unwrap_or(0)));
-        let missing = missing.map(|outcome| format!("never seen: {outcome}"));
+        let missing = missing.map(|outcome| format!("outcome never occurred: {outcome}"));
         let unexpected = outcomes.keys().filter(|outcome| !expected.contains(outcome));
-        let unexpected = unexpected.map(|outcome| format!("unexpected: {outcome}"));
+        let unexpected = unexpected.map(|outcome| format!("unexpected outcome: {outcome}"));
         faults.chain(missing).chain(unexpected).collect()
     }
 
-    fn is_enough(&self, name: &str) -> bool {
-        let enough = if RARE.contains(&name) { ENOUGH_FOR_RARE } else { ENOUGH };
+    fn is_required(&self, name: &str) -> bool {
+        let enough = if RARE.contains(&name) { SEEDS_FOR_RARE } else { SEEDS_FOR_COMMON };
         self.tally.seeds >= enough && self.options.has_all_faults()
     }
 
     fn count(&self, name: &str, count: u64) -> String {
         match count {
-            0 if self.is_enough(name) => "NEVER".to_owned(),
+            0 if self.is_required(name) => "NEVER".to_owned(),
             0 => "-".to_owned(),
             count => count.to_string(),
         }
@@ -230,8 +231,12 @@ impl Report<'_> {
             return Ok(());
         }
         let (seeds, times) = self.tally.beyond;
-        writeln!(f, "\nexclusion broke {times} times, in {seeds} of {} seeds", self.tally.seeds)?;
-        writeln!(f, "beyond the assumptions nobody promises it: these are no failures")
+        writeln!(
+            f,
+            "\nmutual exclusion failed {times} times in {seeds} of {} seeds",
+            self.tally.seeds
+        )?;
+        writeln!(f, "this is allowed beyond the assumptions and does not fail the run")
     }
 
     fn time(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -242,8 +247,8 @@ impl Report<'_> {
         let each = seeds / jobs as f64;
         writeln!(
             f,
-            "\ntime: {seconds:.1} s with {jobs} jobs: {seeds:.1} seeds/s, {each:.1} seeds/s of \
-             each job, {operations:.0} operations/s"
+            "\ntime: {seconds:.1} s with {jobs} jobs: {seeds:.1} seeds/s, {each:.1} seeds/s per \
+             job, {operations:.0} operations/s"
         )
     }
 }
