@@ -22,8 +22,8 @@ pub(crate) struct Section {
 /// The maximum width of a line of help text, in columns.
 const WIDTH: usize = 80;
 
-/// The longest term that fits beside its description. If a section has a longer term, each of its
-/// descriptions starts on a new line.
+/// The longest term that shares a line with its description. If a section has a longer term, each
+/// of its descriptions starts on a new line.
 const MAX_TERM_WIDTH: usize = 22;
 
 /// The text at the end of `quorlock -h`.

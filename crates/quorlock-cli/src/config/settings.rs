@@ -253,7 +253,7 @@ impl MergedSettings {
     /// Merges in `others`, which has a lower priority than the sources added so far.
     ///
     /// If `others` lists different nodes, its credentials, prefix and other node-specific settings
-    /// are not used. At most the [`CLIENT_SETTINGS`] are.
+    /// are ignored. Its [`CLIENT_SETTINGS`] are still used, unless it is an implicit source.
     ///
     /// # Errors
     ///
@@ -280,8 +280,7 @@ impl MergedSettings {
         let is_dropped =
             |name: &str| !CLIENT_SETTINGS.contains(&name) && self.settings.get(name).is_none();
         let dropped = others.0.iter().find(|(name, _)| is_dropped(name)).map(|(_, raw)| raw);
-        // The prefix needs special care, because it is the only mismatch that the nodes cannot
-        // detect.
+        // Dropping a prefix needs special care, because the nodes cannot detect that mistake.
         let prefix =
             others.get("prefix").filter(|prefix| is_dropped("prefix") && prefix.has_text());
         let differ = format!("{} and {} list different nodes", own.source, theirs.source);
