@@ -1,30 +1,30 @@
-# Five independent nodes to lock on: no replicas, no cluster, nothing shared. This file is self-contained.
+# Runs five independent Redis nodes, without replication or clustering. This file is self-contained.
 #
-#   docker compose -f docker/compose.yaml up -d        (docker-compose with a hyphen works as well)
+#   docker compose -f docker/compose.yaml up -d        (docker-compose also works)
 #   docker compose -f docker/compose.yaml down -v
 #
-#   QUORLOCK_REDIS_IMAGE     what to run; where nothing can be pulled, docker/node-image makes one
-#   QUORLOCK_BIND            the address of this machine that the ports are opened on
-#   QUORLOCK_PORT_1 .. _5    the ports
-#   QUORLOCK_SUBNET          the nodes' private network, if the default one is taken here
+#   QUORLOCK_REDIS_IMAGE     the image to run; if you cannot pull one, build one with docker/node-image
+#   QUORLOCK_BIND            the host address on which the ports are published
+#   QUORLOCK_PORT_1 .. _5    the host port of each node
+#   QUORLOCK_SUBNET          the subnet of the nodes' private network, if the default is already in use
 
 x-node: &node
   image: ${QUORLOCK_REDIS_IMAGE:-redis:8}
-  # The settings are arguments because the server's user may not be allowed to read a mounted file.
+  # The settings are passed as arguments because the server's user may not be allowed to read a mounted file.
   command: [
     "redis-server",
-    # Nothing is written to disk, so a restarted container is empty, as a crashed machine may be.
+    # Persistence is off, so a restarted container is empty, as a server may be after a crash.
     "--save", "", "--appendonly", "no",
-    # A full node refuses locks. Any other policy may evict a lock that is held.
+    # With noeviction, a full node rejects new locks. Any other policy could evict a held lock.
     "--maxmemory", "64mb", "--maxmemory-policy", "noeviction",
-    # There is no password: the network is private, and the ports are published on loopback by default.
+    # No password is set, because the network is private and the ports are published on loopback by default.
     "--protected-mode", "no",
   ]
   networks: [nodes]
-  # What a node has forgotten that comes back, it does not vote on for a while: start it by hand to see that.
+  # A stopped node stays down. Start it manually to watch it go through quarantine.
   restart: "no"
   healthcheck:
-    # Without a shell: an image made by docker/node-image has none.
+    # Avoid CMD-SHELL, because images built by docker/node-image have no shell.
     test: ["CMD", "redis-cli", "ping"]
     interval: 2s
     timeout: 1s

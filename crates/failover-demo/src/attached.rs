@@ -1,5 +1,7 @@
-//! A node that was there before the demo: it is only ever asked, rid of what the demo has written,
-//! and frozen for a moment by `CLIENT PAUSE`, which heals by itself. And that only on this machine.
+//! Controls an existing server that was passed with `--nodes`.
+//!
+//! The demo only reads from such a server, deletes its own keys, and briefly freezes the server
+//! with `CLIENT PAUSE`, which expires automatically. Servers on other hosts are never frozen.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -10,38 +12,34 @@ use redis::{
 
 use crate::{Error, Result};
 
-/// How long a node may take to answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+/// The timeout for each command.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// One node that is not the demo's own.
+/// A node that the demo did not start.
 #[derive(Debug)]
 pub(crate) struct Attached {
     client: Client,
 }
 
 impl Attached {
-    /// All nodes that the texts name, each of which has answered.
-    ///
-    /// # Errors
-    ///
-    /// A URL is none, or a node does not answer.
-    pub(crate) async fn all(texts: &[String]) -> Result<Vec<Self>> {
-        let connections = connections(texts).map_err(|e| format!("--nodes: {e}"))?;
+    /// Parses the URLs in `urls`, and checks that every node replies.
+    pub(crate) async fn all(urls: &[String]) -> Result<Vec<Self>> {
+        let connections = connections(urls).map_err(|e| format!("--nodes: {e}"))?;
         let mut nodes = Vec::new();
         for (number, (server, login)) in connections.into_iter().enumerate() {
             let login = login.set_protocol(ProtocolVersion::RESP2);
             let client = Client::open(server.into_connection_info()?.set_redis_settings(login))?;
             let node = Self { client };
-            node.until_it_answers()
+            node.wait_until_responsive()
                 .await
-                .map_err(|e| format!("node {number} does not answer: {e}"))?;
+                .map_err(|e| format!("node {number} is not responding: {e}"))?;
             nodes.push(node);
         }
         Ok(nodes)
     }
 
-    /// Why it must not be frozen, if so.
-    pub(crate) fn why_not_freeze(&self) -> Option<String> {
+    /// Returns the reason why this node must not be frozen, if there is one.
+    pub(crate) fn reason_not_to_freeze(&self) -> Option<String> {
         let elsewhere = match self.client.get_connection_info().addr() {
             ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => {
                 let address = host.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
@@ -51,72 +49,57 @@ impl Attached {
             }
             _ => None,
         };
-        elsewhere.map(|host| format!("{host} is another machine: only {} is", Ipv4Addr::LOCALHOST))
+        elsewhere.map(|host| {
+            format!(
+                "{host} is a remote host, and the demo only freezes nodes on {}",
+                Ipv4Addr::LOCALHOST
+            )
+        })
     }
 
-    /// Makes it answer nobody for that long.
-    ///
-    /// # Errors
-    ///
-    /// It does not answer, or it refuses.
+    /// Stops the node from replying to any client for `how_long`.
     pub(crate) async fn freeze(&self, how_long: Duration) -> Result<()> {
         let mut pause = redis::cmd("CLIENT");
         pause.arg("PAUSE").arg(how_long.as_millis().to_string()).arg("ALL");
-        self.ask(&pause).await
+        self.query(&pause).await
     }
 
-    /// Waits for the end of a freeze.
-    ///
-    /// # Errors
-    ///
-    /// It does not end in time.
-    pub(crate) async fn until_it_answers(&self) -> Result<()> {
-        self.ask::<String>(&redis::cmd("PING")).await.map(drop)
+    /// Waits until the node replies, for example after a freeze.
+    pub(crate) async fn wait_until_responsive(&self) -> Result<()> {
+        self.query::<String>(&redis::cmd("PING")).await.map(drop)
     }
 
-    /// The value of a key.
-    ///
-    /// # Errors
-    ///
-    /// It does not answer.
+    /// Returns the value of a key.
     pub(crate) async fn value(&self, key: &str) -> Result<Option<String>> {
-        self.ask(redis::cmd("GET").arg(key)).await
+        self.query(redis::cmd("GET").arg(key)).await
     }
 
-    /// Deletes a key that is the demo's own, and says whether it was there.
-    ///
-    /// # Errors
-    ///
-    /// It does not answer.
+    /// Deletes one of the demo's keys, and returns whether it existed.
     pub(crate) async fn delete(&self, key: &str) -> Result<bool> {
-        self.ask(redis::cmd("DEL").arg(key)).await
+        self.query(redis::cmd("DEL").arg(key)).await
     }
 
-    /// Its keys that begin as given.
-    ///
-    /// # Errors
-    ///
-    /// It does not answer.
-    pub(crate) async fn keys(&self, beginning: &str) -> Result<Vec<String>> {
-        self.ask(redis::cmd("KEYS").arg(format!("{beginning}*"))).await
+    /// Returns the keys that start with `prefix`.
+    pub(crate) async fn keys(&self, prefix: &str) -> Result<Vec<String>> {
+        self.query(redis::cmd("KEYS").arg(format!("{prefix}*"))).await
     }
 
-    async fn ask<T: redis::FromRedisValue>(&self, command: &redis::Cmd) -> Result<T> {
-        let answer = async {
+    async fn query<T: redis::FromRedisValue>(&self, command: &redis::Cmd) -> Result<T> {
+        let reply = async {
             let mut connection: MultiplexedConnection = self.connect().await?;
             Ok::<T, Error>(command.query_async(&mut connection).await?)
         };
-        tokio::time::timeout(ANSWERS_WITHIN, answer)
+        tokio::time::timeout(REPLY_TIMEOUT, reply)
             .await
-            .map_err(|_| format!("no answer within {ANSWERS_WITHIN:?}"))?
+            .map_err(|_| format!("no reply within {REPLY_TIMEOUT:?}"))?
     }
 
     async fn connect(&self) -> Result<MultiplexedConnection> {
-        // The driver's own limit is shorter than a freeze: the one around it decides.
-        let patient = redis::AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(ANSWERS_WITHIN))
-            .set_response_timeout(Some(ANSWERS_WITHIN));
-        Ok(self.client.get_multiplexed_async_connection_with_config(&patient).await?)
+        // The `redis` crate's default timeouts are shorter than a freeze.
+        let config = redis::AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(REPLY_TIMEOUT))
+            .set_response_timeout(Some(REPLY_TIMEOUT));
+        Ok(self.client.get_multiplexed_async_connection_with_config(&config).await?)
     }
 }
 
@@ -125,8 +108,8 @@ mod tests {
     use super::*;
 
     fn why_not(url: &str) -> Option<String> {
-        let client = Client::open(url).expect("a URL");
-        Attached { client }.why_not_freeze()
+        let client = Client::open(url).expect("the URL should be valid");
+        Attached { client }.reason_not_to_freeze()
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! A client that takes locks and writes down what comes of it, in a worker as in the demo itself.
-//! What is recorded of a guard is trimmed, so that the checker never sees more than was promised.
+//! Wraps a handle so that every lock operation is recorded in the history.
+//!
+//! Both the workers and the demo's own clients use this wrapper. It records each lease
+//! conservatively, so the checker never sees a longer lease than the library guaranteed.
 
 use std::{
     fmt,
@@ -15,16 +17,16 @@ use tokio::time::{sleep, sleep_until};
 
 use crate::options::TTL;
 
-/// How often a held guard is asked how long it is valid: its keeper extends it far less often.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often a held guard's deadline is polled. Renewals happen much less often.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Where events go.
+/// A destination for history events.
 pub(crate) trait Log {
-    /// Takes an event.
+    /// Records an event.
     fn note(&mut self, event: Event);
 }
 
-/// One client of the lock that writes down what it does.
+/// A lock client that records its operations.
 #[derive(Debug)]
 pub(crate) struct Client<L> {
     redlock: Redlock,
@@ -34,26 +36,23 @@ pub(crate) struct Client<L> {
 }
 
 impl<L: Log> Client<L> {
-    /// A client with a name that only it has.
+    /// Creates a client. `name` must be unique.
     pub(crate) fn new(name: &str, redlock: Redlock, clock: HostClock, log: L) -> Self {
         Self { redlock, recorder: Recorder::new(name), clock, log }
     }
 
-    /// Takes the lock, or gives up after that long.
-    ///
-    /// # Errors
-    ///
-    /// The library's.
+    /// Acquires the lock, waiting for at most `wait_for`.
     ///
     /// # Cancel safety
     ///
-    /// Nothing is held. The history has an acquire of unknown outcome.
+    /// If the future is dropped, no lock is held, and the history shows an acquisition with an
+    /// unknown outcome.
     pub(crate) async fn lock(
         &mut self,
         resource: &str,
         wait_for: Duration,
     ) -> Result<Held<'_, L>, Error> {
-        let begun = self.ask(resource);
+        let begun = self.record_request(resource);
         match self.redlock.lock(resource).wait_for(wait_for).await {
             Ok(guard) => Ok(self.granted(begun, guard)),
             Err(error) => {
@@ -63,17 +62,13 @@ impl<L: Log> Client<L> {
         }
     }
 
-    /// Takes the lock if it is free at this moment.
-    ///
-    /// # Errors
-    ///
-    /// The library's.
+    /// Acquires the lock if it is free, without waiting.
     ///
     /// # Cancel safety
     ///
-    /// That of [`lock`](Self::lock).
+    /// Cancellation has the same effect as for [`lock`](Self::lock).
     pub(crate) async fn try_lock(&mut self, resource: &str) -> Result<Option<Held<'_, L>>, Error> {
-        let begun = self.ask(resource);
+        let begun = self.record_request(resource);
         match self.redlock.try_lock(resource).await {
             Ok(Some(guard)) => Ok(Some(self.granted(begun, guard))),
             other => {
@@ -83,12 +78,12 @@ impl<L: Log> Client<L> {
         }
     }
 
-    /// What each node is to this client.
+    /// Returns the status of each node, as seen by this client.
     pub(crate) fn nodes(&self) -> Vec<(String, NodeStatus)> {
         self.redlock.nodes()
     }
 
-    fn ask(&mut self, resource: &str) -> Event {
+    fn record_request(&mut self, resource: &str) -> Event {
         let begun = self.recorder.acquire(resource, self.clock.now());
         self.log.note(begun.clone());
         begun
@@ -96,7 +91,7 @@ impl<L: Log> Client<L> {
 
     fn granted(&mut self, begun: Event, guard: Guard) -> Held<'_, L> {
         let now = self.clock.now();
-        // A guard that is lost already never counted.
+        // If the lock is already lost, record a lease of zero length.
         let deadline = guard.valid_until().map_or(now, |until| self.clock.at(until));
         self.log.note(begun.granted(now, deadline, None));
         let attempt = self.recorder.attempt();
@@ -104,7 +99,7 @@ impl<L: Log> Client<L> {
     }
 }
 
-/// A guard, and its place in the history.
+/// A guard, together with the state needed to record its lease.
 #[derive(Debug)]
 pub(crate) struct Held<'a, L> {
     client: &'a mut Client<L>,
@@ -113,36 +108,36 @@ pub(crate) struct Held<'a, L> {
     deadline: Duration,
 }
 
-/// How a guard said "lost".
+/// The details of a lost lock.
 #[derive(Debug)]
 pub(crate) struct Loss {
-    /// Why.
+    /// The reason that the guard reported.
     pub(crate) reason: LostReason,
-    /// When.
+    /// The time of the report.
     pub(crate) at: Duration,
-    /// How late a control timer for the same moment was: the machine's own fault.
+    /// How late a reference timer for the same instant fired. This much delay is caused by the host
+    /// rather than the library.
     pub(crate) lag: Duration,
-    /// The deadline that it then had.
+    /// The lease's last recorded deadline.
     pub(crate) deadline: Duration,
 }
 
 impl<L: Log> Held<'_, L> {
-    /// The number of the acquire.
+    /// Returns the sequence number of the acquisition.
     pub(crate) fn attempt(&self) -> u64 {
         self.attempt
     }
 
-    /// Whether the guard says that it is valid.
+    /// Returns whether the guard is still valid.
     pub(crate) fn is_valid(&self) -> bool {
         self.guard.is_valid()
     }
 
-    /// Resolves when the guard says "lost". Meanwhile each extension that is seen goes to the
-    /// history.
+    /// Waits until the guard reports that the lock is lost, and records renewals in the meantime.
     ///
     /// # Cancel safety
     ///
-    /// Safe: call it again.
+    /// This method is cancel safe.
     pub(crate) async fn lost(&mut self) -> Loss {
         let mut lost = self.guard.lost();
         let mut lag = None;
@@ -152,10 +147,10 @@ impl<L: Log> Held<'_, L> {
                 biased;
                 reason = &mut lost => Some(reason),
                 () = sleep_until(due.into()), if lag.is_none() => None,
-                () = sleep(LOOK_EVERY) => None,
+                () = sleep(POLL_INTERVAL) => None,
             };
-            // The first look at or after that moment tells how late timers are: "lost" cannot be
-            // earlier.
+            // The first poll at or after the due time measures the timer lag. The guard's own timer
+            // cannot be expected to fire any earlier.
             let late = Instant::now().checked_duration_since(due);
             lag = lag.or(late);
             if let Some(reason) = reported {
@@ -167,11 +162,7 @@ impl<L: Log> Held<'_, L> {
         }
     }
 
-    /// Gives the lock back.
-    ///
-    /// # Errors
-    ///
-    /// The library's: the keys expire.
+    /// Releases the lock. If this fails, the keys are left to expire.
     pub(crate) async fn release(mut self) -> Result<ReleaseReport, Error> {
         self.record_extension();
         let Self { client, guard, attempt, .. } = self;
@@ -182,7 +173,7 @@ impl<L: Log> Held<'_, L> {
         report
     }
 
-    /// When "lost" is to be said at the latest, if nothing is extended any more.
+    /// Returns the time by which the guard must report the loss if no further renewal succeeds.
     fn loss_due(&self) -> Instant {
         let margin = (TTL / 100).max(Duration::from_millis(5));
         self.guard
@@ -191,7 +182,8 @@ impl<L: Log> Held<'_, L> {
             .unwrap_or_else(Instant::now)
     }
 
-    /// Notes an extension, and says whether there was one. Its return is now: later than it was.
+    /// Records a renewal if the deadline has moved, and returns whether it has. The renewal is
+    /// recorded at the current time, which is later than it actually completed.
     fn record_extension(&mut self) -> bool {
         let now = self.client.clock.now();
         let Some(until) = self.guard.valid_until() else { return false };
@@ -214,10 +206,6 @@ impl<L: Log> Held<'_, L> {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the guard reported the loss: {} (the machine's timers: {:?} late)",
-            self.reason, self.lag
-        )
+        write!(f, "the lock was lost: {} (host timer lag: {:?})", self.reason, self.lag)
     }
 }

@@ -1,4 +1,4 @@
-//! What the person at the keyboard does to nodes and workers while the script runs.
+//! Applies the faults that the user triggers from the keyboard while the script runs.
 
 use std::{
     collections::BTreeSet,
@@ -13,17 +13,17 @@ use crate::{
     nodes::{Condition, Nodes},
 };
 
-/// For how long a node freezes that nobody can thaw.
+/// How long an attached node stays frozen. The demo cannot resume such a node early.
 const FREEZE_FOR: Duration = Duration::from_secs(5);
 
-/// Whom it is done to: the node or the worker with that number.
+/// The node or worker that an action applies to, by index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Target {
     Node(usize),
     Worker(usize),
 }
 
-/// What is done.
+/// An action that the user can trigger.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Control {
     Freeze,
@@ -32,7 +32,7 @@ pub(crate) enum Control {
     Heal,
 }
 
-/// The way to nodes and workers, shared with the live picture.
+/// A handle for controlling the nodes and workers, shared with the live dashboard.
 #[derive(Clone, Debug)]
 pub(crate) struct Controls {
     nodes: Arc<Nodes>,
@@ -41,11 +41,12 @@ pub(crate) struct Controls {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The workers, as long as their processes are there: later another one may have the number.
+    /// The names and PIDs of the workers. This is cleared before they exit, since PIDs can be
+    /// reused.
     workers: Vec<(String, u32)>,
     paused: BTreeSet<String>,
-    /// All that were ever paused.
-    were_paused: BTreeSet<String>,
+    /// Every worker that has been paused at some point.
+    ever_paused: BTreeSet<String>,
     uses: usize,
 }
 
@@ -54,77 +55,79 @@ impl Controls {
         Self { nodes, state: Arc::new(Mutex::new(State { workers, ..State::default() })) }
     }
 
-    /// Does it, and says what came of it.
-    pub(crate) async fn use_on(&self, target: Target, control: Control) -> String {
+    /// Applies an action, and returns a message that describes the result.
+    pub(crate) async fn apply(&self, target: Target, control: Control) -> String {
         self.state().uses += 1;
         match target {
-            Target::Worker(worker) => self.use_on_worker(worker, control),
-            Target::Node(node) => match self.use_on_node(node, control).await {
+            Target::Worker(worker) => self.apply_to_worker(worker, control),
+            Target::Node(node) => match self.apply_to_node(node, control).await {
                 Ok(()) => format!("node-{node} is {}", self.nodes.conditions().get()[node]),
                 Err(error) => format!("node-{node}: {error}"),
             },
         }
     }
 
-    async fn use_on_node(&self, node: usize, control: Control) -> Result<()> {
+    async fn apply_to_node(&self, node: usize, control: Control) -> Result<()> {
         let condition = self.nodes.conditions().get()[node];
         match control {
             Control::Heal => self.nodes.heal_one(node).await,
-            // A node that does not work is healed first: it can fail in one way at a time.
-            _ if condition != Condition::Up => Err("heal it first".into()),
+            // A node can have only one fault at a time.
+            _ if condition != Condition::Up => {
+                Err("already down; press h to restore it first".into())
+            }
             Control::Freeze => self.nodes.freeze(node, FREEZE_FOR).await,
             Control::Kill => self.nodes.kill(node).await,
             Control::CutOff => self.nodes.cut_off(node),
         }
     }
 
-    fn use_on_worker(&self, worker: usize, control: Control) -> String {
+    fn apply_to_worker(&self, worker: usize, control: Control) -> String {
         let mut state = self.state();
         let Some((name, pid)) = state.workers.get(worker).cloned() else {
-            return "the workers have ended".to_owned();
+            return "the workers have stopped".to_owned();
         };
         let pauses = match control {
             Control::Freeze => !state.paused.contains(&name),
             Control::Heal => false,
             Control::Kill | Control::CutOff => {
-                return "a worker can be paused: f, and h to go on".to_owned();
+                return "workers can only be paused (f) and resumed (h)".to_owned();
             }
         };
         if let Err(error) = if pauses { freeze(pid) } else { thaw(pid) } {
             return format!("{name}: {error}");
         }
         if pauses {
-            state.were_paused.insert(name.clone());
+            state.ever_paused.insert(name.clone());
             state.paused.insert(name.clone());
-            format!("{name} is paused: what it holds ends within a TTL, and another worker gets it")
+            format!("{name} is paused; any lock that it holds expires within one TTL")
         } else {
             state.paused.remove(&name);
-            format!("{name} goes on")
+            format!("{name} has resumed")
         }
     }
 
-    /// Lets all paused workers go on. From now on none can be paused.
+    /// Resumes all paused workers. After this call, workers cannot be paused.
     pub(crate) fn resume_workers(&self) {
         let mut state = self.state();
         for (name, pid) in std::mem::take(&mut state.workers) {
             if state.paused.remove(&name) {
-                // It may have been killed by somebody else.
+                // Another process may have killed the worker.
                 thaw(pid).ok();
             }
         }
     }
 
-    /// Who is paused.
+    /// Returns the names of the workers that are currently paused.
     pub(crate) fn paused(&self) -> BTreeSet<String> {
         self.state().paused.clone()
     }
 
-    /// Who has ever been paused.
-    pub(crate) fn were_paused(&self) -> BTreeSet<String> {
-        self.state().were_paused.clone()
+    /// Returns the names of the workers that have been paused at some point.
+    pub(crate) fn ever_paused(&self) -> BTreeSet<String> {
+        self.state().ever_paused.clone()
     }
 
-    /// How often something was done.
+    /// Returns the number of actions that the user has triggered.
     pub(crate) fn uses(&self) -> usize {
         self.state().uses
     }

@@ -1,4 +1,4 @@
-//! Everything that the script acts on: nodes, workers, the record, the demo's own clients.
+//! Owns the state that the steps act on: the nodes, the workers and the recorded history.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,29 +16,38 @@ use crate::{
     controls::Controls,
     ledger::{Audit, Ledger},
     live::View,
-    nodes::{Access, Fault, LOOK_EVERY, Nodes},
+    nodes::{Fault, NodeAccess, Nodes, POLL_INTERVAL},
     options::{Options, TTL},
     record::{Probe, Record},
-    screen::{Screen, shows_picture},
+    screen::{Screen, shows_dashboard},
     workers::{Assignment, Workers},
 };
 
-/// How long the last releases of the demo itself may take.
+/// The timeout for the demo's own pending releases at shutdown.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// How long keys may still be seen after the last release: far below the TTL, which would take them
-/// away anyway.
+/// How long keys may remain after the last release. This is much shorter than the TTL, so that
+/// expiry cannot hide a leaked key.
 const KEYS_GONE_WITHIN: Duration = Duration::from_millis(500);
-/// How long nodes that come back may take until they vote: they are connected, and wait for one
-/// TTL.
+/// How long restarted nodes may take to vote again. This covers reconnecting and a quarantine of
+/// one TTL.
 const VOTE_WITHIN: Duration = TTL.saturating_mul(3);
-/// What the workers lock.
+/// The name of the lock that the workers compete for.
 pub(crate) const LEDGER: &str = "ledger";
 
-/// When a step began, and about how long it is to take.
+/// A step's position in the script, its start time and its planned duration.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
+    /// The number of the step, starting at 1.
+    pub(crate) number: usize,
     pub(crate) since: Duration,
     pub(crate) length: Duration,
+}
+
+impl Slot {
+    /// Returns the name of a client that exists only in this step, such as `step 4 client`.
+    pub(crate) fn name(self, role: &str) -> String {
+        format!("step {} {role}", self.number)
+    }
 }
 
 /// A running demo.
@@ -48,26 +57,26 @@ pub(crate) struct Demo {
     pub(crate) controls: Controls,
     pub(crate) clock: HostClock,
     pub(crate) record: Record,
-    /// What happens on the one Redis that the nodes are compared with, if they are.
+    /// The history of the single-server comparison, if it was requested.
     pub(crate) compared: Option<Record>,
     pub(crate) probe: Probe,
     workers: Workers,
     pub(crate) screen: Screen,
     pub(crate) length: Duration,
-    pub(crate) access: Access,
+    pub(crate) access: NodeAccess,
     redlock: Redlock,
     ledger: Ledger,
     residue: Vec<Residue>,
 }
 
-/// What is left when everything is over.
+/// The data collected during a run.
 #[derive(Debug)]
 pub(crate) struct Results {
     pub(crate) backend: String,
     pub(crate) history: History,
     pub(crate) audit: Audit,
     pub(crate) residue: Vec<Residue>,
-    /// The lock on the ledger.
+    /// The name of the lock that protects the ledger.
     pub(crate) resource: String,
     /// The names of the nodes.
     pub(crate) nodes: Vec<String>,
@@ -75,21 +84,18 @@ pub(crate) struct Results {
 }
 
 impl Demo {
-    /// Gets nodes, starts workers, begins to measure and to show.
-    ///
-    /// # Errors
-    ///
-    /// Something cannot be had.
+    /// Starts or connects to the nodes, and then starts the workers, the latency probe and the
+    /// display.
     pub(crate) async fn start(options: &Options) -> Result<Self> {
         let mut screen = Screen::new(options);
         let clock = HostClock::new()?;
-        // Only a person at the keyboard cuts nodes off, which takes proxies.
-        let nodes = Arc::new(Nodes::get(options, clock, shows_picture(options)).await?);
+        // Cutting a node off requires proxies, and is only possible from the live dashboard.
+        let nodes = Arc::new(Nodes::get(options, clock, shows_dashboard(options)).await?);
         let access = nodes.access(format!("quorlock-demo:{:016x}:", rand::random::<u64>()));
         let redlock = access.handle("demo")?;
         nodes.bootstrap(&access, TTL).await?;
         redlock.connect().await?;
-        until_voting(&redlock, nodes.count()).await?;
+        wait_until_voting(&redlock, nodes.count()).await?;
         let (mut ledger, record) = (Ledger::new()?, Record::default());
         let work = Assignment {
             name: String::new(),
@@ -98,9 +104,9 @@ impl Demo {
             access: access.clone(),
         };
         let workers = Workers::start(options.workers.into(), &work, clock, &record).await?;
-        ledger.hide();
+        ledger.unlink();
         let probe = Probe::start(redlock.clone(), "probe".to_owned(), clock);
-        screen.say(&format!("{} nodes: {}", nodes.count(), nodes.backend()));
+        screen.print_line(&format!("using {} nodes ({})", nodes.count(), nodes.backend()));
         let controls = Controls::new(Arc::clone(&nodes), workers.processes());
         let compared = options.compare.map(|_| Record::default());
         screen.watch(View {
@@ -119,33 +125,29 @@ impl Demo {
         Ok(demo)
     }
 
-    /// A client of the demo's own, with a name that only it has.
+    /// Creates a client that shares the demo's handle. `name` must be unique.
     pub(crate) fn client(&self, name: &str) -> Client<Record> {
         self.client_on(name, self.redlock.clone())
     }
 
-    /// The same with a handle of its own.
+    /// Creates a client that uses the given handle. `name` must be unique.
     pub(crate) fn client_on(&self, name: &str, redlock: Redlock) -> Client<Record> {
         Client::new(name, redlock, self.clock, self.record.clone())
     }
 
-    /// The leases on the ledger so far, by their begin.
+    /// Returns the leases on the ledger so far, ordered by start time.
     pub(crate) fn holds(&self) -> Vec<Hold> {
         let mut holds = holds(&self.record.history());
         holds.retain(|hold| hold.resource == LEDGER);
         holds
     }
 
-    /// Waits until that many nodes vote on new locks.
-    ///
-    /// # Errors
-    ///
-    /// They do not in time.
-    pub(crate) async fn until_voting(&self, count: usize) -> Result<()> {
-        until_voting(&self.redlock, count).await
+    /// Waits until at least `count` nodes vote on new locks. Fails after [`VOTE_WITHIN`].
+    pub(crate) async fn wait_until_voting(&self, count: usize) -> Result<()> {
+        wait_until_voting(&self.redlock, count).await
     }
 
-    /// The longest time, from then until now, in which nobody held the ledger.
+    /// Returns the longest interval since `from` in which no client held the ledger's lock.
     pub(crate) fn unavailable_since(&self, from: Duration) -> Duration {
         let window = Window {
             name: "now".to_owned(),
@@ -157,31 +159,24 @@ impl Demo {
         longest_unavailability(&self.record.history(), &window)
     }
 
-    /// Waits until somebody has had the ledger once more, and says how long that took.
-    ///
-    /// # Errors
-    ///
-    /// They do not get it in time.
-    pub(crate) async fn until_acquired(&self, within: Duration) -> Result<Duration> {
+    /// Waits for the next acquisition of the ledger's lock, and returns how long that took. Fails
+    /// after `within`.
+    pub(crate) async fn wait_until_acquired(&self, within: Duration) -> Result<Duration> {
         let begun = self.clock.now();
         let until = Instant::now() + within;
         while Instant::now() < until {
             if let Some(hold) = self.holds().last().filter(|hold| hold.from > begun) {
                 return Ok(hold.from - begun);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
-        Err(format!("no worker got the lock within {within:?}").into())
+        Err(format!("no worker acquired the lock within {within:?}").into())
     }
 
-    /// Ends workers and measurement, gives everything back, and looks what is left on the nodes.
-    ///
-    /// # Errors
-    ///
-    /// Somebody does not end, or a node does not answer.
+    /// Stops the workers and the probe, releases all locks, and returns the keys left on the nodes.
     pub(crate) async fn close(&mut self) -> Result<&[Residue]> {
         self.controls.resume_workers();
-        // Where the person at the keyboard has left one that does not work.
+        // The user may have left a node down.
         self.nodes.heal().await?;
         self.workers.stop().await?;
         self.probe.stop().await;
@@ -193,15 +188,13 @@ impl Demo {
             if self.residue.is_empty() || Instant::now() > until {
                 return Ok(&self.residue);
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Heals what is not healed, ends who has not ended, and hands over what was recorded.
+    /// Restores all nodes, stops whatever is still running, and returns the collected data.
     ///
-    /// # Errors
-    ///
-    /// Something does not heal or end; what the demo started is gone all the same.
+    /// Everything that the demo started is shut down even if this returns an error.
     pub(crate) async fn finish(mut self) -> Result<Results> {
         self.screen.clear();
         self.controls.resume_workers();
@@ -209,11 +202,11 @@ impl Demo {
         self.workers.stop().await?;
         self.probe.stop().await;
         drop(self.redlock);
-        self.nodes.forget(&self.access.prefix).await?;
+        self.nodes.delete_membership_records(&self.access.prefix).await?;
         Ok(Results {
             backend: self.nodes.backend(),
             history: self.record.history(),
-            audit: self.ledger.audit(&self.controls.were_paused())?,
+            audit: self.ledger.audit(&self.controls.ever_paused())?,
             resource: LEDGER.to_owned(),
             residue: self.residue,
             nodes: self.access.names,
@@ -222,20 +215,20 @@ impl Demo {
     }
 }
 
-async fn until_voting(redlock: &Redlock, count: usize) -> Result<()> {
+async fn wait_until_voting(redlock: &Redlock, count: usize) -> Result<()> {
     let until = Instant::now() + VOTE_WITHIN;
     loop {
-        let standings = redlock.nodes();
-        let voting =
-            standings.iter().filter(|(_, standing)| matches!(standing, NodeStatus::Voting));
+        let statuses = redlock.nodes();
+        let voting = statuses.iter().filter(|(_, status)| matches!(status, NodeStatus::Voting));
         if voting.count() >= count {
             return Ok(());
         }
         if Instant::now() > until {
-            return Err(
-                format!("no {count} nodes vote within {VOTE_WITHIN:?}: {standings:?}").into()
-            );
+            return Err(format!(
+                "fewer than {count} nodes are voting after {VOTE_WITHIN:?}: {statuses:?}"
+            )
+            .into());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

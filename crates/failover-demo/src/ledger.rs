@@ -1,6 +1,7 @@
-//! The shared ledger: what the lock protects. Each worker appends a line when it enters and one
-//! when it leaves, and the order of the lines alone proves that nobody was inside together: no
-//! clock takes part.
+//! Implements the ledger, the shared file that the lock protects.
+//!
+//! Each worker appends one line when it enters its critical section and one when it leaves. The
+//! order of the lines is enough to verify mutual exclusion, without relying on any clock.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +14,7 @@ use std::{
 
 use tempfile::{NamedTempFile, TempPath};
 
-/// The ledger as one worker has it.
+/// A worker's handle for appending to the ledger.
 #[derive(Debug)]
 pub(crate) struct LedgerWriter {
     file: File,
@@ -21,42 +22,31 @@ pub(crate) struct LedgerWriter {
 }
 
 impl LedgerWriter {
-    /// Owriters a ledger that the demo has made.
-    ///
-    /// # Errors
-    ///
-    /// It is not there.
+    /// Opens the ledger that the demo has created.
     pub(crate) fn new(path: &Path, worker: &str) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).open(path)?;
         Ok(Self { file, worker: worker.to_owned() })
     }
 
-    /// Notes that the worker is inside.
-    ///
-    /// # Errors
-    ///
-    /// The file's.
+    /// Records that the worker has entered its critical section.
     pub(crate) fn enter(&mut self, attempt: u64, now: Duration) -> io::Result<()> {
         self.append("enter", attempt, now)
     }
 
-    /// Notes that the worker is outside again.
-    ///
-    /// # Errors
-    ///
-    /// The file's.
+    /// Records that the worker has left its critical section.
     pub(crate) fn exit(&mut self, attempt: u64, now: Duration) -> io::Result<()> {
         self.append("exit", attempt, now)
     }
 
-    /// One write per line: appended lines of several processes do not mix.
+    /// Appends a line with a single write, so that lines from different processes do not
+    /// interleave.
     fn append(&mut self, verb: &str, attempt: u64, now: Duration) -> io::Result<()> {
         let line = format!("{verb} {} {attempt} {}\n", self.worker, now.as_nanos());
         self.file.write_all(line.as_bytes())
     }
 }
 
-/// The ledger as the demo has it: a file that disappears.
+/// The temporary file that stores the ledger.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     file: File,
@@ -64,34 +54,27 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// An empty one.
-    ///
-    /// # Errors
-    ///
-    /// No temporary file can be made.
+    /// Creates an empty ledger.
     pub(crate) fn new() -> io::Result<Self> {
         let (file, path) = NamedTempFile::new()?.into_parts();
         Ok(Self { file, path: Some(path) })
     }
 
-    /// Where workers find it, until it is [hidden](Self::hide).
+    /// Returns the path for workers to open. The path is empty after [`unlink`](Self::unlink).
     pub(crate) fn path(&self) -> PathBuf {
         self.path.as_deref().map(Path::to_owned).unwrap_or_default()
     }
 
-    /// Takes its name away once everybody has opened it: it is gone with the last process, however
-    /// that ends.
-    pub(crate) fn hide(&mut self) {
+    /// Unlinks the file. Call this once every worker has opened it. The operating system then frees
+    /// the file when the last process exits, even after a crash.
+    pub(crate) fn unlink(&mut self) {
         self.path = None;
     }
 
-    /// Reads it from the first line to the last, but for what the workers in `paused` have written:
-    /// one that is paused while it is inside comes out when its lease has long ended, and no lock
-    /// can prevent that.
+    /// Checks the whole ledger, ignoring lines from the workers in `paused`.
     ///
-    /// # Errors
-    ///
-    /// The file's.
+    /// A worker that is paused inside its critical section may leave it long after its lease has
+    /// expired. No lock can prevent that.
     pub(crate) fn audit(&mut self, paused: &BTreeSet<String>) -> io::Result<Audit> {
         let mut text = String::new();
         self.file.rewind()?;
@@ -102,18 +85,18 @@ impl Ledger {
     }
 }
 
-/// What the ledger says.
+/// The result of checking the ledger.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Audit {
-    /// How often somebody went in.
+    /// The number of times that a worker entered its critical section.
     pub(crate) entries: usize,
-    /// Each line that should not be where it is.
-    pub(crate) mistakes: Vec<Mistake>,
+    /// The lines that are out of order or malformed.
+    pub(crate) anomalies: Vec<Anomaly>,
 }
 
-/// A line that proves that two were inside together, or that something went wrong with the ledger.
+/// A line that shows either overlapping critical sections or a corrupted ledger.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Mistake {
+pub(crate) struct Anomaly {
     line: usize,
     text: String,
     inside: Option<String>,
@@ -134,7 +117,7 @@ impl Audit {
             };
             if !fits {
                 let inside = inside.clone();
-                audit.mistakes.push(Mistake { line: number + 1, text: line.to_owned(), inside });
+                audit.anomalies.push(Anomaly { line: number + 1, text: line.to_owned(), inside });
             }
             audit.entries += usize::from(verb == "enter");
             inside = (verb == "enter").then_some(who);
@@ -143,10 +126,10 @@ impl Audit {
     }
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let inside = self.inside.as_deref().unwrap_or("nobody");
-        write!(f, "ledger line {}: \"{}\" while {inside} was inside", self.line, self.text)
+        let inside = self.inside.as_deref().unwrap_or("no worker");
+        write!(f, "ledger line {}: \"{}\" while {inside} held the lock", self.line, self.text)
     }
 }
 
@@ -161,7 +144,7 @@ mod tests {
         let mut ledger = Ledger::new().unwrap();
         let mut a = LedgerWriter::new(&ledger.path(), "a").unwrap();
         let mut b = LedgerWriter::new(&ledger.path(), "b").unwrap();
-        ledger.hide();
+        ledger.unlink();
         for attempt in 1..=3 {
             for writer in [&mut a, &mut b] {
                 writer.enter(attempt, TIME).unwrap();
@@ -169,21 +152,21 @@ mod tests {
             }
         }
         let audit = ledger.audit(&BTreeSet::new()).unwrap();
-        assert_eq!(audit, Audit { entries: 6, mistakes: Vec::new() });
+        assert_eq!(audit, Audit { entries: 6, anomalies: Vec::new() });
     }
 
     #[test]
-    fn two_workers_inside_together_are_found() {
+    fn overlapping_critical_sections_are_detected() {
         let audit = Audit::of("enter a 1 5\nenter b 1 6\nexit a 1 7\nexit b 1 8\n".lines());
         assert_eq!(audit.entries, 2);
         assert_eq!(
-            audit.mistakes[0].to_string(),
-            "ledger line 2: \"enter b 1 6\" while a#1 was inside"
+            audit.anomalies[0].to_string(),
+            "ledger line 2: \"enter b 1 6\" while a#1 held the lock"
         );
     }
 
     #[test]
-    fn a_worker_that_was_paused_inside_is_not_judged() {
+    fn a_worker_paused_in_its_critical_section_is_ignored() {
         let ledger = || {
             let ledger = Ledger::new().unwrap();
             let mut writers =
@@ -194,22 +177,22 @@ mod tests {
             writers[1].exit(1, TIME).unwrap();
             ledger
         };
-        assert_eq!(ledger().audit(&BTreeSet::new()).unwrap().mistakes.len(), 3);
-        assert_eq!(ledger().audit(&["a".to_owned()].into()).unwrap().mistakes, []);
+        assert_eq!(ledger().audit(&BTreeSet::new()).unwrap().anomalies.len(), 3);
+        assert_eq!(ledger().audit(&["a".to_owned()].into()).unwrap().anomalies, []);
     }
 
     #[test]
     fn an_exit_without_an_entry_is_found() {
-        assert_eq!(Audit::of("exit a 1 5".lines()).mistakes.len(), 1);
-        assert_eq!(Audit::of("enter a 1 5\nexit a 2 6".lines()).mistakes.len(), 1);
+        assert_eq!(Audit::of("exit a 1 5".lines()).anomalies.len(), 1);
+        assert_eq!(Audit::of("enter a 1 5\nexit a 2 6".lines()).anomalies.len(), 1);
     }
 
     #[test]
-    fn a_hidden_ledger_leaves_nothing_behind() {
+    fn an_unlinked_ledger_leaves_no_file() {
         let mut ledger = Ledger::new().unwrap();
         let path = ledger.path();
         assert!(path.exists());
-        ledger.hide();
+        ledger.unlink();
         assert!(!path.exists());
     }
 }

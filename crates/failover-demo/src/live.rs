@@ -1,5 +1,5 @@
-//! The live picture on a terminal: takes the screen, draws it several times a second, listens to
-//! the keyboard, and gives the screen back, also after a panic.
+//! Runs the live dashboard, which redraws the terminal several times per second and handles key
+//! presses. The terminal is restored on exit, even after a panic.
 
 mod picture;
 
@@ -39,34 +39,34 @@ use crate::{
     record::Record,
 };
 
-/// How long one picture stays.
+/// The interval between frames.
 const FRAME: Duration = Duration::from_millis(100);
-/// How often the nodes are asked who has a key there, and how long one may take to answer.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// How often the nodes are polled for the lock's key. This is also the timeout of each poll.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What the picture is drawn from.
+/// The data sources of the dashboard.
 #[derive(Debug)]
 pub(crate) struct View {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) redlock: Redlock,
-    /// The key that the workers contend for.
+    /// The Redis key of the workers' lock.
     pub(crate) key: String,
     pub(crate) workers: Vec<String>,
     pub(crate) record: Record,
-    /// What happens on the one Redis that the nodes are compared with.
+    /// The history of the single-server comparison, if it was requested.
     pub(crate) compared: Option<Record>,
     pub(crate) clock: HostClock,
     pub(crate) controls: Controls,
 }
 
-/// What a key does to whom.
-type Use = (Target, Control);
+/// An action that the user has triggered, and its target.
+type Action = (Target, Control);
 
-/// The picture on the screen, until this is dropped.
+/// A running dashboard. Dropping it restores the terminal.
 #[derive(Debug)]
 pub(crate) struct Live {
     shared: Arc<Shared>,
-    painter: Option<thread::JoinHandle<()>>,
+    render_thread: Option<thread::JoinHandle<()>>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -75,104 +75,102 @@ struct Shared {
     view: View,
     started: Duration,
     state: Mutex<State>,
-    wants_next: Notify,
-    taken: Arc<TakenScreen>,
+    skip_requested: Notify,
+    terminal_state: Arc<TerminalState>,
 }
 
-/// The screen while the picture is on it.
+/// The state of the terminal, shared with the panic hook.
 #[derive(Debug, Default)]
-struct TakenScreen {
-    /// Nothing more is drawn.
-    is_over: AtomicBool,
-    is_given_back: AtomicBool,
+struct TerminalState {
+    /// Whether drawing must stop.
+    is_stopped: AtomicBool,
+    is_restored: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     steps: Vec<StepView>,
-    /// Who has the key on each node.
+    /// For each node, the label of the client that owns the lock's key there.
     keys: Vec<Option<String>>,
-    /// The node or the worker that keys act on: nodes come first.
-    chosen: usize,
-    /// What came of the last key.
-    answer: String,
+    /// The index of the selected row, counting nodes first and then workers.
+    selected: usize,
+    /// The message from the last action.
+    message: String,
 }
 
 impl Live {
-    /// Takes the screen. `quit` is notified when the person wants the demo to end.
-    ///
-    /// # Errors
-    ///
-    /// The terminal refuses.
+    /// Takes over the terminal and starts drawing. `quit` is notified when the user presses a quit
+    /// key.
     pub(crate) fn start(view: View, quit: Arc<Notify>) -> io::Result<Self> {
-        let taken = Arc::new(TakenScreen::default());
-        let terminal = take_screen(&taken).inspect_err(|_| ratatui::restore())?;
+        let terminal_state = Arc::new(TerminalState::default());
+        let terminal = enter_full_screen(&terminal_state).inspect_err(|_| ratatui::restore())?;
         let started = view.clock.now();
-        let (state, wants_next) = Default::default();
-        let shared = Arc::new(Shared { view, started, state, wants_next, taken });
-        let (uses, used) = mpsc::unbounded_channel();
+        let (state, skip_requested) = Default::default();
+        let shared = Arc::new(Shared { view, started, state, skip_requested, terminal_state });
+        let (actions, receiver) = mpsc::unbounded_channel();
         let tasks = [
-            tokio::spawn(look(Arc::clone(&shared))),
-            tokio::spawn(use_controls(Arc::clone(&shared), used)),
+            tokio::spawn(poll_key_owners(Arc::clone(&shared))),
+            tokio::spawn(apply_actions(Arc::clone(&shared), receiver)),
         ];
         let shown = Arc::clone(&shared);
-        // A thread of its own: reading the keyboard blocks.
-        let painter = thread::spawn(move || paint(&shown, terminal, &uses, &quit));
-        Ok(Self { shared, painter: Some(painter), tasks })
+        // Use a dedicated thread, because reading the keyboard blocks.
+        let render_thread = thread::spawn(move || render_loop(&shown, terminal, &actions, &quit));
+        Ok(Self { shared, render_thread: Some(render_thread), tasks })
     }
 
-    /// Shows that a step begins.
+    /// Announces the start of a step.
     pub(crate) fn begin(&self, title: String, expected: &'static str) {
         let shown = StepView { title, expected, outcome: None };
         self.shared.state().steps.push(shown);
     }
 
-    /// Shows how the step has ended.
+    /// Shows the outcome of the current step.
     pub(crate) fn end(&self, outcome: &Outcome) {
         if let Some(step) = self.shared.state().steps.last_mut() {
             step.outcome = Some(outcome.clone());
         }
     }
 
-    /// Resolves when the person wants the next step.
-    pub(crate) async fn wants_next(&self) {
-        self.shared.wants_next.notified().await;
+    /// Waits until the user skips to the next step.
+    pub(crate) async fn skip_requested(&self) {
+        self.shared.skip_requested.notified().await;
     }
 }
 
 impl Drop for Live {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
-        self.shared.taken.is_over.store(true, Ordering::Relaxed);
-        if let Some(painter) = self.painter.take() {
-            // It has told of its panic, if that was its end.
-            painter.join().ok();
+        self.shared.terminal_state.is_stopped.store(true, Ordering::Relaxed);
+        if let Some(render_thread) = self.render_thread.take() {
+            // If the thread panicked, the panic hook has already printed the message.
+            render_thread.join().ok();
         }
-        self.shared.taken.give_back();
+        self.shared.terminal_state.restore();
     }
 }
 
-impl TakenScreen {
-    fn give_back(&self) {
-        if !self.is_given_back.swap(true, Ordering::Relaxed) {
+impl TerminalState {
+    fn restore(&self) {
+        if !self.is_restored.swap(true, Ordering::Relaxed) {
             ratatui::restore();
         }
     }
 }
 
-/// Takes the screen. A panic gives it back before it is told, so that its words can be read.
-fn take_screen(taken: &Arc<TakenScreen>) -> io::Result<DefaultTerminal> {
+/// Switches the terminal to full-screen mode, and installs a panic hook that restores the terminal
+/// first so that the panic message is readable.
+fn enter_full_screen(terminal_state: &Arc<TerminalState>) -> io::Result<DefaultTerminal> {
     enable_raw_mode()?;
-    // A terminal without a second screen still shows what was on it.
+    // Clear explicitly, in case the terminal has no alternate screen.
     execute!(io::stdout(), EnterAlternateScreen, Clear(ClearType::All))?;
-    let (taken, tell) = (Arc::clone(taken), panic::take_hook());
-    panic::set_hook(Box::new(move |about| {
-        if !taken.is_over.swap(true, Ordering::Relaxed) {
-            // The last picture may be half drawn.
+    let (terminal_state, previous_hook) = (Arc::clone(terminal_state), panic::take_hook());
+    panic::set_hook(Box::new(move |info| {
+        if !terminal_state.is_stopped.swap(true, Ordering::Relaxed) {
+            // Let the current frame finish drawing.
             thread::sleep(2 * FRAME);
         }
-        taken.give_back();
-        tell(about);
+        terminal_state.restore();
+        previous_hook(info);
     }));
     Terminal::new(CrosstermBackend::new(io::stdout()))
 }
@@ -186,18 +184,18 @@ impl Shared {
         let View { nodes, redlock, workers, record, compared, clock, controls, .. } = &self.view;
         let now = clock.now();
         let (holds, paused) = (record.recent_holds(), controls.paused());
-        let standings = redlock.nodes();
+        let statuses = redlock.nodes();
         let state = self.state();
         let key = |index: usize| state.keys.get(index).cloned().flatten();
-        let nodes_now = nodes.conditions().get().into_iter().zip(standings).enumerate();
-        let nodes_now = nodes_now.map(|(index, (condition, (name, standing)))| Node {
+        let nodes_now = nodes.conditions().get().into_iter().zip(statuses).enumerate();
+        let nodes_now = nodes_now.map(|(index, (condition, (name, status)))| Node {
             name,
             condition,
-            votes_in: match standing {
+            quarantine_left: match status {
                 NodeStatus::Quarantined { ends_in, .. } => Some(ends_in),
                 _ => None,
             },
-            key_of: key(index),
+            key_owner: key(index),
         });
         Snapshot {
             now,
@@ -211,110 +209,110 @@ impl Shared {
             compared: compared.as_ref().map(Record::recent_holds),
             faults: nodes.conditions().faults(),
             steps: state.steps.clone(),
-            chosen: state.chosen,
-            answer: state.answer.clone(),
+            selected: state.selected,
+            message: state.message.clone(),
         }
     }
 
-    /// Does what a key asks for; `None` if the demo is to end.
-    fn press(&self, pressed: Pressed, uses: &mpsc::UnboundedSender<Use>) -> Option<()> {
+    /// Handles a key press. Returns `None` if the demo should quit.
+    fn press(&self, pressed: KeyAction, actions: &mpsc::UnboundedSender<Action>) -> Option<()> {
         let (nodes, workers) = (self.view.nodes.count(), self.view.workers.len());
         let mut state = self.state();
         match pressed {
-            Pressed::Quit => return None,
-            Pressed::Next => self.wants_next.notify_one(),
-            Pressed::Up => state.chosen = state.chosen.saturating_sub(1),
-            Pressed::Down => state.chosen = (state.chosen + 1).min(nodes + workers - 1),
-            Pressed::Use(control) => {
-                let target = match state.chosen.checked_sub(nodes) {
+            KeyAction::Quit => return None,
+            KeyAction::Next => self.skip_requested.notify_one(),
+            KeyAction::Up => state.selected = state.selected.saturating_sub(1),
+            KeyAction::Down => state.selected = (state.selected + 1).min(nodes + workers - 1),
+            KeyAction::Apply(control) => {
+                let target = match state.selected.checked_sub(nodes) {
                     Some(worker) => Target::Worker(worker),
-                    None => Target::Node(state.chosen),
+                    None => Target::Node(state.selected),
                 };
-                uses.send((target, control)).ok();
+                actions.send((target, control)).ok();
             }
         }
         Some(())
     }
 }
 
-fn paint(
+fn render_loop(
     shared: &Shared,
     mut terminal: DefaultTerminal,
-    uses: &mpsc::UnboundedSender<Use>,
+    actions: &mpsc::UnboundedSender<Action>,
     quit: &Notify,
 ) {
-    while !shared.taken.is_over.load(Ordering::Relaxed) {
+    while !shared.terminal_state.is_stopped.load(Ordering::Relaxed) {
         let snapshot = shared.snapshot();
-        // A terminal that has gone away is no reason to stop the demo half way.
+        // A disconnected terminal should not abort the demo.
         terminal.draw(|frame| draw(frame, &snapshot)).ok();
         if event::poll(FRAME).is_ok_and(|is_there| is_there)
             && let Ok(Event::Key(key)) = event::read()
             && let Some(pressed) = read(key)
-            && shared.press(pressed, uses).is_none()
+            && shared.press(pressed, actions).is_none()
         {
             quit.notify_one();
         }
     }
 }
 
-/// Asks the nodes again and again who has the key.
-async fn look(shared: Arc<Shared>) {
+/// Polls the nodes to find out which client owns the lock's key on each one.
+async fn poll_key_owners(shared: Arc<Shared>) {
     let View { nodes, key, .. } = &shared.view;
     loop {
         let values = (0..nodes.count()).map(async |index| {
-            if !nodes.conditions().get()[index].answers() {
+            if !nodes.conditions().get()[index].is_responsive() {
                 return None;
             }
-            timeout(LOOK_EVERY, nodes.value(index, key)).await.ok()?.ok()?
+            timeout(POLL_INTERVAL, nodes.value(index, key)).await.ok()?.ok()?
         });
         let values = join_all(values).await;
-        // `UUID:secret:label`, as quorlock's reference has it.
+        // A lock value has the format `UUID:secret:label`.
         let label = |value: String| value.splitn(3, ':').nth(2).map(str::to_owned);
         shared.state().keys = values.into_iter().map(|value| value.and_then(label)).collect();
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Does what the person wants done to nodes and workers, one after the other.
-async fn use_controls(shared: Arc<Shared>, mut used: mpsc::UnboundedReceiver<Use>) {
-    while let Some((target, control)) = used.recv().await {
-        let answer = shared.view.controls.use_on(target, control).await;
-        shared.state().answer = answer;
+/// Applies the user's actions in order.
+async fn apply_actions(shared: Arc<Shared>, mut receiver: mpsc::UnboundedReceiver<Action>) {
+    while let Some((target, control)) = receiver.recv().await {
+        let message = shared.view.controls.apply(target, control).await;
+        shared.state().message = message;
     }
 }
 
-/// What a person wants.
+/// The meaning of a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pressed {
+enum KeyAction {
     Up,
     Down,
-    /// Do it to the node or the worker that is chosen.
-    Use(Control),
+    /// Apply an action to the selected node or worker.
+    Apply(Control),
     Next,
     Quit,
 }
 
-/// What a key means, if it means anything.
-fn read(key: KeyEvent) -> Option<Pressed> {
+/// Translates a key event. Returns `None` for keys that are not bound.
+fn read(key: KeyEvent) -> Option<KeyAction> {
     if key.kind == KeyEventKind::Release {
         return None;
     }
     let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
     Some(match key.code {
-        // The terminal sends no signal while it is read key by key.
-        KeyCode::Char('c') if is_control => Pressed::Quit,
+        // In raw mode, Ctrl-C does not raise a signal.
+        KeyCode::Char('c') if is_control => KeyAction::Quit,
         _ if is_control => return None,
-        KeyCode::Up => Pressed::Up,
-        KeyCode::Down => Pressed::Down,
-        KeyCode::Esc => Pressed::Quit,
+        KeyCode::Up => KeyAction::Up,
+        KeyCode::Down => KeyAction::Down,
+        KeyCode::Esc => KeyAction::Quit,
         KeyCode::Char(letter) => match letter.to_ascii_lowercase() {
-            // A worker is paused, a node is frozen: the same signal.
-            'f' | 'p' => Pressed::Use(Control::Freeze),
-            'k' => Pressed::Use(Control::Kill),
-            'c' => Pressed::Use(Control::CutOff),
-            'h' => Pressed::Use(Control::Heal),
-            'n' => Pressed::Next,
-            'q' => Pressed::Quit,
+            // Pausing a worker and freezing a node are the same action.
+            'f' | 'p' => KeyAction::Apply(Control::Freeze),
+            'k' => KeyAction::Apply(Control::Kill),
+            'c' => KeyAction::Apply(Control::CutOff),
+            'h' => KeyAction::Apply(Control::Heal),
+            'n' => KeyAction::Next,
+            'q' => KeyAction::Quit,
             _ => return None,
         },
         _ => return None,
@@ -328,13 +326,13 @@ mod tests {
     #[test]
     fn control_c_ends_the_demo_and_c_cuts_a_node_off() {
         let press = |modifiers| read(KeyEvent::new(KeyCode::Char('c'), modifiers));
-        assert_eq!(press(KeyModifiers::CONTROL), Some(Pressed::Quit));
-        assert_eq!(press(KeyModifiers::NONE), Some(Pressed::Use(Control::CutOff)));
+        assert_eq!(press(KeyModifiers::CONTROL), Some(KeyAction::Quit));
+        assert_eq!(press(KeyModifiers::NONE), Some(KeyAction::Apply(Control::CutOff)));
         assert_eq!(read(KeyEvent::new(KeyCode::Char('x'), KeyModifiers::NONE)), None);
     }
 
     #[test]
-    fn capitals_mean_the_same() {
+    fn keys_are_case_insensitive() {
         let press = |letter| read(KeyEvent::new(KeyCode::Char(letter), KeyModifiers::SHIFT));
         assert_eq!(press('Q'), press('q'));
     }

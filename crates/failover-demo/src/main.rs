@@ -1,5 +1,4 @@
-//! The failover demo: five nodes, several worker processes, one lock, and a script of faults that
-//! it has to survive.
+//! Runs a scripted sequence of node failures while several worker processes compete for one lock.
 
 mod attached;
 mod client;
@@ -27,12 +26,12 @@ use quorlock_testkit::platform::Interrupt;
 use crate::{
     demo::Demo,
     options::Options,
-    page::{Page, TimeLine},
+    page::{Page, Timeline},
     report::Report,
     single::Single,
 };
 
-/// Whatever went wrong, as text for the person who runs the demo.
+/// Any error. The demo prints it and exits with status 2.
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -55,12 +54,13 @@ async fn run(options: Options) -> Result<ExitCode> {
     let mut interrupt = Interrupt::new()?;
     let mut demo = tokio::select! {
         biased;
-        () = interrupt.heard() => return Ok(was_interrupted()),
+        () = interrupt.heard() => return Ok(report_interrupt()),
         demo = Demo::start(&options) => demo?,
     };
     let quit = demo.screen.quit();
     let play = async {
-        let compared = OptionFuture::from(Single::beside(&demo).await.map(Single::play));
+        let compared =
+            OptionFuture::from(Single::start_if_requested(&demo).await.map(Single::play));
         tokio::join!(script::play(&mut demo), compared)
     };
     let played = tokio::select! {
@@ -70,12 +70,12 @@ async fn run(options: Options) -> Result<ExitCode> {
         played = play => Some(played),
     };
     let results = demo.finish().await?;
-    let Some((played, compared)) = played else { return Ok(was_interrupted()) };
-    let time_line = TimeLine::new(&played, &results, compared.as_ref());
+    let Some((played, compared)) = played else { return Ok(report_interrupt()) };
+    let timeline = Timeline::new(&played, &results, compared.as_ref());
     let report = Report::new(&played, results, compared.map(|compared| compared.summary));
     report.print();
     if let Some(page) = page {
-        page.write(&report, &time_line)?;
+        page.write(&report, &timeline)?;
     }
     if let Some(path) = options.json {
         report.write_json(&path)?;
@@ -83,7 +83,7 @@ async fn run(options: Options) -> Result<ExitCode> {
     Ok(if report.passed() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn was_interrupted() -> ExitCode {
-    eprintln!("failover-demo: interrupted; everything is healed and cleaned up");
+fn report_interrupt() -> ExitCode {
+    eprintln!("failover-demo: interrupted; all nodes were restored and the demo has cleaned up");
     ExitCode::from(130)
 }

@@ -1,5 +1,4 @@
-//! The nodes as the script sees them, started by the demo or there already: how clients reach them,
-//! their faults, and what is on them.
+//! Manages the nodes, whether the demo started them or attached to existing servers.
 
 use std::{
     fmt,
@@ -18,9 +17,9 @@ use crate::{
     options::{Options, TTL},
 };
 
-/// How often a condition is checked while something waits for it.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// How many nodes the demo starts.
+/// The polling interval when waiting for a condition.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The number of nodes that the demo starts.
 const NODES: usize = 5;
 
 /// All nodes of the demo.
@@ -33,37 +32,37 @@ pub(crate) struct Nodes {
 #[derive(Debug)]
 enum Kind {
     Started(Cluster),
-    /// What the command line says of them, passwords and all, and the nodes.
+    /// The `--nodes` arguments, which may contain passwords, and the nodes that they list.
     Attached(Vec<String>, Vec<Attached>),
 }
 
-/// What the demo has done to a node.
+/// The state that the demo has put a node in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    /// Nothing.
+    /// The node is healthy.
     Up,
-    /// It takes commands and answers none.
+    /// The node accepts commands but does not reply.
     Frozen,
-    /// It is gone, and what it knew.
+    /// The node was killed and has lost its data.
     Dead,
-    /// It works, and no client reaches it.
+    /// The node is running, but no client can reach it.
     CutOff,
 }
 
-/// A time in which a node was not up. The times are those of the history.
+/// An interval in which a node was not up, measured on the same clock as the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// The node's number.
+    /// The index of the node.
     pub(crate) node: usize,
-    /// What it was.
+    /// The state of the node during the fault.
     pub(crate) condition: Condition,
-    /// When it began.
+    /// The start of the fault.
     pub(crate) from: Duration,
-    /// When it ended, if it has.
+    /// The end of the fault, or `None` if it is ongoing.
     pub(crate) until: Option<Duration>,
 }
 
-/// The conditions of all nodes, now and before, shared with whoever shows them.
+/// The current and past states of all nodes, shared with the display.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions {
     nodes: usize,
@@ -72,12 +71,9 @@ pub(crate) struct Conditions {
 }
 
 impl Nodes {
-    /// Starts nodes, or looks whether those that are there answer. `behind_proxies`: nodes that it
-    /// starts can be cut off.
+    /// Starts the nodes, or checks that the servers given with `--nodes` reply.
     ///
-    /// # Errors
-    ///
-    /// The nodes cannot be had.
+    /// If `behind_proxies` is true, each started node gets a proxy so that it can be cut off.
     pub(crate) async fn get(
         options: &Options,
         clock: HostClock,
@@ -101,7 +97,7 @@ impl Nodes {
         Ok(Self { kind, conditions: Conditions::new(count, clock) })
     }
 
-    /// What they are, in a word.
+    /// Returns the name of the backend.
     pub(crate) fn backend(&self) -> String {
         match &self.kind {
             Kind::Started(cluster) => cluster.backend().to_string(),
@@ -109,20 +105,17 @@ impl Nodes {
         }
     }
 
-    /// How clients reach them that put `prefix` before every resource.
-    pub(crate) fn access(&self, prefix: String) -> Access {
+    /// Returns the connection settings for clients that use the key prefix `prefix`.
+    pub(crate) fn access(&self, prefix: String) -> NodeAccess {
         let urls = match &self.kind {
             Kind::Started(cluster) => cluster.urls(),
             Kind::Attached(texts, _) => texts.clone(),
         };
-        Access { urls, names: (0..self.count()).map(name).collect(), prefix }
+        NodeAccess { urls, names: (0..self.count()).map(name).collect(), prefix }
     }
 
-    /// How one client reaches them that is to be cut off from some.
-    ///
-    /// # Errors
-    ///
-    /// There are no loopback ports left, or the nodes are not the demo's own.
+    /// Starts a separate proxy for each node, so that a single client can be disconnected. Fails
+    /// for attached nodes.
     pub(crate) async fn proxies(&self) -> Result<Vec<Proxy>> {
         let mut proxies = Vec::new();
         for node in self.started()?.nodes() {
@@ -131,69 +124,63 @@ impl Nodes {
         Ok(proxies)
     }
 
-    /// How many there are.
+    /// Returns the number of nodes.
     pub(crate) fn count(&self) -> usize {
         self.conditions.get().len()
     }
 
-    /// How many it takes to hold a lock.
+    /// Returns the number of nodes that are needed to hold a lock.
     pub(crate) fn quorum(&self) -> usize {
         self.count() / 2 + 1
     }
 
-    /// What has been done to them.
+    /// Returns the current and past states of the nodes.
     pub(crate) fn conditions(&self) -> &Conditions {
         &self.conditions
     }
 
-    /// Why no node can be frozen, if none can.
-    pub(crate) fn why_not_freeze(&self) -> Option<String> {
+    /// Returns the reason why the nodes cannot be frozen, if there is one.
+    pub(crate) fn reason_not_to_freeze(&self) -> Option<String> {
         match &self.kind {
             Kind::Started(_) => None,
-            Kind::Attached(_, nodes) => nodes.iter().find_map(Attached::why_not_freeze),
+            Kind::Attached(_, nodes) => nodes.iter().find_map(Attached::reason_not_to_freeze),
         }
     }
 
-    /// Why no node can be killed, if none can.
-    pub(crate) fn why_not_kill(&self) -> Option<String> {
+    /// Returns the reason why the nodes cannot be killed, if there is one.
+    pub(crate) fn reason_not_to_kill(&self) -> Option<String> {
         match &self.kind {
             Kind::Started(_) => None,
             Kind::Attached(..) => {
-                Some("the demo has not started these nodes, so it does not stop them".into())
+                Some("the demo only stops nodes that it has started itself".into())
             }
         }
     }
 
-    /// The kind of servers to compare them with, which have replicas, or why there are none.
-    pub(crate) fn with_replicas(&self) -> std::result::Result<Backend, String> {
+    /// Returns the backend for the single-server comparison, or the reason why no replica can be
+    /// started.
+    pub(crate) fn replica_backend(&self) -> std::result::Result<Backend, String> {
         match &self.kind {
             Kind::Started(cluster) if cluster.backend() == Backend::Embedded => {
-                Err("embedded nodes have no replicas: it needs redis-server or containers"
+                Err("embedded nodes have no replicas; use the processes or containers backend"
                     .to_owned())
             }
             Kind::Started(cluster) => Ok(cluster.backend()),
-            Kind::Attached(..) => Err("it needs nodes that the demo starts itself".to_owned()),
+            Kind::Attached(..) => Err("it cannot be combined with --nodes".to_owned()),
         }
     }
 
-    /// Makes them vote at once, where they were started for this demo: nobody has locked on them
-    /// before. Others vote when all that they may have forgotten is over.
-    ///
-    /// # Errors
-    ///
-    /// A node does not answer.
-    pub(crate) async fn bootstrap(&self, access: &Access, max_ttl: Duration) -> Result<()> {
+    /// Skips the quarantine of nodes that the demo started, which is safe because they have never
+    /// held a lock. Attached nodes wait out any quarantine as usual.
+    pub(crate) async fn bootstrap(&self, access: &NodeAccess, max_ttl: Duration) -> Result<()> {
         if let Kind::Started(cluster) = &self.kind {
             cluster.bootstrap_named(&access.names, &access.prefix, max_ttl).await?;
         }
         Ok(())
     }
 
-    /// Freezes a node: until it is thawed, or for that long where nobody can thaw it.
-    ///
-    /// # Errors
-    ///
-    /// The machine or the node refuses.
+    /// Freezes a node. A started node stays frozen until it is restored. An attached node cannot be
+    /// resumed early, so it is frozen for `at_most`.
     pub(crate) async fn freeze(&self, index: usize, at_most: Duration) -> Result<()> {
         match &self.kind {
             Kind::Started(cluster) => cluster.node(index).pause().await?,
@@ -203,34 +190,22 @@ impl Nodes {
         Ok(())
     }
 
-    /// Kills a node: what it knew is gone.
-    ///
-    /// # Errors
-    ///
-    /// The machine refuses, or the node is not the demo's own.
+    /// Kills a node, which loses its data. Fails for attached nodes.
     pub(crate) async fn kill(&self, index: usize) -> Result<()> {
         self.started()?.node(index).crash().await?;
         self.conditions.set(index, Condition::Dead);
         Ok(())
     }
 
-    /// Lets no client reach a node.
-    ///
-    /// # Errors
-    ///
-    /// The node is not the demo's own.
+    /// Disconnects a node from all clients. Fails for attached nodes.
     pub(crate) fn cut_off(&self, index: usize) -> Result<()> {
         self.started()?.proxy(index).partition();
         self.conditions.set(index, Condition::CutOff);
         Ok(())
     }
 
-    /// Brings every node back that does not work, the dead ones last: the others still know
-    /// something.
-    ///
-    /// # Errors
-    ///
-    /// A node does not come back.
+    /// Restores every node that is down. Killed nodes come last, because the others still have
+    /// their data.
     pub(crate) async fn heal(&self) -> Result<()> {
         for healed in [Condition::CutOff, Condition::Frozen, Condition::Dead] {
             for (index, condition) in self.conditions.get().into_iter().enumerate() {
@@ -242,11 +217,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Brings one node back, and returns when it answers.
-    ///
-    /// # Errors
-    ///
-    /// It does not.
+    /// Restores one node, and waits until it replies.
     pub(crate) async fn heal_one(&self, index: usize) -> Result<()> {
         match &self.kind {
             Kind::Started(cluster) => {
@@ -256,17 +227,13 @@ impl Nodes {
                 cluster.node(index).resume().await?;
                 cluster.node(index).restart().await?;
             }
-            Kind::Attached(_, nodes) => nodes[index].until_it_answers().await?,
+            Kind::Attached(_, nodes) => nodes[index].wait_until_responsive().await?,
         }
         self.conditions.set(index, Condition::Up);
         Ok(())
     }
 
-    /// The value of a key on one node.
-    ///
-    /// # Errors
-    ///
-    /// The node does not answer.
+    /// Returns the value of a key on one node.
     pub(crate) async fn value(&self, index: usize, key: &str) -> Result<Option<String>> {
         match &self.kind {
             Kind::Started(cluster) => Ok(cluster.node(index).get(key).await?),
@@ -274,37 +241,29 @@ impl Nodes {
         }
     }
 
-    /// Every key on every node, with the node's name; of nodes that were there before, those that
-    /// begin as given.
-    ///
-    /// # Errors
-    ///
-    /// A node does not answer.
-    pub(crate) async fn keys(&self, beginning: &str) -> Result<Vec<(String, String)>> {
+    /// Returns the keys of all nodes as `(node name, key)` pairs. On attached nodes, only keys that
+    /// start with `prefix` are listed.
+    pub(crate) async fn keys(&self, prefix: &str) -> Result<Vec<(String, String)>> {
         let mut found = Vec::new();
         for index in 0..self.count() {
             let keys = match &self.kind {
                 Kind::Started(cluster) => cluster.node(index).keys().await?,
-                Kind::Attached(_, nodes) => nodes[index].keys(beginning).await?,
+                Kind::Attached(_, nodes) => nodes[index].keys(prefix).await?,
             };
             found.extend(keys.into_iter().map(|key| (name(index), key)));
         }
         Ok(found)
     }
 
-    /// Takes the markers away from nodes that stay when the demo is over. Nobody may lock there any
-    /// more.
-    ///
-    /// # Errors
-    ///
-    /// A node does not answer.
-    pub(crate) async fn forget(&self, prefix: &str) -> Result<()> {
+    /// Deletes the demo's membership records from attached nodes, which outlive the demo. All
+    /// clients must have stopped.
+    pub(crate) async fn delete_membership_records(&self, prefix: &str) -> Result<()> {
         if let Kind::Attached(_, nodes) = &self.kind {
-            let marker = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
+            let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
             for node in nodes {
-                // A connection that is just being closed would still write it anew.
-                while node.delete(&marker).await? {
-                    sleep(LOOK_EVERY).await;
+                // A connection that is still closing may write the record again.
+                while node.delete(&record).await? {
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -314,12 +273,12 @@ impl Nodes {
     fn started(&self) -> Result<&Cluster> {
         match &self.kind {
             Kind::Started(cluster) => Ok(cluster),
-            Kind::Attached(..) => Err(self.why_not_kill().unwrap_or_default().into()),
+            Kind::Attached(..) => Err(self.reason_not_to_kill().unwrap_or_default().into()),
         }
     }
 }
 
-/// What a node is called.
+/// Returns the name of the node at `index`.
 fn name(index: usize) -> String {
     format!("node-{index}")
 }
@@ -329,7 +288,7 @@ impl Conditions {
         Self { nodes, clock, faults: Arc::default() }
     }
 
-    /// As they are now, in the order of the nodes.
+    /// Returns the current state of each node, by index.
     pub(crate) fn get(&self) -> Vec<Condition> {
         let mut conditions = vec![Condition::Up; self.nodes];
         for fault in self.log().iter().filter(|fault| fault.until.is_none()) {
@@ -338,7 +297,7 @@ impl Conditions {
         conditions
     }
 
-    /// All faults so far, by their begin.
+    /// Returns all faults so far, ordered by start time.
     pub(crate) fn faults(&self) -> Vec<Fault> {
         self.log().clone()
     }
@@ -360,8 +319,8 @@ impl Conditions {
 }
 
 impl Condition {
-    /// Whether the demo itself can ask the node for something.
-    pub(crate) fn answers(self) -> bool {
+    /// Returns whether the demo can query the node directly, bypassing any proxy.
+    pub(crate) fn is_responsive(self) -> bool {
         matches!(self, Self::Up | Self::CutOff)
     }
 }
@@ -377,37 +336,32 @@ impl fmt::Display for Condition {
     }
 }
 
-/// The nodes as a client reaches them.
+/// The settings that a client needs to connect to the nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Access {
-    /// Their URLs, one or several in each text, with their passwords if they have some: not for
-    /// printing.
+pub(crate) struct NodeAccess {
+    /// The node URLs, one or more per string. They may contain passwords, so do not print them.
     pub(crate) urls: Vec<String>,
-    /// What they are called, by whatever address they are reached.
+    /// The node names, which stay the same even if a client connects through a proxy.
     pub(crate) names: Vec<String>,
-    /// Put before every resource. The markers of other prefixes on the same nodes are not ours.
+    /// The key prefix. Membership records with other prefixes belong to other users of the nodes.
     pub(crate) prefix: String,
 }
 
-impl Access {
-    /// A handle of its own, with a label by which the nodes know it.
-    ///
-    /// # Errors
-    ///
-    /// The library's: a URL is none.
+impl NodeAccess {
+    /// Builds a new handle with the given client label.
     pub(crate) fn handle(&self, label: &str) -> std::result::Result<Redlock, quorlock::Error> {
         Redlock::builder(&self.urls)
             .node_names(&self.names)
             .prefix(&self.prefix)
             .label(label)
             .ttl(TTL)
-            // No lock of the demo lasts for longer, so a node that came back empty votes again
-            // within a step.
+            // No lock in the demo has a longer TTL. A low `max_ttl` keeps the quarantine short
+            // enough for a restarted node to vote again within one step.
             .max_ttl(TTL)
             .build()
     }
 
-    /// The key of a resource.
+    /// Returns the Redis key of a resource.
     pub(crate) fn key(&self, resource: &str) -> String {
         format!("{}{resource}", self.prefix)
     }

@@ -1,36 +1,36 @@
-//! What came of a step, in words and in numbers.
+//! Describes the outcome of a step and computes its statistics.
 
 use std::{fmt, time::Duration};
 
 use quorlock_testkit::checker::{Ended, Hold};
 
-/// A step that is over.
+/// The result of a finished step.
 #[derive(Clone, Debug)]
-pub(crate) struct Played {
+pub(crate) struct StepResult {
     pub(crate) name: &'static str,
     pub(crate) expected: &'static str,
     pub(crate) outcome: Outcome,
-    /// Its begin and its end.
+    /// The start and end times of the step.
     pub(crate) span: (Duration, Duration),
-    /// The longest time in which no worker held the lock.
+    /// The longest interval in which no client held the workers' lock.
     pub(crate) unavailable: Duration,
-    /// How long acquires took that nobody contended for.
+    /// The latencies of uncontended acquisitions.
     pub(crate) acquires: Vec<Duration>,
 }
 
-/// What was seen of a step.
+/// The outcome of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// What was promised.
+    /// The step went as expected.
     Expected(String),
-    /// Something else.
+    /// The step did not go as expected.
     Unexpected(String),
-    /// Nothing: the step is not possible here, for that reason.
+    /// The step was not run or not checked, for the given reason.
     Skipped(String),
 }
 
 impl Outcome {
-    /// What was seen.
+    /// Returns a description of what was observed.
     pub(crate) fn text(&self) -> String {
         match self {
             Self::Expected(text) | Self::Unexpected(text) => text.clone(),
@@ -38,7 +38,7 @@ impl Outcome {
         }
     }
 
-    /// Whether it was as expected; `None` where nothing was seen.
+    /// Returns whether the step went as expected, or `None` if it was skipped.
     pub(crate) fn ok(&self) -> Option<bool> {
         match self {
             Self::Expected(_) => Some(true),
@@ -47,7 +47,7 @@ impl Outcome {
         }
     }
 
-    /// The same in a word.
+    /// Returns the outcome as a short status label.
     pub(crate) fn verdict(&self) -> &'static str {
         match self {
             Self::Expected(_) => "ok",
@@ -57,11 +57,11 @@ impl Outcome {
     }
 }
 
-/// The median and the 99th percentile of many durations.
+/// The median and 99th percentile of a set of durations.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Figures(Option<(Duration, Duration)>);
+pub(crate) struct Percentiles(Option<(Duration, Duration)>);
 
-impl Figures {
+impl Percentiles {
     pub(crate) fn of(durations: impl IntoIterator<Item = Duration>) -> Self {
         let mut sorted: Vec<Duration> = durations.into_iter().collect();
         sorted.sort_unstable();
@@ -70,7 +70,7 @@ impl Figures {
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Percentiles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let millis = |duration: Duration| duration.as_secs_f64() * 1e3;
         match self.0 {
@@ -80,9 +80,10 @@ impl fmt::Display for Figures {
     }
 }
 
-/// The times from the begin of a release to the next lease, where somebody was waiting already. The
-/// holds are those of one resource, by their begin.
-pub(crate) fn hand_overs(holds: &[Hold]) -> impl Iterator<Item = Duration> {
+/// Returns the handover latencies: the time from the start of a release until a client that was
+/// already waiting holds the lock. `holds` must be the leases on one resource, ordered by start
+/// time.
+pub(crate) fn handovers(holds: &[Hold]) -> impl Iterator<Item = Duration> {
     holds.windows(2).filter_map(|pair| {
         let [old, new] = pair else { return None };
         let waiting = new.asked < old.until && new.from >= old.until;
@@ -109,17 +110,17 @@ mod tests {
     }
 
     #[test]
-    fn only_one_who_waited_is_handed_over_to() {
+    fn a_handover_counts_only_if_the_next_holder_was_waiting() {
         let holds = [hold(0, 1, 10), hold(5, 13, 20), hold(21, 25, 30)];
-        let found: Vec<Duration> = hand_overs(&holds).collect();
+        let found: Vec<Duration> = handovers(&holds).collect();
         assert_eq!(found, [Duration::from_millis(3)]);
     }
 
     #[test]
-    fn figures_of_nothing_are_a_dash() {
-        assert_eq!(Figures::of([]).to_string(), "-");
-        assert_eq!(Figures::of([Duration::from_millis(2)]).to_string(), "2.00 / 2.00");
+    fn percentiles_are_formatted_with_a_dash_for_no_samples() {
+        assert_eq!(Percentiles::of([]).to_string(), "-");
+        assert_eq!(Percentiles::of([Duration::from_millis(2)]).to_string(), "2.00 / 2.00");
         let hundred = (1..=100).rev().map(Duration::from_millis);
-        assert_eq!(Figures::of(hundred).to_string(), "50.00 / 99.00");
+        assert_eq!(Percentiles::of(hundred).to_string(), "50.00 / 99.00");
     }
 }

@@ -1,5 +1,4 @@
-//! The report as a page with a time line, for people who were not there, or only the time line as a
-//! picture.
+//! Writes the report as an HTML page with a timeline, or as an SVG file of the timeline alone.
 
 use std::{
     fmt::Write as _,
@@ -12,23 +11,27 @@ use std::{
 use quorlock_testkit::{
     checker::holds,
     history::History,
-    picture::{Beside, Chapter, Note, Picture, Text, document},
+    picture::{Beside, Chapter, LegendEntry, Mark, Note, Picture, Text, document},
 };
 
 use crate::{
     Result,
     demo::{LEDGER, Results},
     nodes::Fault,
-    outcome::Played,
+    outcome::StepResult,
     record::CLIENTS,
     report::{Report, StepSummary, Summary},
     single::{self, Comparison, SERVERS},
 };
 
-const TITLE: &str = "One lock on several Redis servers, while they fail";
+const TITLE: &str = "How a quorlock lock behaves when Redis nodes fail";
 
-/// The file of the page. It is opened before the demo begins, so that nobody waits for a page that
-/// cannot be written.
+const COMPARISON_HEADING: &str = "For comparison, without quorlock: \
+    one Redis primary that fails over to a replica\n\
+    The replica is promoted while client A can still reach the old primary, \
+    so both servers grant the lock.";
+
+/// The report file. It is opened before the demo starts, so that a bad path fails immediately.
 #[derive(Debug)]
 pub(crate) struct Page {
     path: PathBuf,
@@ -36,37 +39,29 @@ pub(crate) struct Page {
 }
 
 impl Page {
-    /// Opens the file. What is in it stays until the page is written.
-    ///
-    /// # Errors
-    ///
-    /// It cannot be written.
+    /// Opens or creates the file. Existing content is kept until the report is written.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         let file = OpenOptions::new().write(true).create(true).truncate(false).open(path);
         let file = file.map_err(|error| format!("--report {}: {error}", path.display()))?;
         Ok(Self { path: path.to_owned(), file })
     }
 
-    /// Writes the page; to a file whose name ends in `.svg`, only the picture.
-    ///
-    /// # Errors
-    ///
-    /// The file's.
-    pub(crate) fn write(mut self, report: &Report, time_line: &TimeLine) -> Result<()> {
-        let is_picture = self.path.extension().is_some_and(|ending| ending == "svg");
-        let text = if is_picture { time_line.picture().svg() } else { html(report, time_line) };
-        let written = self.empty().and_then(|()| self.file.write_all(text.as_bytes()));
+    /// Writes the HTML page, or only the timeline if the file name ends in `.svg`.
+    pub(crate) fn write(mut self, report: &Report, timeline: &Timeline) -> Result<()> {
+        let is_svg = self.path.extension().is_some_and(|extension| extension == "svg");
+        let text = if is_svg { timeline.svg() } else { html(report, timeline) };
+        let written = self.truncate().and_then(|()| self.file.write_all(text.as_bytes()));
         written.map_err(|error| format!("--report {}: {error}", self.path.display()).into())
     }
 
-    /// Pipes and devices have nothing to empty.
-    fn empty(&self) -> std::io::Result<()> {
+    /// Truncates the file, unless it is a pipe or a device.
+    fn truncate(&self) -> std::io::Result<()> {
         if self.file.metadata()?.is_file() { self.file.set_len(0) } else { Ok(()) }
     }
 }
 
 impl Drop for Page {
-    /// A demo that was interrupted leaves no empty file.
+    /// Removes the file if it is still empty, as it is after an interrupted run.
     fn drop(&mut self) {
         if self.file.metadata().is_ok_and(|data| data.is_file() && data.len() == 0) {
             std::fs::remove_file(&self.path).ok();
@@ -74,51 +69,53 @@ impl Drop for Page {
     }
 }
 
-fn html(report: &Report, time_line: &TimeLine) -> String {
+fn html(report: &Report, timeline: &Timeline) -> String {
     let mut body = format!("<h1>{TITLE}</h1>");
-    conclude(&mut body, report);
-    body.push_str(&time_line.picture().figure());
+    write_summary(&mut body, report);
+    body.push_str(&timeline.picture().figure());
     let _ = write!(
         body,
-        "<p>All processes compete for the lock <code>{LEDGER}</code>. The others belong to single steps.</p>"
+        "<p>The workers compete for the lock <code>{LEDGER}</code>. Each of the other locks is used \
+         in one step only.</p>"
     );
     if let Some(single::Summary { seen, .. }) = &report.summary.compare {
-        let _ = write!(body, "<h2>Why not just one Redis?</h2><p>{}</p>", Text(seen));
+        let _ = write!(body, "<h2>Why not use a single Redis server?</h2><p>{}</p>", Text(seen));
     }
     body.push_str("<h2>Step by step</h2><ol class=\"steps\">");
-    report.summary.steps.iter().for_each(|step| list_step(&mut body, step));
+    report.summary.steps.iter().for_each(|step| write_step(&mut body, step));
     body.push_str("</ol>");
-    tabulate(&mut body, &report.summary);
+    write_statistics(&mut body, &report.summary);
     document(TITLE, &body)
 }
 
-/// What was shown, and whether it passed.
-fn conclude(body: &mut String, report: &Report) {
+/// Writes the verdict and a summary of the run.
+fn write_summary(body: &mut String, report: &Report) {
     let summary = &report.summary;
     let class = if report.passed() { "good" } else { "bad" };
     let _ = write!(body, "<p class=\"{class}\"><strong>{}</strong></p>", Text(report.conclusion()));
-    let twice = match summary.violations {
-        0 => "never did two of them hold it at once".to_owned(),
-        count => format!("{count} times something happened that must not happen"),
+    let safety = match summary.violations {
+        0 => "it never had two holders at the same time".to_owned(),
+        count => format!("the checks found {count} safety violations"),
     };
     let _ = write!(
         body,
-        "<p>Several processes take turns with one lock. It is kept on independent Redis servers (here: {}), and whoever wants it needs \
-         the consent of more than half of them. Meanwhile servers are frozen, killed and restarted. The processes got the lock {} \
-         times, and {twice}. While too many servers were away, no process got it.</p>",
+        "<p>Several worker processes compete for one lock while Redis nodes (backend: {}) are \
+         frozen, killed and restarted. A client must acquire the lock on a majority of the nodes, \
+         so the workers wait whenever no majority is available. In this run, the lock was \
+         acquired {} times, and {safety}.</p>",
         Text(&summary.backend),
         summary.acquisitions
     );
-    if !report.proofs.is_empty() {
+    if !report.findings.is_empty() {
         body.push_str("<ul class=\"found\">");
-        for proof in &report.proofs {
-            let _ = write!(body, "<li>{}</li>", Text(proof));
+        for finding in &report.findings {
+            let _ = write!(body, "<li>{}</li>", Text(finding));
         }
         body.push_str("</ul>");
     }
 }
 
-fn list_step(body: &mut String, step: &StepSummary) {
+fn write_step(body: &mut String, step: &StepSummary) {
     let (class, verdict) = match step.ok {
         Some(true) => ("good", "as expected"),
         Some(false) => ("bad", "not as expected"),
@@ -127,25 +124,25 @@ fn list_step(body: &mut String, step: &StepSummary) {
     let _ = write!(
         body,
         "<li><strong>{}</strong>: <span class=\"{class}\">{verdict}</span>\
-         <p><span class=\"quiet\">Expected:</span> {}</p><p><span class=\"quiet\">Seen:</span> {}</p></li>",
+         <p><span class=\"quiet\">Expected:</span> {}</p><p><span class=\"quiet\">Observed:</span> {}</p></li>",
         Text(step.name),
         Text(step.expected),
         Text(&step.seen)
     );
 }
 
-fn tabulate(body: &mut String, summary: &Summary) {
+fn write_statistics(body: &mut String, summary: &Summary) {
     body.push_str(
-        "<h2>In numbers</h2><div class=\"wide\"><table><tr><th>step</th><th class=\"number\">turns</th>\
-         <th class=\"number\">longest time without a holder</th><th class=\"number\">to get a free lock, median / 99th percentile</th>\
-         <th class=\"number\">from one holder to the next, median / 99th percentile</th></tr>",
+        "<h2>Statistics</h2><div class=\"wide\"><table><tr><th>step</th><th class=\"number\">acquisitions</th>\
+         <th class=\"number\">longest time without a holder</th><th class=\"number\">uncontended acquisition, median / 99th percentile</th>\
+         <th class=\"number\">handover to a waiting client, median / 99th percentile</th></tr>",
     );
     for step in &summary.steps {
-        let StepSummary { name, turns, unavailable_ms, acquires, hand_overs, .. } = step;
+        let StepSummary { name, turns, unavailable_ms, acquires, handovers, .. } = step;
         let _ = write!(
             body,
             "<tr><td>{}</td><td class=\"number\">{turns}</td><td class=\"number\">{unavailable_ms} ms</td>\
-             <td class=\"number\">{acquires} ms</td><td class=\"number\">{hand_overs} ms</td></tr>",
+             <td class=\"number\">{acquires} ms</td><td class=\"number\">{handovers} ms</td></tr>",
             Text(name),
         );
     }
@@ -157,9 +154,9 @@ fn tabulate(body: &mut String, summary: &Summary) {
     );
 }
 
-/// Everything that the picture shows. Its times begin with the first step.
+/// The data that the timeline shows. Times are relative to the start of the first step.
 #[derive(Debug)]
-pub(crate) struct TimeLine {
+pub(crate) struct Timeline {
     history: History,
     notes: Vec<Note>,
     workers: Vec<String>,
@@ -168,16 +165,16 @@ pub(crate) struct TimeLine {
     beside: Option<Beside>,
 }
 
-impl TimeLine {
-    /// Puts it together.
+impl Timeline {
+    /// Builds the timeline from the results of a run.
     pub(crate) fn new(
-        played: &[Played],
+        played: &[StepResult],
         results: &Results,
         comparison: Option<&Comparison>,
     ) -> Self {
         let begin = played.first().map_or(Duration::ZERO, |step| step.span.0);
         let end = played.last().map_or_else(|| results.history.end(), |step| step.span.1);
-        // What ended before the first step would be piled up at the edge of the picture.
+        // Events that finished before the first step would pile up at the left edge.
         let events = results.history.events().iter();
         let events = events.filter(|event| event.ret.is_none_or(|ret| ret > begin));
         let compared = comparison.filter(|comparison| comparison.summary.skipped.is_none());
@@ -185,7 +182,7 @@ impl TimeLine {
             events.chain(compared.iter().flat_map(|comparison| comparison.history.events()));
         let notes = compared.iter().flat_map(|comparison| comparison.notes.iter().cloned());
         let notes = results.faults.iter().map(|fault| note(fault, end)).chain(notes);
-        let chapter = |step: &Played| {
+        let chapter = |step: &StepResult| {
             let (from, until) = step.span;
             Chapter { span: from - begin..=until - begin, title: step.name.to_owned() }
         };
@@ -196,19 +193,49 @@ impl TimeLine {
             nodes: results.nodes.clone(),
             chapters: played.iter().map(chapter).collect(),
             beside: compared.map(|_| Beside {
-                title: "For comparison: one Redis with a replica".to_owned(),
+                title: COMPARISON_HEADING.to_owned(),
                 workers: CLIENTS.map(str::to_owned).to_vec(),
                 nodes: SERVERS.map(str::to_owned).to_vec(),
             }),
         }
     }
 
-    /// The same for the one who draws it.
+    /// Returns the timeline as an SVG file, with a legend that is specific to the demo.
+    fn svg(&self) -> String {
+        let mut others: Vec<String> =
+            holds(&self.history).into_iter().map(|hold| hold.resource).collect();
+        others.retain(|resource| resource != LEDGER);
+        others.dedup();
+        let others = others.into_iter().map(Mark::Lease);
+        self.picture().svg_with_legend(&[
+            LegendEntry::new([Mark::Lease(LEDGER.to_owned())], "client holds the main lock"),
+            LegendEntry::new(others, "client holds a separate lock (one color per lock)"),
+            LegendEntry::new(
+                [Mark::Overlap],
+                "two clients hold the lock at the same time (unsafe)",
+            ),
+            LegendEntry::new([Mark::Event], "replica has been promoted to primary"),
+            LegendEntry::new([Mark::Healthy], "node is running"),
+            LegendEntry::new([Mark::Fault], "node fault (frozen: not replying; dead: killed)"),
+            LegendEntry::new(
+                [Mark::BriefFault],
+                "node is killed and quickly restarted, losing its data",
+            ),
+        ])
+    }
+
+    /// Returns the timeline in the form that the test kit draws.
     pub(crate) fn picture(&self) -> Picture<'_> {
+        let (count, quorum) = (self.nodes.len(), self.nodes.len() / 2 + 1);
         let whole = self.chapters.last().map(|last| Duration::ZERO..=*last.span.end());
         Picture {
-            title: String::new(),
-            about: String::new(),
+            title: format!("With quorlock: one lock on {count} independent Redis nodes"),
+            about: format!(
+                "The workers compete for the main lock while nodes fail. Some steps add a client \
+                 that holds a lock during the fault.\n\
+                 A client needs {quorum} of the {count} nodes to hold a lock, so the workers wait \
+                 whenever fewer than {quorum} are available."
+            ),
             workers: self.workers.clone(),
             nodes: self.nodes.clone(),
             beside: self.beside.clone(),
@@ -221,7 +248,8 @@ impl TimeLine {
     }
 }
 
-/// The clients that ever held a lock: first the workers, then those of single steps.
+/// Returns the clients that held a lock at some point: first the workers, then the steps' own
+/// clients.
 fn clients(history: &History) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for hold in holds(history) {
@@ -248,9 +276,9 @@ mod tests {
     #[test]
     fn text_from_outside_is_escaped() {
         let evil = "<script>alert(1)</script>".to_owned();
-        let played = Played {
+        let played = StepResult {
             name: "a step",
-            expected: "a promise",
+            expected: "an expectation",
             outcome: Outcome::Unexpected(evil.clone()),
             span: (Duration::ZERO, Duration::from_secs(1)),
             unavailable: Duration::ZERO,
@@ -265,8 +293,8 @@ mod tests {
             nodes: vec![evil.clone()],
             faults: Vec::new(),
         };
-        let time_line = TimeLine::new(std::slice::from_ref(&played), &results, None);
-        let page = html(&Report::new(&[played], results, None), &time_line);
+        let timeline = Timeline::new(std::slice::from_ref(&played), &results, None);
+        let page = html(&Report::new(&[played], results, None), &timeline);
         assert!(!page.contains(&evil));
         assert_eq!(page.matches("&lt;script&gt;alert(1)").count(), 3, "{page}");
         assert!(page.contains("not as expected") && page.contains("FAILED"));

@@ -1,5 +1,4 @@
-//! What is known of the run so far: the history of all clients, what each does, and how long it
-//! takes to get a free lock.
+//! Collects the history of all clients, and measures the latency of uncontended acquisitions.
 
 use std::{
     collections::BTreeMap,
@@ -17,12 +16,12 @@ use tokio::{task::JoinHandle, time::sleep};
 
 use crate::client::Log;
 
-/// The clients of the one Redis that the nodes are compared with.
+/// The names of the clients in the single-server comparison.
 pub(crate) const CLIENTS: [&str; 2] = ["client A", "client B"];
-/// How many of the latest events tell what happened just now: those of half a minute or more.
+/// The number of events that count as recent. This covers at least half a minute.
 const RECENT: usize = 10_000;
 
-/// The history as it grows, shared by all who write and read it.
+/// A shared handle to the growing history.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Record(Arc<Mutex<State>>);
 
@@ -32,24 +31,24 @@ struct State {
     clients: BTreeMap<String, Status>,
 }
 
-/// What one client does.
+/// The current state of a client.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Status {
-    /// How often it got the lock.
+    /// The number of times that the client has acquired a lock.
     pub(crate) acquisitions: u64,
-    /// When it got the lock that it holds, if it holds one.
+    /// When the client acquired its current lock, if it holds one.
     pub(crate) holds_since: Option<Duration>,
-    /// Whether its process has ended.
+    /// Whether the client's process has exited.
     pub(crate) ended: bool,
 }
 
 impl Record {
-    /// The history so far.
+    /// Returns a copy of the history so far.
     pub(crate) fn history(&self) -> History {
         self.state().history.clone()
     }
 
-    /// The latest leases, by their begin.
+    /// Returns the recent leases, ordered by start time.
     pub(crate) fn recent_holds(&self) -> Vec<Hold> {
         let state = self.state();
         let events = state.history.events();
@@ -59,12 +58,12 @@ impl Record {
         holds(&recent)
     }
 
-    /// What every client does that has done anything yet, by name.
+    /// Returns the state of every client that has recorded an event, by name.
     pub(crate) fn statuses(&self) -> BTreeMap<String, Status> {
         self.state().clients.clone()
     }
 
-    /// How often any of the clients got a lock.
+    /// Returns the total number of acquisitions by all clients.
     pub(crate) fn acquisitions(&self) -> u64 {
         self.state().clients.values().map(|status| status.acquisitions).sum()
     }
@@ -108,32 +107,32 @@ impl Log for Record {
 /// The pause between two measurements.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A client that nobody contends with: it takes a lock of its own again and again, and measures how
-/// long that takes. Ends when it is dropped.
+/// A background task that measures acquisition latency by repeatedly taking an uncontended lock.
+/// The task stops when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Probe {
     samples: Samples,
     task: Option<JoinHandle<()>>,
 }
 
-/// When an acquire began, and how long it took.
+/// The start time and duration of each acquisition.
 type Samples = Arc<Mutex<Vec<(Duration, Duration)>>>;
 
 impl Probe {
-    /// Begins to measure.
+    /// Starts measuring.
     pub(crate) fn start(redlock: Redlock, resource: String, clock: HostClock) -> Self {
         let samples = Samples::default();
         let task = tokio::spawn(measure(redlock, resource, clock, Arc::clone(&samples)));
         Self { samples, task: Some(task) }
     }
 
-    /// How long the successful acquires took that began in a span of time.
+    /// Returns the durations of the successful acquisitions that started in `from..until`.
     pub(crate) fn between(&self, from: Duration, until: Duration) -> Vec<Duration> {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         samples.iter().filter(|(at, _)| (from..until).contains(at)).map(|(_, took)| *took).collect()
     }
 
-    /// Ends it and waits until it has ended.
+    /// Stops the task and waits for it to finish.
     pub(crate) async fn stop(&mut self) {
         if let Some(task) = self.task.take() {
             task.abort();
@@ -156,7 +155,7 @@ async fn measure(redlock: Redlock, resource: String, clock: HostClock, samples: 
         if let Ok(Some(guard)) = redlock.try_lock(resource.as_str()).await {
             let sample = (clock.at(begun), begun.elapsed());
             samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
-            // What became of the release is seen at the end: no key may be left.
+            // The final check for leftover keys covers failed releases.
             guard.release().await.ok();
         }
         sleep(PAUSE).await;

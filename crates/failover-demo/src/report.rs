@@ -1,4 +1,4 @@
-//! What the demo says at its end: a table for people, JSON for programs, and whether it passed.
+//! Decides whether the demo passed, and writes the final report as a table or as JSON.
 
 use std::path::Path;
 
@@ -8,22 +8,22 @@ use serde::Serialize;
 use crate::{
     Result,
     demo::Results,
-    outcome::{Figures, Played, hand_overs},
+    outcome::{Percentiles, StepResult, handovers},
     single,
 };
 
-/// How many proofs of violations are printed.
-const PRINTED: usize = 20;
+/// The maximum number of findings to print.
+const MAX_PRINTED: usize = 20;
 
-/// The demo's judgement of what was recorded.
+/// The result of checking a run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) summary: Summary,
-    /// A sentence for everything that must not be.
-    pub(crate) proofs: Vec<String>,
+    /// A description of each problem that was found.
+    pub(crate) findings: Vec<String>,
 }
 
-/// The JSON: these keys, and no others.
+/// The JSON report. Scripts rely on this exact set of keys.
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
     pub(crate) backend: String,
@@ -32,7 +32,7 @@ pub(crate) struct Summary {
     lost_late: usize,
     residue_keys: usize,
     pub(crate) steps: Vec<StepSummary>,
-    /// Only where it was asked for.
+    /// Present only with `--compare`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) compare: Option<single::Summary>,
 }
@@ -42,7 +42,7 @@ pub(crate) struct StepSummary {
     pub(crate) name: &'static str,
     pub(crate) expected: &'static str,
     pub(crate) seen: String,
-    /// `null` where the step was skipped.
+    /// `null` if the step was skipped.
     pub(crate) ok: Option<bool>,
     pub(crate) unavailable_ms: u128,
     #[serde(skip)]
@@ -50,16 +50,15 @@ pub(crate) struct StepSummary {
     #[serde(skip)]
     pub(crate) turns: usize,
     #[serde(skip)]
-    pub(crate) acquires: Figures,
+    pub(crate) acquires: Percentiles,
     #[serde(skip)]
-    pub(crate) hand_overs: Figures,
+    pub(crate) handovers: Percentiles,
 }
 
 impl Report {
-    /// Checks everything that was recorded. What the nodes were compared with has no part in the
-    /// judgement.
+    /// Checks the recorded data. The single-server comparison does not affect the verdict.
     pub(crate) fn new(
-        played: &[Played],
+        played: &[StepResult],
         results: Results,
         compare: Option<single::Summary>,
     ) -> Self {
@@ -73,50 +72,49 @@ impl Report {
         let summary = Summary {
             backend,
             acquisitions: taken.len(),
-            violations: found.len() - lost_late - residue_keys + audit.mistakes.len(),
+            violations: found.len() - lost_late - residue_keys + audit.anomalies.len(),
             lost_late,
             residue_keys,
             steps: played.iter().map(|step| StepSummary::new(step, &taken)).collect(),
             compare,
         };
-        let mut proofs: Vec<String> = found.iter().map(ToString::to_string).collect();
-        proofs.extend(audit.mistakes.iter().map(ToString::to_string));
-        Self { summary, proofs }
+        let mut findings: Vec<String> = found.iter().map(ToString::to_string).collect();
+        findings.extend(audit.anomalies.iter().map(ToString::to_string));
+        Self { summary, findings }
     }
 
-    /// Whether every guarantee was kept and every step went as expected, as far as it was possible
-    /// here.
+    /// Returns whether every guarantee held, and every step that was not skipped went as expected.
     pub(crate) fn passed(&self) -> bool {
         let Summary { violations, lost_late, residue_keys, steps, .. } = &self.summary;
         violations + lost_late + residue_keys == 0
             && steps.iter().all(|step| step.ok != Some(false))
     }
 
-    /// Prints it for people.
+    /// Prints the report as a table.
     pub(crate) fn print(&self) {
         println!(
-            "\n{:<32} {:<16}{:>6} {:>10}  {:>17}  {:>17}",
-            "step", "", "turns", "no holder", "acquire p50/p99", "hand-over p50/p99"
+            "\n{:<30} {:<16}{:>8} {:>10}  {:>17}  {:>17}",
+            "step", "", "acquired", "max idle", "acquire p50/p99", "handover p50/p99"
         );
         for step in &self.summary.steps {
             println!(
-                "{:<32} {:<16}{:>6} {:>7} ms  {:>14} ms  {:>14} ms",
+                "{:<30} {:<16}{:>8} {:>7} ms  {:>14} ms  {:>14} ms",
                 step.name,
                 step.verdict,
                 step.turns,
                 step.unavailable_ms,
                 step.acquires,
-                step.hand_overs
+                step.handovers
             );
         }
         let Summary { acquisitions, violations, lost_late, residue_keys, .. } = &self.summary;
         println!(
-            "\n{acquisitions} acquisitions, {violations} violations, {lost_late} late losses, \
+            "\n{acquisitions} acquisitions, {violations} violations, {lost_late} late loss notifications, \
              {residue_keys} keys left behind"
         );
-        self.proofs.iter().take(PRINTED).for_each(|proof| println!("  {proof}"));
-        if self.proofs.len() > PRINTED {
-            println!("  and {} more", self.proofs.len() - PRINTED);
+        self.findings.iter().take(MAX_PRINTED).for_each(|finding| println!("  {finding}"));
+        if self.findings.len() > MAX_PRINTED {
+            println!("  and {} more", self.findings.len() - MAX_PRINTED);
         }
         if let Some(compared) = &self.summary.compare {
             println!("{}", compared.seen);
@@ -124,33 +122,30 @@ impl Report {
         println!("{}", self.conclusion());
     }
 
-    /// Writes it for programs.
-    ///
-    /// # Errors
-    ///
-    /// The file's.
+    /// Writes the report to `path` as JSON.
     pub(crate) fn write_json(&self, path: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(&self.summary)?;
         std::fs::write(path, text + "\n")
             .map_err(|error| format!("{}: {error}", path.display()).into())
     }
 
-    /// Whether it passed, in a line.
+    /// Returns a one-line verdict.
     pub(crate) fn conclusion(&self) -> String {
         if !self.passed() {
             return "FAILED".to_owned();
         }
         let skipped = self.summary.steps.iter().filter(|step| step.ok.is_none()).count();
         match skipped {
-            0 => "passed: every guarantee was kept, every step went as expected".to_owned(),
-            _ => format!("passed, but {skipped} steps were skipped: see above for the reasons"),
+            0 => "passed: every guarantee held and every step went as expected".to_owned(),
+            _ => format!("passed, but {skipped} steps were skipped (see the reasons above)"),
         }
     }
 }
 
 impl StepSummary {
-    /// `taken`: all turns of the workers, by their begin.
-    fn new(played: &Played, taken: &[Hold]) -> Self {
+    /// Summarizes a step. `taken` must contain all leases on the workers' lock, ordered by start
+    /// time.
+    fn new(played: &StepResult, taken: &[Hold]) -> Self {
         let (from, until) = played.span;
         let begin = taken.partition_point(|hold| hold.from < from);
         let end = taken.partition_point(|hold| hold.from < until);
@@ -163,8 +158,8 @@ impl StepSummary {
             unavailable_ms: played.unavailable.as_millis(),
             verdict: played.outcome.verdict(),
             turns: taken.len(),
-            acquires: Figures::of(played.acquires.iter().copied()),
-            hand_overs: Figures::of(hand_overs(taken)),
+            acquires: Percentiles::of(played.acquires.iter().copied()),
+            handovers: Percentiles::of(handovers(taken)),
         }
     }
 }
@@ -185,14 +180,14 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn step(outcome: Outcome) -> Played {
-        let (name, expected) = ("a step", "a promise");
+    fn step(outcome: Outcome) -> StepResult {
+        let (name, expected) = ("a step", "an expectation");
         let span = (Duration::ZERO, ms(100));
-        Played { name, expected, outcome, span, unavailable: ms(7), acquires: Vec::new() }
+        StepResult { name, expected, outcome, span, unavailable: ms(7), acquires: Vec::new() }
     }
 
     fn good() -> Outcome {
-        Outcome::Expected("as promised".to_owned())
+        Outcome::Expected("as expected".to_owned())
     }
 
     fn results() -> Results {
@@ -218,17 +213,17 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_step_is_neither_good_nor_bad() {
+    fn a_skipped_step_does_not_fail_the_run() {
         let report =
-            Report::new(&[step(Outcome::Skipped("no power here".to_owned()))], results(), None);
+            Report::new(&[step(Outcome::Skipped("not supported".to_owned()))], results(), None);
         assert!(report.passed());
         assert_eq!(report.summary.steps[0].ok, None);
-        assert_eq!(report.summary.steps[0].seen, "skipped: no power here");
+        assert_eq!(report.summary.steps[0].seen, "skipped: not supported");
         assert!(report.conclusion().contains("1 steps were skipped"));
     }
 
     #[test]
-    fn a_step_that_went_otherwise_fails() {
+    fn an_unexpected_outcome_fails_the_run() {
         assert!(
             !Report::new(&[step(Outcome::Unexpected("surprise".to_owned()))], results(), None)
                 .passed()
@@ -236,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_left_fails() {
+    fn a_leftover_key_fails_the_run() {
         let mut results = results();
         results.residue.push(Residue { node: "node-1".to_owned(), key: "r".to_owned() });
         let report = Report::new(&[step(good())], results, None);
@@ -245,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn two_holders_and_a_late_loss_fail_and_are_counted_apart() {
+    fn overlaps_and_late_losses_are_counted_separately() {
         let (mut results, mut other) = (results(), Recorder::new("worker-2"));
         results.history.push(other.acquire("r", ms(1)).granted(ms(8), ms(20), None));
         results.history.push(other.lost(1, ms(21), Duration::ZERO));
         let report = Report::new(&[step(good())], results, None);
         assert!(!report.passed());
         assert_eq!((report.summary.violations, report.summary.lost_late), (1, 1));
-        assert_eq!(report.proofs.len(), 2);
+        assert_eq!(report.findings.len(), 2);
     }
 
     #[test]
@@ -262,7 +257,7 @@ mod tests {
         let expected = serde_json::json!({
             "backend": "embedded", "acquisitions": 1, "violations": 0, "lost_late": 0, "residue_keys": 0,
             "steps": [{
-                "name": "a step", "expected": "a promise", "seen": "as promised", "ok": true, "unavailable_ms": 7
+                "name": "a step", "expected": "an expectation", "seen": "as expected", "ok": true, "unavailable_ms": 7
             }],
         });
         assert_eq!(json, expected);

@@ -1,6 +1,7 @@
-//! What the person who watches sees while the script runs: on a terminal the live picture, and
-//! afterwards the lines that a log has; else these lines at once, with one about the progress now
-//! and then.
+//! Shows the demo's progress, either as a live dashboard or as log lines.
+//!
+//! With the dashboard, log lines are held back until it closes. Otherwise, they are printed
+//! immediately, along with periodic progress lines.
 
 use std::{
     io::{self, IsTerminal, Write},
@@ -22,84 +23,84 @@ use crate::{
     record::Record,
 };
 
-/// How often a log gets a line about the progress.
+/// The interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
-/// The terminal, or the log.
+/// The demo's output while the script runs.
 #[derive(Debug)]
 pub(crate) struct Screen {
-    is_picture: bool,
+    is_dashboard: bool,
     live: Option<Live>,
-    /// What is printed when the picture is gone.
-    kept: String,
+    /// The lines to print after the dashboard closes.
+    deferred: String,
     reporter: Option<JoinHandle<()>>,
     quit: Arc<Notify>,
 }
 
 impl Screen {
-    /// An empty screen.
+    /// Creates a screen that shows nothing yet.
     pub(crate) fn new(options: &Options) -> Self {
-        let (live, kept, reporter, quit) = Default::default();
-        Self { is_picture: shows_picture(options), live, kept, reporter, quit }
+        let (live, deferred, reporter, quit) = Default::default();
+        Self { is_dashboard: shows_dashboard(options), live, deferred, reporter, quit }
     }
 
-    /// Begins to show the progress.
+    /// Starts the dashboard or the progress lines.
     pub(crate) fn watch(&mut self, view: View) {
         let (record, conditions) = (view.record.clone(), view.nodes.conditions().clone());
-        if self.is_picture {
+        if self.is_dashboard {
             match Live::start(view, Arc::clone(&self.quit)) {
                 Ok(live) => return self.live = Some(live),
-                Err(error) => self.say(&format!("no live picture: {error}")),
+                Err(error) => self.print_line(&format!("cannot show the live dashboard: {error}")),
             }
         }
         self.reporter = Some(tokio::spawn(report(record, conditions)));
     }
 
-    /// Shows that a step begins.
+    /// Announces the start of a step.
     pub(crate) fn begin(&mut self, title: String, expected: &'static str) {
-        self.say(&format!("\n{title}\n  expected: {expected}"));
+        self.print_line(&format!("\n{title}\n  expected: {expected}"));
         if let Some(live) = &self.live {
             live.begin(title, expected);
         }
     }
 
-    /// Shows how the step has ended.
+    /// Shows the outcome of a step.
     pub(crate) fn end(&mut self, outcome: &Outcome) {
-        self.say(&format!("  seen:     {}\n  {}", outcome.text(), outcome.verdict()));
+        self.print_line(&format!("  observed: {}\n  {}", outcome.text(), outcome.verdict()));
         if let Some(live) = &self.live {
             live.end(outcome);
         }
     }
 
-    /// Prints lines that stay, at once or when the picture is gone.
-    pub(crate) fn say(&mut self, text: &str) {
+    /// Prints log lines, or holds them back while the dashboard is open.
+    pub(crate) fn print_line(&mut self, text: &str) {
         match &self.live {
-            Some(_) => self.kept.extend([text, "\n"]),
+            Some(_) => self.deferred.extend([text, "\n"]),
             None => print(text),
         }
     }
 
-    /// Resolves when the person wants the next step.
-    pub(crate) async fn wants_next(&self) {
+    /// Waits until the user skips to the next step. Never completes without the dashboard.
+    pub(crate) async fn skip_requested(&self) {
         match &self.live {
-            Some(live) => live.wants_next().await,
+            Some(live) => live.skip_requested().await,
             None => std::future::pending().await,
         }
     }
 
-    /// Is notified when the person ends the demo with a key.
+    /// Returns a `Notify` that is signaled when the user presses a quit key.
     pub(crate) fn quit(&self) -> Arc<Notify> {
         Arc::clone(&self.quit)
     }
 
-    /// Takes the picture away; the lines stay.
+    /// Stops showing progress, and prints any lines that were held back.
     pub(crate) fn clear(&mut self) {
         if let Some(reporter) = self.reporter.take() {
             reporter.abort();
         }
         if self.live.take().is_some() {
-            print(self.kept.trim_end());
-            self.kept.clear();
+            print(self.deferred.trim_end());
+            self.deferred.clear();
         }
     }
 }
@@ -110,13 +111,13 @@ impl Drop for Screen {
     }
 }
 
-/// Whether the live picture is to be shown.
-pub(crate) fn shows_picture(options: &Options) -> bool {
+/// Returns whether to show the live dashboard.
+pub(crate) fn shows_dashboard(options: &Options) -> bool {
     !options.headless && io::stdout().is_terminal() && io::stdin().is_terminal()
 }
 
 fn print(text: &str) {
-    // A reader that has gone away is no reason to stop the demo half way.
+    // A closed pipe should not abort the demo.
     writeln!(io::stdout(), "{text}").ok();
 }
 

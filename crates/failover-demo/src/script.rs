@@ -1,4 +1,4 @@
-//! The script: its steps in order, what each promises, and whether that was seen.
+//! Lists the steps of the demo with their expected results, and runs them in order.
 
 use std::time::Duration;
 
@@ -8,129 +8,132 @@ use crate::{
     Result,
     demo::{Demo, Slot},
     nodes::Nodes,
-    outcome::{Outcome, Played},
+    outcome::{Outcome, StepResult},
     steps,
 };
 
-/// The shortest that a step may take: less shows nothing.
-const SHORTEST: Duration = Duration::from_millis(500);
+/// The minimum duration of a step. A shorter step would show nothing useful.
+const MIN_STEP_LENGTH: Duration = Duration::from_millis(500);
 
 /// One step of the script.
 struct Step {
-    /// What happens, in a few words.
+    /// A short description of the step.
     name: &'static str,
-    /// What is promised.
+    /// The expected result.
     expected: &'static str,
-    /// Its part of the whole length.
-    share: u32,
-    /// Why it is not possible with these nodes, if so.
-    skipped: fn(&Nodes) -> Option<String>,
-    /// Makes it happen and says what was seen. An error is what was not expected.
+    /// The step's weight when the total duration is divided among the steps.
+    weight: u32,
+    /// Returns the reason to skip the step, if it cannot run on these nodes.
+    skip_reason: fn(&Nodes) -> Option<String>,
+    /// Runs the step and describes what was observed. An unexpected result is returned as an error.
     play: for<'a> fn(&'a mut Demo, Slot) -> LocalBoxFuture<'a, Result<String>>,
 }
 
 const STEPS: [Step; 9] = [
     Step {
         name: "all nodes are healthy",
-        expected: "the workers take turns without a break longer than 2.5 s (a TTL is 2 s)",
-        share: 2,
-        skipped: |_| None,
+        expected: "the workers take turns, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
+        weight: 2,
+        skip_reason: |_| None,
         play: |demo, slot| Box::pin(steps::healthy(demo, slot)),
     },
     Step {
         name: "freeze one node",
-        expected: "the workers go on taking turns without a break longer than 2.5 s (a TTL is 2 s)",
-        share: 3,
-        skipped: |nodes| {
+        expected: "the workers continue, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
+        weight: 3,
+        skip_reason: |nodes| {
             let needs_all = nodes.count() == nodes.quorum();
-            let reason = needs_all.then(|| "it takes all nodes to hold a lock".to_owned());
-            nodes.why_not_freeze().or(reason)
+            let reason =
+                needs_all.then(|| "the quorum needs every node, so none can be frozen".to_owned());
+            nodes.reason_not_to_freeze().or(reason)
         },
         play: |demo, slot| Box::pin(steps::freeze_one(demo, slot)),
     },
     Step {
         name: "kill two nodes",
-        expected: "the workers go on taking turns without a break longer than 2.5 s (a TTL is 2 s)",
-        share: 2,
-        skipped: Nodes::why_not_kill,
+        expected: "the workers continue, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
+        weight: 2,
+        skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::kill_two(demo, slot)),
     },
     Step {
-        name: "lose the majority",
-        expected: "a holder is notified of the loss before its lock ends; an acquire fails within its limit and says why; \
-                   no client gets the lock",
-        share: 4,
-        skipped: Nodes::why_not_freeze,
+        name: "lose the majority of nodes",
+        expected: "the holder is notified before its lock expires; an acquisition fails in time with \
+                   a no-quorum error; no client gets the lock",
+        weight: 4,
+        skip_reason: Nodes::reason_not_to_freeze,
         play: |demo, slot| Box::pin(steps::lose_majority(demo, slot)),
     },
     Step {
-        name: "heal all nodes",
-        expected: "the workers get the lock again within two TTLs (4 s), and go on",
-        share: 3,
-        skipped: |_| None,
+        name: "restore all nodes",
+        expected: "the workers acquire the lock again within two TTLs (4 s), and continue",
+        weight: 3,
+        skip_reason: |_| None,
         play: |demo, slot| Box::pin(steps::heal(demo, slot)),
     },
     Step {
-        name: "rolling restart under one guard",
-        expected: "one guard is held while all nodes restart in turn, and each gets its key again; the workers go on",
-        share: 6,
-        skipped: Nodes::why_not_kill,
+        name: "restart each node in turn",
+        expected: "a client keeps its lock throughout, and its key is restored on each node; the \
+                   workers continue",
+        weight: 6,
+        skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::rolling_restart(demo, slot)),
     },
     Step {
-        name: "restart two nodes in a row",
-        expected: "a guard keeps its lock and has its key on every node again; the restarted nodes grant no locks, and a \
-                   rival never gets this one; the workers go on",
-        share: 4,
-        skipped: Nodes::why_not_kill,
+        name: "restart two nodes back to back",
+        expected: "a client keeps its lock, and its key is restored; the restarted nodes are \
+                   quarantined, and a rival never gets the lock; the workers continue",
+        weight: 4,
+        skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::restart_two(demo, slot)),
     },
     Step {
-        name: "cut a client off",
-        expected: "it is notified of the loss before its lock ends, and finds no quorum; the workers go on; reconnected, it \
-                   gets the lock again",
-        share: 6,
-        skipped: Nodes::why_not_kill,
+        name: "disconnect the lock holder",
+        expected: "the holder is notified before its lock expires, and finds no quorum; the workers \
+                   continue; after reconnecting, it acquires the lock again",
+        weight: 6,
+        skip_reason: Nodes::reason_not_to_kill,
         play: |demo, slot| Box::pin(steps::cut_off(demo, slot)),
     },
     Step {
-        name: "end the workers",
-        expected: "no key of the demo is left on any node",
-        share: 0,
-        skipped: |_| None,
-        play: |demo, _| Box::pin(steps::end_workers(demo)),
+        name: "stop the workers",
+        expected: "the demo leaves no lock keys on any node",
+        weight: 0,
+        skip_reason: |_| None,
+        play: |demo, _| Box::pin(steps::stop_workers(demo)),
     },
 ];
 
-/// Plays all steps, one after another.
-pub(crate) async fn play(demo: &mut Demo) -> Vec<Played> {
-    let shares: u32 = STEPS.iter().map(|step| step.share).sum();
+/// Runs all steps in order.
+pub(crate) async fn play(demo: &mut Demo) -> Vec<StepResult> {
+    let total_weight: u32 = STEPS.iter().map(|step| step.weight).sum();
     let mut played = Vec::new();
-    for (number, step) in STEPS.iter().enumerate() {
-        let title = format!("{} of {}: {}", number + 1, STEPS.len(), step.name);
+    for (number, step) in (1..).zip(&STEPS) {
+        let title = format!("{number} of {}: {}", STEPS.len(), step.name);
         demo.screen.begin(title, step.expected);
-        let over = step.play(demo, (demo.length * step.share / shares).max(SHORTEST)).await;
-        demo.screen.end(&over.outcome);
-        played.push(over);
+        let length = (demo.length * step.weight / total_weight).max(MIN_STEP_LENGTH);
+        let result = step.play(demo, number, length).await;
+        demo.screen.end(&result.outcome);
+        played.push(result);
     }
     played
 }
 
 impl Step {
-    async fn play(&self, demo: &mut Demo, length: Duration) -> Played {
+    async fn play(&self, demo: &mut Demo, number: usize, length: Duration) -> StepResult {
         let since = demo.clock.now();
-        let outcome = match (self.skipped)(&demo.nodes) {
+        let outcome = match (self.skip_reason)(&demo.nodes) {
             Some(reason) => Outcome::Skipped(reason),
-            None => match (self.play)(demo, Slot { since, length }).await {
+            None => match (self.play)(demo, Slot { number, since, length }).await {
                 Ok(text) => Outcome::Expected(text),
                 Err(text) if demo.controls.uses() > 0 => {
-                    Outcome::Skipped(format!("not judged after what you did by hand: {text}"))
+                    Outcome::Skipped(format!("not checked because you intervened manually: {text}"))
                 }
                 Err(text) => Outcome::Unexpected(text.to_string()),
             },
         };
         let until = demo.clock.now();
-        Played {
+        StepResult {
             name: self.name,
             expected: self.expected,
             outcome,

@@ -1,6 +1,7 @@
-//! What the five nodes are compared with: one Redis with a replica that takes over, as hosted Redis
-//! has it. Two clients take turns there while the script runs, and the first fault of the script
-//! happens there too.
+//! Runs the comparison: one Redis primary that fails over to a replica, as in a managed service.
+//!
+//! Two clients take turns holding a lock while the main script runs. The failover happens at the
+//! script's first fault.
 
 use std::time::Duration;
 
@@ -25,19 +26,20 @@ use crate::{
     record::{CLIENTS, Record},
 };
 
-/// The names of the servers in the picture.
+/// The row labels of the two servers in the timeline.
 pub(crate) const SERVERS: [&str; 2] = ["primary", "replica"];
-/// How long a client holds the lock: long enough to be seen in a picture of the whole run.
-const INSIDE: Duration = Duration::from_millis(400);
-const AWAY: Duration = Duration::from_millis(40);
-/// How long the monitor does not reach the primary, at least. A lock that the replica has received
-/// runs out in that time.
+/// How long a client holds the lock. This is long enough to be visible in a timeline of the whole
+/// run.
+const HOLD_TIME: Duration = Duration::from_millis(400);
+const IDLE_TIME: Duration = Duration::from_millis(40);
+/// The minimum time for which the failover monitor cannot reach the primary. This is long enough
+/// for a lock that was already replicated to expire.
 const CUT_OFF: Duration = TTL.saturating_add(Duration::from_secs(1));
 
-/// One Redis with a replica, beside the nodes of the script.
+/// A primary and its replica, which run alongside the script's nodes.
 #[derive(Debug)]
 pub(crate) struct Single {
-    /// Its servers, or why there are none.
+    /// The servers, or the reason why they could not be started.
     lab: Result<Stage, String>,
     record: Record,
     clock: HostClock,
@@ -45,7 +47,7 @@ pub(crate) struct Single {
     length: Duration,
 }
 
-/// What came of it.
+/// The results of the comparison.
 #[derive(Debug)]
 pub(crate) struct Comparison {
     pub(crate) summary: Summary,
@@ -53,24 +55,25 @@ pub(crate) struct Comparison {
     pub(crate) notes: Vec<Note>,
 }
 
-/// The comparison in the JSON report.
+/// The `compare` section of the JSON report.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Summary {
-    /// How often a client got the lock.
+    /// The number of acquisitions.
     pub(crate) turns: usize,
-    /// How often a client got the lock while the other one held it.
+    /// The number of times that a client acquired the lock while the other client held it.
     pub(crate) two_holders: usize,
-    /// What happened, in plain words.
+    /// A description of the result.
     pub(crate) seen: String,
-    /// Why there was nothing to see, if so.
+    /// The reason why the comparison was skipped, if it was.
     pub(crate) skipped: Option<String>,
 }
 
 impl Single {
-    /// Starts servers of the kind that the demo has, if the nodes are to be compared.
-    pub(crate) async fn beside(demo: &Demo) -> Option<Self> {
+    /// Starts the servers on the same backend as the demo's nodes. Returns `None` if no comparison
+    /// was requested.
+    pub(crate) async fn start_if_requested(demo: &Demo) -> Option<Self> {
         let record = demo.compared.clone()?;
-        let lab = match demo.nodes.with_replicas() {
+        let lab = match demo.nodes.replica_backend() {
             Ok(backend) => start(backend).await.map_err(|error| error.to_string()),
             Err(reason) => Err(reason),
         };
@@ -79,7 +82,8 @@ impl Single {
         Some(Self { lab, record, clock, conditions, length })
     }
 
-    /// Plays it, for about as long as the script. It never fails: the script is what is judged.
+    /// Runs the comparison for about as long as the script. An error only marks the comparison as
+    /// skipped, since the exit status depends on the script alone.
     pub(crate) async fn play(self) -> Comparison {
         let played = match &self.lab {
             Ok(lab) => self.fail_over(lab).await.map_err(|error| error.to_string()),
@@ -89,15 +93,15 @@ impl Single {
         match played {
             Ok(notes) => Comparison::new(history, notes),
             Err(reason) => {
-                let seen = format!("One Redis with a replica was not shown: {reason}.");
+                let seen = format!("The single-server comparison was skipped: {reason}.");
                 let summary = Summary { seen, skipped: Some(reason), ..Summary::default() };
                 Comparison { summary, history, notes: Vec::new() }
             }
         }
     }
 
-    /// The monitor cannot reach the primary and promotes the replica; client A still reaches the
-    /// primary. Says what happened when.
+    /// Simulates a failover monitor that loses contact with the primary and promotes the replica,
+    /// while client A can still reach the primary. Returns the notes for the timeline.
     async fn fail_over(&self, lab: &Stage) -> lock_lab::Result<Vec<Note>> {
         let begun = Instant::now();
         let mut a = Client::new(CLIENTS[0], lab, self.clock, &self.record).await?;
@@ -123,8 +127,8 @@ impl Single {
             Note { at: cut_off, text: format!("{text} for {length} ms") }
         };
         Ok(vec![
-            note(found, "unreachable for the monitor, but not for client A: primary"),
-            note(self.clock.now(), "promoted: replica hears that it takes over"),
+            note(found, "unreachable: the failover monitor (but not client A) lost the primary"),
+            note(self.clock.now(), "promoted: the replica served clients"),
         ])
     }
 }
@@ -132,11 +136,11 @@ impl Single {
 /// Starts a primary with a replica.
 async fn start(backend: Backend) -> lock_lab::Result<Stage> {
     let recipe = recipe::named("replica")
-        .ok_or_else(|| lock_lab::Error::Scene("there is no such recipe".to_owned()))?;
+        .ok_or_else(|| lock_lab::Error::Scene("the `replica` recipe is missing".to_owned()))?;
     Stage::set(recipe, Needs { ttl: TTL, backend: Some(backend) }).await
 }
 
-/// One client of the recipe that writes down what it does.
+/// A client of the single-server lock that records its operations.
 struct Client<'a> {
     actor: Actor,
     recorder: Recorder,
@@ -155,17 +159,17 @@ impl<'a> Client<'a> {
         Ok(Self { actor, recorder, clock, record })
     }
 
-    /// Takes the lock again and again until that is over, at least once.
+    /// Acquires and releases the lock until `is_over` returns true, and at least once.
     async fn take_turns(&mut self, is_over: impl Fn() -> bool) -> lock_lab::Result<()> {
         let mut turns = 0;
         while turns == 0 || !is_over() {
             turns += u32::from(self.take_turn().await?);
-            sleep(AWAY).await;
+            sleep(IDLE_TIME).await;
         }
         Ok(())
     }
 
-    /// Takes the lock if it is free, and says whether it was.
+    /// Briefly holds the lock if it is free, and returns whether it was acquired.
     async fn take_turn(&mut self) -> lock_lab::Result<bool> {
         let asked = self.clock.now();
         let begun = self.recorder.acquire(LEDGER, asked);
@@ -174,7 +178,7 @@ impl<'a> Client<'a> {
             return Ok(false);
         }
         self.record.push(begun.granted(self.clock.now(), asked + TTL, None));
-        sleep(INSIDE).await;
+        sleep(HOLD_TIME).await;
         let released = self.recorder.release(self.recorder.attempt(), self.clock.now());
         self.actor.release().await?;
         self.record.push(released.done(self.clock.now()));
@@ -198,8 +202,9 @@ impl Comparison {
         }));
         let (turns, two_holders) = (holds(&history).len(), overlaps.len());
         let seen = format!(
-            "One Redis with a replica: two clients held the lock at once, {two_holders} times. The monitor could not reach the \
-             primary and promoted the replica, while client A still reached the primary: each of the two servers granted the lock."
+            "With one Redis primary and a replica, two clients held the lock simultaneously \
+             {two_holders} times. The failover monitor lost contact with the primary and promoted \
+             the replica. Client A could still reach the primary, so both servers granted the lock."
         );
         let summary = Summary { turns, two_holders, seen, skipped: None };
         Self { summary, history, notes }

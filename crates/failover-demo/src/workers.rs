@@ -1,5 +1,4 @@
-//! The worker processes, which take turns with one lock: how the demo starts, hears and ends them,
-//! and what each does.
+//! Spawns and stops the worker processes, and implements the loop that each worker runs.
 
 use std::{
     io::{self, BufRead, Read, Write},
@@ -27,14 +26,14 @@ use crate::{
     Result,
     client::{Client, Held, Log},
     ledger::LedgerWriter,
-    nodes::{Access, LOOK_EVERY},
+    nodes::{NodeAccess, POLL_INTERVAL},
     record::Record,
 };
 
-/// How long all workers may take to begin, or to end.
-const WITHIN: Duration = Duration::from_secs(10);
+/// The timeout for starting or stopping the workers.
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// All worker processes. They end when this is dropped, and when this process ends.
+/// The worker processes. They exit when this value is dropped or the demo's process exits.
 #[derive(Debug, Default)]
 pub(crate) struct Workers(Vec<Worker>);
 
@@ -42,17 +41,13 @@ pub(crate) struct Workers(Vec<Worker>);
 struct Worker {
     name: String,
     process: Child,
-    /// As long as this is open, the worker works.
+    /// The worker runs until this pipe is closed.
     input: ChildStdin,
     listener: JoinHandle<()>,
 }
 
 impl Workers {
-    /// Starts that many workers and waits until each of them has asked for the lock.
-    ///
-    /// # Errors
-    ///
-    /// A process does not start, or does not begin to work.
+    /// Starts `count` workers, and waits until each one has requested the lock.
     pub(crate) async fn start(
         count: usize,
         work: &Assignment,
@@ -63,32 +58,35 @@ impl Workers {
         for number in 1..=count {
             workers.0.push(Worker::start(format!("worker-{number}"), work, clock, record).await?);
         }
-        let until = Instant::now() + WITHIN;
+        let until = Instant::now() + START_STOP_TIMEOUT;
         while record.statuses().len() < count {
             if Instant::now() > until {
-                return Err(format!("the workers did not begin within {WITHIN:?}").into());
+                return Err(
+                    format!("the workers did not start within {START_STOP_TIMEOUT:?}").into()
+                );
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(workers)
     }
 
-    /// Their names.
+    /// Returns the names of the workers.
     pub(crate) fn names(&self) -> Vec<String> {
         self.0.iter().map(|worker| worker.name.clone()).collect()
     }
 
-    /// Their names and their processes, as long as these run.
+    /// Returns the name and PID of each running worker.
     pub(crate) fn processes(&self) -> Vec<(String, u32)> {
         let process = |worker: &Worker| Some((worker.name.clone(), worker.process.id()?));
         self.0.iter().filter_map(process).collect()
     }
 
-    /// Lets them give back what they hold and end. None is left.
+    /// Signals the workers to release their locks, and waits for them to exit.
     ///
     /// # Errors
     ///
-    /// One has failed, or did not end in time and was killed.
+    /// Fails if a worker failed, or had to be killed because it did not exit in time. No worker is
+    /// left running in either case.
     pub(crate) async fn stop(&mut self) -> Result<()> {
         let stopping: Vec<_> = std::mem::take(&mut self.0).into_iter().map(Worker::stop).collect();
         futures::future::join_all(stopping).await.into_iter().collect()
@@ -103,7 +101,7 @@ impl Worker {
         record: &Record,
     ) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Ctrl-C is for the demo: workers end when it says so.
+        // Keep Ctrl-C from reaching the workers, so that the demo can stop them in an orderly way.
         apart(command.as_std_mut());
         let mut process = command
             .arg("worker")
@@ -111,8 +109,11 @@ impl Worker {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn()?;
-        let (mut input, output) =
-            process.stdin.take().zip(process.stdout.take()).expect("both are piped");
+        let (mut input, output) = process
+            .stdin
+            .take()
+            .zip(process.stdout.take())
+            .expect("stdin and stdout should be piped");
         let assignment = Assignment { name: name.clone(), ..work.clone() };
         input.write_all(format!("{}\n", serde_json::to_string(&assignment)?).as_bytes()).await?;
         let listener = tokio::spawn(listen(name.clone(), output, clock, record.clone()));
@@ -122,64 +123,64 @@ impl Worker {
     async fn stop(mut self) -> Result<()> {
         drop(self.input);
         let name = self.name;
-        let Ok(status) = timeout(WITHIN, self.process.wait()).await else {
+        let Ok(status) = timeout(START_STOP_TIMEOUT, self.process.wait()).await else {
             self.process.kill().await?;
-            return Err(format!("{name} did not end within {WITHIN:?} and was killed").into());
+            return Err(format!(
+                "{name} did not exit within {START_STOP_TIMEOUT:?} and was killed"
+            )
+            .into());
         };
         self.listener.await?;
         let status = status?;
-        if status.success() { Ok(()) } else { Err(format!("{name} ended with {status}").into()) }
+        if status.success() { Ok(()) } else { Err(format!("{name} failed ({status})").into()) }
     }
 }
 
-/// Records what a worker says, and at last its end.
+/// Records the events that a worker prints, followed by its exit.
 async fn listen(name: String, output: ChildStdout, clock: HostClock, record: Record) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         match Event::from_line(&line) {
             Ok(event) => record.push(event),
-            Err(error) => eprintln!("failover-demo: {name} said {line:?}: {error}"),
+            Err(error) => eprintln!("failover-demo: cannot parse {line:?} from {name}: {error}"),
         }
     }
     record.push(Recorder::new(name).died(clock.now()));
 }
 
-/// How long a worker waits for the lock before it asks anew.
+/// The wait timeout of each acquisition. The worker retries after a timeout.
 const WAIT_FOR: Duration = Duration::from_secs(1);
-/// How long a worker stays inside, in milliseconds.
-const INSIDE_MS: std::ops::Range<u64> = 2..30;
-/// How long it stays away afterwards, in milliseconds.
-const AWAY_MS: std::ops::Range<u64> = 1..10;
-/// How long the last releases may take.
+/// How long a worker holds the lock, in milliseconds.
+const HOLD_MS: std::ops::Range<u64> = 2..30;
+/// How long a worker sleeps between acquisitions, in milliseconds.
+const IDLE_MS: std::ops::Range<u64> = 1..10;
+/// The timeout for pending releases at shutdown.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 
-/// What a worker is told, as one line on its standard input: URLs may have passwords, and arguments
-/// are public.
+/// A worker's configuration. It is sent as one line on standard input, because URLs may contain
+/// passwords and command-line arguments are visible to other users.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Assignment {
-    /// The worker's name, unique in its demo.
+    /// The worker's name, which is unique within a run.
     pub(crate) name: String,
-    /// What to lock.
+    /// The name of the lock.
     pub(crate) resource: String,
     /// The file to append to while holding the lock.
     pub(crate) ledger: PathBuf,
-    /// The nodes.
-    pub(crate) access: Access,
+    /// The settings for connecting to the nodes.
+    pub(crate) access: NodeAccess,
 }
 
-/// Takes the lock, goes into the ledger, comes out, gives the lock back, again and again, until the
-/// standard input ends: so nothing is left when the demo is killed.
+/// Runs a worker, which repeatedly acquires the lock, writes to the ledger and releases the lock.
 ///
-/// # Errors
-///
-/// No assignment, or the ledger cannot be written.
+/// The worker stops when standard input is closed, so it exits even if the demo is killed.
 pub(crate) async fn work() -> Result<()> {
     let mut line = String::new();
     io::stdin().lock().read_line(&mut line)?;
     let Assignment { name, resource, ledger, access } = serde_json::from_str(&line)?;
     let mut ended = end_of_input();
     let (redlock, clock) = (access.handle(&name)?, HostClock::new()?);
-    let mut client = Client::new(&name, redlock.clone(), clock, Lines);
+    let mut client = Client::new(&name, redlock.clone(), clock, StdoutLog);
     let mut ledger = LedgerWriter::new(&ledger, &name)?;
     loop {
         let taken = tokio::select! {
@@ -188,25 +189,25 @@ pub(crate) async fn work() -> Result<()> {
             taken = client.lock(&resource, WAIT_FOR) => taken,
         };
         if let Ok(mut held) = taken {
-            visit(&mut held, &mut ledger, &clock).await?;
-            // A release that failed is the history's business: its begin is noted, the keys expire.
+            critical_section(&mut held, &mut ledger, &clock).await?;
+            // A failed release needs no handling. Its start is in the history, and the keys expire.
             held.release().await.ok();
         }
-        let away = Duration::from_millis(rand::rng().random_range(AWAY_MS));
+        let idle = Duration::from_millis(rand::rng().random_range(IDLE_MS));
         tokio::select! {
             biased;
             _ = ended.changed() => break,
-            () = sleep(away) => {}
+            () = sleep(idle) => {}
         }
     }
-    // What does not get through in time expires; the demo looks for what is left.
+    // Keys that are not released in time expire. The demo checks for leftover keys.
     redlock.close(CLOSE_WITHIN).await.ok();
     Ok(())
 }
 
-/// Stays inside for a moment, or until the lock is lost.
-async fn visit(
-    held: &mut Held<'_, Lines>,
+/// Runs the critical section, which lasts a few milliseconds or until the lock is lost.
+async fn critical_section(
+    held: &mut Held<'_, StdoutLog>,
     ledger: &mut LedgerWriter,
     clock: &HostClock,
 ) -> Result<()> {
@@ -215,7 +216,7 @@ async fn visit(
     }
     let attempt = held.attempt();
     ledger.enter(attempt, clock.now())?;
-    let inside = Duration::from_millis(rand::rng().random_range(INSIDE_MS));
+    let inside = Duration::from_millis(rand::rng().random_range(HOLD_MS));
     tokio::select! {
         biased;
         _ = held.lost() => {}
@@ -224,23 +225,24 @@ async fn visit(
     Ok(ledger.exit(attempt, clock.now())?)
 }
 
-/// Events as lines on the standard output.
+/// A log that prints one event per line to standard output.
 #[derive(Debug)]
-struct Lines;
+struct StdoutLog;
 
-impl Log for Lines {
+impl Log for StdoutLog {
     fn note(&mut self, event: Event) {
-        let line = event.to_line().expect("the machine has not been up for 584 years");
-        // A demo that is gone reads no more: the end of the input says so too.
+        let line = event.to_line().expect("the host's uptime should be less than 584 years");
+        // A write fails if the demo has exited. Standard input is then closed too, which stops the
+        // worker.
         writeln!(io::stdout(), "{line}").ok();
     }
 }
 
-/// Something that changes when the standard input has ended.
+/// Returns a receiver whose `changed` method completes when standard input is closed.
 fn end_of_input() -> watch::Receiver<()> {
     let (sender, receiver) = watch::channel(());
-    // A thread of its own: a runtime waits for its blocking reads when it ends, and this one may
-    // never return.
+    // Use a dedicated thread. The runtime waits for its blocking tasks at shutdown, and this read
+    // may never return.
     std::thread::spawn(move || {
         let sender = sender;
         io::copy(&mut io::stdin().lock().by_ref(), &mut io::sink()).ok();

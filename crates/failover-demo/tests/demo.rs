@@ -1,5 +1,4 @@
-//! The demo as a person runs it: the binary, on embedded nodes, with its real workers. What a step
-//! does is seen in its report; what the modules do is tested beside them.
+//! Runs the demo binary end to end, with embedded nodes and real worker processes.
 
 use std::{
     fs::File,
@@ -19,10 +18,10 @@ use nix::{
     unistd::Pid,
 };
 
-/// How long anything may take here, on a loaded machine.
+/// The timeout for every wait, which is generous enough for a heavily loaded host.
 const WITHIN: Duration = Duration::from_secs(120);
 
-/// A running demo. Killed when dropped; its workers end by themselves.
+/// A running demo. Dropping it kills the demo, and the workers then exit on their own.
 struct Demo(Child);
 
 impl Demo {
@@ -32,43 +31,43 @@ impl Demo {
             .args(more)
             .stdout(Stdio::null())
             .spawn()
-            .expect("cargo has built the demo");
+            .expect("the demo should start");
         Self(child)
     }
 
     fn pid(&self) -> Pid {
-        Pid::from_raw(self.0.id().try_into().expect("process numbers are small"))
+        Pid::from_raw(self.0.id().try_into().expect("a PID should fit in an i32"))
     }
 
     fn end(&mut self) -> ExitStatus {
-        until("the demo has ended", || self.0.try_wait().expect("it is our child"))
+        until("the demo exits", || self.0.try_wait().expect("waiting for the demo should succeed"))
     }
 }
 
 impl Drop for Demo {
     fn drop(&mut self) {
-        // Already gone is fine.
+        // The process may have exited already.
         self.0.kill().ok();
         self.0.wait().ok();
     }
 }
 
-/// Waits until there is something.
+/// Polls `look` until it returns a value. Panics after [`WITHIN`].
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + WITHIN;
     loop {
         if let Some(found) = look() {
             return found;
         }
-        assert!(Instant::now() < end, "not within {WITHIN:?}: {what}");
+        assert!(Instant::now() < end, "timed out after {WITHIN:?} waiting for: {what}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_short_demo_passes_and_writes_it_down() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("out.json");
+fn a_short_demo_passes_and_writes_a_json_report() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("out.json");
     let mut demo = Demo::start(&["--json", file.to_str().unwrap()]);
     let status = demo.end();
     let report: serde_json::Value = read(&file);
@@ -84,7 +83,7 @@ fn a_short_demo_passes_and_writes_it_down() {
 }
 
 #[test]
-fn on_a_terminal_the_picture_takes_keys_and_leaves_the_terminal_as_it_was() {
+fn the_dashboard_handles_keys_and_restores_the_terminal() {
     let size = Winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
     let terminal = openpty(&size, None).unwrap();
     let before = tcgetattr(&terminal.slave).unwrap();
@@ -97,7 +96,7 @@ fn on_a_terminal_the_picture_takes_keys_and_leaves_the_terminal_as_it_was() {
     let shown = Arc::new(Mutex::new(String::new()));
     let (mut keyboard, screen) = (File::from(terminal.master), Arc::clone(&shown));
     let mut output = keyboard.try_clone().unwrap();
-    // Ends when this process does: this side of the terminal is held open.
+    // This thread runs until the test process exits, because the terminal stays open.
     std::thread::spawn(move || {
         let mut bytes = [0; 4096];
         while let Ok(count) = output.read(&mut bytes) {
@@ -109,7 +108,7 @@ fn on_a_terminal_the_picture_takes_keys_and_leaves_the_terminal_as_it_was() {
     keyboard.write_all(b"f").unwrap();
     shows("node-0 is frozen");
     keyboard.write_all(b"n").unwrap();
-    // Only what has changed is written, so words that stood there before have gaps.
+    // Only changed cells are redrawn, so text that overlaps earlier text arrives in fragments.
     shows("healthy:");
     keyboard.write_all(b"q").unwrap();
     assert_eq!(demo.end().code(), Some(130));
@@ -118,26 +117,26 @@ fn on_a_terminal_the_picture_takes_keys_and_leaves_the_terminal_as_it_was() {
 }
 
 #[test]
-fn nonsense_on_the_command_line_is_refused() {
+fn an_invalid_node_url_exits_with_status_2() {
     let mut demo = Demo::start(&["--nodes", "nonsense"]);
     assert_eq!(demo.end().code(), Some(2));
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-fn an_interrupted_demo_ends_its_workers_and_says_so() {
+fn an_interrupted_demo_stops_its_workers_and_exits_with_status_130() {
     let mut demo = Demo::start(&[]);
     let workers = until("two workers run", || workers_of(demo.0.id()));
     kill(demo.pid(), Signal::SIGINT).unwrap();
     assert_eq!(demo.end().code(), Some(130));
-    // Interrupted while it was still hiring, it has killed them and not waited: a loaded machine
-    // needs a moment for that.
+    // If the demo was still starting its workers, it killed them without waiting, and they may take
+    // a moment to exit on a loaded host.
     until("no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-fn the_workers_of_a_killed_demo_end_by_themselves() {
+fn the_workers_exit_when_the_demo_is_killed() {
     let mut demo = Demo::start(&[]);
     let workers = until("two workers run", || workers_of(demo.0.id()));
     kill(demo.pid(), Signal::SIGKILL).unwrap();
@@ -146,11 +145,11 @@ fn the_workers_of_a_killed_demo_end_by_themselves() {
 }
 
 fn read(file: &Path) -> serde_json::Value {
-    serde_json::from_str(&std::fs::read_to_string(file).expect("the demo has written it"))
-        .expect("it is JSON")
+    serde_json::from_str(&std::fs::read_to_string(file).expect("the report should exist"))
+        .expect("the report should be valid JSON")
 }
 
-/// Both workers of a demo, once both run.
+/// Returns the PIDs of the demo's two workers, once both are running.
 fn workers_of(demo: u32) -> Option<Vec<u32>> {
     let tasks = std::fs::read_dir(format!("/proc/{demo}/task")).ok()?;
     let children =
@@ -170,7 +169,7 @@ fn command_line(pid: u32) -> String {
     String::from_utf8_lossy(&words).trim_end_matches('\0').to_owned()
 }
 
-/// Whether a process is there and not only waiting to be buried.
+/// Returns whether a process exists and is not a zombie.
 fn runs(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().is_some_and(|rest| !rest.is_empty() && !rest.starts_with(" Z"))

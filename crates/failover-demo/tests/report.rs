@@ -1,29 +1,28 @@
-//! The report as a page, and the comparison with one Redis: the binary as a person runs it, on
-//! nodes that it starts itself.
+//! Tests the HTML and SVG reports and the single-server comparison by running the demo binary.
 
 use std::{path::Path, process::Command};
 
 use quorlock_testkit::Backend;
 
-/// Runs a short demo, and returns its exit code and what it has printed.
+/// Runs a short demo, and returns its exit status and standard output.
 fn demo(arguments: &[&str]) -> (Option<i32>, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_failover-demo"))
         .args(["--headless", "--seconds", "1", "--workers", "2"])
         .args(arguments)
         .output()
-        .expect("cargo has built the demo");
-    (output.status.code(), String::from_utf8(output.stdout).expect("it prints text"))
+        .expect("the demo should start");
+    (output.status.code(), String::from_utf8(output.stdout).expect("the output should be UTF-8"))
 }
 
 fn path(path: &Path) -> &str {
-    path.to_str().expect("a temporary folder has a plain name")
+    path.to_str().expect("the temporary path should be UTF-8")
 }
 
 #[test]
 fn the_page_shows_every_step_and_needs_no_other_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let (page, json) = (folder.path().join("page.html"), folder.path().join("out.json"));
-    let (code, said) = demo(&[
+    let directory = tempfile::tempdir().unwrap();
+    let (page, json) = (directory.path().join("page.html"), directory.path().join("out.json"));
+    let (code, output) = demo(&[
         "--backend",
         "embedded",
         "--compare",
@@ -33,7 +32,7 @@ fn the_page_shows_every_step_and_needs_no_other_file() {
         "--json",
         path(&json),
     ]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{output}");
     let page = std::fs::read_to_string(&page).unwrap();
     let json: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
@@ -50,25 +49,25 @@ fn the_page_shows_every_step_and_needs_no_other_file() {
     }
     // Embedded nodes have no replicas.
     let reason = json["compare"]["skipped"].as_str().unwrap();
-    assert!(said.contains(reason) && page.contains(reason), "{said}");
+    assert!(output.contains(reason) && page.contains(reason), "{output}");
 }
 
 #[test]
-fn a_page_that_cannot_be_written_is_refused_before_anything_begins() {
-    let folder = tempfile::tempdir().unwrap();
-    let nowhere = folder.path().join("missing").join("page.html");
-    let (code, said) = demo(&["--backend", "embedded", "--report", path(&nowhere)]);
-    assert_eq!((code, said.as_str()), (Some(2), ""));
+fn an_unwritable_report_path_fails_before_the_demo_starts() {
+    let directory = tempfile::tempdir().unwrap();
+    let nowhere = directory.path().join("missing").join("page.html");
+    let (code, output) = demo(&["--backend", "embedded", "--report", path(&nowhere)]);
+    assert_eq!((code, output.as_str()), (Some(2), ""));
 }
 
 #[tokio::test]
-async fn one_redis_with_a_replica_has_two_holders_and_quorlock_has_not() {
+async fn a_replica_failover_causes_two_holders_but_quorlock_does_not() {
     if let Err(error) = Backend::Processes.check().await {
         return println!("skipped: {error}");
     }
-    let folder = tempfile::tempdir().unwrap();
-    let (picture, json) = (folder.path().join("picture.svg"), folder.path().join("out.json"));
-    let (code, said) = demo(&[
+    let directory = tempfile::tempdir().unwrap();
+    let (picture, json) = (directory.path().join("picture.svg"), directory.path().join("out.json"));
+    let (code, output) = demo(&[
         "--backend",
         "processes",
         "--compare",
@@ -78,14 +77,17 @@ async fn one_redis_with_a_replica_has_two_holders_and_quorlock_has_not() {
         "--json",
         path(&json),
     ]);
-    assert_eq!(code, Some(0), "{said}");
+    assert_eq!(code, Some(0), "{output}");
     let json: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
     assert_eq!(json["violations"], 0);
     assert!(json["compare"]["two_holders"].as_u64().unwrap() > 0, "{json:#}");
-    assert!(said.contains("two clients held the lock at once"), "{said}");
+    assert!(output.contains("two clients held the lock simultaneously"), "{output}");
     let picture = std::fs::read_to_string(&picture).unwrap();
     assert!(
         picture.starts_with("<svg ") && picture.contains("two holders: client A and client B for ")
     );
+    for label in ["Legend", "Clients", "Redis nodes", "step 4 client", "promoted to primary"] {
+        assert!(picture.contains(&format!("{label}</text>")), "{label}");
+    }
 }

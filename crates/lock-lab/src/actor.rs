@@ -1,4 +1,4 @@
-//! One client on the stage: what a hazard can have it do, stop, and suffer.
+//! Lets a hazard run, pause, resume and crash one client.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,260 +7,271 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::time::sleep;
 
-use crate::recipe::{Answer, Recipe};
-use crate::seat::Seat;
-use crate::story::What;
+use crate::log::Event;
+use crate::recipe::{OpResult, Recipe};
+use crate::session::Session;
 use crate::{Error, Result};
 
-/// How often an attempt is made that comes to nothing, and the pause in between.
-const TRIES: usize = 50;
-const PAUSE: Duration = Duration::from_millis(100);
+/// How many times an inconclusive attempt is retried.
+const MAX_RETRIES: usize = 50;
+/// The delay between those retries.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-type Doing = BoxFuture<'static, (Box<dyn Recipe>, Result<Answer>)>;
+type Operation = BoxFuture<'static, (Box<dyn Recipe>, Result<OpResult>)>;
 
-/// A client. Where it is dropped in the middle of something, it is as if its process were killed
-/// there.
+/// A client under a hazard's control.
+///
+/// Dropping an actor in the middle of an operation has the same effect as killing the client's
+/// process at that point.
 pub struct Actor {
-    seat: Seat,
+    session: Session,
     store: Store,
-    /// None while it does something.
+    /// The client, or `None` while the operation in `operation` owns it.
     recipe: Option<Box<dyn Recipe>>,
-    doing: Option<Doing>,
+    operation: Option<Operation>,
 }
 
 impl fmt::Debug for Actor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Actor").field(&self.seat.name()).finish()
+        f.debug_tuple("Actor").field(&self.session.name()).finish()
     }
 }
 
 impl Actor {
-    pub(crate) fn new(seat: Seat, store: Store, recipe: Box<dyn Recipe>) -> Self {
-        Self { seat, store, recipe: Some(recipe), doing: None }
+    pub(crate) fn new(session: Session, store: Store, recipe: Box<dyn Recipe>) -> Self {
+        Self { session, store, recipe: Some(recipe), operation: None }
     }
 
-    /// Its place.
-    pub fn seat(&self) -> &Seat {
-        &self.seat
+    /// Returns the client's session.
+    pub fn session(&self) -> &Session {
+        &self.session
     }
 
-    /// Tries once to take the lock; says whether it holds it.
+    /// Makes one attempt to acquire the lock, and returns whether it succeeded.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
+    /// Returns any error from the recipe, or [`Error::Scene`] if the attempt is still inconclusive
+    /// after many retries.
     pub async fn acquire(&mut self) -> Result<bool> {
         self.begin_acquire()?;
         self.finish().await
     }
 
-    /// The same, but stands still before the first command of which `stop` says so. `None` if it
-    /// does; [`go_on`](Self::go_on) has it go on.
+    /// Like [`acquire`](Self::acquire), but pauses before the first command that matches `stop`.
+    ///
+    /// Returns `None` if the client paused. Call [`resume`](Self::resume) to continue.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
+    /// Returns the same errors as [`acquire`](Self::acquire).
     pub async fn acquire_until(
         &mut self,
         stop: impl FnMut(&[&str]) -> bool + Send + 'static,
     ) -> Result<Option<bool>> {
-        self.seat.stop_before(stop);
+        self.session.stop_before(stop);
         self.begin_acquire()?;
         self.drive().await
     }
 
-    /// Gives the lock back.
+    /// Releases the lock.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
+    /// Returns any error from the recipe.
     pub async fn release(&mut self) -> Result<()> {
         self.begin_release()?;
         self.finish().await.map(drop)
     }
 
-    /// Begins to give the lock back, and stands still before the command that deletes the key; a
-    /// client whose commands cannot be stopped one by one stands still before all of them.
+    /// Starts to release the lock, and pauses before the command that deletes the key.
+    ///
+    /// A quorlock client cannot be paused between commands, so it pauses before the whole release.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
+    /// Returns any error from the recipe, or [`Error::Scene`] if the release does not try to delete
+    /// the key.
     pub async fn release_until_delete(&mut self) -> Result<()> {
-        if !self.seat.urls().is_empty() {
-            self.stall();
+        if !self.session.urls().is_empty() {
+            self.pause();
             return Ok(());
         }
-        self.seat.stop_before(|words| matches!(words[0], "DEL" | "EVAL"));
+        self.session.stop_before(|words| matches!(words[0], "DEL" | "EVAL"));
         self.begin_release()?;
         match self.drive().await? {
             None => {
-                self.tell(What::Stalls);
+                self.record(Event::Paused);
                 Ok(())
             }
-            Some(_) => Err(Error::Scene("its release deletes nothing".to_owned())),
+            Some(_) => Err(Error::Scene("the release did not try to delete the key".to_owned())),
         }
     }
 
-    /// Goes on with that.
+    /// Finishes a release that [`release_until_delete`](Self::release_until_delete) paused.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
-    pub async fn go_on_and_delete(&mut self) -> Result<()> {
-        if self.doing.is_some() {
-            return self.go_on().await.map(drop);
+    /// Returns any error from the recipe.
+    pub async fn resume_release(&mut self) -> Result<()> {
+        if self.operation.is_some() {
+            return self.resume().await.map(drop);
         }
-        self.wake();
+        self.unpause();
         self.release().await
     }
 
-    /// Goes on where it stands still, to the end; says whether it holds the lock.
+    /// Runs the paused operation to completion, and returns whether it acquired the lock.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
-    pub async fn go_on(&mut self) -> Result<bool> {
-        self.tell(What::GoesOn);
-        self.seat.go_on();
+    /// Returns any error from the recipe.
+    pub async fn resume(&mut self) -> Result<bool> {
+        self.record(Event::Resumed);
+        self.session.resume();
         self.finish().await
     }
 
-    /// The same, up to the next command of which `stop` says so. `None` if it stands still there.
+    /// Like [`resume`](Self::resume), but pauses again before the next command that matches `stop`.
+    /// Returns `None` if the client paused.
     ///
     /// # Errors
     ///
-    /// Its recipe's.
-    pub async fn go_on_until(
+    /// Returns any error from the recipe.
+    pub async fn resume_until(
         &mut self,
         stop: impl FnMut(&[&str]) -> bool + Send + 'static,
     ) -> Result<Option<bool>> {
-        self.tell(What::GoesOn);
-        self.seat.go_on();
-        self.seat.stop_before(stop);
+        self.record(Event::Resumed);
+        self.session.resume();
+        self.session.stop_before(stop);
         self.drive().await
     }
 
-    /// It stands still as a whole, with everything that it does in the background.
-    pub fn stall(&mut self) {
-        self.tell(What::Stalls);
+    /// Pauses the whole client, including its background work.
+    pub fn pause(&mut self) {
+        self.record(Event::Paused);
         if let Some(recipe) = &mut self.recipe {
-            recipe.stall();
+            recipe.pause();
         }
     }
 
-    /// It goes on.
-    pub fn wake(&mut self) {
-        self.tell(What::GoesOn);
+    /// Resumes a client that [`pause`](Self::pause) paused.
+    pub fn unpause(&mut self) {
+        self.record(Event::Resumed);
         if let Some(recipe) = &mut self.recipe {
-            recipe.wake();
+            recipe.unpause();
         }
     }
 
-    /// It is killed.
-    pub fn die(mut self) {
-        self.tell(What::Dies);
+    /// Crashes the client.
+    pub fn crash(mut self) {
+        self.record(Event::Crashed);
         if let Some(recipe) = &mut self.recipe {
-            // Its thread, if it has one, says nothing more.
-            recipe.stall();
+            // If the client has a thread, pause it so that it sends nothing more.
+            recipe.pause();
         }
     }
 
-    /// Writes to the store, with its fencing token if it has one, and without another look at the
-    /// lock: as a program does that was paused between its last look and its write. Says whether
-    /// the store took it.
+    /// Writes to the store, and returns whether the store accepted the write.
+    ///
+    /// The write carries the client's fencing token, if it has one. The lock is not checked first,
+    /// which models a program that was paused between its last check and its write.
     pub fn write(&self) -> bool {
         let token = self.token();
         let accepted = self.store.write(token);
-        self.tell(What::Wrote { token, accepted });
+        self.record(Event::Wrote { token, accepted });
         accepted
     }
 
-    /// Whether it believes that it holds the lock, having been told so once.
+    /// Returns whether the client believes that it still holds the lock. The result is meaningful
+    /// only after a successful acquisition.
     pub fn holds(&self) -> bool {
         self.recipe.as_ref().is_none_or(|recipe| recipe.holds())
     }
 
-    /// Its fencing token.
+    /// Returns the client's fencing token, if it has one.
     pub fn token(&self) -> Option<u64> {
         self.recipe.as_ref().and_then(|recipe| recipe.token())
     }
 
-    /// Waits for the lock for no longer than that, where its recipe has a wait of its own; says
-    /// whether it holds it.
+    /// Waits up to `limit` in the recipe's own wait loop, and returns whether the client acquired
+    /// the lock.
     pub(crate) async fn wait(&mut self, limit: Duration) -> Result<bool> {
-        let recipe = self.recipe.as_mut().ok_or_else(busy)?;
-        Ok(recipe.wait(limit).await? == Answer::Held)
+        let recipe = self.recipe.as_mut().ok_or_else(wrong_state)?;
+        Ok(recipe.wait(limit).await? == OpResult::Held)
     }
 
     fn begin_acquire(&mut self) -> Result<()> {
-        let mut recipe = self.recipe.take().ok_or_else(busy)?;
-        self.doing = Some(Box::pin(async move {
-            // What is neither a yes nor a no says nothing about the recipe: this machine is busy.
-            let mut answer = recipe.acquire().await;
-            for _ in 0..TRIES {
-                let Ok(Answer::Failed(_)) = answer else { break };
-                sleep(PAUSE).await;
-                answer = recipe.acquire().await;
+        let mut recipe = self.recipe.take().ok_or_else(wrong_state)?;
+        self.operation = Some(Box::pin(async move {
+            // An inconclusive attempt indicates a busy host rather than a flaw in the recipe, so
+            // retry it.
+            let mut result = recipe.acquire().await;
+            for _ in 0..MAX_RETRIES {
+                let Ok(OpResult::Failed(_)) = result else { break };
+                sleep(RETRY_DELAY).await;
+                result = recipe.acquire().await;
             }
-            (recipe, answer)
+            (recipe, result)
         }));
         Ok(())
     }
 
     fn begin_release(&mut self) -> Result<()> {
-        let mut recipe = self.recipe.take().ok_or_else(busy)?;
-        self.tell(What::Leaves);
-        self.doing = Some(Box::pin(async move {
+        let mut recipe = self.recipe.take().ok_or_else(wrong_state)?;
+        self.record(Event::Released);
+        self.operation = Some(Box::pin(async move {
             let released = recipe.release().await;
-            (recipe, released.map(|()| Answer::Released))
+            (recipe, released.map(|()| OpResult::Released))
         }));
         Ok(())
     }
 
     async fn finish(&mut self) -> Result<bool> {
         let done = self.drive().await?;
-        done.ok_or_else(|| Error::Scene("it stopped where it should not".to_owned()))
+        done.ok_or_else(|| Error::Scene("the client paused unexpectedly".to_owned()))
     }
 
-    /// Runs to the end, or to where it is to stop: then `None`.
+    /// Runs the current operation until it finishes or pauses. Returns `None` if it paused.
     async fn drive(&mut self) -> Result<Option<bool>> {
-        let mut doing = self.doing.take().ok_or_else(busy)?;
-        let (recipe, answer) = tokio::select! {
+        let mut operation = self.operation.take().ok_or_else(wrong_state)?;
+        let (recipe, result) = tokio::select! {
             biased;
-            done = &mut doing => done,
-            () = self.seat.stopped() => {
-                self.doing = Some(doing);
+            done = &mut operation => done,
+            () = self.session.stopped() => {
+                self.operation = Some(operation);
                 return Ok(None);
             }
         };
         self.recipe = Some(recipe);
-        self.seat.go_on();
-        let answer = answer?;
-        match &answer {
-            Answer::Held => self.tell(What::Holds),
-            Answer::Denied(why) => self.tell(What::Denied(why.clone())),
-            Answer::Released => {}
-            Answer::Failed(why) => return Err(Error::Scene(why.clone())),
+        self.session.resume();
+        let result = result?;
+        match &result {
+            OpResult::Held => self.record(Event::Acquired),
+            OpResult::Denied(why) => self.record(Event::Denied(why.clone())),
+            OpResult::Released => {}
+            OpResult::Failed(why) => return Err(Error::Scene(why.clone())),
         }
-        Ok(Some(answer == Answer::Held))
+        Ok(Some(result == OpResult::Held))
     }
 
-    fn tell(&self, what: What) {
-        self.seat.story().tell(self.seat.name(), what);
+    fn record(&self, what: Event) {
+        self.session.log().record(self.session.name(), what);
     }
 }
 
-fn busy() -> Error {
-    Error::Scene("it is in the middle of something, or of nothing".to_owned())
+fn wrong_state() -> Error {
+    Error::Scene("the client is already running an operation, or has none to resume".to_owned())
 }
 
-/// What the lock protects: a store in memory that takes writes. Clones are the same store.
+/// The in-memory data store that the lock protects. Clones refer to the same store.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Store(Arc<Mutex<u64>>);
 
 impl Store {
-    /// Whether it takes a write: any without a token, and one with a token that is not below the
-    /// highest that it has seen.
+    /// Returns whether the store accepts a write. It rejects only a write whose token is lower than
+    /// the highest token it has seen.
     fn write(&self, token: Option<u64>) -> bool {
         let Some(token) = token else { return true };
         let mut highest = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,34 +1,34 @@
-//! The matrix as one page that needs nothing else: each cell that broke with its time line as a
-//! picture.
+//! Renders the matrix as a self-contained HTML page, with a timeline for each failure.
 
 use std::fmt::Write;
 
 use quorlock_testkit::picture::Text;
 
 use crate::hazard::HAZARDS;
+use crate::log::{Entry, Event, Verdict};
 use crate::matrix::{Cell, find};
 use crate::recipe::RECIPES;
-use crate::story::{Line, Verdict, What};
 
 const STYLE: &str = include_str!("page.css");
 const LANE: usize = 240;
 const ROW: usize = 22;
-/// Left of the lanes stands what happens to the stage.
+/// The width of the left margin, which shows events that do not belong to a client.
 const LEFT: usize = 250;
 const TOP: usize = 40;
-/// Longer words of a line are cut in the picture; the text below has them whole.
-const LONGEST: usize = 30;
+/// The maximum length of a label in the timeline. The log below the timeline has the full text.
+const MAX_LABEL_LENGTH: usize = 30;
 
-/// The whole page.
+/// Renders the complete page.
 pub fn page(cells: &[Cell]) -> String {
     let mut page = String::from("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
     let _ = write!(page, "<title>The lock lab</title><style>{STYLE}</style></head><body>");
-    page += "<h1>The lock lab</h1><p>Recipes for a Redis lock (columns) against what can happen to it (rows). ";
-    page += "Each cell leads to its story.</p>";
+    page +=
+        "<h1>The lock lab</h1><p>Each column is a Redis lock recipe, and each row is a hazard. ";
+    page += "Click a result to see the log of that scenario.</p>";
     matrix(&mut page, cells);
     recipes(&mut page);
     for cell in cells.iter().filter(|cell| !matches!(cell.verdict, Verdict::NotApplicable(_))) {
-        story(&mut page, cell);
+        scenario(&mut page, cell);
     }
     page += "</body></html>\n";
     page
@@ -36,14 +36,14 @@ pub fn page(cells: &[Cell]) -> String {
 
 fn matrix(page: &mut String, cells: &[Cell]) {
     *page += "<table class=\"matrix\"><thead><tr><th></th>";
-    for about in &RECIPES {
-        let _ = write!(page, "<th title=\"{}\">{}</th>", Text(about.title), about.number);
+    for info in &RECIPES {
+        let _ = write!(page, "<th title=\"{}\">{}</th>", Text(info.title), info.number);
     }
     *page += "</tr></thead><tbody>";
     for hazard in &HAZARDS {
         let _ = write!(page, "<tr><th title=\"{}\">{}</th>", Text(hazard.title), hazard.name);
-        for about in &RECIPES {
-            let Some(cell) = find(cells, about, hazard) else {
+        for info in &RECIPES {
+            let Some(cell) = find(cells, info, hazard) else {
                 *page += "<td></td>";
                 continue;
             };
@@ -61,15 +61,15 @@ fn matrix(page: &mut String, cells: &[Cell]) {
 }
 
 fn recipes(page: &mut String) {
-    *page += "<table class=\"recipes\"><thead><tr><th>recipe</th><th></th><th>lesson</th></tr></thead><tbody>";
-    for about in &RECIPES {
-        let (number, title, lesson) = (about.number, Text(about.title), Text(about.lesson));
+    *page += "<table class=\"recipes\"><thead><tr><th>Recipe</th><th>Commands</th><th>Lesson</th></tr></thead><tbody>";
+    for info in &RECIPES {
+        let (number, title, lesson) = (info.number, Text(info.title), Text(info.lesson));
         let _ = write!(page, "<tr><td>{number}</td><td>{title}</td><td>{lesson}</td></tr>");
     }
     *page += "</tbody></table>";
 }
 
-fn story(page: &mut String, cell: &Cell) {
+fn scenario(page: &mut String, cell: &Cell) {
     let _ = write!(
         page,
         "<section id=\"{}\"><h2>{}. {}: {}</h2><p class=\"{}\">{}</p>",
@@ -81,20 +81,21 @@ fn story(page: &mut String, cell: &Cell) {
         Text(&cell.verdict),
     );
     if let Some(backend) = cell.backend {
-        let _ = write!(page, "<p class=\"on\">played on {backend}</p>");
+        let _ = write!(page, "<p class=\"on\">Backend: {backend}</p>");
     }
     if cell.verdict.is_bad() {
-        picture(page, &cell.story);
+        timeline(page, &cell.log);
     }
-    *page += "<details><summary>line by line</summary><pre>";
-    for line in &cell.story {
+    *page += "<details><summary>Full log</summary><pre>";
+    for line in &cell.log {
         let _ = writeln!(page, "{}", Text(line));
     }
     *page += "</pre></details></section>";
 }
 
-/// A lane for each client, from top to bottom; a bar as long as it believes that it holds the lock.
-fn picture(page: &mut String, lines: &[Line]) {
+/// Draws a timeline with a vertical lane for each client. A bar marks each period in which the
+/// client believes that it holds the lock.
+fn timeline(page: &mut String, lines: &[Entry]) {
     let mut lanes: Vec<&str> = Vec::new();
     for line in lines.iter().filter(|line| !line.who.is_empty()) {
         if !lanes.contains(&line.who.as_str()) {
@@ -114,17 +115,17 @@ fn picture(page: &mut String, lines: &[Line]) {
         let _ =
             write!(page, "<line class=\"lane\" x1=\"{x}\" y1=\"28\" x2=\"{x}\" y2=\"{height}\"/>");
         for (from, to) in held(lines, who) {
-            let (y, long) = (TOP + from * ROW, (to - from) * ROW);
+            let (y, bar_height) = (TOP + from * ROW, (to - from) * ROW);
             let _ = write!(
                 page,
-                "<rect class=\"held\" x=\"{}\" y=\"{y}\" width=\"8\" height=\"{long}\"/>",
+                "<rect class=\"held\" x=\"{}\" y=\"{y}\" width=\"8\" height=\"{bar_height}\"/>",
                 x - 4
             );
         }
     }
     for (row, line) in lines.iter().enumerate() {
         let y = TOP + row * ROW;
-        let text = Text(cut(&line.what.to_string()));
+        let text = Text(truncate(&line.what.to_string()));
         let _ = match x_of(&line.who) {
             Some(x) => write!(
                 page,
@@ -139,14 +140,14 @@ fn picture(page: &mut String, lines: &[Line]) {
     *page += "</svg>";
 }
 
-/// From which line to which a client believes that it holds the lock.
-fn held(lines: &[Line], who: &str) -> Vec<(usize, usize)> {
+/// Returns the ranges of log entries during which `who` believes that it holds the lock.
+fn held(lines: &[Entry], who: &str) -> Vec<(usize, usize)> {
     let mut bars = Vec::new();
     let mut since = None;
     for (row, line) in lines.iter().enumerate().filter(|(_, line)| line.who == who) {
         match line.what {
-            What::Holds => since = Some(row),
-            What::Leaves | What::Dies => bars.extend(since.take().map(|from| (from, row))),
+            Event::Acquired => since = Some(row),
+            Event::Released | Event::Crashed => bars.extend(since.take().map(|from| (from, row))),
             _ => {}
         }
     }
@@ -154,13 +155,13 @@ fn held(lines: &[Line], who: &str) -> Vec<(usize, usize)> {
     bars
 }
 
-fn mark(what: &What) -> &'static str {
+fn mark(what: &Event) -> &'static str {
     match what {
-        What::Holds => "holds",
-        What::Denied(_) => "denied",
-        What::Wrote { accepted: true, .. } => "wrote",
-        What::Wrote { .. } => "refused",
-        What::Dies | What::Stalls => "stopped",
+        Event::Acquired => "holds",
+        Event::Denied(_) => "denied",
+        Event::Wrote { accepted: true, .. } => "wrote",
+        Event::Wrote { .. } => "refused",
+        Event::Crashed | Event::Paused => "stopped",
         _ => "step",
     }
 }
@@ -180,29 +181,29 @@ fn anchor(cell: &Cell) -> String {
     format!("{}-{}", cell.recipe.number, cell.hazard.name)
 }
 
-fn cut(text: &str) -> String {
-    if text.chars().count() <= LONGEST {
+fn truncate(text: &str) -> String {
+    if text.chars().count() <= MAX_LABEL_LENGTH {
         return text.to_owned();
     }
-    text.chars().take(LONGEST - 1).chain(['…']).collect()
+    text.chars().take(MAX_LABEL_LENGTH - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn line(who: &str, what: What) -> Line {
-        Line { who: who.to_owned(), what }
+    fn line(who: &str, what: Event) -> Entry {
+        Entry { who: who.to_owned(), what }
     }
 
     #[test]
-    fn a_bar_is_as_long_as_the_belief() {
+    fn a_bar_lasts_from_acquisition_to_release() {
         let lines = [
-            line("A", What::Holds),
-            line("B", What::Denied(String::new())),
-            line("A", What::Leaves),
-            line("B", What::Holds),
-            line("", What::Note("time passes".to_owned())),
+            line("A", Event::Acquired),
+            line("B", Event::Denied(String::new())),
+            line("A", Event::Released),
+            line("B", Event::Acquired),
+            line("", Event::Note("time passes".to_owned())),
         ];
         assert_eq!(held(&lines, "A"), [(0, 2)]);
         assert_eq!(held(&lines, "B"), [(3, 5)]);
@@ -210,12 +211,12 @@ mod tests {
     }
 
     #[test]
-    fn what_servers_say_is_text_and_nothing_else() {
+    fn verdicts_and_log_entries_are_html_escaped() {
         let cell = Cell {
             recipe: &RECIPES[0],
             hazard: &HAZARDS[0],
             verdict: Verdict::Unsafe("<b>".to_owned()),
-            story: vec![line("A", What::Note("\"<script>\" & more".to_owned()))],
+            log: vec![line("A", Event::Note("\"<script>\" & more".to_owned()))],
             backend: None,
         };
         let page = page(&[cell]);

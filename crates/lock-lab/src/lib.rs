@@ -1,43 +1,49 @@
-//! The lock lab: the recipes for a Redis lock that people copy, and what breaks each. The lock that
-//! it is all about is the crate `quorlock`.
+//! A teaching tool that runs common Redis lock recipes and shows which faults break them. It is a
+//! companion to the `quorlock` crate.
 //!
-//! A [`Recipe`](recipe::Recipe) is one client of one recipe; every command that it sends passes a
-//! [`Seat`](seat::Seat), where a hazard can stop it. A [`Hazard`](hazard::Hazard) is an order of
-//! events that is forced on real servers, and comes to a [`Verdict`](story::Verdict). [`matrix`]
-//! plays every hazard on every recipe.
+//! A *recipe* is one way to implement a lock, and each of its clients implements the
+//! [`Recipe`](recipe::Recipe) trait. A [`Hazard`](hazard::Hazard) is a scripted sequence of faults.
+//! It runs on a [`Stage`](stage::Stage), which provides the servers, and controls each client
+//! through an [`Actor`](actor::Actor). A single-server client sends its commands through a
+//! [`Session`](session::Session), so the hazard can pause the client before any command.
+//!
+//! Running one hazard against one recipe is called a *scenario*, and produces a
+//! [`Verdict`](log::Verdict). The [`matrix`] module runs every combination.
 
 pub mod actor;
 pub mod hazard;
 pub mod html;
+pub mod log;
 pub mod matrix;
+mod monitor;
 pub mod race;
 pub mod recipe;
-pub mod seat;
+pub mod session;
 pub mod stage;
-pub mod story;
-mod wire;
 
-/// The result of what touches servers.
+/// The result of an operation that involves the servers.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// Why a hazard could not be played. That a recipe breaks is a [`Verdict`](story::Verdict), not an
-/// error.
+/// An error that prevented a scenario from running.
+///
+/// A recipe that fails under a hazard is not an error. That outcome is reported as a
+/// [`Verdict`](log::Verdict).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The nodes could not be started, or a fault could not be done.
-    #[error("nodes: {0}")]
+    /// The test kit could not start or reach the nodes, or could not inject a fault.
+    #[error("failed to start or control the nodes: {0}")]
     Nodes(#[from] quorlock_testkit::Error),
-    /// A server did not answer as servers do.
-    #[error("server: {0}")]
+    /// A server was unreachable, or returned an error or an unexpected reply.
+    #[error("request to a server failed: {0}")]
     Server(#[from] redis::RedisError),
-    /// The lock of this repository could not be set up.
-    #[error("quorlock: {0}")]
+    /// A quorlock operation failed.
+    #[error("quorlock failed: {0}")]
     Quorlock(#[from] quorlock::Error),
-    /// The thread of a client is gone.
-    #[error("the client's thread has ended")]
+    /// A client's thread exited before it replied.
+    #[error("the client's thread exited unexpectedly")]
     ClientGone,
-    /// A scene did not come about: the servers or this machine are slower than the scene allows.
-    #[error("the scene did not come about: {0}")]
+    /// The scenario did not go as scripted, usually because the servers or this host were too slow.
+    #[error("failed to run the scenario: {0}")]
     Scene(String),
 }

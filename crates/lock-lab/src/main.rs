@@ -1,4 +1,4 @@
-//! The command `lock-lab`.
+//! The `lock-lab` command-line program.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,13 +7,13 @@ use std::time::Duration;
 use clap::{Parser, Subcommand};
 use lock_lab::hazard::{self, HAZARDS, Hazard};
 use lock_lab::race::Race;
-use lock_lab::recipe::{self, About, RECIPES};
+use lock_lab::recipe::{self, RECIPES, RecipeInfo};
 use lock_lab::{html, matrix};
 
-/// Plays common recipes for a Redis lock on real servers, and shows what breaks each
+/// Run common Redis lock recipes on real servers and show which faults break them
 ///
-/// It starts its own servers. QUORLOCK_BACKEND=auto|containers|processes|embedded chooses their
-/// kind.
+/// lock-lab starts its own servers. Set QUORLOCK_BACKEND to auto, containers, processes or embedded
+/// to choose how they run.
 #[derive(Debug, Parser)]
 struct Options {
     #[command(subcommand)]
@@ -22,50 +22,52 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Lists the recipes and the hazards
+    /// List the recipes and hazards
     List,
-    /// Plays every hazard on every recipe, and prints a table; takes up to a minute
+    /// Run every hazard against every recipe and print the results (takes up to a minute)
     Matrix {
-        /// Also write a page to this file, with every command of each cell
+        /// Also write an HTML report with the full log of each scenario to FILE
         #[arg(long, value_name = "FILE")]
         html: Option<PathBuf>,
     },
-    /// Plays one hazard on one recipe, and prints every command
+    /// Run one hazard against one recipe and print every command
     Show {
-        /// Number or name of a recipe (see `list`)
-        #[arg(value_parser = recipe_of)]
-        recipe: &'static About,
-        /// Name of a hazard (see `list`)
-        #[arg(value_parser = hazard_of)]
+        /// The number or name of the recipe (see `list`)
+        #[arg(value_parser = parse_recipe)]
+        recipe: &'static RecipeInfo,
+        /// The name of the hazard (see `list`)
+        #[arg(value_parser = parse_hazard)]
         hazard: &'static Hazard,
     },
-    /// Lets clients compete for one lock, and counts how often two hold it at once
+    /// Run clients that compete for one lock, and count how often two hold it at once
     Race {
-        /// Number or name of a recipe (see `list`)
-        #[arg(value_parser = recipe_of)]
-        recipe: &'static About,
-        /// Number of clients
+        /// The number or name of the recipe (see `list`)
+        #[arg(value_parser = parse_recipe)]
+        recipe: &'static RecipeInfo,
+        /// Start this many clients
         #[arg(long, default_value_t = 8)]
         clients: usize,
-        /// Duration, in seconds
+        /// Run the race for this many seconds
         #[arg(long, default_value_t = 5.0)]
         seconds: f64,
-        /// How long each holder works, in milliseconds
+        /// Hold the lock for this many milliseconds each time
         #[arg(long, default_value_t = 1)]
         hold_ms: u64,
-        /// TTL of the lock, in seconds
+        /// Set the lock's TTL, in seconds
         #[arg(long, default_value_t = 10)]
         ttl: u64,
     },
 }
 
-fn recipe_of(word: &str) -> Result<&'static About, String> {
-    recipe::named(word)
-        .ok_or_else(|| "no recipe has that number or name: `lock-lab list`".to_owned())
+fn parse_recipe(word: &str) -> Result<&'static RecipeInfo, String> {
+    recipe::named(word).ok_or_else(|| {
+        "unknown recipe; run `lock-lab list` to see the numbers and names".to_owned()
+    })
 }
 
-fn hazard_of(word: &str) -> Result<&'static Hazard, String> {
-    hazard::named(word).ok_or_else(|| "no hazard has that name: `lock-lab list`".to_owned())
+fn parse_hazard(word: &str) -> Result<&'static Hazard, String> {
+    hazard::named(word)
+        .ok_or_else(|| "unknown hazard; run `lock-lab list` to see the names".to_owned())
 }
 
 #[tokio::main]
@@ -83,20 +85,20 @@ async fn run(task: Task) -> Result<(), Box<dyn std::error::Error>> {
     match task {
         Task::List => list(),
         Task::Matrix { html } => {
-            let cells = matrix::play_all().await?;
+            let cells = matrix::run_all().await?;
             print!("{}", matrix::table(&cells));
             if let Some(path) = html {
                 std::fs::write(&path, html::page(&cells))?;
-                println!("\n{} has every command of each cell", path.display());
+                println!("\nwrote the HTML report to {}", path.display());
             }
         }
         Task::Show { recipe, hazard } => {
-            let cell = matrix::play(recipe, hazard).await?;
+            let cell = matrix::run(recipe, hazard).await?;
             println!(
                 "recipe {}: {}\nlesson: {}\nhazard: {}\n",
                 recipe.number, recipe.title, recipe.lesson, hazard.title
             );
-            cell.story.iter().for_each(|line| println!("{line}"));
+            cell.log.iter().for_each(|line| println!("{line}"));
             println!("\n{}", cell.verdict);
         }
         Task::Race { recipe, clients, seconds, hold_ms, ttl } => {
@@ -114,11 +116,11 @@ async fn run(task: Task) -> Result<(), Box<dyn std::error::Error>> {
 }
 
 fn list() {
-    println!("recipes");
-    for about in &RECIPES {
-        println!("{:>4}  {:<16} {}", about.number, about.name, about.title);
+    println!("Recipes:");
+    for info in &RECIPES {
+        println!("{:>4}  {:<16} {}", info.number, info.name, info.title);
     }
-    println!("\nhazards");
+    println!("\nHazards:");
     for hazard in &HAZARDS {
         println!("      {:<18} {}", hazard.name, hazard.title);
     }

@@ -1,4 +1,4 @@
-//! Every hazard played on every recipe, several at a time.
+//! Runs every hazard against every recipe and tabulates the results.
 
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt};
@@ -6,78 +6,84 @@ use quorlock_testkit::{Backend, Cluster};
 
 use crate::Result;
 use crate::hazard::{HAZARDS, Hazard};
-use crate::recipe::{About, RECIPES, Servers};
+use crate::log::{Entry, Verdict};
+use crate::monitor::Monitor;
+use crate::recipe::{RECIPES, RecipeInfo, Servers};
 use crate::stage::Stage;
-use crate::story::{Line, Verdict};
-use crate::wire::Wire;
 
-/// How many scenes are played at a time: most of them wait.
-const AT_A_TIME: usize = 12;
+/// The maximum number of concurrent scenarios. Scenarios spend most of their time waiting.
+const MAX_CONCURRENT: usize = 12;
 
-/// One recipe, one hazard, played.
+/// The result of running one hazard against one recipe.
 #[derive(Debug, Clone)]
 pub struct Cell {
-    /// The recipe.
-    pub recipe: &'static About,
-    /// The hazard.
+    /// The recipe that was tested.
+    pub recipe: &'static RecipeInfo,
+    /// The hazard that it was tested against.
     pub hazard: &'static Hazard,
-    /// What it came to.
+    /// The outcome of the scenario.
     pub verdict: Verdict,
-    /// What happened.
-    pub story: Vec<Line>,
-    /// What the servers were. None where nothing was played.
+    /// The events of the scenario, in order.
+    pub log: Vec<Entry>,
+    /// The backend that ran the servers, or `None` if the scenario was skipped without starting
+    /// any.
     pub backend: Option<Backend>,
 }
 
-/// Plays one hazard on one recipe.
+/// Runs one hazard against one recipe.
 ///
 /// # Errors
 ///
-/// Where the stage fails; never where the recipe does.
-pub async fn play(recipe: &'static About, hazard: &'static Hazard) -> Result<Cell> {
-    let cell = |verdict, story, backend| Cell { recipe, hazard, verdict, story, backend };
-    if let Some(excuse) = (hazard.excuse)(recipe) {
-        return Ok(cell(Verdict::NotApplicable(excuse.to_owned()), Vec::new(), None));
+/// Returns an error if the scenario cannot be run. If the recipe fails under the hazard, the cell's
+/// verdict reports that instead.
+pub async fn run(recipe: &'static RecipeInfo, hazard: &'static Hazard) -> Result<Cell> {
+    let cell = |verdict, log, backend| Cell { recipe, hazard, verdict, log, backend };
+    if let Some(skip_reason) = (hazard.skip_reason)(recipe) {
+        return Ok(cell(Verdict::NotApplicable(skip_reason.to_owned()), Vec::new(), None));
     }
     let stage = Stage::set(recipe, (hazard.needs)(recipe)).await?;
-    // The commands of one server are logged by those who send them.
-    let is_told = stage.about.servers != Servers::Five;
-    let watched = if is_told { &[] } else { stage.nodes() };
-    let wires = try_join_all(watched.iter().map(Wire::of)).await?;
-    let verdict = (hazard.play)(&stage).await?;
-    stage.empty().await?;
-    for (node, wire) in watched.iter().zip(wires) {
-        let commands = wire.commands(node).await?;
+    // Single-server clients log their own commands, so only quorlock's nodes need a monitor.
+    let logs_own_commands = stage.info.servers != Servers::Five;
+    let watched = if logs_own_commands { &[] } else { stage.nodes() };
+    let monitors = try_join_all(watched.iter().map(Monitor::start)).await?;
+    let verdict = (hazard.run)(&stage).await?;
+    stage.until_clients_exit().await?;
+    for (node, monitor) in watched.iter().zip(monitors) {
+        let commands = monitor.commands(node).await?;
         let what = if commands.is_empty() { "nothing" } else { "these commands" };
-        stage.story.note(format!("{} received {what}", node.name()));
-        commands.iter().for_each(|command| stage.story.note(format!("  > {command}")));
+        stage.log.note(format!("{} received {what}", node.name()));
+        commands.iter().for_each(|command| stage.log.note(format!("  > {command}")));
     }
-    Ok(cell(verdict, stage.story.lines(), Some(stage.backend())))
+    Ok(cell(verdict, stage.log.lines(), Some(stage.backend())))
 }
 
-/// Plays all of them. Cells come in the order of recipes, then hazards.
+/// Runs every scenario, and returns the cells ordered by recipe and then by hazard.
 ///
 /// # Errors
 ///
-/// The first that a stage had.
-pub async fn play_all() -> Result<Vec<Cell>> {
-    let all = RECIPES.iter().flat_map(|about| HAZARDS.iter().map(move |hazard| (about, hazard)));
-    let scenes = all
+/// Returns the first error in that order if any scenario cannot be run.
+pub async fn run_all() -> Result<Vec<Cell>> {
+    let all = RECIPES.iter().flat_map(|info| HAZARDS.iter().map(move |hazard| (info, hazard)));
+    let scenarios = all
         .enumerate()
-        .map(|(place, (about, hazard))| async move { (place, play(about, hazard).await) });
-    let at_a_time = AT_A_TIME.min(Cluster::concurrency_limit());
-    // Each begins when any is over, not when the first is.
-    let mut played: Vec<_> = stream::iter(scenes).buffer_unordered(at_a_time).collect().await;
-    played.sort_by_key(|(place, _)| *place);
-    played.into_iter().map(|(_, cell)| cell).collect()
+        .map(|(index, (info, hazard))| async move { (index, run(info, hazard).await) });
+    let concurrency = MAX_CONCURRENT.min(Cluster::concurrency_limit());
+    // Use `buffer_unordered` so that a slow scenario does not keep later ones from starting.
+    let mut results: Vec<_> = stream::iter(scenarios).buffer_unordered(concurrency).collect().await;
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, cell)| cell).collect()
 }
 
-/// The cell of one hazard on one recipe, if it was played.
-pub(crate) fn find<'a>(cells: &'a [Cell], recipe: &About, hazard: &Hazard) -> Option<&'a Cell> {
+/// Returns the cell for `recipe` and `hazard`, if `cells` contains one.
+pub(crate) fn find<'a>(
+    cells: &'a [Cell],
+    recipe: &RecipeInfo,
+    hazard: &Hazard,
+) -> Option<&'a Cell> {
     cells.iter().find(|it| it.recipe.number == recipe.number && it.hazard.name == hazard.name)
 }
 
-/// The matrix as text: a row for each hazard, a column for each recipe.
+/// Formats the results as a text table with a row for each hazard and a column for each recipe.
 pub fn table(cells: &[Cell]) -> String {
     const WIDTH: usize = 10;
     let mut text = format!("{:<18}", "");

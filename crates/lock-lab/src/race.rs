@@ -1,5 +1,6 @@
-//! Clients that compete for one lock in real time: how often it changes hands, what that costs, and
-//! whether two are ever inside.
+//! Runs clients that compete for one lock in real time.
+//!
+//! A race counts acquisitions, commands and violations of mutual exclusion.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -10,40 +11,40 @@ use tokio::time::{Instant, sleep};
 
 use crate::Result;
 use crate::actor::Actor;
-use crate::recipe::{About, Waits};
-use crate::stage::{LASTS, Needs, Stage};
-use crate::wire::commands;
+use crate::monitor::commands;
+use crate::recipe::{RecipeInfo, WaitStrategy};
+use crate::stage::{LONG_TTL, Needs, Stage};
 
-/// Between two tries, where the recipe does not say.
-const DEFAULT_REST: Duration = Duration::from_millis(5);
+/// The delay between attempts for recipes that do not specify one.
+const DEFAULT_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// How often a holder looks whether it still is one: more often than a loss is reported ahead of
-/// its time.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+/// How often a holder checks that it still holds the lock. quorlock reports a loss shortly before
+/// the deadline, and this interval must be shorter than that margin.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What a race is.
+/// The parameters of a race.
 #[derive(Debug, Clone, Copy)]
 pub struct Race {
-    /// How many clients.
+    /// The number of competing clients.
     pub clients: usize,
-    /// For how long.
+    /// The duration of the race.
     pub length: Duration,
-    /// How long each holder works.
+    /// How long a client holds the lock after each acquisition.
     pub hold: Duration,
-    /// How long the lock is asked for.
+    /// The TTL of the lock.
     pub ttl: Duration,
 }
 
-/// What came of it.
+/// The results of a race.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
-    /// How often somebody came in.
+    /// The number of acquisitions.
     pub acquired: u64,
-    /// How often somebody was inside already.
+    /// The number of acquisitions that happened while another client was in the critical section.
     pub violations: u64,
-    /// How many commands the servers were sent.
+    /// The number of commands that were sent to the servers.
     pub commands: u64,
-    /// How long it took.
+    /// The elapsed time.
     pub took: Duration,
 }
 
@@ -51,18 +52,18 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let rate = |count: u64| count as f64 / self.took.as_secs_f64();
         let each = self.commands as f64 / self.acquired.max(1) as f64;
-        writeln!(f, "{:>10}  acquired, {:.0} per second", self.acquired, rate(self.acquired))?;
+        writeln!(f, "{:>10}  acquisitions, {:.0} per second", self.acquired, rate(self.acquired))?;
         writeln!(
             f,
-            "{:>10}  commands, {:.0} per second, {each:.1} per lock",
+            "{:>10}  commands, {:.0} per second, {each:.1} per acquisition",
             self.commands,
             rate(self.commands)
         )?;
-        write!(f, "{:>10}  violations", self.violations)
+        write!(f, "{:>10}  violations of mutual exclusion", self.violations)
     }
 }
 
-/// Who is inside.
+/// Tracks how many clients are in the critical section, independently of the lock.
 #[derive(Debug, Default)]
 struct Oracle {
     inside: AtomicUsize,
@@ -71,24 +72,24 @@ struct Oracle {
 }
 
 impl Race {
-    /// Runs it on servers of its own.
+    /// Starts servers for `info` and runs the race on them.
     ///
     /// # Errors
     ///
-    /// Where the servers fail.
-    pub async fn run(self, about: &'static About) -> Result<Outcome> {
-        let stage = Stage::set(about, Needs { ttl: self.ttl, ..LASTS }).await?;
+    /// Returns an error if the servers cannot be started or a request to them fails.
+    pub async fn run(self, info: &'static RecipeInfo) -> Result<Outcome> {
+        let stage = Stage::set(info, Needs { ttl: self.ttl, ..LONG_TTL }).await?;
         let mut clients = Vec::new();
         for number in 0..self.clients {
             clients.push(stage.client(&format!("client-{number}")).await?);
         }
-        stage.story.stop();
+        stage.log.stop();
         stage.run_clock();
         let before = commands(&stage, &clients).await?;
         let (oracle, begun) = (Oracle::default(), Instant::now());
         let end = begun + self.length;
         try_join_all(
-            clients.iter_mut().map(|client| self.hammer(client, about.waits, &oracle, end)),
+            clients.iter_mut().map(|client| self.compete(client, info.wait_strategy, &oracle, end)),
         )
         .await?;
         let took = begun.elapsed();
@@ -102,26 +103,28 @@ impl Race {
         })
     }
 
-    async fn hammer(
+    async fn compete(
         self,
         client: &mut Actor,
-        waits: Waits,
+        wait_strategy: WaitStrategy,
         oracle: &Oracle,
         end: Instant,
     ) -> Result<()> {
         while Instant::now() < end {
             let left = end.saturating_duration_since(Instant::now());
-            let held = match waits {
-                Waits::ByItself => client.wait(left).await?,
+            let held = match wait_strategy {
+                WaitStrategy::BuiltIn => client.wait(left).await?,
                 _ => client.acquire().await?,
             };
             if !held {
-                match waits {
-                    // As the recipe does; but one thread has all clients here, so the others get
-                    // their turn.
-                    Waits::Spins => tokio::task::yield_now().await,
-                    Waits::Sleeps(rest) => sleep(rest.min(left)).await,
-                    Waits::NoLoop | Waits::ByItself => sleep(DEFAULT_REST).await,
+                match wait_strategy {
+                    // The recipe retries immediately. All clients share one task here, so yield to
+                    // let the others run.
+                    WaitStrategy::Spin => tokio::task::yield_now().await,
+                    WaitStrategy::Sleep(delay) => sleep(delay.min(left)).await,
+                    WaitStrategy::Unspecified | WaitStrategy::BuiltIn => {
+                        sleep(DEFAULT_RETRY_DELAY).await
+                    }
                 }
                 continue;
             }
@@ -137,10 +140,10 @@ impl Race {
     }
 }
 
-/// Works for so long, or until it is told that the lock is lost.
+/// Simulates work until `hold` has elapsed or the client finds that it has lost the lock.
 async fn work(client: &Actor, hold: Duration) {
     let end = Instant::now() + hold;
     while client.holds() && Instant::now() < end {
-        sleep(LOOK_EVERY.min(end.saturating_duration_since(Instant::now()))).await;
+        sleep(POLL_INTERVAL.min(end.saturating_duration_since(Instant::now()))).await;
     }
 }

@@ -1,5 +1,4 @@
-//! Where one hazard is played on one recipe: servers, a clock of the day, a store, and the story so
-//! far.
+//! The environment in which one hazard runs against one recipe.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,53 +9,55 @@ use redis::FromRedisValue;
 use tokio::time::{Instant, sleep};
 
 use crate::actor::{Actor, Store};
-use crate::recipe::{About, Ends, Servers};
-use crate::seat::{ClientSettings, Clock, Connection, KEY, Seat};
-use crate::story::{Story, Verdict};
+use crate::log::{EventLog, Verdict};
+use crate::recipe::{Expiration, RecipeInfo, Servers};
+use crate::session::{ClientSettings, Clock, Connection, KEY, Session};
 use crate::{Error, Result};
 
-/// What is waited for is there within this, or the scene is given up.
-const PATIENCE: Duration = Duration::from_secs(20);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Between two tries of somebody who waits for the lock.
-const TRY_EVERY: Duration = Duration::from_millis(100);
+/// The timeout for each condition and request that a scenario waits for.
+const TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay between a waiting client's attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What a hazard needs of its stage.
+/// The settings that a hazard needs for its [`Stage`].
 #[derive(Debug, Clone, Copy)]
 pub struct Needs {
-    /// How long clients ask for the lock: short where it has to run out, long where it must not.
+    /// The TTL of the lock. It is short if the scenario has to wait for the lock to expire, and
+    /// long otherwise.
     pub ttl: Duration,
-    /// The kind of servers. Without one, that which `QUORLOCK_BACKEND` says.
+    /// The backend that runs the servers. If this is `None`, `QUORLOCK_BACKEND` selects it.
     pub backend: Option<Backend>,
 }
 
-/// For what must not run out while it is played, on a slow machine neither.
-pub(crate) const LASTS: Needs = Needs { ttl: Duration::from_secs(20), backend: None };
+/// Settings with a TTL that does not elapse during a scenario, even on a slow host.
+pub(crate) const LONG_TTL: Needs = Needs { ttl: Duration::from_secs(20), backend: None };
 
-/// A stage with nobody on it yet.
+/// The servers, simulated wall clock, data store and event log of one scenario.
 #[derive(Debug)]
 pub struct Stage {
-    /// The recipe that is played.
-    pub about: &'static About,
-    /// The story so far.
-    pub story: Story,
+    /// The recipe under test.
+    pub info: &'static RecipeInfo,
+    /// The events so far.
+    pub log: EventLog,
     cluster: Cluster,
     store: Store,
     clock: Clock,
     ttl: Duration,
     presence: Arc<()>,
-    /// The server that clients of one server are connected to from now on.
+    /// The index of the server that new single-server clients connect to.
     primary: AtomicUsize,
 }
 
 impl Stage {
-    /// Starts the servers.
+    /// Starts the servers that the recipe needs.
     ///
     /// # Errors
     ///
-    /// [`Error::Nodes`], and [`Error::Quorlock`] where the five cannot be made to vote.
-    pub async fn set(about: &'static About, needs: Needs) -> Result<Self> {
-        let size = match about.servers {
+    /// Returns [`Error::Nodes`] if the servers cannot be started or bootstrapped, and
+    /// [`Error::Scene`] if the replica does not synchronize in time.
+    pub async fn set(info: &'static RecipeInfo, needs: Needs) -> Result<Self> {
+        let size = match info.servers {
             Servers::One => 1,
             Servers::WithReplica => 2,
             Servers::Five => 5,
@@ -65,12 +66,12 @@ impl Stage {
         if let Some(backend) = needs.backend {
             builder = builder.backend(backend);
         }
-        if about.servers == Servers::WithReplica {
+        if info.servers == Servers::WithReplica {
             builder = builder.unpooled();
         }
         let stage = Self {
-            about,
-            story: Story::default(),
+            info,
+            log: EventLog::default(),
             cluster: builder.start().await?,
             store: Store::default(),
             clock: Clock::default(),
@@ -78,7 +79,7 @@ impl Stage {
             presence: Arc::default(),
             primary: 0.into(),
         };
-        match about.servers {
+        match info.servers {
             Servers::One => {}
             Servers::WithReplica => stage.follow().await?,
             Servers::Five => stage.cluster.bootstrap("", stage.ttl).await?,
@@ -86,7 +87,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// Makes the second server a replica of the first, and waits until it is one.
+    /// Makes the second server a replica of the first, and waits until it has synchronized.
     async fn follow(&self) -> Result<()> {
         if self.backend() == Backend::Embedded {
             return Ok(());
@@ -95,202 +96,206 @@ impl Stage {
         let (host, port) = (primary.ip().to_string(), primary.port().to_string());
         self.node(1).command(&["REPLICAOF", &host, &port]).await?;
         self.until("the replica has the primary's data", async || {
-            let info: String = self.ask(1, &["INFO", "replication"]).await?;
+            let info: String = self.query(1, &["INFO", "replication"]).await?;
             Ok(info.contains("master_link_status:up"))
         })
         .await
     }
 
-    /// Has the replica take over, as a monitor does that cannot reach the primary. The primary goes
-    /// on serving its clients.
+    /// Promotes the replica, as a failover monitor does when it cannot reach the primary. The old
+    /// primary continues to serve its clients.
     ///
     /// # Errors
     ///
-    /// [`Error::Nodes`] and [`Error::Server`].
+    /// Returns [`Error::Nodes`] or [`Error::Server`] if the command fails.
     pub async fn promote(&self) -> Result<()> {
-        self.ask::<String>(1, &["REPLICAOF", "NO", "ONE"]).await.map(drop)
+        self.query::<String>(1, &["REPLICAOF", "NO", "ONE"]).await.map(drop)
     }
 
-    /// What the servers are.
+    /// Returns the backend that runs the servers.
     pub fn backend(&self) -> Backend {
         self.cluster.backend()
     }
 
-    /// Server number `index`, from 0.
+    /// Returns the server with the given zero-based index.
     pub fn node(&self, index: usize) -> &Node {
         self.cluster.node(index)
     }
 
-    /// All servers.
+    /// Returns all servers.
     pub fn nodes(&self) -> &[Node] {
         self.cluster.nodes()
     }
 
-    /// How long clients ask for the lock.
+    /// Returns the TTL that clients request.
     pub fn ttl(&self) -> Duration {
         self.ttl
     }
 
-    /// Asks a server as an observer does.
+    /// Sends a command to a server directly, without adding it to the log.
     ///
     /// # Errors
     ///
-    /// [`Error::Nodes`] and [`Error::Server`].
-    pub async fn ask<T: FromRedisValue>(&self, index: usize, words: &[&str]) -> Result<T> {
-        let answer = self.node(index).command(words).await?;
-        Ok(redis::from_redis_value(answer).map_err(redis::RedisError::from)?)
+    /// Returns [`Error::Nodes`] if the command fails, and [`Error::Server`] if the reply cannot be
+    /// converted to `T`.
+    pub async fn query<T: FromRedisValue>(&self, index: usize, words: &[&str]) -> Result<T> {
+        let reply = self.node(index).command(words).await?;
+        Ok(redis::from_redis_value(reply).map_err(redis::RedisError::from)?)
     }
 
-    /// A new client.
+    /// Creates a client.
     ///
     /// # Errors
     ///
-    /// [`Error::Server`] where it cannot be connected.
+    /// Returns [`Error::Server`] if the client cannot connect.
     pub async fn client(&self, name: &str) -> Result<Actor> {
         self.client_ahead(name, Duration::ZERO).await
     }
 
-    /// A new client that holds the lock.
+    /// Creates a client and waits until it holds the lock.
     ///
     /// # Errors
     ///
-    /// Those of [`client`](Self::client) and [`until_held`](Self::until_held).
+    /// Fails if [`client`](Self::client) or [`until_held`](Self::until_held) fails.
     pub(crate) async fn holder(&self, name: &str) -> Result<Actor> {
         let mut client = self.client(name).await?;
         self.until_held(&mut client).await?;
         Ok(client)
     }
 
-    /// A new client whose clock of the day is ahead.
+    /// Creates a client whose wall clock is fast by `ahead`.
     ///
     /// # Errors
     ///
-    /// [`Error::Server`] where it cannot be connected.
+    /// Returns [`Error::Server`] if the client cannot connect.
     pub(crate) async fn client_ahead(&self, name: &str, ahead: Duration) -> Result<Actor> {
-        let connection = match self.about.servers {
+        let connection = match self.info.servers {
             Servers::Five => Connection::Five(self.cluster.urls()),
             Servers::One | Servers::WithReplica => {
                 let client = redis::Client::open(self.node(self.primary()).client_url())?;
-                // What the driver gives up by itself is for machines that are never busy.
+                // The default timeouts of redis-rs are too short for a busy host.
                 let config = redis::AsyncConnectionConfig::new()
-                    .set_response_timeout(Some(PATIENCE))
-                    .set_connection_timeout(Some(PATIENCE));
+                    .set_response_timeout(Some(TIMEOUT))
+                    .set_connection_timeout(Some(TIMEOUT));
                 let opening = client.get_multiplexed_async_connection_with_config(&config);
                 Connection::One(opening.await?)
             }
         };
-        let seat = Seat::new(ClientSettings {
+        let session = Session::new(ClientSettings {
             name: name.to_owned(),
             ttl: self.ttl,
             ahead,
             clock: self.clock.clone(),
-            story: self.story.clone(),
+            log: self.log.clone(),
             connection,
             _presence: Arc::clone(&self.presence),
         });
-        let recipe = (self.about.client)(seat.clone());
-        Ok(Actor::new(seat, self.store.clone(), recipe))
+        let recipe = (self.info.client)(session.clone());
+        Ok(Actor::new(session, self.store.clone(), recipe))
     }
 
-    /// Sends clients that come from now on to the other server.
+    /// Directs new clients to the replica. Existing clients keep their connections.
     pub fn fail_over(&self) {
         self.primary.store(1, Ordering::SeqCst);
     }
 
-    /// The server of those who use one.
+    /// Returns the index of the server that new single-server clients connect to.
     pub fn primary(&self) -> usize {
         self.primary.load(Ordering::SeqCst)
     }
 
-    /// Lets time pass, for clients and for what the servers let expire.
+    /// Advances time by `by`, both for the clients' clocks and for key expiry.
     ///
-    /// Five nodes and their clients live in real time, so it is waited for. One server is told how
-    /// much of the key's life is left: then nothing hangs on how fast this machine is.
+    /// quorlock and its five nodes run in real time, so for them this method sleeps. For a single
+    /// server, it shortens the key's TTL instead, which makes the result independent of the host's
+    /// speed.
     ///
     /// # Errors
     ///
-    /// [`Error::Nodes`] and [`Error::Server`].
-    pub async fn pass(&self, by: Duration) -> Result<()> {
-        self.story.note(format!("{} s pass", by.as_secs_f64()));
-        self.clock.pass(by);
-        match (self.about.servers, self.about.ends) {
+    /// Returns [`Error::Nodes`] or [`Error::Server`] if the key's TTL cannot be changed.
+    pub async fn advance(&self, by: Duration) -> Result<()> {
+        self.log.note(format!("time advances by {} s", by.as_secs_f64()));
+        self.clock.advance(by);
+        match (self.info.servers, self.info.expiration) {
             (Servers::Five, _) => sleep(by).await,
-            // Nobody looks at any other clock.
-            (_, Ends::TimeStamp) => {}
-            (_, Ends::Expiry) => {
+            // These recipes depend only on the clients' clocks.
+            (_, Expiration::Timestamp) => {}
+            (_, Expiration::KeyTtl) => {
                 let left = self.ttl_left().await?;
                 let by_ms = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
                 if left >= 0 {
-                    // At 0 and below it is deleted.
+                    // `PEXPIRE` deletes the key if the TTL is zero or negative.
                     let left = left.saturating_sub(by_ms).to_string();
-                    let _: i64 = self.ask(self.primary(), &["PEXPIRE", KEY, &left]).await?;
+                    let _: i64 = self.query(self.primary(), &["PEXPIRE", KEY, &left]).await?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Lets the TTL pass, and a second more: time stamps know only whole ones.
+    /// Advances time until the lock has expired. This takes one second more than the TTL, because
+    /// timestamps are whole seconds.
     ///
     /// # Errors
     ///
-    /// Those of [`pass`](Self::pass).
-    pub async fn outlast(&self) -> Result<()> {
-        self.pass(self.ttl + Duration::from_secs(1)).await
+    /// Fails if [`advance`](Self::advance) fails.
+    pub async fn advance_past_ttl(&self) -> Result<()> {
+        self.advance(self.ttl + Duration::from_secs(1)).await
     }
 
-    /// Lets the clock of the day run by itself.
+    /// Makes the simulated wall clock advance in real time.
     pub(crate) fn run_clock(&self) {
         self.clock.run();
     }
 
-    /// Waits until nothing of its clients runs any more.
+    /// Waits until all clients have been dropped and their threads have finished.
     ///
     /// # Errors
     ///
-    /// [`Error::Scene`] where something does.
-    pub async fn empty(&self) -> Result<()> {
-        self.until("its clients end", async || Ok(Arc::strong_count(&self.presence) == 1)).await
+    /// Returns [`Error::Scene`] on timeout.
+    pub async fn until_clients_exit(&self) -> Result<()> {
+        self.until("all clients have exited", async || Ok(Arc::strong_count(&self.presence) == 1))
+            .await
     }
 
-    /// The rest of the key's life on the server of those who use one, in ms: -1 without an end, -2
-    /// without a key.
+    /// Returns the key's remaining TTL on the primary, in milliseconds. The result is -1 if the key
+    /// has no expiry, and -2 if it does not exist.
     ///
     /// # Errors
     ///
-    /// [`Error::Nodes`] and [`Error::Server`].
+    /// Returns [`Error::Nodes`] or [`Error::Server`] if the command fails.
     pub async fn ttl_left(&self) -> Result<i64> {
-        self.ask(self.primary(), &["PTTL", KEY]).await
+        self.query(self.primary(), &["PTTL", KEY]).await
     }
 
-    /// Waits until that is so.
+    /// Polls `condition` until it returns `true`. `what` describes the condition in the error message.
     ///
     /// # Errors
     ///
-    /// [`Error::Scene`] where it does not come about, and those of looking.
+    /// Returns [`Error::Scene`] on timeout, or any error from `condition`.
     pub async fn until(
         &self,
         what: &str,
-        mut is_so: impl AsyncFnMut() -> Result<bool>,
+        mut condition: impl AsyncFnMut() -> Result<bool>,
     ) -> Result<()> {
-        let end = Instant::now() + PATIENCE;
-        while !is_so().await? {
+        let end = Instant::now() + TIMEOUT;
+        while !condition().await? {
             if Instant::now() > end {
-                return Err(Error::Scene(format!("{what}, which it does not")));
+                return Err(Error::Scene(format!("timed out waiting until {what}")));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Waits until the first of five servers have the key: the slower ones answer behind the
-    /// majority.
+    /// Waits until the first `servers` nodes have the key. quorlock returns as soon as it has a
+    /// quorum, so slower nodes may receive the key later. Does nothing for single-server recipes.
     ///
     /// # Errors
     ///
-    /// [`Error::Scene`] where they do not get it, and those of looking.
-    pub async fn until_spread(&self, servers: usize) -> Result<()> {
-        if self.about.servers == Servers::Five {
+    /// Returns [`Error::Scene`] on timeout, or another error if a node cannot be queried.
+    pub async fn until_key_on(&self, servers: usize) -> Result<()> {
+        if self.info.servers == Servers::Five {
             for index in 0..servers {
                 self.until("the node has the key", || self.has_key(index)).await?;
             }
@@ -298,54 +303,57 @@ impl Stage {
         Ok(())
     }
 
-    /// Whether a server has the lock's key.
+    /// Returns whether a server has the lock's key.
     pub(crate) async fn has_key(&self, index: usize) -> Result<bool> {
-        Ok(self.ask::<u8>(index, &["EXISTS", KEY]).await? == 1)
+        Ok(self.query::<u8>(index, &["EXISTS", KEY]).await? == 1)
     }
 
-    /// Gives the lock's key on one server to somebody, for a TTL.
+    /// Sets the lock's key on one server to `owner`, with the stage's TTL.
     pub(crate) async fn set_key(&self, index: usize, owner: &str) -> Result<()> {
         let ttl = self.ttl.as_millis().to_string();
-        self.ask::<String>(index, &["SET", KEY, owner, "PX", &ttl]).await.map(drop)
+        self.query::<String>(index, &["SET", KEY, owner, "PX", &ttl]).await.map(drop)
     }
 
     /// Deletes the lock's key on one server.
     pub(crate) async fn delete_key(&self, index: usize) -> Result<()> {
-        self.ask::<i64>(index, &["DEL", KEY]).await.map(drop)
+        self.query::<i64>(index, &["DEL", KEY]).await.map(drop)
     }
 
-    /// Has a client try until it holds the lock, for as long as a TTL can take.
+    /// Retries until `client` acquires the lock.
     ///
     /// # Errors
     ///
-    /// [`Error::Scene`] where it does not get it.
+    /// Returns [`Error::Scene`] on timeout, or any error from [`Actor::acquire`].
     pub async fn until_held(&self, client: &mut Actor) -> Result<()> {
-        self.until("it gets the lock", async || {
+        self.until("the client acquires the lock", async || {
             let held = client.acquire().await?;
             if !held {
-                sleep(TRY_EVERY).await;
+                sleep(RETRY_DELAY).await;
             }
             Ok(held)
         })
         .await
     }
 
-    /// What it comes to that another client wanted a lock that is held: safe if it was denied, for
-    /// this reason. Else there are two holders, and the later one writes, then the earlier one, who
-    /// does not know.
+    /// Returns the verdict after `later` has tried to acquire a lock that `earlier` was holding.
+    ///
+    /// If the attempt was denied, the verdict is safe, with `safe_reason` as the reason. It is also safe
+    /// if `earlier` already knows that it lost the lock. Otherwise there are two holders: `later`
+    /// writes to the store, then `earlier` does, and the verdict depends on whether the store
+    /// rejects that second write.
     pub(crate) fn judge(
         &self,
         earlier: &Actor,
         later: &Actor,
-        is_taken: bool,
-        denied: &str,
+        is_acquired: bool,
+        safe_reason: &str,
     ) -> Verdict {
-        let (first, second) = (earlier.seat().name(), later.seat().name());
-        if !is_taken {
-            return Verdict::Safe(denied.to_owned());
+        let (first, second) = (earlier.session().name(), later.session().name());
+        if !is_acquired {
+            return Verdict::Safe(safe_reason.to_owned());
         }
         if !earlier.holds() {
-            let why = format!("{first} was notified of the loss before {second} got the lock");
+            let why = format!("{first} was notified of the loss before {second} acquired the lock");
             return Verdict::Safe(why);
         }
         later.write();
@@ -353,7 +361,7 @@ impl Stage {
         if earlier.write() {
             Verdict::Unsafe(format!("{two}, and both write"))
         } else {
-            Verdict::Fenced(format!("{two}; the store refuses {first}'s late write"))
+            Verdict::Fenced(format!("{two}, but the store rejects {first}'s late write"))
         }
     }
 }

@@ -1,17 +1,16 @@
-//! The whole matrix, pinned: what each recipe is worth against each hazard. A claim that changes
-//! here changes in `README.md`.
+//! Checks the verdict of every scenario, and that `README.md` shows the same results.
 
 use lock_lab::hazard::HAZARDS;
+use lock_lab::log::Verdict;
 use lock_lab::matrix::{self, Cell};
 use lock_lab::recipe::RECIPES;
-use lock_lab::story::Verdict;
 use quorlock_testkit::Backend;
 
-const PAGE: &str = include_str!("../README.md");
+const README: &str = include_str!("../README.md");
 
-/// `s` safe, `f` fenced, `U` unsafe, `B` blocked, `L` busy loop, `#` counted, `-` not applicable; a
-/// letter for each recipe, in order.
-const CLAIMS: [(&str, &str); 17] = [
+/// The expected verdicts for each hazard, with one character per recipe: `s` is safe, `f` fenced,
+/// `U` unsafe, `B` blocked, `L` a busy loop, `#` a count and `-` not applicable.
+const EXPECTED: [(&str, &str); 17] = [
     ("crash", "BsBsss-----ss"),
     ("dead-holder", "BBsBsssssssss"),
     ("outlived", "UUUUUUUUUUUss"),
@@ -31,8 +30,8 @@ const CLAIMS: [(&str, &str); 17] = [
     ("spinning", "--#-L##--#-##"),
 ];
 
-/// Commands for one change of hands among eight, and of one waiter in a second, where the recipe
-/// alone decides them.
+/// The expected command counts for recipes 1 to 11. `None` means that there is no count, or that it
+/// varies between runs.
 const COUNTS: [(&str, [Option<u64>; 11]); 2] = [
     (
         "herd",
@@ -66,13 +65,14 @@ fn letter(cell: &Cell) -> char {
     }
 }
 
-/// What stands in a row of the claims for these cells.
+/// Returns the verdicts for `hazard` in the format of `EXPECTED`.
 fn row(cells: &[Cell], hazard: &str) -> String {
     cells.iter().filter(|cell| cell.hazard.name == hazard).map(letter).collect()
 }
 
-/// Without replicas there is no failover.
-fn claimed(hazard: &str, letters: &str, backend: Backend) -> String {
+/// Adjusts the expected verdicts for the backend. Embedded nodes have no replicas, so they skip
+/// `failover`.
+fn expected_for(hazard: &str, letters: &str, backend: Backend) -> String {
     match hazard {
         "failover" if backend == Backend::Embedded => letters.replace('U', "-"),
         _ => letters.to_owned(),
@@ -81,36 +81,36 @@ fn claimed(hazard: &str, letters: &str, backend: Backend) -> String {
 
 fn backend(cells: &[Cell]) -> Backend {
     let crash = cells.iter().find(|cell| cell.hazard.name == "crash");
-    crash.and_then(|cell| cell.backend).expect("it was played")
+    crash.and_then(|cell| cell.backend).expect("the crash hazard runs on the first recipe")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_recipe_breaks_exactly_where_its_hazards_say() {
-    let cells = matrix::play_all().await.expect("the stages hold");
+async fn every_scenario_has_the_expected_verdict() {
+    let cells = matrix::run_all().await.expect("every scenario runs");
     println!("{}", matrix::table(&cells));
     assert_eq!(cells.len(), RECIPES.len() * HAZARDS.len());
     let backend = backend(&cells);
-    for (hazard, letters) in CLAIMS {
-        assert_eq!(row(&cells, hazard), claimed(hazard, letters, backend), "{hazard}");
+    for (hazard, letters) in EXPECTED {
+        assert_eq!(row(&cells, hazard), expected_for(hazard, letters, backend), "{hazard}");
     }
     for (hazard, counts) in COUNTS {
-        for (about, count) in RECIPES.iter().zip(counts) {
+        for (info, count) in RECIPES.iter().zip(counts) {
             let found = cells
                 .iter()
-                .find(|cell| cell.recipe.number == about.number && cell.hazard.name == hazard);
+                .find(|cell| cell.recipe.number == info.number && cell.hazard.name == hazard);
             let counted = found.and_then(|cell| match cell.verdict {
                 Verdict::Counted(count, _) => Some(count),
                 _ => None,
             });
             if count.is_some() {
-                assert_eq!(counted, count, "{hazard}, recipe {}", about.number);
+                assert_eq!(counted, count, "{hazard}, recipe {}", info.number);
             }
         }
     }
     for cell in cells.iter().filter(|cell| cell.verdict.is_bad()) {
         assert!(
             cell.story.len() > 2,
-            "{}, {}: every break has a story",
+            "recipe {}, {}: the log of a failure is too short",
             cell.recipe.number,
             cell.hazard.name
         );
@@ -118,42 +118,41 @@ async fn every_recipe_breaks_exactly_where_its_hazards_say() {
 }
 
 #[test]
-fn every_claim_is_about_a_hazard_and_every_recipe() {
+fn the_expected_verdicts_cover_every_hazard_and_recipe() {
     let names: Vec<_> = HAZARDS.iter().map(|hazard| hazard.name).collect();
-    assert_eq!(CLAIMS.map(|(name, _)| name).to_vec(), names);
-    for (hazard, letters) in CLAIMS {
+    assert_eq!(EXPECTED.map(|(name, _)| name).to_vec(), names);
+    for (hazard, letters) in EXPECTED {
         assert_eq!(letters.len(), RECIPES.len(), "{hazard}");
     }
-    let numbers: Vec<_> = RECIPES.iter().map(|about| usize::from(about.number)).collect();
+    let numbers: Vec<_> = RECIPES.iter().map(|info| usize::from(info.number)).collect();
     assert_eq!(numbers, (1..=RECIPES.len()).collect::<Vec<_>>());
 }
 
-/// The page says what is pinned here.
 #[test]
-fn the_page_shows_this_matrix() {
-    for (hazard, letters) in CLAIMS {
-        let row = PAGE.lines().rfind(|line| line.starts_with(&format!("| `{hazard}` |")));
+fn the_readme_shows_the_expected_verdicts() {
+    for (hazard, letters) in EXPECTED {
+        let row = README.lines().rfind(|line| line.starts_with(&format!("| `{hazard}` |")));
         let row = row.unwrap_or_else(|| panic!("README.md has no row for {hazard}"));
-        let shown: String = row.split('|').skip(2).take(RECIPES.len()).map(shown_as).collect();
+        let shown: String = row.split('|').skip(2).take(RECIPES.len()).map(parse_cell).collect();
         assert_eq!(shown, letters, "{hazard}");
         let counts = COUNTS.iter().find(|(counted, _)| *counted == hazard);
         let cells = row.split('|').skip(2).map(str::trim);
         for (cell, count) in cells.zip(counts.into_iter().flat_map(|(_, counts)| *counts)) {
             assert!(
                 count.is_none_or(|count| count.to_string() == cell),
-                "{hazard}: {cell}, not {count:?}"
+                "{hazard}: README.md shows {cell}, expected {count:?}"
             );
         }
     }
 }
 
 #[test]
-fn the_page_names_these_recipes_and_hazards() {
-    let page = PAGE.replace('`', "");
-    for about in &RECIPES {
-        let row = page.lines().find(|line| line.starts_with(&format!("| {} |", about.number)));
-        let row = row.unwrap_or_else(|| panic!("README.md has no recipe {}", about.number));
-        assert!(row.contains(about.title) && row.contains(about.lesson), "{row}");
+fn the_readme_lists_every_recipe_and_hazard() {
+    let page = README.replace('`', "");
+    for info in &RECIPES {
+        let row = page.lines().find(|line| line.starts_with(&format!("| {} |", info.number)));
+        let row = row.unwrap_or_else(|| panic!("README.md has no recipe {}", info.number));
+        assert!(row.contains(info.title) && row.contains(info.lesson), "{row}");
     }
     for hazard in &HAZARDS {
         let row = format!("| {} | {} |", hazard.name, hazard.title);
@@ -161,7 +160,7 @@ fn the_page_names_these_recipes_and_hazards() {
     }
 }
 
-fn shown_as(cell: &str) -> char {
+fn parse_cell(cell: &str) -> char {
     match cell.trim() {
         "safe" => 's',
         "fenced" => 'f',

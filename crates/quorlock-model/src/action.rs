@@ -1,158 +1,157 @@
-//! Everything that can happen, and to which nodes.
+//! The steps that the model can take, and how they appear in a counterexample.
 
 use std::fmt;
 
-/// One step of the world. Numbers are indices.
+/// One state transition. Attempts, nodes, memberships and changes are identified by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// A client begins an attempt: the acquire is under way to every node of its membership.
+    /// A client starts an attempt by sending an acquire request to every node in its membership.
     Begin {
-        /// Which one.
+        /// The attempt that starts.
         attempt: usize,
-        /// What its client is configured with.
+        /// The client's membership.
         membership: usize,
-        /// The least that it asks to be counted as.
+        /// The minimum fencing token that the client proposes.
         proposal: u8,
     },
-    /// The first round of a fenced attempt is won by these grants; certifies go to those that stand
-    /// below the highest.
+    /// A fenced attempt wins its first round. The highest granted counter becomes the candidate
+    /// token, and nodes with lower counters are sent a request to confirm it.
     Win {
-        /// Whose.
+        /// The attempt that wins.
         attempt: usize,
-        /// The nodes whose grants were heard.
-        heard: NodeSet,
+        /// The nodes whose grants the client has received.
+        granted_by: NodeSet,
     },
-    /// What goes on between one attempt and one node.
-    At {
-        /// Whose.
+    /// A message between an attempt and a node is delivered.
+    Deliver {
+        /// The attempt that the message belongs to.
         attempt: usize,
-        /// Where.
+        /// The node that receives or sent the message.
         node: usize,
-        /// What.
-        what: At,
+        /// The kind of message.
+        what: Message,
     },
-    /// What a client does by itself.
+    /// A client makes a local decision.
     Client {
-        /// Whose.
+        /// The client's attempt.
         attempt: usize,
-        /// What.
+        /// The decision.
         what: Client,
     },
-    /// What an operator does at one node for a change of membership, in the study of that.
+    /// An operator performs one step of a membership change on one node.
     Operator {
-        /// Which change.
+        /// The change that the step belongs to.
         change: usize,
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// What.
+        /// The step.
         what: Operator,
     },
-    /// What happens to one node.
+    /// A node suffers a fault.
     Fault {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// What.
+        /// The kind of fault.
         what: Fault,
     },
-    /// A client of a membership joins a node that has no marker.
+    /// A client writes a membership record to a node that has no current one.
     Join {
-        /// Where.
+        /// The affected node.
         node: usize,
-        /// What it is configured with.
+        /// The client's membership.
         membership: usize,
     },
-    /// The quarantine of a node is to count from the start of its process.
-    Count {
-        /// Which node.
+    /// A request to count a node's quarantine from the server's start is sent or delivered.
+    Backdate {
+        /// The affected node.
         node: usize,
-        /// How far that comes.
-        what: Counting,
+        /// Whether the request is sent or delivered.
+        what: BackdateStep,
     },
-    /// An operator says that a node is brand-new.
+    /// An operator declares that a node is new, which ends its quarantine.
     Bootstrap {
-        /// Which one.
+        /// The affected node.
         node: usize,
     },
-    /// Time passes.
+    /// Time advances by one tick.
     Tick,
 }
 
-/// A script that a node runs for an attempt, or an answer that is heard late.
+/// A request that a node executes, or a reply that reaches the client late.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum At {
-    /// The acquire is run.
+pub enum Message {
+    /// The node executes the acquire request.
     Acquire,
-    /// A grant is heard after the first round was won.
-    HearLate,
-    /// The certify is run.
+    /// A grant reaches the client after the first round has been won.
+    LateGrant,
+    /// The node executes the request to confirm a fencing token.
     Certify,
-    /// The extend is run.
+    /// The node executes the renewal.
     Extend,
-    /// A renewal is run, but the client sees it fail: the reply is lost or comes too late.
-    ExtendUnheard,
-    /// The repair is run.
+    /// The node executes a renewal, but the client sees it fail because the reply is lost or late.
+    ExtendReplyLost,
+    /// The node executes the repair.
     Repair,
-    /// The release, or the undo, is run.
+    /// The node executes the release or rollback.
     Release,
-    /// An extend, a repair or a release, however late, lifts the counter.
-    Lift,
+    /// A renewal, repair or release, however late, raises the node's fencing counter to the token.
+    RaiseCounter,
 }
 
-/// A decision of a client.
+/// A decision that a client makes locally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Client {
-    /// The lock is handed out.
-    HandOut,
-    /// The attempt is given up, or the lock released.
+    /// The client returns the lock to its caller.
+    Acquired,
+    /// The client abandons the attempt or releases the lock.
     End,
-    /// A round of extending begins.
+    /// The client starts a renewal round.
     Extend,
-    /// The same, for a lock that is not to last longer: missing keys are set again.
-    Look,
-    /// A round of extending is won.
+    /// The client starts a round that restores missing keys without extending the lease.
+    RepairOnly,
+    /// The client concludes that the current renewal round has succeeded.
     Extended,
 }
 
-/// A step on the way to a quarantine that counts from the start of the process.
+/// A step in counting a quarantine from the start of the server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Counting {
-    /// The client that wrote the marker asks for it.
-    Ask,
-    /// The node hears that.
-    Arrive,
+pub enum BackdateStep {
+    /// The client that wrote the membership record sends the request.
+    Send,
+    /// The node executes the request.
+    Deliver,
 }
 
-/// A step of a change of membership at one node.
+/// A step of a membership change on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operator {
-    /// Let a node of the old membership serve clients of the next, too.
+    /// The node starts to serve clients of the new membership as well as the old one.
     Begin,
-    /// Let it serve clients of the new membership only.
+    /// The node stops serving clients of the old membership.
     Finish,
 }
 
-/// What can happen to a node.
+/// A fault that a node can suffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The key is gone: expired, evicted, deleted.
+    /// The key expires, is evicted or is deleted.
     LoseKey,
-    /// It restarts without its data.
+    /// The node restarts without its data.
     Restart,
-    /// It restarts with what it had saved: its marker, but not the lock.
+    /// The node restarts from a snapshot that contains its membership record but not the lock.
     RollBack,
-    /// Its process loses its data, and shows that.
+    /// The server loses its data without restarting, and its statistics show the loss.
     Flush,
-    /// Its name is given to another process, which has been there without data for as long as any
-    /// lease may last.
+    /// The node's name moves to another, empty server that has been running for at least one TTL.
     Replace,
 }
 
-/// How an attempt is called in a trace.
+/// Returns the name of an attempt in a counterexample: `A`, `B` or `C`.
 pub fn attempt(index: usize) -> char {
     char::from(b'A' + u8::try_from(index).unwrap_or_default())
 }
 
-/// How a membership is called in a trace.
+/// Returns the name of a membership in a counterexample: `M`, `M'` or `M''`.
 pub fn membership(index: usize) -> String {
     format!("M{}", "'".repeat(index))
 }
@@ -161,46 +160,93 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = attempt;
         match *self {
-            Self::Begin { attempt, membership: of, proposal } => {
-                write!(f, "{} begins, as a client of {}", name(attempt), membership(of))?;
-                if proposal > 0 { write!(f, ", proposing {proposal}") } else { Ok(()) }
+            Self::Begin { attempt, membership: list, proposal } => {
+                write!(f, "{} starts with node list {}", name(attempt), membership(list))?;
+                if proposal > 0 { write!(f, " and proposes token {proposal}") } else { Ok(()) }
             }
-            Self::Win { attempt, heard } => {
-                let heard: Vec<_> = heard.iter().map(|node| format!("n{}", node + 1)).collect();
-                write!(f, "{} has won its first round by {}", name(attempt), heard.join(", "))
+            Self::Win { attempt, granted_by } => {
+                let granted_by: Vec<_> =
+                    granted_by.iter().map(|node| format!("n{}", node + 1)).collect();
+                write!(f, "{} wins its first round on {}", name(attempt), granted_by.join(", "))
             }
-            Self::At { attempt, node, what } => {
-                write!(f, "n{}: {what:?} of {}", node + 1, name(attempt))
+            Self::Deliver { attempt, node, what } => {
+                write!(f, "n{}: {} {}", node + 1, what.describe(), name(attempt))
             }
-            Self::Client { attempt, what } => write!(f, "{}: {what:?}", name(attempt)),
+            Self::Client { attempt, what } => write!(f, "{} {}", name(attempt), what.describe()),
             Self::Operator { change, node, what } => {
-                write!(f, "n{}: operator's {what:?} of change {}", node + 1, change + 1)
+                let verb = match what {
+                    Operator::Begin => "begins",
+                    Operator::Finish => "finishes",
+                };
+                write!(f, "n{}: operator {verb} change {}", node + 1, change + 1)
             }
-            Self::Fault { node, what } => write!(f, "n{}: {what:?}", node + 1),
-            Self::Join { node, membership: of } => {
-                write!(f, "n{}: joined by a client of {}", node + 1, membership(of))
+            Self::Fault { node, what } => write!(f, "n{}: {}", node + 1, what.describe()),
+            Self::Join { node, membership: list } => {
+                write!(f, "n{}: initialized by a client of {}", node + 1, membership(list))
             }
-            Self::Count { node, what: Counting::Ask } => {
-                write!(f, "n{}: is asked to count from its start", node + 1)
+            Self::Backdate { node, what: BackdateStep::Send } => {
+                write!(f, "a client asks n{} to count its quarantine from server start", node + 1)
             }
-            Self::Count { node, what: Counting::Arrive } => {
-                write!(f, "n{}: counts from its start", node + 1)
+            Self::Backdate { node, what: BackdateStep::Deliver } => {
+                write!(f, "n{}: counts its quarantine from server start", node + 1)
             }
-            Self::Bootstrap { node } => write!(f, "n{}: bootstrapped", node + 1),
+            Self::Bootstrap { node } => write!(f, "n{}: operator calls bootstrap", node + 1),
             Self::Tick => f.write_str("a tick passes"),
         }
     }
 }
 
-/// Some of the nodes.
+impl Message {
+    /// Returns the text that precedes the attempt's name in a counterexample.
+    const fn describe(self) -> &'static str {
+        match self {
+            Self::Acquire => "acquire from",
+            Self::LateGrant => "late grant reaches",
+            Self::Certify => "token confirmation request from",
+            Self::Extend => "renewal from",
+            Self::ExtendReplyLost => "renewal runs, but appears to fail to",
+            Self::Repair => "repair from",
+            Self::Release => "release from",
+            Self::RaiseCounter => "counter is raised to the token of",
+        }
+    }
+}
+
+impl Client {
+    /// Returns the text that follows the attempt's name in a counterexample.
+    const fn describe(self) -> &'static str {
+        match self {
+            Self::Acquired => "acquires the lock",
+            Self::End => "gives up or releases the lock",
+            Self::Extend => "starts a renewal",
+            Self::RepairOnly => "starts a repair-only round",
+            Self::Extended => "completes the round with a quorum",
+        }
+    }
+}
+
+impl Fault {
+    /// Returns the text that follows the node's name in a counterexample.
+    const fn describe(self) -> &'static str {
+        match self {
+            Self::LoseKey => "loses the key",
+            Self::Restart => "restarts without its data",
+            Self::RollBack => "restarts from a snapshot without the lock",
+            Self::Flush => "is flushed",
+            Self::Replace => "is replaced by an already running server",
+        }
+    }
+}
+
+/// A set of nodes, stored as a bit mask.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeSet(u8);
 
 impl NodeSet {
-    /// None.
+    /// The empty set.
     pub const EMPTY: Self = Self(0);
 
-    /// Those at these places, the first being 1 as in the traces.
+    /// Creates a set from node numbers, which start at 1 as they do in counterexamples.
     pub const fn of(numbers: &[u8]) -> Self {
         let (mut bits, mut i) = (0, 0);
         while i < numbers.len() {
@@ -210,34 +256,34 @@ impl NodeSet {
         Self(bits)
     }
 
-    /// Whether the node at this index is one of them.
+    /// Returns whether the set contains the node with this zero-based index.
     pub const fn contains(self, index: usize) -> bool {
         self.0 & (1 << index) != 0
     }
 
-    /// Them and the others.
+    /// Returns the union of two sets.
     #[must_use]
     pub const fn or(self, others: Self) -> Self {
         Self(self.0 | others.0)
     }
 
-    /// How many they are.
+    /// Returns the number of nodes in the set.
     pub const fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether they are none.
+    /// Returns whether the set is empty.
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// Their indices.
+    /// Returns an iterator over the nodes' zero-based indices.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         (0..8).filter(move |index| self.contains(*index))
     }
 
-    /// Every choice of so many of them.
-    pub fn choices(self, size: usize) -> impl Iterator<Item = Self> {
-        (0..=self.0).map(Self).filter(move |one| one.0 & !self.0 == 0 && one.len() == size)
+    /// Returns an iterator over all subsets with exactly `size` nodes.
+    pub fn subsets(self, size: usize) -> impl Iterator<Item = Self> {
+        (0..=self.0).map(Self).filter(move |set| set.0 & !self.0 == 0 && set.len() == size)
     }
 }

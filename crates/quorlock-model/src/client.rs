@@ -1,31 +1,34 @@
-//! One attempt, as `crates/quorlock/src/acquire/round.rs` makes it: when it is won, what it sends,
-//! when an extend counts.
+//! Models how a client acquires, renews and releases a lock.
+//!
+//! The acquisition steps correspond to `crates/quorlock/src/acquire/round.rs`. Throughout this
+//! module, `a` is the index of an attempt and `n` is the index of a node.
 
-use crate::action::{At, Client, NodeSet};
-use crate::node::{Acquire, Asked, Extend};
+use crate::action::{Client, Message, NodeSet};
+use crate::node::{Acquire, Exchange, Extend};
 use crate::rules::{Certify, Rules, World};
 use crate::state::{Attempt, Phase, State};
 
-/// The clients of a world, by their rules.
+/// Applies client steps according to a variant's world and rules.
 #[derive(Clone, Copy, Debug)]
 pub struct Clients<'a> {
-    /// Where they are.
+    /// The bounds of the search.
     pub world: &'a World,
-    /// What they keep to.
+    /// The rules that clients and nodes follow.
     pub rules: &'a Rules,
 }
 
 impl Clients<'_> {
     fn ttl(&self) -> u8 {
-        self.world.longest()
+        self.world.max_ttl()
     }
 
     fn members(&self, state: &State, a: usize) -> NodeSet {
         self.world.memberships[usize::from(state.attempts[a].membership)]
     }
 
-    /// `start` is taken, and the acquire is sent to all at once. Attempts begin in the order of
-    /// their names: they do not differ in anything else.
+    /// Starts an attempt's validity period and sends its acquire request to all nodes at once.
+    ///
+    /// Attempts are interchangeable, so they always start in index order.
     pub fn begin(&self, state: &mut State, a: usize, membership: usize, proposal: u8) -> bool {
         let is_next = a == 0 || state.attempts[a - 1].phase != Phase::Waiting;
         if state.attempts[a].phase != Phase::Waiting || !is_next {
@@ -33,192 +36,207 @@ impl Clients<'_> {
         }
         let floor = if self.world.fenced.is_some() { state.highest_token() } else { 0 };
         let attempt = &mut state.attempts[a];
-        attempt.phase = Phase::Asking;
+        attempt.phase = Phase::Acquiring;
         (attempt.membership, attempt.proposal, attempt.floor) = (membership as u8, proposal, floor);
         (attempt.left, attempt.extends) = (self.ttl(), self.world.extends);
         for n in self.world.memberships[membership].iter() {
-            state.nodes[n].asked[a].acquire = Acquire::Asked;
+            state.nodes[n].exchanges[a].acquire = Acquire::InFlight;
         }
         true
     }
 
-    /// The first round of a fenced attempt ends at the grant that makes enough of them.
-    pub fn win(&self, state: &mut State, a: usize, heard: NodeSet) -> bool {
+    /// Ends the first round of a fenced attempt, provided that every node in `granted_by` has granted
+    /// it.
+    pub fn win(&self, state: &mut State, a: usize, granted_by: NodeSet) -> bool {
         let attempt = &mut state.attempts[a];
-        if attempt.phase != Phase::Asking || self.world.fenced.is_none() {
+        if attempt.phase != Phase::Acquiring || self.world.fenced.is_none() {
             return false;
         }
-        let granted = |n: usize| match state.nodes[n].asked[a].acquire {
+        let granted = |n: usize| match state.nodes[n].exchanges[a].acquire {
             Acquire::Granted(counter) => Some(counter),
             _ => None,
         };
-        let Some(counters) = heard.iter().map(granted).collect::<Option<Vec<_>>>() else {
+        let Some(counters) = granted_by.iter().map(granted).collect::<Option<Vec<_>>>() else {
             return false;
         };
         let highest = counters.iter().copied().max().unwrap_or_default();
         attempt.phase = Phase::Certifying;
         attempt.highest = highest;
         attempt.second_round = counters.iter().any(|counter| *counter < highest);
-        for n in heard.iter() {
-            self.judge(&mut state.nodes[n].asked[a].acquire, highest);
+        for n in granted_by.iter() {
+            self.compare_counter(&mut state.nodes[n].exchanges[a].acquire, highest);
         }
         true
     }
 
-    /// A node that has counted as much certifies by that; one that has counted less is asked to;
-    /// one that has counted more certifies nothing.
-    fn judge(&self, acquire: &mut Acquire, highest: u8) {
+    /// Compares a grant's counter with the candidate token.
+    ///
+    /// An equal counter confirms the token. A node with a lower counter is sent a confirmation
+    /// request, and a node with a higher counter cannot confirm the token.
+    fn compare_counter(&self, acquire: &mut Acquire, highest: u8) {
         let Acquire::Granted(counter) = *acquire else { return };
         *acquire = match counter.cmp(&highest) {
             _ if self.rules.certify == Certify::Never => Acquire::Certified,
             std::cmp::Ordering::Less => Acquire::Certifying(counter),
             std::cmp::Ordering::Equal => Acquire::Certified,
-            std::cmp::Ordering::Greater => Acquire::Not,
+            std::cmp::Ordering::Greater => Acquire::Idle,
         };
     }
 
-    /// Something that is under way between an attempt and a node arrives.
-    pub fn at(&self, state: &mut State, a: usize, n: usize, what: At) -> bool {
+    /// Delivers a message between attempt `a` and node `n`.
+    pub fn deliver(&self, state: &mut State, a: usize, n: usize, what: Message) -> bool {
         let (attempt, may_repair) = (state.attempts[a], self.may_always_repair(state, a));
         let node = &mut state.nodes[n];
-        let asked = node.asked[a];
+        let exchange = node.exchanges[a];
         match what {
-            At::Acquire if asked.acquire == Acquire::Asked => {
+            Message::Acquire if exchange.acquire == Acquire::InFlight => {
                 let proposal = self.world.fenced.map(|_| attempt.proposal);
                 let who = (a, attempt.membership);
                 let Some(counter) = node.acquire(who, self.ttl(), proposal, self.rules) else {
-                    // Without extends, such a key only keeps others out.
-                    let is_set = self.world.extends > 0 && node.acquire_unheard(a, self.ttl());
-                    node.asked[a].acquire = if is_set { Acquire::Not } else { Acquire::Asked };
+                    // In a world without renewals, such a key could only block other clients, so it
+                    // is not modeled.
+                    let is_set = self.world.extends > 0 && node.acquire_uncounted(a, self.ttl());
+                    node.exchanges[a].acquire =
+                        if is_set { Acquire::Idle } else { Acquire::InFlight };
                     return is_set;
                 };
-                let is_heard = matches!(attempt.phase, Phase::Asking | Phase::Certifying);
-                node.asked[a].acquire =
-                    if is_heard { Acquire::Granted(counter) } else { Acquire::Not };
+                let is_awaited = matches!(attempt.phase, Phase::Acquiring | Phase::Certifying);
+                node.exchanges[a].acquire =
+                    if is_awaited { Acquire::Granted(counter) } else { Acquire::Idle };
                 true
             }
-            At::HearLate if attempt.phase == Phase::Certifying => {
-                let acquire = &mut node.asked[a].acquire;
-                self.judge(acquire, attempt.highest);
-                *acquire != asked.acquire
+            Message::LateGrant if attempt.phase == Phase::Certifying => {
+                let acquire = &mut node.exchanges[a].acquire;
+                self.compare_counter(acquire, attempt.highest);
+                *acquire != exchange.acquire
             }
-            At::Certify => {
-                let Acquire::Certifying(granted) = asked.acquire else { return false };
-                let is_heard = attempt.phase == Phase::Certifying;
+            Message::Certify => {
+                let Acquire::Certifying(granted) = exchange.acquire else { return false };
+                let is_awaited = attempt.phase == Phase::Certifying;
                 let is_raised = node.certify(a, granted, attempt.highest, self.rules);
                 if is_raised {
-                    node.asked[a].acquire =
-                        if is_heard { Acquire::Certified } else { Acquire::Not };
+                    node.exchanges[a].acquire =
+                        if is_awaited { Acquire::Certified } else { Acquire::Idle };
                 }
                 is_raised
             }
-            At::Extend if asked.extend == Extend::Asked => self.extend_at(state, a, n),
-            // The request stays under way, since this may also be the renewal of an earlier round.
-            At::ExtendUnheard if asked.extend == Extend::Asked && self.world.third() > 0 => {
+            Message::Extend if exchange.extend == Extend::InFlight => self.extend_at(state, a, n),
+            // Leave the request in flight, because this step may also represent a renewal from an
+            // earlier round.
+            Message::ExtendReplyLost
+                if exchange.extend == Extend::InFlight && self.world.third() > 0 =>
+            {
                 if !self.rules.baselines_survive {
-                    node.asked[a].known = 0;
+                    node.exchanges[a].confirmed_ttl = 0;
                 }
-                node.extend(a, attempt.asks, self.lifted_to(attempt.token)).is_some()
+                node.extend(a, attempt.requested_ttl, self.counter_floor(attempt.token)).is_some()
             }
-            At::Repair if asked.repair > 0 || may_repair => {
-                let is_done = node.repair(a, asked.repair, self.lifted_to(attempt.token));
+            Message::Repair if exchange.repair > 0 || may_repair => {
+                let is_done = node.repair(a, exchange.repair, self.counter_floor(attempt.token));
                 let is_in_time = is_done && attempt.left > self.world.third();
-                node.asked[a].repair = 0;
-                node.asked[a].known = if is_in_time { self.known(attempt.left) } else { 0 };
+                node.exchanges[a].repair = 0;
+                node.exchanges[a].confirmed_ttl =
+                    if is_in_time { self.confirmed_ttl(attempt.left) } else { 0 };
                 is_done
             }
-            At::Release if attempt.phase == Phase::Over && node.holds(a) => {
-                node.release(a, self.lifted_to(attempt.token));
+            Message::Release if attempt.phase == Phase::Ended && node.holds(a) => {
+                node.release(a, self.counter_floor(attempt.token));
                 true
             }
-            At::Lift if node.counter < self.lifted_to(attempt.token) => {
-                node.lift(attempt.token);
+            Message::RaiseCounter if node.counter < self.counter_floor(attempt.token) => {
+                node.raise_counter(attempt.token);
                 true
             }
             _ => false,
         }
     }
 
-    /// What extend, repair and release lift counters to.
-    fn lifted_to(&self, token: u8) -> u8 {
+    /// Returns the value to which renewals, repairs and releases raise a node's fencing counter.
+    fn counter_floor(&self, token: u8) -> u8 {
         if self.world.fenced.is_some() { token } else { 0 }
     }
 
-    /// Without a clock there is no proof in time: whoever was handed the lock repairs at any time,
-    /// which is more than the library does.
+    /// Returns whether the attempt may repair keys at any time.
+    ///
+    /// Without a clock, the model cannot tell whether a quorum confirmed the lease in time. It
+    /// therefore lets a holder repair at any time, which is more permissive than the library.
     fn may_always_repair(&self, state: &State, a: usize) -> bool {
         self.world.ttl.is_none() && state.attempts[a].phase == Phase::Holding
     }
 
     fn extend_at(&self, state: &mut State, a: usize, n: usize) -> bool {
         let (attempt, node) = (state.attempts[a], &mut state.nodes[n]);
-        let token = self.lifted_to(attempt.token);
-        let Some(found) = node.extend(a, attempt.asks, token) else { return false };
+        let token = self.counter_floor(attempt.token);
+        let Some(found) = node.extend(a, attempt.requested_ttl, token) else { return false };
         let has_data = self.rules.voting_nodes_count && node.votes(attempt.membership, self.rules);
-        let (asked, is_kept) = (&mut node.asked[a], found.is_some());
-        let is_void =
-            !has_data && found.is_some_and(|found| self.may_be_late(attempt, asked.known, found));
+        let (exchange, is_kept) = (&mut node.exchanges[a], found.is_some());
+        let is_void = !has_data
+            && found.is_some_and(|found| self.may_be_late(attempt, exchange.confirmed_ttl, found));
         state.is_key_rejected |= is_void && state.faults == 0;
-        asked.extend = if !is_kept {
+        exchange.extend = if !is_kept {
             Extend::Missing
         } else if is_void {
-            Extend::Not
+            Extend::Idle
         } else {
             Extend::Kept
         };
         let counts = is_kept && !is_void;
-        asked.known = if counts { self.known(attempt.round.unwrap_or(attempt.left)) } else { 0 };
+        exchange.confirmed_ttl =
+            if counts { self.confirmed_ttl(attempt.round.unwrap_or(attempt.left)) } else { 0 };
         if !is_kept && !self.rules.repair_proven {
-            if !node.repair(a, attempt.asks, token) {
+            if !node.repair(a, attempt.requested_ttl, token) {
                 return false;
             }
-            node.asked[a].extend = Extend::Kept;
+            node.exchanges[a].extend = Extend::Kept;
         } else if attempt.is_proven {
-            // The round is won already: what it has proven may be over.
-            asked.extend = Extend::Not;
+            // The round has already succeeded, and the lease may have lost its quorum since then.
+            exchange.extend = Extend::Idle;
             if !self.rules.repair_in_round && !is_kept && attempt.is_valid() {
-                asked.repair = attempt.asks;
+                exchange.repair = attempt.requested_ttl;
             }
         }
         true
     }
 
-    /// Whether the key may have been set in the last third of the lease, by a request that was
-    /// under way for long. Another client may have been granted the lock there just before, and the
-    /// node may have forgotten it.
-    fn may_be_late(&self, attempt: Attempt, known: u8, found: u8) -> bool {
+    /// Returns whether a delayed request may have set the key in the last third of the lease.
+    ///
+    /// In that case, the node may have granted the lock to another client just before, and then
+    /// lost that client's key.
+    fn may_be_late(&self, attempt: Attempt, confirmed_ttl: u8, found: u8) -> bool {
         let third = self.world.third();
-        let is_unknown = self.rules.late_keys_void && third > 0 && known == 0;
+        let is_unknown = self.rules.late_keys_void && third > 0 && confirmed_ttl == 0;
         is_unknown && attempt.left <= third && found > attempt.left + third
     }
 
-    /// What is known of a key for so many ticks; nothing where it makes no difference.
-    fn known(&self, left: u8) -> u8 {
+    /// Returns the confirmed TTL to record for a key. In worlds where confirmations have no effect,
+    /// this is always 0.
+    fn confirmed_ttl(&self, left: u8) -> u8 {
         if self.world.third() > 0 { left } else { 0 }
     }
 
-    /// What a client does by itself.
+    /// Applies one of the client's local decisions.
     pub fn client(&self, state: &mut State, a: usize, what: Client) -> bool {
         match what {
-            Client::HandOut => self.hand_out(state, a),
+            Client::Acquired => self.finish_acquire(state, a),
             Client::End => self.end(state, a),
             Client::Extend => self.extend(state, a, self.ttl()),
-            Client::Look => {
-                self.world.is_looked_after && self.extend(state, a, state.attempts[a].left)
+            Client::RepairOnly => {
+                self.world.has_repair_only_rounds && self.extend(state, a, state.attempts[a].left)
             }
             Client::Extended => self.extended(state, a),
         }
     }
 
-    fn hand_out(&self, state: &mut State, a: usize) -> bool {
+    fn finish_acquire(&self, state: &mut State, a: usize) -> bool {
         let attempt = state.attempts[a];
         let (phase, vote) = match self.world.fenced {
             Some(_) => (Phase::Certifying, Acquire::Certified),
-            None => (Phase::Asking, Acquire::Granted(0)),
+            None => (Phase::Acquiring, Acquire::Granted(0)),
         };
         let members = self.members(state, a);
-        let votes = state.count(members, |node| node.asked[a].acquire == vote);
-        // The clock is read again: an attempt whose time is over has ended by then.
+        let votes = state.count(members, |node| node.exchanges[a].acquire == vote);
+        // The library checks the clock again here. In the model, an attempt whose time has run out
+        // has already ended.
         let is_won = votes >= self.world.needed(usize::from(attempt.membership));
         if attempt.phase != phase || !is_won || self.is_slow(attempt.left, self.ttl()) {
             return false;
@@ -228,66 +246,70 @@ impl Clients<'_> {
         state.attempts[a].phase = Phase::Holding;
         state.attempts[a].token = token;
         state.last = a as u8 + 1;
-        let known = if self.world.extends > 0 { self.known(attempt.left) } else { 0 };
+        let confirmed_ttl =
+            if self.world.extends > 0 { self.confirmed_ttl(attempt.left) } else { 0 };
         for node in &mut state.nodes {
-            let asked = &mut node.asked[a];
-            asked.known = if asked.acquire == vote { known } else { 0 };
+            let exchange = &mut node.exchanges[a];
+            exchange.confirmed_ttl = if exchange.acquire == vote { confirmed_ttl } else { 0 };
         }
         self.forget_grants(state, a);
         true
     }
 
-    /// Whether a round has taken longer than it may, of which a lease with so many ticks left would
-    /// come.
+    /// Returns whether a round has taken too long, given that `left` of its `ttl` ticks remain.
     fn is_slow(&self, left: u8, ttl: u8) -> bool {
-        self.world.is_prompt && left + 1 < ttl
+        self.world.has_short_rounds && left + 1 < ttl
     }
 
-    /// What was granted is of no more interest. What is under way stays under way.
+    /// Discards the attempt's grants, which have no further effect. Requests in flight remain.
     fn forget_grants(&self, state: &mut State, a: usize) {
         for node in &mut state.nodes {
-            let acquire = &mut node.asked[a].acquire;
+            let acquire = &mut node.exchanges[a].acquire;
             if matches!(acquire, Acquire::Granted(_) | Acquire::Certified) {
-                *acquire = Acquire::Not;
+                *acquire = Acquire::Idle;
             }
         }
     }
 
-    /// The end of an attempt or a lease: nobody has to hear of it. Where there is no clock nothing
-    /// ends: keys go at any time all the same.
+    /// Ends an attempt or lease locally, without notifying any node.
+    ///
+    /// This step does not exist in worlds without a clock, where keys can disappear at any time
+    /// anyway.
     pub fn end(&self, state: &mut State, a: usize) -> bool {
         let attempt = &mut state.attempts[a];
-        let has_begun = !matches!(attempt.phase, Phase::Waiting | Phase::Over);
+        let has_begun = !matches!(attempt.phase, Phase::Waiting | Phase::Ended);
         if !has_begun || self.world.ttl.is_none() {
             return false;
         }
-        attempt.phase = Phase::Over;
-        (attempt.left, attempt.extends, attempt.round, attempt.asks) = (0, 0, None, 0);
-        (attempt.is_proven, attempt.is_gone, attempt.second_round) = (false, false, false);
+        attempt.phase = Phase::Ended;
+        (attempt.left, attempt.extends, attempt.round, attempt.requested_ttl) = (0, 0, None, 0);
+        (attempt.is_proven, attempt.has_lost_quorum, attempt.second_round) = (false, false, false);
         self.forget_grants(state, a);
         for node in &mut state.nodes {
-            let Asked { acquire, repair, .. } = node.asked[a];
-            // A late extend prolongs only a key of an attempt that is over. That key may stay away
-            // or be released at any time as well, so it takes nothing from anybody that is not
-            // taken without it.
-            node.asked[a] = Asked { acquire, extend: Extend::Not, repair, known: 0 };
+            let Exchange { acquire, repair, .. } = node.exchanges[a];
+            // Drop any renewal that is in flight. It could only prolong the key of an attempt that
+            // has ended. That key may also be absent or be released at any time, so the renewal
+            // would not enable any new behavior for other clients.
+            node.exchanges[a] =
+                Exchange { acquire, extend: Extend::Idle, repair, confirmed_ttl: 0 };
         }
         true
     }
 
-    /// Begins a round that keeps the lease for so many ticks. Where rounds are short, it may follow
-    /// on one that has failed.
+    /// Starts a renewal round that requests `ttl` ticks. In worlds with short rounds, it may
+    /// replace a round that has not succeeded.
     fn extend(&self, state: &mut State, a: usize, ttl: u8) -> bool {
         let members = self.members(state, a);
         let attempt = &mut state.attempts[a];
-        let is_busy = attempt.round.is_some() && !self.world.is_prompt;
+        let is_busy = attempt.round.is_some() && !self.world.has_short_rounds;
         if !attempt.is_valid() || attempt.extends == 0 || is_busy {
             return false;
         }
-        (attempt.extends, attempt.round, attempt.asks) = (attempt.extends - 1, Some(ttl), ttl);
+        (attempt.extends, attempt.round, attempt.requested_ttl) =
+            (attempt.extends - 1, Some(ttl), ttl);
         attempt.is_proven = false;
         for n in members.iter() {
-            state.nodes[n].asked[a].extend = Extend::Asked;
+            state.nodes[n].exchanges[a].extend = Extend::InFlight;
         }
         true
     }
@@ -295,57 +317,59 @@ impl Clients<'_> {
     fn extended(&self, state: &mut State, a: usize) -> bool {
         let (members, attempt) = (self.members(state, a), state.attempts[a]);
         let Some(left) = attempt.round else { return false };
-        let kept = state.count(members, |node| node.asked[a].extend == Extend::Kept);
+        let kept = state.count(members, |node| node.exchanges[a].extend == Extend::Kept);
         let in_time = attempt.is_valid() || (!self.rules.extend_in_time && left > 0);
         let is_kept = kept >= self.world.quorum(usize::from(attempt.membership));
-        if !is_kept || !in_time || self.is_slow(left, attempt.asks) {
+        if !is_kept || !in_time || self.is_slow(left, attempt.requested_ttl) {
             return false;
         }
-        state.is_brought_back |= attempt.is_gone;
+        state.is_revived |= attempt.has_lost_quorum;
         state.is_out_of_order |= usize::from(state.last) != a + 1;
         let attempt = &mut state.attempts[a];
         (attempt.left, attempt.round, attempt.is_proven) = (left.max(attempt.left), None, true);
-        let may_repair = self.rules.brief_repairs || attempt.asks > 2 * self.world.third();
+        let may_repair = self.rules.brief_repairs || attempt.requested_ttl > 2 * self.world.third();
         for n in members.iter() {
-            let asked = &mut state.nodes[n].asked[a];
-            if asked.extend == Extend::Missing && may_repair {
-                asked.repair = attempt.asks;
+            let exchange = &mut state.nodes[n].exchanges[a];
+            if exchange.extend == Extend::Missing && may_repair {
+                exchange.repair = attempt.requested_ttl;
             }
-            if asked.extend != Extend::Asked {
-                asked.extend = Extend::Not;
+            if exchange.extend != Extend::InFlight {
+                exchange.extend = Extend::Idle;
             }
         }
         true
     }
 
-    /// A tick passes for whoever counts one.
+    /// Advances the attempt's timers by one tick, and ends the attempt if its time has run out.
     pub fn tick(&self, state: &mut State, a: usize) {
         let attempt = &mut state.attempts[a];
-        if matches!(attempt.phase, Phase::Waiting | Phase::Over) {
+        if matches!(attempt.phase, Phase::Waiting | Phase::Ended) {
             return;
         }
         attempt.left = attempt.left.saturating_sub(1);
         attempt.round = attempt.round.map(|left| left - 1).filter(|left| *left > 0);
-        let waits_on = !self.rules.extend_in_time && attempt.round.is_some();
-        if attempt.left == 0 && !waits_on {
+        let keeps_waiting = !self.rules.extend_in_time && attempt.round.is_some();
+        if attempt.left == 0 && !keeps_waiting {
             self.end(state, a);
         }
     }
 
-    /// Looks whether the majority of a lease is gone: fewer than a quorum hold it, have said so in
-    /// the round that goes on, or may yet be set by what is under way.
-    pub fn mark_gone(&self, state: &mut State, a: usize) {
+    /// Records whether the lease has lost its quorum for good.
+    ///
+    /// A node still counts if it has the key, has confirmed the key in the current round, or may
+    /// yet receive it from a request in flight.
+    pub fn mark_lost_quorum(&self, state: &mut State, a: usize) {
         let attempt = state.attempts[a];
         if attempt.phase != Phase::Holding || (attempt.extends == 0 && attempt.round.is_none()) {
-            state.attempts[a].is_gone = false;
+            state.attempts[a].has_lost_quorum = false;
             return;
         }
         let may_hold = state.count(self.members(state, a), |node| {
-            let Asked { acquire, extend, repair, .. } = node.asked[a];
-            let said = attempt.round.is_some() && extend == Extend::Kept;
-            node.holds(a) || acquire == Acquire::Asked || repair > 0 || said
+            let Exchange { acquire, extend, repair, .. } = node.exchanges[a];
+            let has_confirmed = attempt.round.is_some() && extend == Extend::Kept;
+            node.holds(a) || acquire == Acquire::InFlight || repair > 0 || has_confirmed
         });
         let quorum = self.world.quorum(usize::from(attempt.membership));
-        state.attempts[a].is_gone |= may_hold < quorum;
+        state.attempts[a].has_lost_quorum |= may_hold < quorum;
     }
 }

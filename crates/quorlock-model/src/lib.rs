@@ -1,6 +1,12 @@
-//! The rules of fencing, extending, repair, quarantine and markers as a model that stateright
-//! checks over all its states, with the wrong rules that must be found. No line of the library runs
-//! here.
+//! A model of quorlock's algorithm that the stateright model checker explores exhaustively.
+//!
+//! The model covers fencing, renewal, repair, quarantine and membership records. It does not run
+//! any of the library's code. Each [variant](variants) combines a bounded [`World`](rules::World)
+//! with a set of [`Rules`](rules::Rules). Some variants deliberately break a rule, and the checker
+//! must then find a counterexample.
+//!
+//! A *membership* is a list of nodes that a client is configured with. Time is measured in *ticks*.
+//! The functions that apply a step return `false` if that step is not possible in the given state.
 
 pub mod action;
 pub mod change;

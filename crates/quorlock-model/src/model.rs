@@ -1,94 +1,96 @@
-//! The model as stateright checks it: which steps there are, and what has to hold after each.
+//! Implements stateright's `Model` trait, which defines the possible steps and the properties to
+//! check.
 
 use stateright::{Model, Property};
 
-use crate::action::{Action, At, Client, Counting, Fault};
+use crate::action::{Action, BackdateStep, Client, Fault, Message};
 use crate::client::Clients;
-use crate::node::{Acquire, Node, Request};
-use crate::quarantine::Return;
+use crate::node::{Acquire, BackdateRequest, Node};
+use crate::quarantine::Recovery;
 use crate::rules::{Rules, World};
 use crate::state::{Attempt, Phase, State};
 
-/// A world and its rules.
+/// The model of one variant.
 #[derive(Clone, Copy, Debug)]
 pub struct Quorlock {
-    /// Where it is played.
+    /// The bounds of the search.
     pub world: World,
-    /// By which rules.
+    /// The rules that clients and nodes follow.
     pub rules: Rules,
-    /// Only this has to hold, and nothing has to be reached. `None`: all that is promised.
+    /// The only property to check. If this is `None`, all properties and witnesses are checked.
     pub only: Option<&'static str>,
-    /// Whether nodes may stand for one another: fewer states, and traces in which nodes change
-    /// their names.
+    /// Whether to treat the nodes as interchangeable by sorting them after each step. This symmetry
+    /// reduction saves states, but nodes then change their names within a counterexample.
     pub is_sorted: bool,
 }
 
-/// Tokens are unique.
+/// Fencing tokens are unique.
 pub const UNIQUE: &str = "P1 tokens are unique";
-/// A token is above all that were handed out before its acquire began.
-pub const ABOVE_EARLIER: &str = "P2 a token is above those handed out before its acquire began";
-/// Tokens grow in the order in which they are handed out, and no lease is extended after a later
-/// one was handed out: only where there is a clock that all share.
+/// A token is greater than every token that was issued before its attempt started.
+pub const ABOVE_EARLIER: &str =
+    "P2 a token is greater than every token issued before its attempt started";
+/// Tokens increase in the order in which they are issued, and no lease is renewed after a later one
+/// has been granted. This holds only in worlds with a shared clock.
 pub const IN_ORDER: &str =
-    "P3 tokens grow in the order of handing out, and only the last is extended";
+    "P3 tokens increase in grant order, and only the latest lease is renewed";
 /// At most one lease is valid.
 pub const EXCLUSIVE: &str = "P4 at most one lease is valid";
-/// A lease whose majority is gone is not brought back.
-pub const NOT_BROUGHT_BACK: &str = "P5 a lease whose majority is gone is not brought back";
-/// Failed requests alone never make a later renewal fail.
+/// A lease that has lost its quorum is never revived.
+pub const NOT_REVIVED: &str = "P5 a lease is never renewed after losing its quorum";
+/// Failed requests alone never cause a later renewal to fail.
 pub const RENEWABLE: &str = "P6 a renewal counts every key as long as no node has lost data";
 
-const AT: [At; 8] = [
-    At::Acquire,
-    At::HearLate,
-    At::Certify,
-    At::Extend,
-    At::ExtendUnheard,
-    At::Repair,
-    At::Release,
-    At::Lift,
+const MESSAGES: [Message; 8] = [
+    Message::Acquire,
+    Message::LateGrant,
+    Message::Certify,
+    Message::Extend,
+    Message::ExtendReplyLost,
+    Message::Repair,
+    Message::Release,
+    Message::RaiseCounter,
 ];
 const FAULTS: [Fault; 4] = [Fault::Restart, Fault::RollBack, Fault::Flush, Fault::Replace];
 const CLIENT: [Client; 5] =
-    [Client::HandOut, Client::End, Client::Extend, Client::Look, Client::Extended];
+    [Client::Acquired, Client::End, Client::Extend, Client::RepairOnly, Client::Extended];
 
 impl Quorlock {
     fn clients(&self) -> Clients<'_> {
         Clients { world: &self.world, rules: &self.rules }
     }
 
-    /// Takes a step, or says that it cannot be taken.
+    /// Applies `action` to `state`. Returns `false` if the action is not possible.
     fn step(&self, state: &mut State, action: Action) -> bool {
         let (clients, world) = (self.clients(), &self.world);
-        let back = Return { world, rules: &self.rules };
+        let recovery = Recovery { world, rules: &self.rules };
         match action {
             Action::Begin { attempt, membership, proposal } => {
                 clients.begin(state, attempt, membership, proposal)
             }
-            Action::Win { attempt, heard } => clients.win(state, attempt, heard),
-            Action::At { attempt, node, what } => clients.at(state, attempt, node, what),
+            Action::Win { attempt, granted_by } => clients.win(state, attempt, granted_by),
+            Action::Deliver { attempt, node, what } => clients.deliver(state, attempt, node, what),
             Action::Client { attempt, what } => clients.client(state, attempt, what),
             Action::Operator { change: step, node, what } => {
                 world.change.is_some_and(|change| change.step(world, state, step, node, what))
             }
             Action::Fault { node, what: Fault::LoseKey } => state.nodes[node].key.take().is_some(),
-            Action::Fault { node, what } => back.fault(state, node, what),
+            Action::Fault { node, what } => recovery.fault(state, node, what),
             Action::Join { node, membership } => {
                 let is_member = world.memberships[membership].contains(node);
-                is_member && back.join(&mut state.nodes[node], membership)
+                is_member && recovery.join(&mut state.nodes[node], membership)
             }
-            Action::Count { node, what } => back.count(state, node, what),
-            Action::Bootstrap { node } => back.bootstrap(state, node),
-            Action::Tick => self.tick(state, back),
+            Action::Backdate { node, what } => recovery.backdate(state, node, what),
+            Action::Bootstrap { node } => recovery.bootstrap(state, node),
+            Action::Tick => self.tick(state, recovery),
         }
     }
 
-    fn tick(&self, state: &mut State, back: Return<'_>) -> bool {
+    fn tick(&self, state: &mut State, recovery: Recovery<'_>) -> bool {
         if self.world.ttl.is_none() {
             return false;
         }
         state.nodes.iter_mut().for_each(Node::tick);
-        back.tick(state);
+        recovery.tick(state);
         (0..self.world.attempts()).for_each(|a| self.clients().tick(state, a));
         true
     }
@@ -104,21 +106,21 @@ impl Quorlock {
                 }
                 return;
             }
-            Phase::Asking if self.world.fenced.is_some() => {
+            Phase::Acquiring if self.world.fenced.is_some() => {
                 let needed = self.world.needed(usize::from(attempt.membership));
-                let win = |heard| Action::Win { attempt: a, heard };
-                actions.extend(members.choices(needed).map(win));
+                let win = |granted_by| Action::Win { attempt: a, granted_by };
+                actions.extend(members.subsets(needed).map(win));
             }
             _ => {}
         }
         for node in members.iter() {
-            actions.extend(AT.map(|what| Action::At { attempt: a, node, what }));
+            actions.extend(MESSAGES.map(|what| Action::Deliver { attempt: a, node, what }));
         }
         actions.extend(CLIENT.map(|what| Action::Client { attempt: a, what }));
     }
 
     fn node_actions(&self, state: &State, node: usize, actions: &mut Vec<Action>) {
-        let (world, Node { key, marker, request, .. }) = (&self.world, &state.nodes[node]);
+        let (world, Node { key, record, request, .. }) = (&self.world, &state.nodes[node]);
         if world.ttl.is_none() && key.is_some() {
             actions.push(Action::Fault { node, what: Fault::LoseKey });
         }
@@ -128,14 +130,18 @@ impl Quorlock {
         if let Some(change) = world.change {
             change.actions(node, actions);
         }
-        if marker.is_none_or(|marker| marker.is_past) {
+        if record.is_none_or(|record| record.is_stale) {
             let join = |membership| Action::Join { node, membership };
             actions.extend((0..world.memberships.len()).map(join));
         }
         match request {
-            Request::Not => {}
-            Request::Open => actions.push(Action::Count { node, what: Counting::Ask }),
-            Request::Sent => actions.push(Action::Count { node, what: Counting::Arrive }),
+            BackdateRequest::Idle => {}
+            BackdateRequest::Open => {
+                actions.push(Action::Backdate { node, what: BackdateStep::Send })
+            }
+            BackdateRequest::Sent => {
+                actions.push(Action::Backdate { node, what: BackdateStep::Deliver })
+            }
         }
         if world.is_bootstrapped {
             actions.push(Action::Bootstrap { node });
@@ -146,7 +152,7 @@ impl Quorlock {
         state.attempts.iter().map(|attempt| attempt.token).filter(|token| *token > 0)
     }
 
-    fn promises(&self) -> Vec<Property<Self>> {
+    fn safety_properties(&self) -> Vec<Property<Self>> {
         let mut all = Vec::new();
         if self.world.fenced.is_some() {
             all.push(Property::<Self>::always(UNIQUE, |_, state| {
@@ -154,7 +160,10 @@ impl Quorlock {
                 Self::tokens(state).all(|token| same(token) == 1)
             }));
             all.push(Property::<Self>::always(ABOVE_EARLIER, |_, state| {
-                state.attempts.iter().all(|one| one.token == 0 || one.token > one.floor)
+                state
+                    .attempts
+                    .iter()
+                    .all(|attempt| attempt.token == 0 || attempt.token > attempt.floor)
             }));
         }
         if self.world.ttl.is_some() {
@@ -162,34 +171,41 @@ impl Quorlock {
             all.push(Property::<Self>::always(EXCLUSIVE, |_, state| {
                 state.attempts.iter().filter(|attempt| attempt.is_valid()).count() < 2
             }));
-            all.push(Property::<Self>::always(NOT_BROUGHT_BACK, |_, state| !state.is_brought_back));
+            all.push(Property::<Self>::always(NOT_REVIVED, |_, state| !state.is_revived));
             all.push(Property::<Self>::always(RENEWABLE, |_, state| !state.is_key_rejected));
         }
         all
     }
 
-    /// What has to be reached for the promises to mean anything.
+    /// Returns the situations that the search must reach. Without them, the safety properties could
+    /// hold vacuously.
     fn witnesses(&self) -> Vec<Property<Self>> {
         let mut all = Vec::new();
         if self.world.attempts() > 1 {
-            all.push(Property::<Self>::sometimes("two are handed out", |_, state| {
-                Self::tokens(state).count() == 2
-            }));
+            all.push(Property::<Self>::sometimes(
+                "two attempts have acquired the lock",
+                |_, state| Self::tokens(state).count() == 2,
+            ));
         }
-        // Where all nodes have to grant, all have run the acquire by then.
-        let some_are_spared = self.world.fenced < Some(self.world.nodes());
+        // If a lock needs grants from all nodes, no acquire request is still in flight once it is
+        // held, so the repair witness below cannot be reached.
+        let needs_only_some_nodes = self.world.fenced < Some(self.world.nodes());
         if self.world.fenced.is_some() {
-            all.push(Property::<Self>::sometimes("one by a second round", |_, state| {
-                let is_one = |one: &Attempt| one.second_round && one.token > 0;
-                state.attempts.iter().any(is_one)
-            }));
+            all.push(Property::<Self>::sometimes(
+                "a token was confirmed in a second round",
+                |_, state| {
+                    let used_second_round =
+                        |attempt: &Attempt| attempt.second_round && attempt.token > 0;
+                    state.attempts.iter().any(used_second_round)
+                },
+            ));
         }
-        if some_are_spared && (self.world.ttl.is_none() || self.world.extends > 0) {
-            all.push(Property::<Self>::sometimes("a repair", |model, state| {
-                // A key that is there although its acquire is still under way.
+        if needs_only_some_nodes && (self.world.ttl.is_none() || self.world.extends > 0) {
+            all.push(Property::<Self>::sometimes("a key was repaired", |model, state| {
+                // Only a repair can set a key while the acquire request is still in flight.
                 let is_set = |a: usize| {
-                    let still = |node: &&Node| node.asked[a].acquire == Acquire::Asked;
-                    state.nodes.iter().filter(still).any(|node| node.holds(a))
+                    let in_flight = |node: &&Node| node.exchanges[a].acquire == Acquire::InFlight;
+                    state.nodes.iter().filter(in_flight).any(|node| node.holds(a))
                 };
                 (0..model.world.attempts()).any(is_set)
             }));
@@ -203,7 +219,7 @@ impl Model for Quorlock {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::first(&self.world)]
+        vec![State::initial(&self.world)]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -222,10 +238,10 @@ impl Model for Quorlock {
             return None;
         }
         if self.world.ttl.is_some() {
-            (0..self.world.attempts()).for_each(|a| self.clients().mark_gone(&mut next, a));
+            (0..self.world.attempts()).for_each(|a| self.clients().mark_lost_quorum(&mut next, a));
         }
         if let Some(change) = self.world.change {
-            change.look(&self.world, &mut next);
+            change.update_may_follow(&self.world, &mut next);
         }
         if self.world.extends == 0 {
             next.last = 0;
@@ -237,7 +253,7 @@ impl Model for Quorlock {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        let mut all = self.promises();
+        let mut all = self.safety_properties();
         match self.only {
             Some(only) => all.retain(|property| property.name == only),
             None => all.extend(self.witnesses()),

@@ -1,49 +1,51 @@
-//! One node, what the library's scripts do there (`crates/quorlock/src/redis_node/protocol/lua`),
-//! and what is under way to it.
+//! The state of one node, including the requests that are in flight to it.
+//!
+//! The methods correspond to the Lua scripts in `crates/quorlock/src/redis_node/protocol/lua`.
 
 use crate::rules::{ATTEMPTS, Certify, Quarantine, Rules};
 
-/// Whether a quarantine is to count from the start of the process.
+/// The state of a request to count a node's quarantine from the start of the server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Request {
-    /// Nobody may ask for it.
+pub enum BackdateRequest {
+    /// No client may send the request.
     #[default]
-    Not,
-    /// The client that wrote the marker may ask for it.
+    Idle,
+    /// The client that wrote the membership record may send the request.
     Open,
-    /// It is under way.
+    /// The request is in flight.
     Sent,
 }
 
 /// A lock key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
-    /// The attempt whose token it holds.
+    /// The attempt whose lock value the key contains.
     pub owner: u8,
-    /// In how many ticks it expires; 0 where there is no clock.
+    /// The number of ticks until the key expires, or 0 if the world has no clock.
     pub left: u8,
 }
 
-/// What a node knows about itself, as long as it keeps its data.
+/// The membership record that a node stores. It is lost along with the node's other data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Marker {
-    /// The membership that it is part of.
+pub struct MembershipRecord {
+    /// The membership that the node belongs to.
     pub current: u8,
-    /// For how many ticks it takes no new locks.
+    /// The number of ticks for which the node still refuses new locks.
     pub quarantine: u8,
-    /// It was written by an earlier process.
-    pub is_past: bool,
-    /// In the study of a change: the membership whose clients it serves, too.
+    /// Whether the record was written under an earlier server process.
+    pub is_stale: bool,
+    /// During a membership change, the new membership, whose clients the node also serves.
     pub next: Option<u8>,
-    /// In the study of a change: for how many ticks leases of the membership before may last.
+    /// After a membership change, the number of ticks for which leases of the previous membership
+    /// may still be valid.
     pub settling: u8,
 }
 
-impl Marker {
-    /// Of a node that has just begun.
-    pub fn of(membership: usize, quarantine: u8) -> Self {
+impl MembershipRecord {
+    /// Creates a record with the given quarantine and no change in progress.
+    pub fn new(membership: usize, quarantine: u8) -> Self {
         let current = membership as u8;
-        Self { current, quarantine, is_past: false, next: None, settling: 0 }
+        Self { current, quarantine, is_stale: false, next: None, settling: 0 }
     }
 
     fn serves(&self, membership: u8) -> bool {
@@ -51,41 +53,43 @@ impl Marker {
     }
 }
 
-/// A node, with what has been asked of it.
+/// A node and the requests that have been sent to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Node {
     /// The lock key.
     pub key: Option<Key>,
-    /// The fence counter beside it.
+    /// The lock's fencing counter.
     pub counter: u8,
-    /// `None`: it has lost its data, and nobody has joined it since.
-    pub marker: Option<Marker>,
-    /// What its process shows: for how many ticks a lease may last that is older. `None`: it has
-    /// lost data since it started.
+    /// The membership record, or `None` if the node is empty and no client has joined it yet.
+    pub record: Option<MembershipRecord>,
+    /// The number of ticks for which a lease from before the server's start may still be valid,
+    /// judging by the server's uptime. This is `None` if the server has lost data since it started.
     pub older_leases: Option<u8>,
-    /// Whether its quarantine is to count from the start of the process.
-    pub request: Request,
-    /// What each attempt has under way here, or knows from here.
-    pub asked: [Asked; ATTEMPTS],
+    /// The state of the request to backdate this node's quarantine.
+    pub request: BackdateRequest,
+    /// For each attempt, its requests in flight to this node and the replies it has received.
+    pub exchanges: [Exchange; ATTEMPTS],
 }
 
 impl Node {
-    /// Whether it may give a new lock to a client of this membership.
+    /// Returns whether the node may grant a new lock to a client of `membership`.
     pub fn votes(&self, membership: u8, rules: &Rules) -> bool {
-        self.marker.is_some_and(|marker| {
-            let is_own = !marker.is_past || rules.quarantine == Quarantine::OfAnyLife;
-            let is_served = !rules.fingerprint || marker.serves(membership);
-            marker.quarantine == 0 && is_own && is_served
+        self.record.is_some_and(|record| {
+            let is_own = !record.is_stale || rules.quarantine == Quarantine::IgnoringRestarts;
+            let is_served = !rules.checks_membership || record.serves(membership);
+            record.quarantine == 0 && is_own && is_served
         })
     }
 
-    /// Whether it has been joined, and takes no new locks.
+    /// Returns whether the node has a membership record whose quarantine has not ended.
     pub fn is_quarantined(&self) -> bool {
-        self.marker.is_some_and(|marker| marker.quarantine > 0)
+        self.record.is_some_and(|record| record.quarantine > 0)
     }
 
-    /// `SET NX`, or `acquire_fenced.lua` where a proposal is made: what the attempt is counted as,
-    /// if it was granted.
+    /// Models `SET NX`, or `acquire_fenced.lua` if there is a proposal.
+    ///
+    /// `who` is the attempt and its membership. Returns the new fencing counter (0 without a
+    /// proposal), or `None` if the lock is denied.
     pub fn acquire(
         &mut self,
         who: (usize, u8),
@@ -103,33 +107,35 @@ impl Node {
         Some(if proposal.is_some() { self.counter } else { 0 })
     }
 
-    /// `certify.lua`: raises the counter from what was granted to the fencing token.
+    /// Models `certify.lua`, which raises the counter from `granted` to `token`. Returns whether
+    /// the node confirmed the token.
     pub fn certify(&mut self, who: usize, granted: u8, token: u8, rules: &Rules) -> bool {
         let is_untouched = self.holds(who) && self.counter == granted;
         if !is_untouched && rules.certify != Certify::Always {
             return false;
         }
-        self.lift(token);
+        self.raise_counter(token);
         true
     }
 
-    /// A `SET NX` of a client that has not heard of the quarantine: the key is set, and the grant
-    /// does not count.
-    pub fn acquire_unheard(&mut self, who: usize, ttl: u8) -> bool {
-        let is_set = self.key.is_none() && self.marker.is_none_or(|marker| marker.quarantine > 0);
+    /// Models a `SET NX` from a client that is not yet aware of the quarantine. The key is set, but
+    /// the grant does not count. Returns whether the key was set.
+    pub fn acquire_uncounted(&mut self, who: usize, ttl: u8) -> bool {
+        let is_set = self.key.is_none() && self.record.is_none_or(|record| record.quarantine > 0);
         if is_set {
             self.key = Some(Key { owner: who as u8, left: ttl });
         }
         is_set
     }
 
-    /// `extend.lua`: how long the key had left, or `Some(None)` where it is missing.
+    /// Models `extend.lua`. Returns the key's previous TTL, `Some(None)` if the key is missing, or
+    /// `None` if another attempt owns it.
     pub fn extend(&mut self, who: usize, ttl: u8, token: u8) -> Option<Option<u8>> {
         match &mut self.key {
             Some(key) if key.is_of(who) => {
                 let found = key.left;
                 key.left = found.max(ttl);
-                self.lift(token);
+                self.raise_counter(token);
                 Some(Some(found))
             }
             None => Some(None),
@@ -137,44 +143,47 @@ impl Node {
         }
     }
 
-    /// `repair.lua`: sets the key again where it is missing.
+    /// Models `repair.lua`, which restores a missing key. Returns `false` if another attempt owns
+    /// the key.
     pub fn repair(&mut self, who: usize, ttl: u8, token: u8) -> bool {
         if self.key.is_some_and(|key| !key.is_of(who)) {
             return false;
         }
         let left = self.key.map_or(ttl, |key| key.left.max(ttl));
         self.key = Some(Key { owner: who as u8, left });
-        self.lift(token);
+        self.raise_counter(token);
         true
     }
 
-    /// `release.lua`: deletes the key where it is the attempt's own.
+    /// Models `release.lua`, which deletes the key if `who` owns it.
     pub fn release(&mut self, who: usize, token: u8) {
         if self.holds(who) {
             self.key = None;
         }
-        self.lift(token);
+        self.raise_counter(token);
     }
 
-    /// The end of each of the scripts above, for a lease that has a fencing token.
-    pub fn lift(&mut self, token: u8) {
+    /// Raises the fencing counter to at least `token`, as the scripts above do for a fenced lease.
+    pub fn raise_counter(&mut self, token: u8) {
         self.counter = self.counter.max(token);
     }
 
-    /// A tick passes.
+    /// Advances the node's timers by one tick.
     pub fn tick(&mut self) {
         if let Some(key) = &mut self.key {
             key.left -= 1;
         }
         self.key = self.key.filter(|key| key.left > 0);
-        if let Some(marker) = &mut self.marker {
-            marker.quarantine = marker.quarantine.saturating_sub(1);
-            marker.settling = marker.settling.saturating_sub(1);
+        if let Some(record) = &mut self.record {
+            record.quarantine = record.quarantine.saturating_sub(1);
+            record.settling = record.settling.saturating_sub(1);
         }
-        self.asked.iter_mut().for_each(|asked| asked.known = asked.known.saturating_sub(1));
+        self.exchanges
+            .iter_mut()
+            .for_each(|exchange| exchange.confirmed_ttl = exchange.confirmed_ttl.saturating_sub(1));
     }
 
-    /// Whether its key is this attempt's.
+    /// Returns whether `attempt` owns the node's key.
     pub fn holds(&self, attempt: usize) -> bool {
         self.key.is_some_and(|key| key.is_of(attempt))
     }
@@ -186,47 +195,50 @@ impl Key {
     }
 }
 
-/// What one attempt has asked of one node. A request stays under way until its node runs it, which
-/// may be at any time, or never; so a lost one, and one that its node denies, is one that stays.
+/// The state of one attempt's requests to one node.
+///
+/// A request stays in flight until the node executes it, which may happen at any time or never.
+/// Lost and denied requests are both modeled as requests that stay in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Asked {
-    /// The acquire, and the certify that may follow on it.
+pub struct Exchange {
+    /// The acquire request, and the token confirmation that may follow it.
     pub acquire: Acquire,
-    /// The extend of the round that goes on.
+    /// The request of the current renewal round.
     pub extend: Extend,
-    /// A repair is under way that sets the key for so many ticks; 0 if none is.
+    /// The TTL of the repair request in flight, in ticks, or 0 if there is none.
     pub repair: u8,
-    /// For how many ticks the node keeps the key, as far as it has acknowledged that; 0 where
-    /// nothing is known.
-    pub known: u8,
+    /// The number of ticks for which the node has confirmed that it will keep the key, or 0 if
+    /// there is no such confirmation.
+    pub confirmed_ttl: u8,
 }
 
-/// How far an acquire has come at one node.
+/// The progress of an acquire request on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Acquire {
-    /// Not asked, or no longer of interest.
+    /// The request has not been sent, or its result is irrelevant.
     #[default]
-    Not,
-    /// Under way.
-    Asked,
-    /// Granted, and counted as this.
+    Idle,
+    /// The request is in flight.
+    InFlight,
+    /// The node granted the lock with this counter value.
     Granted(u8),
-    /// Granted and counted as this; a certify is under way.
+    /// The node granted the lock with this counter value, and a request to confirm a higher token
+    /// is in flight.
     Certifying(u8),
-    /// The node certifies the token.
+    /// The node has confirmed the token.
     Certified,
 }
 
-/// How far an extend has come at one node.
+/// The progress of a renewal request on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Extend {
-    /// Not asked, or no longer of interest.
+    /// The request has not been sent, or its result is irrelevant.
     #[default]
-    Not,
-    /// Under way.
-    Asked,
-    /// The node said that it keeps the key.
+    Idle,
+    /// The request is in flight.
+    InFlight,
+    /// The node replied that it has the key.
     Kept,
-    /// The node said that the key is missing.
+    /// The node replied that the key is missing.
     Missing,
 }

@@ -1,121 +1,136 @@
-//! How a node that has lost its data comes to vote again: it is joined, its quarantine counts from
-//! the first client or from the start of its process, or an operator says that it is brand-new; and
-//! the variants of that.
+//! Models how a node loses its data and later becomes able to grant locks again.
+//!
+//! A client first *joins* the node by writing a membership record, which starts a quarantine. The
+//! quarantine can be shortened by *backdating* it to the start of the server process, or ended by
+//! an operator who bootstraps the node.
 
-use crate::action::Counting;
+use crate::action::BackdateStep;
 use crate::action::Fault::{self, Flush, Replace, RollBack};
-use crate::node::{Acquire, Marker, Node, Request};
-use crate::rules::{Joined, Quarantine, Rules, Start, World};
+use crate::node::{Acquire, BackdateRequest, MembershipRecord, Node};
+use crate::rules::{Backdating, Joined, Quarantine, Rules, World};
 use crate::state::{Phase, State};
 
-/// The way back to voting, by the rules of a world.
+/// Applies faults and quarantine steps according to a variant's world and rules.
 #[derive(Clone, Copy, Debug)]
-pub struct Return<'a> {
-    /// Where.
+pub struct Recovery<'a> {
+    /// The bounds of the search.
     pub world: &'a World,
-    /// By which rules.
+    /// The rules that clients and nodes follow.
     pub rules: &'a Rules,
 }
 
-impl Return<'_> {
-    /// Something happens to a node, if the world has that left.
+impl Recovery<'_> {
+    /// Applies a fault to node `n`. Returns `false` if the world does not allow that fault in this
+    /// state.
     pub fn fault(&self, state: &mut State, n: usize, what: Fault) -> bool {
         let nodes = self.world.memberships[0];
-        let voting = state.count(nodes, |node| node.marker.is_some() && !node.is_quarantined());
-        if self.world.is_apart && voting < nodes.len() {
+        let voting = state.count(nodes, |node| node.record.is_some() && !node.is_quarantined());
+        if self.world.faults_need_all_voting && voting < nodes.len() {
             return false;
         }
         let Some(fault) = state.next_fault(self.world, what) else { return false };
         state.faults |= 1 << fault;
         let node = &mut state.nodes[n];
         (node.key, node.counter) = (None, 0);
-        node.marker = match node.marker {
-            Some(marker) if what == RollBack => Some(Marker { is_past: true, ..marker }),
+        node.record = match node.record {
+            Some(record) if what == RollBack => Some(MembershipRecord { is_stale: true, ..record }),
             _ => None,
         };
         self.end_request(node);
         if self.rules.quarantine == Quarantine::InClients {
-            // Whoever had begun has lost the connection, and abstains here. Who begins later knows
-            // nothing.
-            node.asked.iter_mut().for_each(|asked| asked.acquire = Default::default());
+            // Attempts in progress lose their connection and ignore this node. Attempts that start
+            // later are unaware of the restart.
+            node.exchanges.iter_mut().for_each(|exchange| exchange.acquire = Default::default());
         }
-        if self.is_looked_at() {
+        if self.allows_backdating() {
             node.older_leases = match what {
-                Flush if self.rules.start == Start::WhateverItShows => node.older_leases,
+                Flush if self.rules.backdating == Backdating::DespiteDataLoss => node.older_leases,
                 Flush => None,
                 Replace => Some(0),
-                _ => Some(self.world.longest()),
+                _ => Some(self.world.max_ttl()),
             };
         }
-        if self.world.joined == Joined::AtOnce && self.world.memberships.len() == 1 {
+        if self.world.joined == Joined::Immediately && self.world.memberships.len() == 1 {
             self.join(node, 0);
         }
         true
     }
 
-    /// Whether anybody may have a quarantine counted from the start of the process.
-    fn is_looked_at(&self) -> bool {
-        self.world.joined == Joined::ByStrangers || self.rules.start == Start::ByWhoKnewTheNode
+    /// Returns whether any client in this variant can backdate a quarantine.
+    fn allows_backdating(&self) -> bool {
+        self.world.joined == Joined::ByNewClients
+            || self.rules.backdating == Backdating::ByReturningClient
     }
 
-    /// The marker that a request names is no more, or nothing is left of its quarantine.
+    /// Cancels the backdating request, because the record that it refers to is gone or its
+    /// quarantine has ended.
     fn end_request(&self, node: &mut Node) {
-        if node.request == Request::Open || self.rules.start != Start::TakenByAnyone {
-            node.request = Request::Not;
+        if node.request == BackdateRequest::Open
+            || self.rules.backdating != Backdating::StaleRequest
+        {
+            node.request = BackdateRequest::Idle;
         }
     }
 
-    /// `join.lua`, where there is no marker of this process: the node takes on the membership of
-    /// whichever client comes first.
+    /// Models `join.lua` on a node that has no membership record from the current server process.
+    /// The node adopts the membership of the first client that connects.
     pub fn join(&self, node: &mut Node, membership: usize) -> bool {
-        if node.marker.is_some_and(|marker| !marker.is_past) {
+        if node.record.is_some_and(|record| !record.is_stale) {
             return false;
         }
-        node.marker = Some(Marker::of(membership, self.rules.quarantined(self.world)));
-        if self.is_looked_at() && node.older_leases.is_some() && node.request == Request::Not {
-            node.request = Request::Open;
+        node.record =
+            Some(MembershipRecord::new(membership, self.rules.quarantine_ticks(self.world)));
+        if self.allows_backdating()
+            && node.older_leases.is_some()
+            && node.request == BackdateRequest::Idle
+        {
+            node.request = BackdateRequest::Open;
         }
         true
     }
 
-    /// Has the quarantine of a node counted from the start of its process.
-    pub fn count(&self, state: &mut State, n: usize, what: Counting) -> bool {
+    /// Sends or delivers a request to backdate the quarantine of node `n`.
+    pub fn backdate(&self, state: &mut State, n: usize, what: BackdateStep) -> bool {
         match (what, state.nodes[n].request) {
-            (Counting::Ask, Request::Open) if self.may_ask(state) => {
-                state.nodes[n].request = Request::Sent;
-                if self.rules.start == Start::ForLaterNodes {
-                    state.may_ask = self.world.longest();
+            (BackdateStep::Send, BackdateRequest::Open) if self.may_backdate(state) => {
+                state.nodes[n].request = BackdateRequest::Sent;
+                if self.rules.backdating == Backdating::AfterRecentOutage {
+                    state.backdate_window = self.world.max_ttl();
                 }
                 true
             }
-            (Counting::Arrive, Request::Sent) => self.count_from_start(&mut state.nodes[n]),
+            (BackdateStep::Deliver, BackdateRequest::Sent) => {
+                self.count_from_start(&mut state.nodes[n])
+            }
             _ => false,
         }
     }
 
-    /// So many nodes are in quarantine that the others are no quorum.
-    fn may_ask(&self, state: &State) -> bool {
+    /// Returns whether a client may send a backdating request. Under the correct rule, so many
+    /// nodes must be in quarantine that the rest cannot form a quorum.
+    fn may_backdate(&self, state: &State) -> bool {
         let others = state.count(self.world.memberships[0], |node| !node.is_quarantined());
-        let is_known = self.rules.start == Start::ForOneNode || state.may_ask > 0;
+        let is_known =
+            self.rules.backdating == Backdating::DespiteQuorum || state.backdate_window > 0;
         others < self.world.quorum(0) || is_known
     }
 
-    /// `join.lua`, for the client that wrote the marker.
+    /// Models `join.lua` when the client that wrote the record backdates the quarantine.
     fn count_from_start(&self, node: &mut Node) -> bool {
-        let (Some(marker), Some(older)) = (&mut node.marker, node.older_leases) else {
+        let (Some(record), Some(older)) = (&mut node.record, node.older_leases) else {
             return false;
         };
-        // The time that a process has run is reported too high, by up to a tick here. The margin
-        // makes up for that.
-        let too_high = u8::from(self.rules.start == Start::WithoutMargin);
-        marker.quarantine = marker.quarantine.min(older.saturating_sub(too_high));
-        node.request = Request::Not;
+        // A server may overstate its uptime, here by up to one tick. The correct rule subtracts a
+        // margin that cancels out this error.
+        let too_high = u8::from(self.rules.backdating == Backdating::WithoutMargin);
+        record.quarantine = record.quarantine.min(older.saturating_sub(too_high));
+        node.request = BackdateRequest::Idle;
         true
     }
 
-    /// A tick passes.
+    /// Advances the quarantine-related timers by one tick.
     pub fn tick(&self, state: &mut State) {
-        state.may_ask = state.may_ask.saturating_sub(1);
+        state.backdate_window = state.backdate_window.saturating_sub(1);
         for node in &mut state.nodes {
             node.older_leases = node.older_leases.map(|left| left.saturating_sub(1));
             if !node.is_quarantined() {
@@ -124,21 +139,23 @@ impl Return<'_> {
         }
     }
 
-    /// `bootstrap`: the node votes at once, unless it holds a key, or a client is connected to it
-    /// that may hold a lock. Those are all that have asked it for one: they are back soon after a
-    /// restart.
+    /// Models `bootstrap`, which ends a node's quarantine unless the node has a key or a connected
+    /// client may hold a lock.
+    ///
+    /// Clients reconnect soon after a restart, so every active attempt counts as connected unless
+    /// its acquire request has yet to reach this node.
     pub fn bootstrap(&self, state: &mut State, n: usize) -> bool {
-        let is_there = |a: usize| {
-            let has_asked = state.nodes[n].asked[a].acquire != Acquire::Asked;
-            has_asked && !matches!(state.attempts[a].phase, Phase::Waiting | Phase::Over)
+        let is_connected = |a: usize| {
+            let has_arrived = state.nodes[n].exchanges[a].acquire != Acquire::InFlight;
+            has_arrived && !matches!(state.attempts[a].phase, Phase::Waiting | Phase::Ended)
         };
-        let is_alone = !(0..self.world.attempts()).any(is_there);
+        let is_alone = !(0..self.world.attempts()).any(is_connected);
         let node = &mut state.nodes[n];
         let may_be_new = node.key.is_none() && (is_alone || !self.rules.bootstrap_alone);
         if !may_be_new || !node.is_quarantined() {
             return false;
         }
-        (node.marker, node.request) = (Some(Marker::of(0, 0)), Request::Not);
+        (node.record, node.request) = (Some(MembershipRecord::new(0, 0)), BackdateRequest::Idle);
         true
     }
 }

@@ -1,55 +1,57 @@
-//! Checks a variant and says what came out, with the shortest way to a broken promise.
+//! Checks a variant and reports the result, including the shortest counterexample.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use stateright::{Checker, HasDiscoveries, Model};
 
-use crate::action::{self, Action, At, Client};
+use crate::action::{self, Action, Client, Message};
 use crate::model::Quorlock;
 use crate::node::{Acquire, Extend, Node};
 use crate::state::State;
 use crate::variants::{Expected, Variant};
 
-/// What came out of a check.
+/// The result of checking a variant.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// How many different states were reached.
+    /// The number of distinct states that were visited.
     pub states: usize,
-    /// After how many steps the last of them.
+    /// The maximum depth that the search reached.
     pub depth: usize,
-    /// How long the processors worked for it, where the system tells; else how long it took.
+    /// The CPU time used, or the elapsed time if the system does not report CPU time.
     pub took: Duration,
-    /// The most memory that the process had meanwhile, in MiB, where the system tells.
+    /// The process's peak memory use during the check, in MiB, if the system reports it.
     pub memory: Option<u64>,
-    /// The promise that was broken, with the steps to it: no others are shorter.
-    pub broken: Option<(&'static str, Vec<String>)>,
-    /// What should have been reached, and was not.
+    /// The violated property, if any, and the steps of a shortest counterexample.
+    pub violation: Option<(&'static str, Vec<String>)>,
+    /// The witnesses that the search never reached. A witness is a situation that must be reachable
+    /// for the check to be meaningful.
     pub unreached: Vec<&'static str>,
 }
 
 impl Outcome {
-    /// Whether it is what the variant is there to show.
-    pub fn is_as(&self, expected: Expected) -> bool {
-        match (expected, &self.broken) {
+    /// Returns whether this outcome is the expected one.
+    pub fn matches(&self, expected: Expected) -> bool {
+        match (expected, &self.violation) {
             (Expected::Holds, None) => self.unreached.is_empty(),
-            (Expected::Breaks(promise), Some((broken, _))) => promise == *broken,
+            (Expected::Violates(property), Some((violation, _))) => property == *violation,
             _ => false,
         }
     }
 }
 
-/// Looks at every state, or as far as the first broken promise.
+/// Explores the states of `variant` until a property is violated or no state is left.
 pub fn check(variant: &Variant) -> Outcome {
-    reset_peak();
-    let (start, before) = (Instant::now(), worked());
+    reset_peak_memory();
+    let (start, before) = (Instant::now(), cpu_time());
     let model = variant.model();
     let checker = search(model, None);
-    let mut found = broken_of(&checker, model);
-    // A search stops a little behind the first: look again for a shorter one.
+    let mut found = counterexample(&checker, model);
+    // The search runs slightly past the first violation, so its counterexample may not be the
+    // shortest. Repeat it with a depth limit until it finds no shorter one.
     while let Some((_, steps)) = &found {
         let shorter = search(model, Some(steps.len() + 1));
-        match broken_of(&shorter, model) {
+        match counterexample(&shorter, model) {
             None => break,
             better => found = better,
         }
@@ -59,20 +61,20 @@ pub fn check(variant: &Variant) -> Outcome {
         Some(_) => Vec::new(),
         None => witnesses(&model).into_iter().filter(missed).collect(),
     };
-    let worked = worked().zip(before).map(|(now, before)| now.saturating_sub(before));
+    let cpu_time = cpu_time().zip(before).map(|(now, before)| now.saturating_sub(before));
     Outcome {
         states: checker.unique_state_count(),
         depth: checker.max_depth(),
-        took: worked.unwrap_or_else(|| start.elapsed()),
-        memory: peak(),
-        broken: found,
+        took: cpu_time.unwrap_or_else(|| start.elapsed()),
+        memory: peak_memory(),
+        violation: found,
         unreached,
     }
 }
 
 fn search(model: Quorlock, depth: Option<usize>) -> impl Checker<Quorlock> {
     let builder = model.checker().finish_when(HasDiscoveries::AnyFailures);
-    // One thread, so that it is breadth first to the state, and the same every time.
+    // Use a single thread, so that the search is strictly breadth-first and deterministic.
     match depth {
         Some(depth) => builder.target_max_depth(depth).spawn_bfs().join(),
         None => builder.spawn_bfs().join(),
@@ -86,12 +88,12 @@ fn witnesses(model: &Quorlock) -> Vec<&'static str> {
         .collect()
 }
 
-fn broken_of(
+fn counterexample(
     checker: &impl Checker<Quorlock>,
     model: Quorlock,
 ) -> Option<(&'static str, Vec<String>)> {
-    let promises = model.properties().into_iter();
-    promises
+    let safety_properties = model.properties().into_iter();
+    safety_properties
         .filter(|property| property.expectation.discovery_is_failure())
         .find_map(|property| Some((property.name, checker.discovery(property.name)?)))
         .map(|(name, path)| (name, lines(&path.into_vec())))
@@ -105,81 +107,94 @@ impl fmt::Display for Outcome {
             write!(f, ", {memory} MiB")?;
         }
         for name in &self.unreached {
-            write!(f, "\n  never reached: {name}")?;
+            write!(f, "\n  never reached a state in which {name}")?;
         }
-        let Some((name, lines)) = &self.broken else { return write!(f, ": holds") };
-        write!(f, ": broken after {} steps: {name}", lines.len())?;
+        let Some((name, lines)) = &self.violation else { return write!(f, ": holds") };
+        write!(f, ": violated after {} steps: {name}", lines.len())?;
         lines.iter().try_for_each(|line| write!(f, "\n    {line}"))
     }
 }
 
-/// A path through the states as text: one line per step, with what came of it.
+/// Formats a path through the state space with one line for each step and its effect.
 fn lines(path: &[(State, Option<Action>)]) -> Vec<String> {
     path.windows(2)
         .filter_map(|pair| {
             let (_, action) = pair[0];
-            action.map(|action| format!("{action}{}", result(action, &pair[1].0)))
+            action.map(|action| format!("{action}{}", describe_effect(action, &pair[1].0)))
         })
         .collect()
 }
 
-fn result(action: Action, after: &State) -> String {
+fn describe_effect(action: Action, after: &State) -> String {
     match action {
         Action::Win { attempt, .. } if after.attempts[attempt].highest > 0 => {
-            format!(": wants token {}", after.attempts[attempt].highest)
+            format!(": candidate token is {}", after.attempts[attempt].highest)
         }
-        Action::At { attempt, node, what } => at(what, attempt, &after.nodes[node]),
-        Action::Client { attempt, what: Client::HandOut } => {
-            format!(": {}", after.attempts[attempt].token)
+        Action::Deliver { attempt, node, what } => {
+            describe_delivery(what, attempt, &after.nodes[node])
         }
-        Action::Operator { node, .. } | Action::Join { node, .. } => marker(&after.nodes[node]),
+        Action::Client { attempt, what: Client::Acquired } => {
+            // Only fenced attempts have a candidate token. Others use 1 as a placeholder.
+            let attempt = after.attempts[attempt];
+            if attempt.highest > 0 {
+                format!(" with token {}", attempt.token)
+            } else {
+                String::new()
+            }
+        }
+        Action::Operator { node, .. } | Action::Join { node, .. } => {
+            describe_record(&after.nodes[node])
+        }
         _ => String::new(),
     }
 }
 
-fn at(what: At, attempt: usize, node: &Node) -> String {
-    let asked = node.asked[attempt];
+fn describe_delivery(what: Message, attempt: usize, node: &Node) -> String {
+    let exchange = node.exchanges[attempt];
     match what {
-        At::Acquire => match asked.acquire {
-            Acquire::Granted(counter) if counter > 0 => format!(": granted, {counter}"),
+        Message::Acquire => match exchange.acquire {
+            Acquire::Granted(counter) if counter > 0 => format!(": granted, counter is {counter}"),
             Acquire::Granted(_) => ": granted".to_owned(),
-            _ => format!(": granted too late, {}", node.counter),
+            _ => format!(": key is set, but the grant does not count; counter is {}", node.counter),
         },
-        At::Certify => format!(": counter is {}", node.counter),
-        At::Extend if asked.extend == Extend::Missing => ": missing".to_owned(),
-        At::Extend if asked.repair > 0 => ": missing, reported late".to_owned(),
-        At::Extend => ": kept".to_owned(),
+        Message::Certify => format!(": counter is {}", node.counter),
+        Message::Extend if exchange.extend == Extend::Missing => ": key is missing".to_owned(),
+        Message::Extend if exchange.repair > 0 => {
+            ": key is missing, reported after the round succeeded".to_owned()
+        }
+        Message::Extend => ": key is extended".to_owned(),
         _ => String::new(),
     }
 }
 
-fn marker(node: &Node) -> String {
-    let Some(marker) = node.marker else { return String::new() };
-    let current = action::membership(usize::from(marker.current));
-    let next = marker.next.map(|next| action::membership(usize::from(next)));
+fn describe_record(node: &Node) -> String {
+    let Some(record) = node.record else { return String::new() };
+    let current = action::membership(usize::from(record.current));
+    let next = record.next.map(|next| action::membership(usize::from(next)));
     format!(": current {current}, next {}", next.unwrap_or_else(|| "none".to_owned()))
 }
 
-/// The peak of memory starts again from what there is now. Where the system has no such thing,
-/// nothing happens.
-fn reset_peak() {
+/// Resets the process's peak memory use to its current use. Does nothing if the system does not
+/// support this.
+fn reset_peak_memory() {
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 
-/// The most memory that the process had since then, in MiB.
-fn peak() -> Option<u64> {
+/// Returns the process's peak memory use since the last reset, in MiB.
+fn peak_memory() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;
     let kib: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
     Some(kib / 1024)
 }
 
-/// The time that the processors have worked for this process: on a busy machine much less than what
-/// has passed.
-fn worked() -> Option<Duration> {
+/// Returns the CPU time that this process has used. On a busy host, this is much less than the
+/// elapsed time.
+fn cpu_time() -> Option<Duration> {
     const TICKS_PER_SECOND: u64 = 100;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // Behind the name, which may hold anything: the 14th and 15th of all.
+    // Read fields 14 and 15, `utime` and `stime`. Count from the end of the process name, which may
+    // contain any character.
     let (_, fields) = stat.rsplit_once(')')?;
     let ticks = fields.split_whitespace().skip(11).take(2).map(str::parse::<u64>);
     let ticks: u64 = ticks.sum::<Result<_, _>>().ok()?;

@@ -1,197 +1,206 @@
-//! What a variant of the model is made of: the world it is played in, and the rules that everybody
-//! keeps in it.
+//! The two parts of a variant: the world that bounds the search, and the rules that clients and
+//! nodes follow.
 
 use crate::action::{Fault, NodeSet};
 
-/// How many nodes a world may have.
+/// The maximum number of nodes in a world.
 pub const NODES: usize = 5;
-/// How many attempts to take the lock a world may have.
+/// The maximum number of attempts to acquire the lock in a world.
 pub const ATTEMPTS: usize = 3;
 
-/// Where a variant is played, and how far: every bound of the search stands here.
+/// The nodes, clients and faults of a variant. These fields define every bound of the search.
 #[derive(Clone, Copy, Debug)]
 pub struct World {
-    /// The sets of nodes that clients may be configured with; the first is the one that the nodes
-    /// know at the start.
+    /// The node lists that clients may be configured with. Initially, the nodes' membership records
+    /// name the first one.
     pub memberships: &'static [NodeSet],
-    /// What the client of each attempt may be configured with.
+    /// For each attempt, the indices of the memberships that its client may use.
     pub clients: &'static [&'static [usize]],
-    /// How many ticks a key and a lease last. `None`: no clock at all, and a key may be gone at any
-    /// time.
+    /// The lifetime of a key and of a lease, in ticks. If this is `None`, there is no clock and a
+    /// key may disappear at any time.
     pub ttl: Option<u8>,
-    /// Whether the attempts want fencing tokens, and how many nodes have to certify one (a quorum
-    /// at least).
+    /// The number of nodes that must confirm a fencing token (at least a quorum), or `None` if
+    /// attempts do not use fencing tokens.
     pub fenced: Option<usize>,
-    /// The least that an attempt may ask to be counted as: any of these.
+    /// The values that an attempt may propose as its minimum token. They stand for the client's
+    /// wall-clock time.
     pub proposals: &'static [u8],
-    /// How many rounds of extending each lease has.
+    /// The maximum number of renewal rounds per lease.
     pub extends: u8,
-    /// A round takes a tick at most. Else it may take as long as a lease lasts.
-    pub is_prompt: bool,
-    /// A lease may also be repaired without being extended.
-    pub is_looked_after: bool,
-    /// What may happen to nodes, each of it once.
+    /// Whether a round counts only if it takes at most one tick. Otherwise, it may take as long as
+    /// the lease lasts.
+    pub has_short_rounds: bool,
+    /// Whether a lease may also be repaired without being extended.
+    pub has_repair_only_rounds: bool,
+    /// The faults that nodes may suffer. Each entry occurs at most once.
     pub faults: &'static [Fault],
-    /// That happens only while every node votes.
-    pub is_apart: bool,
-    /// Who joins a node that has no marker of its own.
+    /// Whether faults occur only while every node can grant locks.
+    pub faults_need_all_voting: bool,
+    /// Which client writes the membership record of a node that has no current one.
     pub joined: Joined,
-    /// Nobody has joined the nodes at the start, and their processes are older than any lease can
-    /// last.
+    /// Whether the nodes start without membership records, on servers that have been running for
+    /// longer than any lease lasts.
     pub is_new: bool,
-    /// An operator may say of any node that it is brand-new.
+    /// Whether an operator may try to bootstrap any node.
     pub is_bootstrapped: bool,
-    /// The study of a change of membership; the library has none.
+    /// The membership changes to explore. The library does not support such changes.
     pub change: Option<Change>,
 }
 
 impl World {
-    /// How many attempts there are.
+    /// Returns the number of attempts.
     pub const fn attempts(&self) -> usize {
         self.clients.len()
     }
 
-    /// How many nodes there are in all.
+    /// Returns the number of distinct nodes in all memberships.
     pub fn nodes(&self) -> usize {
-        let all = self.memberships.iter().fold(NodeSet::EMPTY, |all, one| all.or(*one));
+        let all = self.memberships.iter().fold(NodeSet::EMPTY, |all, set| all.or(*set));
         all.len()
     }
 
-    /// How many nodes of a membership hold a lease.
+    /// Returns the size of a quorum of the given membership.
     pub fn quorum(&self, membership: usize) -> usize {
         self.memberships[membership].len() / 2 + 1
     }
 
-    /// How many nodes have to grant an attempt.
+    /// Returns the number of nodes that must grant an attempt.
     pub fn needed(&self, membership: usize) -> usize {
         self.quorum(membership).max(self.fenced.unwrap_or_default())
     }
 
-    /// A third of a TTL: how long a round may take. Zero where ticks are longer than that.
+    /// Returns a third of the TTL, which is the longest that a round may take. The result is zero
+    /// if the TTL is less than three ticks.
     pub fn third(&self) -> u8 {
-        self.longest() / 3
+        self.max_ttl() / 3
     }
 
-    /// For how long a node that has lost its data votes on nothing: the longest TTL, which here is
-    /// the only one.
-    pub fn longest(&self) -> u8 {
+    /// Returns `max_ttl`, which is the length of a quarantine. The model has only one TTL, so the
+    /// two are equal.
+    pub fn max_ttl(&self) -> u8 {
         self.ttl.unwrap_or_default()
     }
 }
 
-/// The changes that an operator makes, one after the other.
+/// A sequence of membership changes that an operator makes.
 #[derive(Clone, Copy, Debug)]
 pub struct Change {
-    /// From which membership to which, as indices.
+    /// The indices of the old and the new membership for each change.
     pub steps: &'static [(usize, usize)],
-    /// When the second may begin.
+    /// When the second change may begin.
     pub follow: Follow,
 }
 
-/// When a change of membership may follow on another.
+/// The condition for starting a membership change after an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Follow {
-    /// At once.
-    AtOnce,
-    /// When a quorum has finished the one before.
+    /// The change may start at any time.
+    Immediately,
+    /// A quorum must have finished the previous change.
     Finished,
-    /// When a quorum has finished the one before for as long as a lease may last.
+    /// A quorum must have finished the previous change at least one TTL ago.
     Settled,
 }
 
-/// Who joins a node that has no marker of its own.
+/// The client that *joins* a node, that is, writes a membership record to a node that has no
+/// current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Joined {
-    /// A client that knew the node, at once: that is when a quarantine is over soonest that counts
-    /// from the first client.
-    AtOnce,
-    /// One that never knew it, at any time.
-    ByStrangers,
+    /// A client that already knew the node joins it immediately. A quarantine that is counted from
+    /// the first connection ends earliest in this case.
+    Immediately,
+    /// A client that has never seen the node joins it at an arbitrary time.
+    ByNewClients,
 }
 
-/// How a fencing token is made certain.
+/// The rule by which nodes confirm a fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certify {
-    /// A node raises a counter only while it holds this attempt's key and the counter is the one
-    /// that was granted.
+    /// A node raises its counter only if it still has this attempt's key and the counter has not
+    /// changed since the grant.
     Exact,
-    /// A node raises a counter whoever holds its key.
+    /// A node raises its counter regardless of who owns the key.
     Always,
-    /// The highest counter is the token: nothing is raised.
+    /// The highest granted counter becomes the token without any confirmation.
     Never,
 }
 
-/// What keeps a node that forgot its keys from voting.
+/// The mechanism that stops a node from granting locks after it has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quarantine {
-    /// A marker on the node, for everybody.
+    /// The node's membership record stores the quarantine, so every client sees it.
     OnNode,
-    /// The same, whichever process wrote it.
-    OfAnyLife,
-    /// The memory of the clients that saw it restart; who comes later knows nothing.
+    /// Like `OnNode`, but a record that was written under an earlier server process is trusted too.
+    IgnoringRestarts,
+    /// Only clients that saw the restart avoid the node. Later clients are unaware of it.
     InClients,
-    /// Nothing.
+    /// There is no quarantine.
     Off,
 }
 
-/// When a quarantine counts from the start of the process.
+/// The conditions under which a quarantine is *backdated*, that is, counted from the start of the
+/// server process instead of from the first connection.
+///
+/// Each variant other than `Correct` weakens one condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// Where the process shows that it has lost nothing since; at the word of the client that wrote
-    /// the marker, if it never knew the node; while so many nodes are in quarantine that the others
-    /// are no quorum.
-    Right,
-    /// Also where the process has lost data.
-    WhateverItShows,
-    /// Also while the others are a quorum.
-    ForOneNode,
-    /// Also if the others were no quorum at some time within the longest TTL.
-    ForLaterNodes,
-    /// Also at a word that was given for an earlier marker.
-    TakenByAnyone,
-    /// Also at the word of a client that knew the node.
-    ByWhoKnewTheNode,
-    /// As if the time that a process has run were reported exactly.
+pub enum Backdating {
+    /// The library's rule, which requires all of the following:
+    ///
+    /// - The server can show that it has lost no data since it started.
+    /// - The request comes from the client that wrote the membership record, and that client had
+    ///   never seen the node before.
+    /// - So many nodes are in quarantine that the rest cannot form a quorum.
+    Correct,
+    /// Backdates even if the server has lost data since it started.
+    DespiteDataLoss,
+    /// Backdates even if the other nodes form a quorum.
+    DespiteQuorum,
+    /// Also backdates if the other nodes lacked a quorum at some point within the last TTL.
+    AfterRecentOutage,
+    /// Also accepts a request that was sent for an earlier membership record.
+    StaleRequest,
+    /// Also accepts a request from a client that already knew the node.
+    ByReturningClient,
+    /// Treats the server's reported uptime as exact.
     WithoutMargin,
 }
 
-/// The rules that everybody keeps.
+/// The rules that clients and nodes follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// How a fencing token is made certain.
+    /// How nodes confirm a fencing token.
     pub certify: Certify,
-    /// An extend counts only before the old deadline.
+    /// Whether a renewal counts only if it succeeds before the old deadline.
     pub extend_in_time: bool,
-    /// What is missing is set again only after a quorum kept the lease in the same round, and never
-    /// counts. Else it is set at once, and counts.
+    /// Whether a missing key is restored only after a quorum has confirmed the lease in the same
+    /// round, and never counts toward that quorum. Otherwise, the key is restored immediately and
+    /// counts.
     pub repair_proven: bool,
-    /// That is done only where a node says that it is missing before the round is won: an answer
-    /// that is late repairs nothing.
+    /// Whether a key is restored only if its node reported it missing before the round succeeded.
+    /// Otherwise, a late reply also triggers a repair.
     pub repair_in_round: bool,
-    /// A node does not count in an extend if its key may have been set in the last third of the
-    /// lease.
+    /// Whether a renewal ignores a key that may have been set in the last third of the lease.
     pub late_keys_void: bool,
-    /// Such a key still counts if its node is not in quarantine.
+    /// Whether such a late key still counts if its node is not in quarantine.
     pub voting_nodes_count: bool,
-    /// What a node has confirmed still holds after a request to it has failed.
+    /// Whether a node's earlier confirmation remains valid after a request to that node fails.
     pub baselines_survive: bool,
-    /// A round sets missing keys again even if it keeps them for two thirds of a TTL or less.
+    /// Whether a round restores missing keys even if it requests two thirds of the TTL or less.
     pub brief_repairs: bool,
-    /// What keeps a node that forgot its keys from voting.
+    /// The mechanism that stops a node from granting locks after it has lost data.
     pub quarantine: Quarantine,
-    /// A node gives no new lock to a client of another membership than its marker names. What is
-    /// held is extended, repaired and released all the same.
-    pub fingerprint: bool,
-    /// When a quarantine counts from the start of the process.
-    pub start: Start,
-    /// An operator's word that a node is brand-new counts only while no client is connected to it
-    /// that may hold a lock.
+    /// Whether a node refuses new locks to clients whose membership differs from its record. Held
+    /// locks can be renewed, repaired and released either way.
+    pub checks_membership: bool,
+    /// When a quarantine is counted from the start of the server process.
+    pub backdating: Backdating,
+    /// Whether a node can be bootstrapped only while no connected client may hold a lock.
     pub bootstrap_alone: bool,
 }
 
 impl Rules {
-    /// The library's.
-    pub const RIGHT: Self = Self {
+    /// The rules that the library follows.
+    pub const CORRECT: Self = Self {
         certify: Certify::Exact,
         extend_in_time: true,
         repair_proven: true,
@@ -201,15 +210,15 @@ impl Rules {
         baselines_survive: true,
         brief_repairs: false,
         quarantine: Quarantine::OnNode,
-        fingerprint: true,
-        start: Start::Right,
+        checks_membership: true,
+        backdating: Backdating::Correct,
         bootstrap_alone: true,
     };
 
-    /// For how many ticks a node that was joined empty takes no new locks.
-    pub fn quarantined(&self, world: &World) -> u8 {
+    /// Returns the number of ticks for which a newly joined node refuses new locks.
+    pub fn quarantine_ticks(&self, world: &World) -> u8 {
         match self.quarantine {
-            Quarantine::OnNode | Quarantine::OfAnyLife => world.longest(),
+            Quarantine::OnNode | Quarantine::IgnoringRestarts => world.max_ttl(),
             Quarantine::InClients | Quarantine::Off => 0,
         }
     }

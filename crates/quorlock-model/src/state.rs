@@ -1,124 +1,127 @@
-//! All that a step may depend on: the nodes, the attempts, and what happened that should not.
+//! The state of the model: its nodes, its attempts, and flags that record property violations.
 
 use crate::action::{Fault, NodeSet};
-use crate::node::{Marker, Node};
+use crate::node::{MembershipRecord, Node};
 use crate::rules::{ATTEMPTS, NODES, World};
 
-/// A moment of the world.
+/// One state of the whole system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct State {
-    /// The nodes, of which the world's first few are there.
+    /// The nodes. Only the first [`World::nodes`] entries are used.
     pub nodes: [Node; NODES],
-    /// The attempts, in the order in which they begin.
+    /// The attempts, in the order in which they start.
     pub attempts: [Attempt; ATTEMPTS],
-    /// Which of the world's faults have happened, as bits.
+    /// A bit mask of the entries in [`World::faults`] that have occurred.
     pub faults: u8,
-    /// With a wrong rule: for how many ticks clients may still ask for quarantines to count from
-    /// the start.
-    pub may_ask: u8,
-    /// In the study of a change: the second may begin.
+    /// The number of ticks for which clients may still backdate quarantines. Only the incorrect
+    /// rule `Backdating::AfterRecentOutage` sets this.
+    pub backdate_window: u8,
+    /// Whether the second membership change may begin.
     pub may_follow: bool,
-    /// Whom the lock was handed to last, counted from 1; kept only where leases are extended.
+    /// The attempt that most recently acquired the lock, numbered from 1. This is tracked only in
+    /// worlds with renewals.
     pub last: u8,
-    /// A token was handed out that is not above all that were handed out before it, or a lease
-    /// extended after a later one was handed out.
+    /// Whether P3 was violated: a token was not greater than all earlier tokens, or a lease was
+    /// renewed after a later lease had been granted.
     pub is_out_of_order: bool,
-    /// A lease was extended whose majority was gone.
-    pub is_brought_back: bool,
-    /// A renewal did not count a key although no node had lost data.
+    /// Whether P5 was violated: a lease was renewed after it had lost its quorum.
+    pub is_revived: bool,
+    /// Whether P6 was violated: a renewal ignored a key although no node had lost data.
     pub is_key_rejected: bool,
 }
 
-/// One attempt to take the lock, and the lease that it may lead to.
+/// One attempt to acquire the lock, and the lease that results if it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Attempt {
-    /// How far it has come.
+    /// The attempt's progress.
     pub phase: Phase,
-    /// The membership of its client.
+    /// The index of the client's membership.
     pub membership: u8,
-    /// The least that it asks to be counted as.
+    /// The minimum fencing token that the client proposed.
     pub proposal: u8,
-    /// The highest token that was handed out before it began.
+    /// The highest token that had been issued when the attempt started.
     pub floor: u8,
-    /// The highest counter that it was granted: what it wants certified.
+    /// The highest counter among the grants that won the first round. This is the candidate token.
     pub highest: u8,
-    /// Whether it needs a second round.
+    /// Whether the token needs a second round to be confirmed.
     pub second_round: bool,
-    /// What it was handed out with: the fencing token, or 1 where there are none. 0: nothing was
-    /// handed out.
+    /// The fencing token that was issued, or 1 for a lock without fencing. This is 0 until the lock
+    /// is acquired.
     pub token: u8,
-    /// In how many ticks the lease is over.
+    /// The number of ticks until the lease expires.
     pub left: u8,
-    /// How many rounds of extending it has yet.
+    /// The number of renewal rounds that the lease may still start.
     pub extends: u8,
-    /// The round of extending that goes on: in how many ticks the lease is over if it is won.
+    /// While a renewal round is in progress, the number of ticks that the lease will have left if
+    /// the round succeeds.
     pub round: Option<u8>,
-    /// For how many ticks the requests of that round keep the keys.
-    pub asks: u8,
-    /// A quorum kept the lease in the last round.
+    /// The TTL that the latest renewal round requested, in ticks.
+    pub requested_ttl: u8,
+    /// Whether a quorum confirmed the lease in the latest renewal round.
     pub is_proven: bool,
-    /// Fewer than a quorum hold the lease, and nothing under way could change that.
-    pub is_gone: bool,
+    /// Whether the lease has lost its quorum, and no request in flight can restore it.
+    pub has_lost_quorum: bool,
 }
 
-/// How far an attempt has come.
+/// The progress of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Phase {
-    /// It has not begun.
+    /// The attempt has not started.
     #[default]
     Waiting,
-    /// The first round.
-    Asking,
-    /// The first round was won; so many nodes have to certify.
+    /// The first round is in progress.
+    Acquiring,
+    /// The first round has been won, and the client is waiting for enough nodes to confirm the
+    /// token.
     Certifying,
-    /// The lock was handed out.
+    /// The client has acquired the lock.
     Holding,
-    /// It was given up, released or lost.
-    Over,
+    /// The attempt was abandoned, or the lock was released or lost.
+    Ended,
 }
 
 impl State {
-    /// The start: every node is fit, and knows the first membership if it is part of it and not
-    /// new.
-    pub fn first(world: &World) -> Self {
+    /// Returns the initial state, in which no node is in quarantine. Unless the world starts with
+    /// new nodes, each node of the first membership has a membership record.
+    pub fn initial(world: &World) -> Self {
         let node = |index: usize| {
             let is_joined = !world.is_new && world.memberships[0].contains(index);
-            let marker = is_joined.then(|| Marker::of(0, 0));
-            let (request, asked) = Default::default();
-            Node { key: None, counter: 0, marker, older_leases: Some(0), request, asked }
+            let record = is_joined.then(|| MembershipRecord::new(0, 0));
+            let (request, exchanges) = Default::default();
+            Node { key: None, counter: 0, record, older_leases: Some(0), request, exchanges }
         };
         Self {
             nodes: std::array::from_fn(node),
             attempts: Default::default(),
             faults: 0,
-            may_ask: 0,
+            backdate_window: 0,
             may_follow: false,
             last: 0,
             is_out_of_order: false,
-            is_brought_back: false,
+            is_revived: false,
             is_key_rejected: false,
         }
     }
 
-    /// The first of the world's faults that is such a one and has not happened.
+    /// Returns the index of the first fault of this kind that has not occurred yet.
     pub fn next_fault(&self, world: &World, what: Fault) -> Option<usize> {
         let is_left = |index: &usize| world.faults[*index] == what && self.faults & 1 << index == 0;
         (0..world.faults.len()).find(is_left)
     }
 
-    /// The highest token that was handed out.
+    /// Returns the highest token issued so far.
     pub fn highest_token(&self) -> u8 {
         self.attempts.iter().map(|attempt| attempt.token).max().unwrap_or_default()
     }
 
-    /// How many of these nodes are such.
-    pub fn count(&self, nodes: NodeSet, is_such: impl Fn(&Node) -> bool) -> usize {
-        nodes.iter().filter(|index| is_such(&self.nodes[*index])).count()
+    /// Counts the nodes in `nodes` that match `predicate`.
+    pub fn count(&self, nodes: NodeSet, predicate: impl Fn(&Node) -> bool) -> usize {
+        nodes.iter().filter(|index| predicate(&self.nodes[*index])).count()
     }
 }
 
 impl Attempt {
-    /// Whether a client holds the lock by it, as far as that client can know.
+    /// Returns whether the client considers its lease valid.
     pub fn is_valid(&self) -> bool {
         self.phase == Phase::Holding && self.left > 0
     }

@@ -1,105 +1,101 @@
-//! Every variant by name: where it is played, which rules it breaks, and what has to come out.
+//! The list of variants, each with its world, rules and expected result.
 
 mod nodes;
 
 use crate::action::{Fault, NodeSet};
-use crate::model::{
-    ABOVE_EARLIER, EXCLUSIVE, IN_ORDER, NOT_BROUGHT_BACK, Quorlock, RENEWABLE, UNIQUE,
-};
+use crate::model::{ABOVE_EARLIER, EXCLUSIVE, IN_ORDER, NOT_REVIVED, Quorlock, RENEWABLE, UNIQUE};
 use crate::rules::{Certify, Joined, Quarantine, Rules, World};
 
-/// One thing to check.
+/// A named configuration of the model and its expected result.
 #[derive(Clone, Copy, Debug)]
 pub struct Variant {
-    /// How it is called.
+    /// The name that selects the variant on the command line.
     pub name: &'static str,
-    /// What it is, in a line.
-    pub says: &'static str,
-    /// Where.
+    /// A one-line description, which also appears in the README.
+    pub description: &'static str,
+    /// The bounds of the search.
     pub world: World,
-    /// By which rules.
+    /// The rules that clients and nodes follow.
     pub rules: Rules,
-    /// What has to come out.
+    /// The result that the check must produce.
     pub expected: Expected,
-    /// How long it takes.
+    /// Roughly how long the check takes.
     pub size: Size,
 }
 
-/// What a variant is there to show.
+/// The expected result of a variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// Every promise holds in every state, and every witness is reached.
+    /// Every property holds in every state, and every witness is reached.
     Holds,
-    /// This promise is broken.
-    Breaks(&'static str),
+    /// The named property is violated.
+    Violates(&'static str),
 }
 
-/// How long a variant takes, on a machine with nothing else to do.
+/// The time that a variant takes to check on an idle host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Size {
-    /// A second at most: a test checks it.
+    /// At most a second. The tests check these variants.
     Small,
     /// Less than a minute.
     Medium,
-    /// Longer: only where it is asked for.
+    /// A minute or more. `model all` skips these variants unless `--long` is given.
     Long,
 }
 
 impl Variant {
-    /// One in which everything has to hold, by the library's rules.
-    const fn holds(name: &'static str, says: &'static str, world: World) -> Self {
-        let (rules, expected, size) = (Rules::RIGHT, Expected::Holds, Size::Small);
-        Self { name, says, world, rules, expected, size }
+    /// Creates a variant that follows the library's rules and must satisfy every property.
+    const fn holds(name: &'static str, description: &'static str, world: World) -> Self {
+        let (rules, expected, size) = (Rules::CORRECT, Expected::Holds, Size::Small);
+        Self { name, description, world, rules, expected, size }
     }
 
-    /// One in which this has to be broken.
-    const fn breaks(
-        promise: &'static str,
+    /// Creates a variant that must violate `property`.
+    const fn violates(
+        property: &'static str,
         name: &'static str,
-        says: &'static str,
+        description: &'static str,
         world: World,
     ) -> Self {
-        Self { expected: Expected::Breaks(promise), ..Self::holds(name, says, world) }
+        Self { expected: Expected::Violates(property), ..Self::holds(name, description, world) }
     }
 
-    /// One in which two leases have to be valid at once.
-    const fn two_holders(name: &'static str, says: &'static str, world: World) -> Self {
-        Self::breaks(EXCLUSIVE, name, says, world)
+    /// Creates a variant that must violate mutual exclusion.
+    const fn two_holders(name: &'static str, description: &'static str, world: World) -> Self {
+        Self::violates(EXCLUSIVE, name, description, world)
     }
 
-    /// One with these rules.
+    /// Replaces the variant's rules.
     #[must_use]
-    const fn by(self, rules: Rules) -> Self {
+    const fn with_rules(self, rules: Rules) -> Self {
         Self { rules, ..self }
     }
 
-    /// One that takes this long.
+    /// Sets the variant's size.
     #[must_use]
     const fn sized(self, size: Size) -> Self {
         Self { size, ..self }
     }
 
-    /// The model of it. Where something has to be broken, nodes keep their names, so that the trace
-    /// can be read.
+    /// Builds the variant's model. If a violation is expected, symmetry reduction is disabled so
+    /// that nodes keep their names in the counterexample.
     pub fn model(&self) -> Quorlock {
         let Self { world, rules, .. } = *self;
         match self.expected {
             Expected::Holds => {
                 Quorlock { world, rules, only: None, is_sorted: world.memberships.len() == 1 }
             }
-            Expected::Breaks(promise) => {
-                Quorlock { world, rules, only: Some(promise), is_sorted: false }
+            Expected::Violates(property) => {
+                Quorlock { world, rules, only: Some(property), is_sorted: false }
             }
         }
     }
 }
 
-/// Three nodes.
 const THREE: NodeSet = NodeSet::of(&[1, 2, 3]);
-/// Five nodes.
 const FIVE: NodeSet = NodeSet::of(&[1, 2, 3, 4, 5]);
 
-/// Tokens, without any clock.
+/// Fenced locks without a clock.
 const TOKENS: World = World {
     memberships: &[THREE],
     clients: &[&[0], &[0]],
@@ -107,34 +103,35 @@ const TOKENS: World = World {
     fenced: Some(2),
     proposals: &[0],
     extends: 0,
-    is_prompt: false,
-    is_looked_after: false,
+    has_short_rounds: false,
+    has_repair_only_rounds: false,
     faults: &[],
-    is_apart: false,
-    joined: Joined::AtOnce,
+    faults_need_all_voting: false,
+    joined: Joined::Immediately,
     is_new: false,
     is_bootstrapped: false,
     change: None,
 };
-/// Leases, with a clock that ticks for all at once.
+/// Leases with a clock that all clients and nodes share.
 const LEASES: World = World { ttl: Some(2), fenced: None, extends: 1, ..TOKENS };
-/// The same, with rounds that take up to a third of the TTL. Nodes that lose their data need that,
-/// where leases are extended.
-const PROMPT: World = World { ttl: Some(3), is_prompt: true, ..LEASES };
-/// The least of a lease: nothing is extended.
+/// Like `LEASES`, but a round may take at most a third of the TTL. This limit is necessary if
+/// leases are renewed and nodes can lose data.
+const LIMITED_ROUNDS: World = World { ttl: Some(3), has_short_rounds: true, ..LEASES };
+/// The smallest world with leases, which last for one tick and are never renewed.
 const BRIEF: World = World { ttl: Some(1), extends: 0, ..LEASES };
 
-/// Leases, and a node that restarts.
-const RESTART: World = World { faults: &[Fault::Restart], ..PROMPT };
-/// The same, and each lease is extended twice.
-const SHORT: World = World { extends: 2, ..RESTART };
-/// Beside that, a lease may be repaired without being extended.
-const LOOKED_AFTER: World = World { is_looked_after: true, ..SHORT };
-/// One lease, which is extended twice while 2 nodes restart.
-const ALONE: World = World { clients: &[&[0]], extends: 2, faults: &[Fault::Restart; 2], ..LEASES };
-const RIGHT: Rules = Rules::RIGHT;
+/// Like `LIMITED_ROUNDS`, with one restart.
+const RESTART: World = World { faults: &[Fault::Restart], ..LIMITED_ROUNDS };
+/// Like `RESTART`, with two renewals per lease.
+const TWO_RENEWALS: World = World { extends: 2, ..RESTART };
+/// Like `TWO_RENEWALS`, but a lease may also be repaired without being extended.
+const REPAIR_ONLY: World = World { has_repair_only_rounds: true, ..TWO_RENEWALS };
+/// A single lease with two renewals and two restarts.
+const SINGLE_LEASE: World =
+    World { clients: &[&[0]], extends: 2, faults: &[Fault::Restart; 2], ..LEASES };
+const CORRECT: Rules = Rules::CORRECT;
 
-/// All of them.
+/// Returns all variants.
 pub fn all() -> Vec<Variant> {
     let leases =
         [leases(), rounds(), stalls(), wrong_leases(), nodes::quarantines(), other_nodes()]
@@ -147,13 +144,13 @@ fn tokens() -> Vec<Variant> {
         Variant::holds("tokens", "3 nodes, 2 attempts", TOKENS),
         Variant::holds(
             "tokens-proposed",
-            "as `tokens`, and each client has any time of day",
+            "`tokens` with arbitrary client clocks",
             World { proposals: &[0, 3, 6], ..TOKENS },
         )
         .sized(Size::Medium),
         Variant::holds(
             "tokens-2-forgotten",
-            "3 of 3 nodes confirm a token, 2 of them lose their counters",
+            "all 3 nodes confirm a token, and 2 lose their counters",
             World { fenced: Some(3), faults: &[Fault::Restart; 2], ..TOKENS },
         ),
         Variant::holds(
@@ -172,28 +169,28 @@ fn tokens() -> Vec<Variant> {
 }
 
 fn wrong_tokens() -> Vec<Variant> {
-    let certify = |certify| Rules { certify, ..RIGHT };
+    let certify = |certify| Rules { certify, ..CORRECT };
     vec![
-        Variant::breaks(
+        Variant::violates(
             ABOVE_EARLIER,
             "one-forgotten",
-            "2 of 3 nodes confirm a token, 1 loses its counter",
+            "2 of 3 nodes confirm a token, and 1 loses its counter",
             World { faults: &[Fault::Restart], ..TOKENS },
         ),
-        Variant::breaks(
+        Variant::violates(
             UNIQUE,
             "raised-whoever-holds",
-            "a counter is raised also where another client holds the lock",
+            "a node confirms a token even if another client owns its key",
             TOKENS,
         )
-        .by(certify(Certify::Always)),
-        Variant::breaks(
+        .with_rules(certify(Certify::Always)),
+        Variant::violates(
             UNIQUE,
             "highest-without-certifying",
-            "the highest counter is the token, and no node confirms it",
+            "the highest counter becomes the token without confirmation",
             TOKENS,
         )
-        .by(certify(Certify::Never)),
+        .with_rules(certify(Certify::Never)),
     ]
 }
 
@@ -202,13 +199,13 @@ fn leases() -> Vec<Variant> {
         Variant::holds("leases", "3 nodes, 2 attempts", LEASES),
         Variant::holds(
             "leases-restart",
-            "as `leases`, with 1 restart, and a round takes up to a third of the TTL",
+            "`leases` with 1 restart, and rounds limited to a third of the TTL",
             RESTART,
         )
         .sized(Size::Medium),
         Variant::holds(
             "leases-restarts",
-            "the same, with 3 restarts",
+            "`leases-restart` with 3 restarts",
             World { faults: &[Fault::Restart; 3], ..RESTART },
         )
         .sized(Size::Medium),
@@ -220,131 +217,135 @@ fn leases() -> Vec<Variant> {
         .sized(Size::Medium),
         Variant::holds(
             "leases-fenced",
-            "as `leases`, with fencing tokens",
+            "`leases` with fencing tokens",
             World { fenced: Some(2), ..LEASES },
         ),
         Variant::holds(
             "leases-extended-twice",
-            "as `leases`, each lease is extended twice",
+            "`leases` with 2 renewals per lease",
             World { extends: 2, ..LEASES },
         ),
     ]
 }
 
-/// How long a round may take, and what a key counts that was set meanwhile.
+/// Returns the variants that test the limit on a round's duration and the handling of late keys.
 fn rounds() -> Vec<Variant> {
     vec![
-        Variant::holds(
-            "short-rounds",
-            "as `leases-restart`, and each lease is extended twice",
-            SHORT,
-        )
-        .sized(Size::Medium),
+        Variant::holds("short-rounds", "`leases-restart` with 2 renewals per lease", TWO_RENEWALS)
+            .sized(Size::Medium),
         Variant::holds(
             "looked-after",
-            "the same, and a lease may be repaired without being extended",
-            LOOKED_AFTER,
+            "`short-rounds` with repairs that do not extend the lease",
+            REPAIR_ONLY,
         )
         .sized(Size::Medium),
         Variant::two_holders(
             "long-rounds",
-            "as `short-rounds`, and a round may take longer",
-            World { is_prompt: false, ..SHORT },
+            "`short-rounds` without the limit on rounds",
+            World { has_short_rounds: false, ..TWO_RENEWALS },
         )
         .sized(Size::Medium),
         Variant::two_holders(
             "late-keys-count",
-            "as `short-rounds`, and a key counts that was set in the last third of a lease",
-            SHORT,
+            "`short-rounds`, but keys set in the last third of a lease count",
+            TWO_RENEWALS,
         )
-        .by(Rules { late_keys_void: false, ..RIGHT })
+        .with_rules(Rules { late_keys_void: false, ..CORRECT })
         .sized(Size::Medium),
         Variant::two_holders(
             "repaired-at-the-end",
-            "as `looked-after`, and a missing key is set again for any time",
-            LOOKED_AFTER,
+            "`looked-after`, but keys are repaired however little time remains",
+            REPAIR_ONLY,
         )
-        .by(Rules { brief_repairs: true, ..RIGHT })
+        .with_rules(Rules { brief_repairs: true, ..CORRECT })
         .sized(Size::Long),
     ]
 }
 
-/// Renewals that a node runs although the client sees them fail.
+/// Returns the variants in which a node executes a renewal that the client sees fail.
 fn stalls() -> Vec<Variant> {
-    let stalled = World { clients: &[&[0]], extends: 2, ..PROMPT };
-    let unchecked = Rules { voting_nodes_count: false, ..RIGHT };
+    let stalled = World { clients: &[&[0]], extends: 2, ..LIMITED_ROUNDS };
+    let unchecked = Rules { voting_nodes_count: false, ..CORRECT };
     vec![
-        Variant::holds("stalled", "1 lease, and nodes run renewals that seem to fail", stalled),
-        Variant::breaks(
+        Variant::holds(
+            "stalled",
+            "1 lease, and nodes execute renewals that the client sees fail",
+            stalled,
+        ),
+        Variant::violates(
             RENEWABLE,
             "failure-forgets",
-            "as `stalled`, and a failed request erases what its node has confirmed",
+            "`stalled`, but a failed request discards the node's earlier confirmation",
             stalled,
         )
-        .by(Rules { baselines_survive: false, ..unchecked }),
-        Variant::breaks(
+        .with_rules(Rules { baselines_survive: false, ..unchecked }),
+        Variant::violates(
             RENEWABLE,
             "unconfirmed-keys-void",
-            "as `stalled`, and an unconfirmed key is suspect even outside of quarantine",
+            "`stalled`, but unconfirmed keys are distrusted even on nodes outside quarantine",
             stalled,
         )
-        .by(unchecked),
+        .with_rules(unchecked),
     ]
 }
 
 fn wrong_leases() -> Vec<Variant> {
     let restart = World { faults: &[Fault::Restart], ..BRIEF };
-    let quarantine = |quarantine| Rules { quarantine, ..RIGHT };
+    let quarantine = |quarantine| Rules { quarantine, ..CORRECT };
     vec![
-        Variant::breaks(
+        Variant::violates(
             IN_ORDER,
             "extend-after-the-deadline",
-            "an extend counts after the old deadline",
+            "a renewal counts even after the old deadline",
             LEASES,
         )
-        .by(Rules { extend_in_time: false, ..RIGHT }),
-        Variant::breaks(
-            NOT_BROUGHT_BACK,
+        .with_rules(Rules { extend_in_time: false, ..CORRECT }),
+        Variant::violates(
+            NOT_REVIVED,
             "repair-without-majority",
-            "a missing key is set again at once, and counts as held",
+            "a missing key is restored immediately and counts toward the quorum",
             World { faults: &[Fault::Restart; 2], ..RESTART },
         )
-        .by(Rules { repair_proven: false, ..RIGHT })
+        .with_rules(Rules { repair_proven: false, ..CORRECT })
         .sized(Size::Medium),
-        Variant::breaks(
-            NOT_BROUGHT_BACK,
+        Variant::violates(
+            NOT_REVIVED,
             "late-answers-repair",
-            "a key that is reported missing after the verdict is set again",
-            ALONE,
+            "a key is restored even if reported missing after the round succeeded",
+            SINGLE_LEASE,
         )
-        .by(Rules { repair_in_round: false, ..RIGHT }),
-        Variant::two_holders("no-quarantine", "a restarted node grants new locks at once", restart)
-            .by(quarantine(Quarantine::Off)),
+        .with_rules(Rules { repair_in_round: false, ..CORRECT }),
         Variant::two_holders(
-            "quarantine-in-clients",
-            "only clients that saw the restart know of the quarantine",
+            "no-quarantine",
+            "a restarted node grants new locks immediately",
             restart,
         )
-        .by(quarantine(Quarantine::InClients)),
+        .with_rules(quarantine(Quarantine::Off)),
+        Variant::two_holders(
+            "quarantine-in-clients",
+            "only clients that saw the restart enforce the quarantine",
+            restart,
+        )
+        .with_rules(quarantine(Quarantine::InClients)),
     ]
 }
 
-/// Clients of 3 nodes beside clients of 5, of which those are 3.
+/// Returns the variants in which some clients use five nodes and others use only three of them.
 fn other_nodes() -> Vec<Variant> {
     let among = |base| World { memberships: &[THREE, FIVE], clients: &[&[0, 1], &[0, 1]], ..base };
     vec![
-        Variant::holds("other-nodes", "clients with 3 nodes beside clients with 5", among(LEASES))
+        Variant::holds("other-nodes", "some clients use 3 nodes and others use 5", among(LEASES))
             .sized(Size::Medium),
         Variant::two_holders(
             "other-nodes-unmarked",
-            "the same, and no node checks its membership record",
+            "3-node and 5-node clients, and membership records are not checked",
             among(BRIEF),
         )
-        .by(Rules { fingerprint: false, ..RIGHT })
+        .with_rules(Rules { checks_membership: false, ..CORRECT })
         .sized(Size::Medium),
         Variant::two_holders(
             "other-nodes-restart",
-            "the same with the check, and a restarted node takes the node list of the first client",
+            "3-node and 5-node clients, and a restarted node adopts the first client's list",
             World { faults: &[Fault::Restart], ..among(BRIEF) },
         )
         .sized(Size::Medium),

@@ -1,5 +1,7 @@
-//! What every public type can do by itself: cross threads, be copied, be printed. A part of the
-//! public surface that nobody writes down, and that one field can take away.
+//! Checks which standard traits each public type implements.
+//!
+//! Auto traits such as `Send` are part of the public API, but they do not appear in the source, and
+//! adding one private field can remove them.
 
 use std::fmt::Debug;
 use std::panic::{RefUnwindSafe, UnwindSafe};
@@ -13,29 +15,31 @@ use quorlock::{
     Term, TryLockRequest, TryReadRequest,
 };
 
-/// Whether a type has a trait, both answers checked: the inherent function, of types that have it,
-/// is found before the one of the trait, which all types have.
+/// Evaluates to `true` if a type satisfies the bounds, and to `false` otherwise.
+///
+/// The inherent function exists only if the bounds hold, and it takes precedence over the trait's
+/// function, which exists for every type.
 macro_rules! has {
     ($type:ty: $($bound:tt)+) => {{
         struct Has<T: ?Sized>(std::marker::PhantomData<T>);
-        #[allow(dead_code, reason = "which of the two is used is the answer")]
-        trait Not {
-            fn answer() -> bool {
+        #[allow(dead_code, reason = "only one of the two functions is called")]
+        trait Fallback {
+            fn result() -> bool {
                 false
             }
         }
-        impl<T: ?Sized> Not for Has<T> {}
-        #[allow(dead_code, reason = "which of the two is used is the answer")]
+        impl<T: ?Sized> Fallback for Has<T> {}
+        #[allow(dead_code, reason = "only one of the two functions is called")]
         impl<T: ?Sized + $($bound)+> Has<T> {
-            fn answer() -> bool {
+            fn result() -> bool {
                 true
             }
         }
-        <Has<$type>>::answer()
+        <Has<$type>>::result()
     }};
 }
 
-/// A line: `Send Sync Unpin 'static Clone Copy Debug UnwindSafe`, in capitals what it has.
+/// Formats a type's name and the traits that it implements, with `-` for each missing trait.
 macro_rules! line {
     ($type:ty) => {{
         let has = [
@@ -89,14 +93,11 @@ fn lines() -> Vec<String> {
     ]
 }
 
-/// Every type that `lib.rs` exports, but the observer for `tracing`, which is here with its feature
-/// only.
-///
-/// The handle, the guard and what is made from them hold trait objects of the user (the observer),
-/// of which nobody knows whether they are sound after a panic: so they are not unwind safe, and
-/// that is no promise either way.
+/// Types that contain a trait object supplied by the user, such as the observer, are not unwind
+/// safe, because that object may be inconsistent after a panic. This includes the handle, the guard
+/// and everything built from them. Unwind safety is recorded here, but it is not guaranteed.
 #[test]
-fn every_public_type_has_just_these() {
+fn public_types_implement_the_expected_traits() {
     let expected = [
         "Address: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "ReadGuard: SEND SYNC UNPIN STATIC - - DEBUG -",
@@ -118,7 +119,7 @@ fn every_public_type_has_just_these() {
         "NodeRelease: SEND SYNC UNPIN STATIC CLONE - DEBUG -",
         "Holder: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "Holders: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
-        "Standing: SEND SYNC UNPIN STATIC CLONE - DEBUG -",
+        "NodeStatus: SEND SYNC UNPIN STATIC CLONE - DEBUG -",
         "Success: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "Resources: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "Retry: SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND",
@@ -135,7 +136,7 @@ fn every_public_type_has_just_these() {
 
 #[cfg(feature = "tracing")]
 #[test]
-fn the_observer_for_tracing_is_a_plain_value() {
+fn tracing_observer_implements_all_standard_traits() {
     let _: quorlock::TracingObserver = quorlock::TracingObserver::new();
     let line = line!(quorlock::TracingObserver);
     assert!(line.ends_with("SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND"), "{line}");
@@ -143,14 +144,14 @@ fn the_observer_for_tracing_is_a_plain_value() {
 
 #[cfg(feature = "metrics")]
 #[test]
-fn the_observer_for_metrics_is_a_plain_value() {
+fn metrics_observer_implements_all_standard_traits() {
     let line = line!(quorlock::MetricsObserver);
     assert!(line.ends_with("SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND"), "{line}");
 }
 
 #[cfg(feature = "blocking")]
 #[test]
-fn what_blocks_can_do_what_its_async_form_can() {
+fn blocking_types_implement_the_same_traits_as_async_types() {
     use quorlock::blocking::{self, Blocking};
     let lines = [
         (line!(Redlock), line!(blocking::Redlock)),
@@ -162,36 +163,64 @@ fn what_blocks_can_do_what_its_async_form_can() {
         (line!(ReadGuard), line!(blocking::ReadGuard)),
         (line!(Guard), line!(Blocking<Guard>).replace("Blocking<Guard>", "Guard")),
     ];
-    for (is_async, blocks) in lines {
-        assert_eq!(blocks.replace("blocking::", ""), is_async);
+    for (async_line, blocking_line) in lines {
+        assert_eq!(blocking_line.replace("blocking::", ""), async_line);
     }
 }
 
-/// As many types stand in the table as are in the list of the public surface: a new one is not
-/// forgotten.
+#[cfg(feature = "serde")]
+#[test]
+fn leases_and_fencing_tokens_are_serializable() {
+    use serde::Serialize;
+    use serde::de::DeserializeOwned;
+
+    assert!(has!(Lease: Serialize + DeserializeOwned));
+    assert!(has!(Fenced<Lease>: Serialize + DeserializeOwned));
+    assert!(has!(FencingToken: Serialize + DeserializeOwned));
+}
+
+/// Fails if `lib.rs` exports a type that this file does not check.
 #[test]
 fn no_public_type_is_missing() {
-    let (table, list) = (include_str!("auto_traits.rs"), include_str!("public_api/list.txt"));
-    for line in list.lines() {
-        let Some((_, rest)) =
-            line.split_once("pub struct ").or_else(|| line.split_once("pub enum "))
-        else {
-            continue;
-        };
-        let name = rest.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').next();
-        let name = name.and_then(|path| path.rsplit("::").next()).unwrap_or_default();
-        let there =
-            ["line!({})", "line!({}<", "line!(quorlock::{})"].map(|line| line.replace("{}", name));
-        assert!(there.iter().any(|call| table.contains(call.as_str())), "`{name}` is in no line");
+    let tests = include_str!("auto_traits.rs");
+    let (root, _) = include_str!("../src/lib.rs").split_once("pub mod seam").unwrap();
+    let exports = root.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next());
+    // A renaming export is a deprecated alias of a type that is also exported under its own name.
+    let exports = exports.filter(|export| !export.contains(" as "));
+    let names = exports.flat_map(|export| export.split(|c: char| !c.is_alphanumeric() && c != '_'));
+    let is_type =
+        |name: &&str| name.starts_with(char::is_uppercase) && name.contains(char::is_lowercase);
+    let types: Vec<_> = names.filter(is_type).collect();
+    assert!(types.len() > 25, "too few exported types were found: {types:?}");
+    for name in types {
+        let calls = ["line!({})", "line!({}<", "line!(quorlock::{})", "line!(Box<dyn {}>)"];
+        let is_checked = calls.iter().any(|call| tests.contains(&call.replace("{}", name)));
+        assert!(is_checked, "add `{name}` to the list of public types");
     }
 }
 
-/// Every call can be spawned, with whatever can be sent. Compiled, never run.
+/// Ignoring a request, a future or a guard causes a warning. This test only has to compile.
 #[test]
-fn every_future_of_a_public_call_can_be_sent() {
-    fn sent<T: Send>(_: &T) {}
+#[deny(unfulfilled_lint_expectations)]
+fn requests_futures_and_guards_are_must_use() {
+    macro_rules! assert_must_use {
+        ($($type:ty),+) => {$({
+            #[expect(unused_must_use, reason = "the warning is what this test checks")]
+            fn _ignore(create: fn() -> $type) {
+                create();
+            }
+        })+};
+    }
+    assert_must_use!(LockRequest, TryLockRequest, ReadRequest, TryReadRequest, Fenced<LockRequest>);
+    assert_must_use!(Guard, ReadGuard, Fenced<Guard>, Lost, Lease, Builder);
+}
+
+/// Every call can be spawned if its arguments are `Send`. This test only has to compile.
+#[test]
+fn every_future_of_a_public_call_can_be_assert_send() {
+    fn assert_send<T: Send>(_: &T) {}
     fn spawned<T: Send + 'static>(_: T) {}
-    #[allow(dead_code, reason = "it compiles: that is the test")]
+    #[allow(dead_code, reason = "this function only has to compile")]
     async fn calls(redlock: Redlock, guard: Guard) {
         spawned(redlock.lock("a").into_future());
         spawned(redlock.try_lock("a").into_future());
@@ -208,21 +237,21 @@ fn every_future_of_a_public_call_can_be_sent() {
         spawned(redlock.can_bootstrap());
         spawned(redlock.lead(name.as_str(), async |term| u64::from(term.fencing_token())));
         let state = name.clone();
-        spawned(redlock.lead_with_state("a", async move |_| sent(&state)));
+        spawned(redlock.lead_with_state("a", async move |_| assert_send(&state)));
         spawned(redlock.lock("a").run(async {}));
         spawned(redlock.try_lock("a").run(async {}));
         spawned(redlock.read("a").run(async {}));
         spawned(redlock.try_read("a").run(async {}));
-        spawned(redlock.lock("a").fenced().run(async move |_| sent(&name)));
-        sent(&guard.record_success("1"));
+        spawned(redlock.lock("a").fenced().run(async move |_| assert_send(&name)));
+        assert_send(&guard.record_success("1"));
         spawned(redlock.close(Duration::ZERO));
-        sent(&guard.run(async {}));
-        sent(&guard.extend());
-        sent(&guard.extend_for(Duration::ZERO));
+        assert_send(&guard.run(async {}));
+        assert_send(&guard.extend());
+        assert_send(&guard.extend_for(Duration::ZERO));
         spawned(guard.release());
         let leader = redlock.clone();
         spawned(async move { leader.lead("a", async |term| term.fencing_token()).await });
-        // As people write it: everything in one task.
+        // Typical use, with the whole sequence in one task.
         spawned(async move {
             let held = redlock.lock(["a", "b"]).wait_for(Duration::ZERO).await?;
             held.run(std::future::ready(())).await?;
@@ -232,12 +261,12 @@ fn every_future_of_a_public_call_can_be_sent() {
     }
 }
 
-/// The kinds of closures that `lead` has always accepted. This test only has to compile.
+/// Released versions of `lead` accept these kinds of closures. This test only has to compile.
 #[test]
 fn lead_accepts_borrowing_boxed_and_generic_closures() {
     fn spawned<T: Send + 'static>(_: T) {}
     type Boxed = Box<dyn FnMut(Term) -> std::future::Ready<()>>;
-    #[allow(dead_code, reason = "it compiles: that is the test")]
+    #[allow(dead_code, reason = "this function only has to compile")]
     async fn calls<F: Future>(redlock: Redlock, generic: impl FnMut(Term) -> F, boxed: Boxed) {
         drop(redlock.lead::<F>("a", generic).await);
         drop(redlock.lead("a", boxed).await);

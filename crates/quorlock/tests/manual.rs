@@ -1,12 +1,12 @@
-//! What the manual shows and no doctest runs, word for word: programs that need servers, and
-//! statements for a store.
+//! Tests the listings in the manual that cannot run as doctests: programs that need servers, and
+//! SQL statements.
 
 use rusqlite::{Connection, params};
 
 const RECIPES: &str = include_str!("../docs/recipes.md");
 const FENCING: &str = include_str!("../docs/fencing.md");
 
-/// The blocks of a page that begin with this line.
+/// Returns the contents of the code blocks in `page` that start with `fence`.
 fn blocks(page: &'static str, fence: &str) -> Vec<&'static str> {
     let blocks = page.split(fence).skip(1);
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().trim()).collect()
@@ -23,7 +23,7 @@ fn the_programs_of_the_recipes_that_need_servers_are_examples_which_ci_runs() {
         ("start", include_str!("../examples/nightly.rs")),
     ];
     let programs = blocks(RECIPES, "```rust,no_run\n");
-    assert_eq!(programs.len(), examples.len(), "every other program is run as a doctest");
+    assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
     for (program, (main, example)) in programs.into_iter().zip(examples) {
         let program = program.replace("async fn main()", &format!("async fn {main}()"));
         assert!(example.contains(&program), "{program}");

@@ -1,27 +1,29 @@
-//! What clients of other versions of this library find on a node, to the letter: who changes it
-//! keeps them apart, or worse, does not. The form of a handed over lock is held in `handover.rs` of
-//! the library.
+//! Checks the exact formats of the data that quorlock stores on a node.
+//!
+//! Clients of other versions read this data. If a format changes, they may be unable to share the
+//! nodes or, worse, may fail to exclude each other. The format of a serialized lease is tested in
+//! the library, with `Lease`.
 
 use std::time::Duration;
 
 use crate::support::{BOUND, MAX_TTL, MINUTE, TTL, cluster, node_names, on};
 
-/// What a server says of itself.
-fn says<'a>(info: &'a str, name: &str) -> &'a str {
+/// Returns the value of a field in the output of `INFO`.
+fn info_field<'a>(info: &'a str, name: &str) -> &'a str {
     let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.unwrap_or_else(|| panic!("it does not say {name}")).trim_end()
+    line.unwrap_or_else(|| panic!("INFO has no field {name}")).trim_end()
 }
 
 #[tokio::test]
 async fn what_other_versions_find_on_a_node_is_written_as_ever() {
     let cluster = cluster(3).await;
-    // Every prefix is new to its nodes.
+    // Each prefix has its own membership record, so it must be bootstrapped separately.
     cluster.bootstrap("app/", MAX_TTL).await.unwrap();
     let redlock = on(cluster.urls()).ttl(TTL).prefix("app/").build().unwrap();
     let guard = redlock.lock("a").fenced().await.unwrap();
     let counter = guard.fencing_token().get().to_string();
     let node = cluster.node(0);
-    let get = async |key: &str| node.get(key).await.unwrap().expect("it is there");
+    let get = async |key: &str| node.get(key).await.unwrap().expect("the key should exist");
 
     let value = get("app/a").await;
     let (client, secret) = value.split_at(36);
@@ -41,12 +43,13 @@ async fn what_other_versions_find_on_a_node_is_written_as_ever() {
     let info: String = redis::from_redis_value(node.command(&["INFO"]).await.unwrap()).unwrap();
     let mut names = node_names(&cluster);
     names.sort();
-    let (run, history) = (says(&info, "run_id"), says(&info, "master_replid"));
-    let marker = get("quorlock:marker:app/").await;
-    let words: Vec<_> = marker.split(' ').collect();
-    let [form, life, since, max_ttl, nodes] = words[..] else { panic!("{marker}") };
-    assert_eq!((form, life), ("1", &*format!("{run}:{history}")));
-    assert_eq!(since, "0", "since it was bootstrapped");
+    let (run_id, replication_id) =
+        (info_field(&info, "run_id"), info_field(&info, "master_replid"));
+    let record = get("quorlock:marker:app/").await;
+    let words: Vec<_> = record.split(' ').collect();
+    let [version, identity, since, max_ttl, nodes] = words[..] else { panic!("{record}") };
+    assert_eq!((version, identity), ("1", &*format!("{run_id}:{replication_id}")));
+    assert_eq!(since, "0", "bootstrapping should set the start of the quarantine to 0");
     assert_eq!(max_ttl, MAX_TTL.as_millis().to_string());
     assert_eq!(nodes, names.join(","));
     guard.release().await.unwrap();

@@ -1,5 +1,7 @@
-//! The shape of the source: what a file starts with, how long it may be, and which file may use
-//! which. Reads the source tree; the checks themselves are tested on texts that they must refuse.
+//! Enforces the repository's conventions for file headers, file length, imports and Markdown links.
+//!
+//! Rules that Clippy can check are left to Clippy: see `clippy.toml` in the library and the lint
+//! attributes in its `lib.rs`. The `rejects` module tests the checks themselves on bad input.
 
 mod book;
 mod imports;
@@ -8,13 +10,13 @@ mod source;
 use self::imports::Imports;
 use self::source::{Source, under};
 
-/// The longest that a file may be, in lines.
-const LONGEST_FILE: usize = 600;
-/// The longest that a function may be, in lines.
-const LONGEST_FUNCTION: usize = 60;
+/// The maximum length of a file, in lines.
+const MAX_FILE_LINES: usize = 600;
+/// The maximum length of a function, in lines.
+const MAX_FUNCTION_LINES: usize = 60;
 
-/// Files of the library that only compute: they know no runtime, no server and no log, and take the
-/// time.
+/// The library modules that contain only pure logic. They do not use the runtime, the Redis driver
+/// or logging, and they receive the current time as an argument.
 const PURE: [&str; 9] = [
     "error/invalid_input",
     "quorum/fencing",
@@ -27,43 +29,43 @@ const PURE: [&str; 9] = [
     "wait/timing",
 ];
 
-/// Everything that is checked for its form.
+/// Returns every Rust file that the checks apply to.
 fn all_sources() -> Vec<Source> {
     let all = under(&["crates", "tests"]);
-    assert!(all.len() > 100, "the source tree was found: {}", all.len());
+    assert!(all.len() > 100, "only {} source files were found", all.len());
     all
 }
 
-/// The library, without its tests.
+/// Returns the library's source files, with their tests removed.
 fn library() -> Vec<Source> {
     let library: Vec<_> = under(&["crates/quorlock/src"]).into_iter().collect();
     source::without_tests(&library)
 }
 
 #[track_caller]
-fn assert_none(complaints: impl IntoIterator<Item = String>) {
-    let complaints: Vec<_> = complaints.into_iter().collect();
-    assert!(complaints.is_empty(), "\n{}", complaints.join("\n"));
+fn assert_none(violations: impl IntoIterator<Item = String>) {
+    let violations: Vec<_> = violations.into_iter().collect();
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
 fn every_file_starts_with_what_lives_in_it() {
-    assert_none(all_sources().iter().filter_map(Source::lacks_head));
+    assert_none(all_sources().iter().filter_map(Source::missing_doc_comment));
 }
 
 #[test]
 fn no_file_and_no_function_is_too_long() {
     let all = all_sources();
-    assert_none(all.iter().filter_map(|source| source.is_longer_than(LONGEST_FILE)));
-    assert_none(all.iter().flat_map(|source| source.functions_longer_than(LONGEST_FUNCTION)));
+    assert_none(all.iter().filter_map(|source| source.is_longer_than(MAX_FILE_LINES)));
+    assert_none(all.iter().flat_map(|source| source.functions_longer_than(MAX_FUNCTION_LINES)));
 }
 
 #[test]
 fn no_files_import_each_other_in_a_circle() {
     let crates = imports::by_crate(&source::without_tests(&all_sources()));
-    assert!(crates.len() > 5, "the crates were found: {}", crates.len());
-    let circles = crates.iter().filter_map(|(name, imports)| Some((name, imports.circle()?)));
-    assert_none(circles.map(|(name, circle)| format!("{name}: {}", circle.join(" -> "))));
+    assert!(crates.len() > 5, "only {} crates were found", crates.len());
+    let cycles = crates.iter().filter_map(|(name, imports)| Some((name, imports.cycle()?)));
+    assert_none(cycles.map(|(name, cycle)| format!("{name}: {}", cycle.join(" -> "))));
 }
 
 #[test]
@@ -78,9 +80,9 @@ fn every_file_of_the_library_imports_from_its_own_layer_or_a_lower_one() {
 fn files_that_only_compute_know_no_runtime_no_driver_and_no_log() {
     let library = library();
     let pure: Vec<_> = library.iter().filter(|source| PURE.contains(&&*source.module())).collect();
-    assert_eq!(pure.len(), PURE.len(), "each of them exists");
+    assert_eq!(pure.len(), PURE.len(), "every module in `PURE` should exist");
     let foreign = ["tokio", "redis", "tracing", "metrics"];
-    assert_none(pure.iter().flat_map(|source| source.names(&foreign)));
+    assert_none(pure.iter().flat_map(|source| source.crate_uses(&foreign)));
 }
 
 #[test]
@@ -89,47 +91,67 @@ fn only_the_node_and_the_scripts_know_the_driver() {
     let others = library.iter().filter(|source| {
         !source.path.contains("/redis_node/") && source.module() != "redis_node/protocol/command"
     });
-    assert_none(others.flat_map(|source| source.names(&["redis"])));
+    assert_none(others.flat_map(|source| source.crate_uses(&["redis"])));
 }
 
+/// Clippy's `disallowed_methods` covers `now` and `spawn`. It cannot cover these two functions,
+/// because it also applies to the library's tests and examples, which use them freely.
 #[test]
-fn the_library_does_not_panic_on_purpose() {
-    let words = [".unwrap()", ".expect(", "panic!", "unreachable!", "todo!", "unimplemented!"];
-    assert_none(library().iter().flat_map(|source| source.says(&words)));
-}
-
-#[test]
-fn only_one_file_reads_the_clock_and_starts_tasks() {
-    let words = ["Instant::now", "SystemTime::now", "tokio::spawn", "time::sleep", ".elapsed()"];
+fn only_the_clock_module_sleeps_or_measures_elapsed_time() {
     let library = library();
     let others = library.iter().filter(|source| source.module() != "runtime/clock");
-    assert_none(others.flat_map(|source| source.says(&words)));
+    assert_none(others.flat_map(|source| source.occurrences(&["time::sleep", ".elapsed()"])));
+}
+
+#[test]
+fn every_must_use_attribute_gives_a_reason() {
+    assert_none(library().iter().flat_map(|source| source.occurrences(&["#[must_use]"])));
+}
+
+/// This allows a later release to add variants and fields without breaking existing programs.
+#[test]
+fn public_enums_and_their_struct_variants_are_non_exhaustive() {
+    let library = library();
+    let root = library.iter().find(|source| source.module() == "lib").unwrap();
+    let exports = root.text.split("\npub use ").skip(1).filter_map(|rest| rest.split(';').next());
+    let names: Vec<_> =
+        exports.flat_map(|path| path.split(|c: char| !c.is_alphanumeric())).collect();
+    assert!(names.contains(&"Error"), "the exports of lib.rs were not found");
+    let exhaustive = library.iter().flat_map(|source| source.exhaustive_items(&names));
+    // The documentation of `InvalidInput` guarantees that its variants will not gain fields.
+    assert_none(exhaustive.filter(|violation| !violation.contains("`InvalidInput::")));
 }
 
 #[test]
 fn every_select_is_biased() {
     let all: Vec<_> = library();
-    assert!(all.iter().any(|source| source.text.contains("select!")), "there is one");
-    assert_none(all.iter().flat_map(Source::selects_at_random));
+    assert!(all.iter().any(|source| source.text.contains("select!")), "no `select!` was found");
+    assert_none(all.iter().flat_map(Source::unbiased_selects));
 }
 
 #[test]
-fn no_link_of_the_documents_is_dead_and_the_readme_lists_every_page() {
+fn no_markdown_link_is_broken_and_the_readme_lists_every_page() {
     let pages = book::pages();
-    assert!(pages.len() > 12, "the documents were found: {}", pages.len());
-    assert_none(book::dead_links(&pages, book::is_in_the_repository));
-    assert_none(book::left_out(&pages));
+    assert!(pages.len() > 12, "only {} pages were found", pages.len());
+    assert_none(book::broken_links(&pages, book::exists_in_repository));
+    assert_none(book::unlisted_pages(&pages));
+}
+
+/// The `docs` directory is packaged with the library, without the rest of the repository.
+#[test]
+fn the_manual_links_only_to_files_in_the_docs_directory() {
+    assert_none(book::links_out_of_docs(&book::pages()));
 }
 
 #[test]
 fn every_test_that_the_documents_name_is_there() {
     let sources = all_sources();
-    let is_there =
+    let exists =
         |name: &str| sources.iter().any(|source| source.text.contains(&format!("fn {name}")));
     let pages = book::pages();
     let named: Vec<_> = pages.iter().flat_map(|page| book::tests_named(&page.text)).collect();
-    assert!(named.len() > 10, "the names were found: {}", named.len());
-    assert_none(named.into_iter().filter(|name| !is_there(name)).map(str::to_owned));
+    assert!(named.len() > 10, "only {} test names were found", named.len());
+    assert_none(named.into_iter().filter(|name| !exists(name)).map(str::to_owned));
 }
 
 mod rejects {
@@ -142,10 +164,12 @@ mod rejects {
         assert_eq!(named, ["a_lost_round_is_given_back"]);
     }
 
+    fn page(path: &str, text: &str) -> book::Page {
+        book::Page { path: path.to_owned(), text: text.to_owned() }
+    }
+
     #[test]
-    fn links_that_lead_nowhere_and_pages_that_nobody_finds() {
-        let page =
-            |path: &str, text: &str| book::Page { path: path.to_owned(), text: text.to_owned() };
+    fn broken_links_and_unlisted_pages() {
         let pages = [
             page("README.md", "| [A](docs/a.md) | what |"),
             page(
@@ -153,11 +177,38 @@ mod rejects {
                 "# Of two `words`\n[b](b.md#its-heading) [c](../c.md) [up](#of-two-words) [web](https://x)\n```text\n[no](link)\n```",
             ),
             page("docs/b.md", "## Its heading\n[gone](gone.md) [a](a.md#gone) [d](../d.md)"),
+            page("crates/quorlock/README.md", "[b](docs/b.md#its-heading) [c](../../../c.md)"),
         ];
         let exists = |path: &str| path == "c.md" || pages.iter().any(|page| page.path == path);
-        let dead = book::dead_links(&pages, exists);
-        assert_eq!(dead, ["docs/b.md: gone.md", "docs/b.md: a.md#gone", "docs/b.md: ../d.md"]);
-        assert_eq!(book::left_out(&pages), ["the README does not list docs/b.md"]);
+        let expected = [
+            "docs/b.md: gone.md",
+            "docs/b.md: a.md#gone",
+            "docs/b.md: ../d.md",
+            "crates/quorlock/README.md: ../../../c.md",
+        ];
+        assert_eq!(book::broken_links(&pages, exists), expected);
+        assert_eq!(book::unlisted_pages(&pages), ["the README does not list docs/b.md"]);
+    }
+
+    #[test]
+    fn broken_link_definitions() {
+        let text = "# Top\n[a]: a.md#top\n[b]: <a.md> \"Title\"\n[c]: gone.md\n[d]: #gone\n\
+                    [e]: https://x\n[^1]: A footnote.\nSee [a]: it is no definition.\n";
+        let broken = book::broken_links(&[page("a.md", text)], |path| path == "a.md");
+        assert_eq!(broken, ["a.md: gone.md", "a.md: #gone"]);
+    }
+
+    #[test]
+    fn links_that_leave_the_docs_directory() {
+        let pages = [
+            page("README.md", "[a](CHANGELOG.md)"),
+            page("docs/a.md", "[b](b.md#c) [top](#top) [up](../README.md)\n[d]: ../crates/d.rs"),
+        ];
+        let expected = [
+            "docs/a.md: ../README.md is outside docs/",
+            "docs/a.md: ../crates/d.rs is outside docs/",
+        ];
+        assert_eq!(book::links_out_of_docs(&pages), expected);
     }
 
     fn file(path: &str, text: &str) -> Source {
@@ -166,9 +217,9 @@ mod rejects {
 
     #[test]
     fn a_file_without_a_head() {
-        assert!(file("a.rs", "//! What lives here.\n").lacks_head().is_none());
+        assert!(file("a.rs", "//! Does one job.\n").missing_doc_comment().is_none());
         for text in ["", "\n//! Too late.\n", "// No doc.\n", "use std::fmt;\n", "//!\n"] {
-            assert!(file("a.rs", text).lacks_head().is_some(), "{text:?}");
+            assert!(file("a.rs", text).missing_doc_comment().is_some(), "{text:?}");
         }
     }
 
@@ -192,7 +243,7 @@ mod rejects {
 
     #[test]
     fn files_that_import_each_other_in_a_circle() {
-        let circle = |a: &str, b: &str| {
+        let cycle = |a: &str, b: &str| {
             let files = [
                 file("lib.rs", "pub use crate::{a::A, b::c::C};\n"),
                 file("a.rs", a),
@@ -200,20 +251,20 @@ mod rejects {
                 file("b/c.rs", b),
                 file("b/d.rs", ""),
             ];
-            Imports::of(&files.iter().collect::<Vec<_>>()).circle()
+            Imports::of(&files.iter().collect::<Vec<_>>()).cycle()
         };
-        assert_eq!(circle("use crate::b::c::C;\n", "use super::d::D;\n"), None);
+        assert_eq!(cycle("use crate::b::c::C;\n", "use super::d::D;\n"), None);
         assert_eq!(
-            circle("use crate::b::{\n    c::{C, E},\n    d::D,\n};\n", "// crate::a\n"),
+            cycle("use crate::b::{\n    c::{C, E},\n    d::D,\n};\n", "// crate::a\n"),
             None
         );
         let expected = Some(vec!["a".to_owned(), "b/c".to_owned()]);
         assert_eq!(
-            circle("use crate::{\n    b::{c::C, d::D},\n};\n", "use crate::a::A;\n"),
+            cycle("use crate::{\n    b::{c::C, d::D},\n};\n", "use crate::a::A;\n"),
             expected
         );
         assert_eq!(
-            circle("fn a() { crate::b::c::go() }\n", "pub(super) use crate::a::A;\n"),
+            cycle("fn a() { crate::b::c::go() }\n", "pub(super) use crate::a::A;\n"),
             expected
         );
     }
@@ -223,7 +274,7 @@ mod rejects {
         let page = "## Other\n| `x` | y |\n\n## Source map\n\n| module | question |\n|---|---|\n| `low`, `same/` | a |\n| `high` | b |\n";
         let layers = imports::layers(page);
         assert_eq!(layers, [vec!["low".to_owned(), "same".to_owned()], vec!["high".to_owned()]]);
-        let complaints = |path: &str, text: &str| {
+        let violations = |path: &str, text: &str| {
             let files = [
                 file("low.rs", ""),
                 file("same/mod.rs", ""),
@@ -232,17 +283,17 @@ mod rejects {
             ];
             Imports::of(&files.iter().collect::<Vec<_>>()).against(&layers).len()
         };
-        assert_eq!(complaints("high.rs", "use crate::low::A;\n"), 0);
-        assert_eq!(complaints("same/inner.rs", "use crate::low::A;\n"), 0);
-        assert_eq!(complaints("same/inner.rs", "use crate::high::A;\n"), 1);
-        assert_eq!(complaints("new.rs", ""), 1);
+        assert_eq!(violations("high.rs", "use crate::low::A;\n"), 0);
+        assert_eq!(violations("same/inner.rs", "use crate::low::A;\n"), 0);
+        assert_eq!(violations("same/inner.rs", "use crate::high::A;\n"), 1);
+        assert_eq!(violations("new.rs", ""), 1);
         let gone = Imports::of(&[&file("low.rs", ""), &file("high.rs", "")]).against(&layers);
         assert_eq!(gone, ["the source map has `same`, which does not exist"]);
     }
 
     #[test]
     fn a_name_that_has_no_place_there() {
-        let names = |text| file("a.rs", text).names(&["redis", "tokio"]).len();
+        let names = |text| file("a.rs", text).crate_uses(&["redis", "tokio"]).len();
         assert_eq!(
             names("use crate::redis_node::Parts;\n// redis::Value\nlet x = \"redis://\";\n"),
             0
@@ -254,16 +305,16 @@ mod rejects {
 
     #[test]
     fn a_word_outside_of_comments_and_tests() {
-        let says = |text| {
+        let count = |text| {
             let all = source::without_tests(&[file("a.rs", text), file("lib.rs", "mod a;\n")]);
-            all.iter().flat_map(|source| source.says(&[".unwrap()"])).count()
+            all.iter().flat_map(|source| source.occurrences(&[".unwrap()"])).count()
         };
-        assert_eq!(says("let a = b.unwrap();\n"), 1);
-        assert_eq!(says("let a = b\n    .unwrap();\n"), 1);
-        assert_eq!(says("/// a.unwrap();\nlet a = b.unwrap_or_default();\n"), 0);
-        assert_eq!(says("#[cfg(test)]\nmod tests {\n    fn a() { b.unwrap(); }\n}\n"), 0);
-        // Behind the tests it counts again.
-        assert_eq!(says("#[cfg(test)]\nmod tests {\n}\nfn a() { b.unwrap(); }\n"), 1);
+        assert_eq!(count("let a = b.unwrap();\n"), 1);
+        assert_eq!(count("let a = b\n    .unwrap();\n"), 1);
+        assert_eq!(count("/// a.unwrap();\nlet a = b.unwrap_or_default();\n"), 0);
+        assert_eq!(count("#[cfg(test)]\nmod tests {\n    fn a() { b.unwrap(); }\n}\n"), 0);
+        // Code after the test module is checked again.
+        assert_eq!(count("#[cfg(test)]\nmod tests {\n}\nfn a() { b.unwrap(); }\n"), 1);
     }
 
     #[test]
@@ -275,7 +326,7 @@ mod rejects {
             file("fake.rs", ""),
             file("b/mod.rs", "#[cfg(test)]\nmod tests;\n"),
             file("b/tests.rs", ""),
-            file("tests.rs", "a file of this name alone is no test\n"),
+            file("tests.rs", "the name alone does not make this a test file\n"),
         ];
         let left: Vec<_> = source::without_tests(&all).into_iter().map(|left| left.path).collect();
         let expected = ["lib.rs", "a.rs", "b/mod.rs", "tests.rs"];
@@ -283,8 +334,19 @@ mod rejects {
     }
 
     #[test]
+    fn an_exhaustive_public_enum_or_struct_variant() {
+        let count = |text| file("a.rs", text).exhaustive_items(&["A"]).len();
+        let good = "#[non_exhaustive]\n#[derive(Debug)]\npub enum A {\n    B(u8),\n    \
+                    #[non_exhaustive]\n    C {\n        d: u8,\n    },\n}\n";
+        assert_eq!(count(good), 0);
+        assert_eq!(count("pub enum NotExported {\n    B { c: u8 },\n}\n"), 0);
+        assert_eq!(count("#[non_exhaustive]\npub struct S;\n\npub enum A {\n    B,\n}\n"), 1);
+        assert_eq!(count("#[non_exhaustive]\npub enum A {\n    B { c: u8 },\n}\n"), 1);
+    }
+
+    #[test]
     fn a_select_that_is_not_biased() {
-        let selects = |text| file("a.rs", text).selects_at_random().len();
+        let selects = |text| file("a.rs", text).unbiased_selects().len();
         assert_eq!(selects("tokio::select! {\n    biased;\n    a = b => {}\n}\n"), 0);
         assert_eq!(selects("tokio::select! { biased; a = b => {} }\n"), 0);
         assert_eq!(selects("tokio::select! {\n    a = b => {}\n}\n"), 1);

@@ -1,5 +1,4 @@
-//! Draws the picture of one moment: the nodes, the turns of the workers, and a time line of the
-//! last moments.
+//! Draws one frame of the dashboard: the nodes, the workers' throughput, and a recent timeline.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,24 +14,24 @@ use ratatui::{
 
 use crate::{
     nodes::{Condition, Fault},
-    outcome::{Figures, Outcome, hand_overs},
+    outcome::{Outcome, Percentiles, handovers},
     record::CLIENTS,
 };
 
-/// The keys, for the last line of the picture.
+/// The key bindings, shown on the last line.
 const HELP: &str =
-    "↑ ↓ choose   f freeze/pause   k kill   c cut off   h heal   n next step   q quit";
+    "↑ ↓ select   f freeze/pause   k kill   c cut off   h heal   n next step   q quit";
 
-/// A step as the picture shows it.
+/// A step, as the dashboard shows it.
 #[derive(Clone, Debug)]
 pub(super) struct StepView {
     pub(super) title: String,
     pub(super) expected: &'static str,
-    /// What was seen, when it is over.
+    /// The outcome, once the step has finished.
     pub(super) outcome: Option<Outcome>,
 }
 
-/// All that is known at one moment.
+/// The data needed to draw one frame.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub(super) now: Duration,
@@ -42,55 +41,55 @@ pub(super) struct Snapshot {
     pub(super) nodes: Vec<Node>,
     pub(super) workers: Vec<String>,
     pub(super) paused: BTreeSet<String>,
-    /// The latest leases, by their begin.
+    /// The recent leases, ordered by start time.
     pub(super) holds: Vec<Hold>,
-    /// Those on one Redis with a replica, if the nodes are compared with it.
+    /// The recent leases of the single-server comparison, if it was requested.
     pub(super) compared: Option<Vec<Hold>>,
     pub(super) faults: Vec<Fault>,
     pub(super) steps: Vec<StepView>,
-    /// The node or the worker that keys act on: nodes come first.
-    pub(super) chosen: usize,
-    pub(super) answer: String,
+    /// The index of the selected row, counting nodes first and then workers.
+    pub(super) selected: usize,
+    pub(super) message: String,
 }
 
 #[derive(Debug)]
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) condition: Condition,
-    /// How long it still refuses new locks, after a restart.
-    pub(super) votes_in: Option<Duration>,
-    /// Who has the key of the lock there.
-    pub(super) key_of: Option<String>,
+    /// The remaining quarantine after a restart.
+    pub(super) quarantine_left: Option<Duration>,
+    /// The label of the client that owns the lock's key on this node.
+    pub(super) key_owner: Option<String>,
 }
 
 impl Snapshot {
-    /// Stands before what the keys act on.
+    /// Returns the selection marker for a row.
     fn mark(&self, index: usize) -> Span<'static> {
-        if self.chosen == index { "▶ ".bold() } else { "  ".into() }
+        if self.selected == index { "▶ ".bold() } else { "  ".into() }
     }
 }
 
-/// The smallest terminal that has room for the picture.
-const LEAST: (u16, u16) = (80, 24);
-/// The most lines of a lane.
-const TALLEST: u16 = 3;
+/// The minimum terminal size, in columns and lines.
+const MIN_SIZE: (u16, u16) = (80, 24);
+/// The maximum height of a lane, in lines.
+const MAX_LANE_HEIGHT: u16 = 3;
 
-/// Draws the whole picture.
+/// Draws the whole dashboard.
 pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot) {
     let area = frame.area();
-    if (area.width, area.height) < LEAST || area.height < LEAST.1 {
+    if (area.width, area.height) < MIN_SIZE || area.height < MIN_SIZE.1 {
         let text = format!(
-            "The picture needs {} columns and {} lines. `--headless` prints plain lines.",
-            LEAST.0, LEAST.1
+            "The dashboard needs {} columns and {} lines. Enlarge the terminal or use `--headless`.",
+            MIN_SIZE.0, MIN_SIZE.1
         );
         return frame.render_widget(Paragraph::new(text).wrap(Wrap { trim: true }), area);
     }
     let nodes = u16::try_from(snapshot.nodes.len()).unwrap_or(u16::MAX).max(5);
-    // The demo's own clients share a lane.
+    // The demo's own clients share one lane.
     let compared = snapshot.compared.as_ref().map_or(0, |_| CLIENTS.len());
     let lanes = u16::try_from(snapshot.workers.len() + 1 + compared).unwrap_or(u16::MAX);
-    // What a tall terminal has to spare makes the lanes higher.
-    let lane_height = (area.height.saturating_sub(LEAST.1) / lanes + 1).min(TALLEST);
+    // Use any spare lines to make the lanes taller.
+    let lane_height = (area.height.saturating_sub(MIN_SIZE.1) / lanes + 1).min(MAX_LANE_HEIGHT);
     let rows = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(4),
@@ -107,20 +106,20 @@ pub(super) fn draw(frame: &mut Frame<'_>, snapshot: &Snapshot) {
         Layout::horizontal([Constraint::Length(46), Constraint::Min(10)]).areas(middle);
     snapshot.nodes(left, buffer);
     snapshot.plots(right, buffer);
-    snapshot.time_line(time, lane_height, buffer);
-    snapshot.steps_that_are_over(over, buffer);
-    let help = vec![Line::from(snapshot.answer.as_str()).yellow(), Line::from(HELP).dim()];
+    snapshot.timeline(time, lane_height, buffer);
+    snapshot.finished_steps(over, buffer);
+    let help = vec![Line::from(snapshot.message.as_str()).yellow(), Line::from(HELP).dim()];
     Paragraph::new(help).render(bottom, buffer);
 }
 
 impl Snapshot {
     fn title(&self, area: Rect, buffer: &mut Buffer) {
         let seconds = self.elapsed.as_secs();
-        let words =
+        let label =
             format!("  one lock on {} nodes ({}), {seconds} s", self.nodes.len(), self.backend);
-        let legend = if self.compared.is_some() { "  red: two hold one lock" } else { "" };
+        let legend = if self.compared.is_some() { "  red: two lock holders" } else { "" };
         let legend = Span::styled(legend, TWO_HOLDERS);
-        Line::from(vec!["quorlock".bold(), words.into(), legend]).render(area, buffer);
+        Line::from(vec!["quorlock".bold(), label.into(), legend]).render(area, buffer);
     }
 
     fn step(&self, area: Rect, buffer: &mut Buffer) {
@@ -136,32 +135,32 @@ impl Snapshot {
     fn nodes(&self, area: Rect, buffer: &mut Buffer) {
         let mut lines = vec![Line::default()];
         for (index, node) in self.nodes.iter().enumerate() {
-            let (state, colour) = match (node.condition, node.votes_in) {
+            let (state, color) = match (node.condition, node.quarantine_left) {
                 (Condition::Up, Some(left)) => {
-                    (format!("no votes for {:.1} s", left.as_secs_f64()), Color::Yellow)
+                    (format!("quarantined {:.1} s", left.as_secs_f64()), Color::Yellow)
                 }
                 (Condition::Up, None) => ("up".to_owned(), Color::Green),
                 (failed, _) => (failed.to_string(), Color::Red),
             };
-            let key = node.key_of.as_ref().map(|holder| format!("key of {holder}"));
+            let key = node.key_owner.as_ref().map(|holder| format!("held by {holder}"));
             lines.push(Line::from(vec![
                 self.mark(index),
                 format!("{:<8}", node.name).into(),
-                Span::styled(format!("{state:<19}"), colour),
+                Span::styled(format!("{state:<19}"), color),
                 key.unwrap_or_default().into(),
             ]));
         }
         Paragraph::new(lines).render(area, buffer);
     }
 
-    /// The leases of the workers.
+    /// Returns the workers' leases.
     fn turns(&self) -> Vec<Hold> {
         let is_worker = |hold: &&Hold| self.workers.contains(&hold.client);
         self.holds.iter().filter(is_worker).cloned().collect()
     }
 
     fn plots(&self, area: Rect, buffer: &mut Buffer) {
-        /// How much time one column of a plot shows.
+        /// The time span of one column of a plot.
         const COLUMN: Duration = Duration::from_millis(500);
         let turns = self.turns();
         let columns = u32::from(area.width);
@@ -173,31 +172,31 @@ impl Snapshot {
         };
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let counts = (0..columns).map(|number| column(number).len() as u64);
-        let slowest = (0..columns).map(|number| hand_overs(column(number)).max().map_or(0, micros));
+        let slowest = (0..columns).map(|number| handovers(column(number)).max().map_or(0, micros));
         let rows = Layout::vertical([1, 1, 1, 1, 2].map(Constraint::Length));
         let [_, rate, rates, time, times] = rows.areas(area);
         let last = [column(columns.saturating_sub(2)), column(columns - 1)].concat().len();
-        Line::from(format!("turns per second  {last}")).render(rate, buffer);
+        Line::from(format!("acquisitions/s  {last}")).render(rate, buffer);
         Sparkline::default().data(counts).style(Color::Cyan).render(rates, buffer);
-        let figures = Figures::of(hand_overs(&turns));
-        Line::from(format!("hand-over p50/p99  {figures} ms")).render(time, buffer);
+        let percentiles = Percentiles::of(handovers(&turns));
+        Line::from(format!("handover p50/p99  {percentiles} ms")).render(time, buffer);
         Sparkline::default().data(slowest).style(Color::Yellow).render(times, buffer);
     }
 
-    fn steps_that_are_over(&self, area: Rect, buffer: &mut Buffer) {
+    fn finished_steps(&self, area: Rect, buffer: &mut Buffer) {
         let over = self.steps.iter().filter_map(|step| Some((step, step.outcome.as_ref()?)));
         let lines: Vec<Line<'_>> = over
             .map(|(step, outcome)| {
-                let colour = match outcome {
+                let color = match outcome {
                     Outcome::Expected(_) => Color::Green,
                     Outcome::Unexpected(_) => Color::Red,
                     Outcome::Skipped(_) => Color::Yellow,
                 };
-                let verdict = Span::styled(outcome.verdict(), colour);
+                let verdict = Span::styled(outcome.verdict(), color);
                 Line::from(vec![verdict, format!("  {}: {}", step.title, outcome.text()).into()])
             })
             .collect();
-        // The latest ones, below an empty line.
+        // Show the most recent steps that fit, below a blank line.
         let room = usize::from(area.height.saturating_sub(1));
         let latest = lines.into_iter().rev().take(room).rev();
         let lines: Vec<Line<'_>> = [Line::default()].into_iter().chain(latest).collect();
@@ -205,31 +204,31 @@ impl Snapshot {
     }
 }
 
-/// The columns left of the time line.
-const NAMES: u16 = 12;
-/// The colours of the lanes, in turn.
-const COLOURS: [Color; 5] = [Color::Cyan, Color::Green, Color::Yellow, Color::Magenta, Color::Blue];
-/// Behind the time line while nodes fail, and while so many do that no majority is left.
-const FAILING: [Color; 2] = [Color::Indexed(238), Color::Indexed(88)];
-/// Two clients hold one lock.
+/// The width of the lane names to the left of the timeline.
+const NAME_WIDTH: u16 = 12;
+/// The colors that the lanes cycle through.
+const COLORS: [Color; 5] = [Color::Cyan, Color::Green, Color::Yellow, Color::Magenta, Color::Blue];
+/// The timeline's background while some nodes are down, and while too many are down for a quorum.
+const FAULT_BACKGROUNDS: [Color; 2] = [Color::Indexed(238), Color::Indexed(88)];
+/// The color for two clients holding the same lock.
 const TWO_HOLDERS: Color = Color::LightRed;
 const EIGHTHS: [&str; 9] = [" ", "▁", "▂", "▃", "▄", "▅", "▆", "▇", "█"];
 
-/// Who held the lock, in one line or more.
+/// One row of the timeline, which may be several lines tall.
 struct Lane<'a> {
     name: Line<'a>,
-    /// For each column, the share of its time.
+    /// For each column, the fraction of its time in which the lock was held.
     shares: Vec<f64>,
     styles: Vec<Style>,
 }
 
 impl Snapshot {
-    fn time_line(&self, area: Rect, lane_height: u16, buffer: &mut Buffer) {
-        let columns = area.width.saturating_sub(NAMES);
+    fn timeline(&self, area: Rect, lane_height: u16, buffer: &mut Buffer) {
+        let columns = area.width.saturating_sub(NAME_WIDTH);
         let window = Window::until(self.now, usize::from(columns));
-        let words = format!("  last {:.0} s", (CELL * u32::from(columns)).as_secs_f64());
-        buffer.set_string(area.x, area.y, words, Style::default().dim());
-        self.name_faults(&window, area, buffer);
+        let label = format!("  last {:.0} s", (CELL * u32::from(columns)).as_secs_f64());
+        buffer.set_string(area.x, area.y, label, Style::default().dim());
+        self.label_faults(&window, area, buffer);
         let tops = (area.y + 2..area.bottom()).step_by(usize::from(lane_height));
         let lanes = self.lanes(&window).into_iter().chain(self.compared_lanes(&window));
         for (lane, y) in lanes.zip(tops) {
@@ -238,9 +237,9 @@ impl Snapshot {
         }
     }
 
-    /// Two lines for words. Those that would cover others are left out: the colour behind the lanes
-    /// tells of the fault as well.
-    fn name_faults(&self, window: &Window, area: Rect, buffer: &mut Buffer) {
+    /// Labels the faults on two lines. Labels that would overlap are omitted, since the background
+    /// color also shows the fault.
+    fn label_faults(&self, window: &Window, area: Rect, buffer: &mut Buffer) {
         let mut free = [0; 2];
         for (column, text) in window.labels(&self.faults) {
             if let Some((free, y)) =
@@ -254,14 +253,14 @@ impl Snapshot {
         }
     }
 
-    /// The workers, and the demo's own clients, which share a lane.
+    /// Returns one lane for each worker, and one that the demo's own clients share.
     fn lanes(&self, window: &Window) -> Vec<Lane<'_>> {
         let failed = window.failed(&self.faults);
         let spare = self.nodes.len().saturating_sub(self.quorum);
-        let ground = |failed: &usize| match *failed {
+        let background = |failed: &usize| match *failed {
             0 => Style::default(),
-            few if few <= spare => Style::default().bg(FAILING[0]),
-            _ => Style::default().bg(FAILING[1]),
+            few if few <= spare => Style::default().bg(FAULT_BACKGROUNDS[0]),
+            _ => Style::default().bg(FAULT_BACKGROUNDS[1]),
         };
         let lane = |(index, name): (usize, &'_ str)| {
             let is_own = index == self.workers.len();
@@ -274,29 +273,29 @@ impl Snapshot {
             } else {
                 Span::from(name.to_owned())
             };
-            let colour = COLOURS[index % COLOURS.len()];
+            let color = COLORS[index % COLORS.len()];
             Lane {
                 name: Line::from(vec![mark, name]),
                 shares: window.shares(self.holds.iter().filter(is_here)),
-                styles: failed.iter().map(|failed| ground(failed).fg(colour)).collect(),
+                styles: failed.iter().map(|failed| background(failed).fg(color)).collect(),
             }
         };
-        self.workers.iter().map(String::as_str).chain(["guard"]).enumerate().map(lane).collect()
+        self.workers.iter().map(String::as_str).chain(["others"]).enumerate().map(lane).collect()
     }
 
-    /// The clients of the one Redis that the nodes are compared with.
+    /// Returns the lanes of the single-server comparison.
     fn compared_lanes(&self, window: &Window) -> Vec<Lane<'_>> {
         let Some(holds) = &self.compared else { return Vec::new() };
         let shares =
             CLIENTS.map(|client| window.shares(holds.iter().filter(|hold| hold.client == client)));
-        // Two that held it for more than the length of a column held it at the same time.
+        // If the two fractions add up to more than 1, the leases must have overlapped.
         let styles = shares[0].iter().zip(&shares[1]).map(|(a, b)| match a + b {
             held if held > 1.001 => Style::default().fg(TWO_HOLDERS),
             _ => Style::default().fg(Color::Gray),
         });
         let styles: Vec<Style> = styles.collect();
         let lane = |(name, shares)| Lane { name: Line::from(name), shares, styles: styles.clone() };
-        ["  1 Redis A", "  1 Redis B"].into_iter().zip(shares).map(lane).collect()
+        ["  single: A", "  single: B"].into_iter().zip(shares).map(lane).collect()
     }
 }
 
@@ -312,29 +311,29 @@ impl Lane<'_> {
     }
 }
 
-/// Where a column of the time line is on the screen.
+/// Returns the screen position of a timeline column.
 fn x(area: Rect, column: usize) -> u16 {
-    area.x + NAMES + u16::try_from(column).unwrap_or(u16::MAX - area.x - NAMES)
+    area.x + NAME_WIDTH + u16::try_from(column).unwrap_or(u16::MAX - area.x - NAME_WIDTH)
 }
 
-/// A block as high as the share of a line; something is seen of each share that is not nothing.
+/// Returns a block character that fills `share` of a line. Any nonzero share is visible.
 fn eighths(share: f64) -> &'static str {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "it is from 0 to 8"
+        reason = "the value is between 0 and 8"
     )]
     let height = (share.clamp(0.0, 1.0) * 8.0).ceil() as usize;
     EIGHTHS[height]
 }
 
-/// How much time one column of the time line shows.
+/// The time span of one column of the timeline.
 const CELL: Duration = Duration::from_millis(200);
 
-/// The last moments, one for each column.
+/// The time range that the timeline shows.
 #[derive(Clone, Copy, Debug)]
 struct Window {
-    /// The end of the last column. A multiple of [`CELL`], so that what is drawn moves by whole
+    /// The end of the last column. This is a multiple of [`CELL`], so the timeline scrolls by whole
     /// columns.
     end: Duration,
     columns: usize,
@@ -346,19 +345,19 @@ impl Window {
         Self { end: CELL.saturating_mul(cells.saturating_add(1)), columns }
     }
 
-    /// The begin of a column.
+    /// Returns the start time of a column.
     fn begin(&self, column: usize) -> Duration {
         let left = u32::try_from(self.columns - column).unwrap_or(u32::MAX);
         self.end.saturating_sub(CELL.saturating_mul(left))
     }
 
-    /// The column of a moment; the first one for all that is earlier.
+    /// Returns the column that contains `at`, or the first column if `at` is before the window.
     fn column(&self, at: Duration) -> usize {
         let before_end = self.end.saturating_sub(at).as_nanos().div_ceil(CELL.as_nanos());
         self.columns.saturating_sub(usize::try_from(before_end).unwrap_or(usize::MAX))
     }
 
-    /// For each column, the share of its time in which one of the leases was held.
+    /// Returns, for each column, the fraction of its time that the leases cover.
     fn shares<'a>(&self, holds: impl Iterator<Item = &'a Hold>) -> Vec<f64> {
         let mut shares = vec![0.0; self.columns];
         for hold in holds.filter(|hold| hold.counted() && hold.until > self.begin(0)) {
@@ -374,7 +373,7 @@ impl Window {
         shares
     }
 
-    /// For each column, how many nodes did not work then.
+    /// Returns, for each column, the number of faults that were active.
     fn failed(&self, faults: &[Fault]) -> Vec<usize> {
         let fails = |column: usize| {
             let (begin, end) = (self.begin(column), self.begin(column) + CELL);
@@ -385,8 +384,8 @@ impl Window {
         (0..self.columns).map(fails).collect()
     }
 
-    /// The faults in words, each with the column in which it struck. Those of one moment share
-    /// their words.
+    /// Returns the fault labels with their starting columns. Faults of the same kind that start at
+    /// about the same time share a label.
     fn labels(&self, faults: &[Fault]) -> Vec<(usize, String)> {
         let mut labels: Vec<(usize, Condition, String)> = Vec::new();
         for fault in

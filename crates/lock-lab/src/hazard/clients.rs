@@ -1,21 +1,21 @@
-//! What goes wrong with clients: they die, stand still, are late, or trust their clocks.
+//! Hazards in which a client crashes, is paused, is slow or has a wrong clock.
 
 use super::MAJORITY;
-use crate::recipe::{Ends, Servers};
-use crate::seat::KEY;
+use crate::log::Verdict;
+use crate::recipe::{Expiration, Servers};
+use crate::session::KEY;
 use crate::stage::Stage;
-use crate::story::Verdict;
 use crate::{Error, Result};
 
-/// A client dies between the commands with which it takes the lock.
+/// Crashes a client partway through the commands that acquire the lock.
 pub(super) async fn crash(stage: &Stage) -> Result<Verdict> {
-    if stage.about.servers == Servers::Five {
-        leave_by_hand(stage).await?;
-        return wait_for_the_dead(stage).await;
+    if stage.info.servers == Servers::Five {
+        leave_partial_lock(stage).await?;
+        return acquire_after_crash(stage).await;
     }
-    let last = match stage.about.ends {
-        Ends::Expiry => 2,
-        Ends::TimeStamp => leave_one_that_is_over(stage).await?,
+    let last = match stage.info.expiration {
+        Expiration::KeyTtl => 2,
+        Expiration::Timestamp => leave_expired_lock(stage).await?,
     };
     let mut commands = 0;
     let stop = move |_: &[&str]| {
@@ -24,163 +24,171 @@ pub(super) async fn crash(stage: &Stage) -> Result<Verdict> {
     };
     let mut client = stage.client("A").await?;
     if client.acquire_until(stop).await?.is_some() {
-        return Ok(Verdict::NotApplicable("it takes the lock with one command".to_owned()));
+        return Ok(Verdict::NotApplicable(
+            "the recipe acquires the lock with a single command".to_owned(),
+        ));
     }
-    client.die();
-    wait_for_the_dead(stage).await
+    client.crash();
+    acquire_after_crash(stage).await
 }
 
-/// A free lock is one command there; what takes over from somebody who is late are more. Says which
-/// is the last of them.
-async fn leave_one_that_is_over(stage: &Stage) -> Result<usize> {
-    stage.holder("Z").await?.die();
-    stage.outlast().await?;
-    Ok(if stage.about.name == "del-stale" { 4 } else { 3 })
+/// Leaves an expired lock behind, and returns the number of commands needed to take it over.
+///
+/// The timestamp recipes acquire a free lock with a single command, so only a takeover can be
+/// interrupted.
+async fn leave_expired_lock(stage: &Stage) -> Result<usize> {
+    stage.holder("Z").await?.crash();
+    stage.advance_past_ttl().await?;
+    Ok(if stage.info.name == "del-stale" { 4 } else { 3 })
 }
 
-/// Its commands go out together, and what arrived before it died is on some nodes: here on two of
-/// five.
-async fn leave_by_hand(stage: &Stage) -> Result<()> {
+/// Sets the keys that a quorlock client leaves behind if it crashes during an attempt.
+///
+/// quorlock sends its requests to all nodes at once, so only some of them may arrive before the
+/// crash. Here, two of the five do.
+async fn leave_partial_lock(stage: &Stage) -> Result<()> {
     for index in 0..MAJORITY - 1 {
-        stage.set_key(index, "A, who is dead").await?;
+        stage.set_key(index, "A (crashed)").await?;
     }
-    stage.story.note("A dies when two of five nodes have its key");
+    stage.log.note("A crashes after setting its key on two of five nodes");
     Ok(())
 }
 
-/// The holder dies, and other clients keep trying.
+/// Crashes the holder while another client keeps trying to acquire the lock.
 pub(super) async fn dead_holder(stage: &Stage) -> Result<Verdict> {
     let mut holder = stage.client("A").await?;
     if !holder.acquire().await? {
-        return Err(Error::Scene("A gets a free lock".to_owned()));
+        return Err(Error::Scene("A failed to acquire a free lock".to_owned()));
     }
-    holder.die();
-    wait_for_the_dead(stage).await
+    holder.crash();
+    acquire_after_crash(stage).await
 }
 
-/// Has a client poll for a lock whose holder is dead, and says whether it ever gets it.
-async fn wait_for_the_dead(stage: &Stage) -> Result<Verdict> {
+/// Checks whether a new client can eventually acquire a lock whose holder has crashed.
+async fn acquire_after_crash(stage: &Stage) -> Result<Verdict> {
     let mut next = stage.client("B").await?;
     if next.acquire().await? {
-        return Ok(Verdict::Safe("B gets the lock at once".to_owned()));
+        return Ok(Verdict::Safe("B acquires the lock immediately".to_owned()));
     }
-    if stage.about.servers != Servers::Five && stage.about.ends == Ends::Expiry {
-        if left(stage).await? == -1 {
-            let why = "the key has no expiry, and its holder is dead";
+    if stage.info.servers != Servers::Five && stage.info.expiration == Expiration::KeyTtl {
+        if logged_ttl(stage).await? == -1 {
+            let why = "the holder has crashed, and its key never expires";
             return Ok(Verdict::Blocked(why.to_owned()));
         }
-        stage.pass(stage.ttl() / 2).await?;
-        let before = left(stage).await?;
+        stage.advance(stage.ttl() / 2).await?;
+        let before = logged_ttl(stage).await?;
         next.acquire().await?;
-        if left(stage).await? > before {
-            let why = "each attempt of B renews the dead holder's key: while clients try more often than once per TTL, none gets the lock";
+        if logged_ttl(stage).await? > before {
+            let why = "B's attempts renew the crashed holder's key, so the lock never expires as long as clients retry more than once per TTL";
             return Ok(Verdict::Blocked(why.to_owned()));
         }
     }
-    stage.outlast().await?;
+    stage.advance_past_ttl().await?;
     stage.until_held(&mut next).await?;
-    Ok(Verdict::Safe("B gets the lock when the dead holder's TTL is over".to_owned()))
+    Ok(Verdict::Safe("B acquires the lock after the crashed holder's lock expires".to_owned()))
 }
 
-/// What is left of the key's life, told.
-async fn left(stage: &Stage) -> Result<i64> {
+/// Returns the key's `PTTL` and adds it to the log.
+async fn logged_ttl(stage: &Stage) -> Result<i64> {
     let left = stage.ttl_left().await?;
-    // In tenths of a second, so that a story is the same each time.
+    // Round to tenths of a second so that the log is the same in every run.
     let shown =
         if left < 0 { left.to_string() } else { format!("{:.1} s", (left as f64) / 1000.0) };
-    stage.story.note(format!("PTTL {KEY}: {shown}"));
+    stage.log.note(format!("PTTL {KEY}: {shown}"));
     Ok(left)
 }
 
-/// The work takes longer than the TTL.
+/// Lets the holder work for longer than the TTL.
 pub(super) async fn outlived(stage: &Stage) -> Result<Verdict> {
     let (mut second, first) = (stage.client("B").await?, stage.holder("A").await?);
-    stage.outlast().await?;
+    stage.advance_past_ttl().await?;
     let taken = second.acquire().await?;
     Ok(stage.judge(&first, &second, taken, "A's lock is renewed while A works"))
 }
 
-/// A holder that is late deletes the lock of the next one.
+/// Delays a holder's release until its lock has expired and another client has acquired it.
 pub(super) async fn stale_delete(stage: &Stage) -> Result<Verdict> {
     let (mut second, mut third) = (stage.client("B").await?, stage.client("C").await?);
     let mut first = stage.holder("A").await?;
     first.release_until_delete().await?;
-    stage.outlast().await?;
+    stage.advance_past_ttl().await?;
     stage.until_held(&mut second).await?;
-    first.go_on_and_delete().await?;
+    first.resume_release().await?;
     let taken = third.acquire().await?;
     Ok(stage.judge(&second, &third, taken, "A deletes only its own key, so B keeps the lock"))
 }
 
-/// Two clients clean up after a dead one at once.
+/// Lets two clients clean up the same expired lock concurrently.
 pub(super) async fn two_cleaners(stage: &Stage) -> Result<Verdict> {
     let (mut first, mut second) = (stage.client("B").await?, stage.client("C").await?);
-    stage.holder("A").await?.die();
-    stage.outlast().await?;
-    // B has seen that it is over, and is slow from there on.
+    stage.holder("A").await?.crash();
+    stage.advance_past_ttl().await?;
+    // Pause B after it has seen that the lock is expired.
     first.acquire_until(|words| matches!(words[0], "DEL" | "GETSET")).await?;
     second.acquire().await?;
-    let taken = first.go_on().await?;
-    Ok(stage.judge(&second, &first, taken, "B sees C's value, and gives up"))
+    let taken = first.resume().await?;
+    Ok(stage.judge(&second, &first, taken, "B sees C's value and gives up"))
 }
 
-/// Who loses a race by `GETSET` has written its own time over the winner's.
+/// Lets the loser of a `GETSET` race overwrite the winner's timestamp with an earlier one.
 pub(super) async fn getset_overwrites(stage: &Stage) -> Result<Verdict> {
     let (mut loser, mut winner) = (stage.client("B").await?, stage.client("C").await?);
     let mut next = stage.client("D").await?;
-    stage.holder("A").await?.die();
-    stage.outlast().await?;
+    stage.holder("A").await?.crash();
+    stage.advance_past_ttl().await?;
     loser.acquire_until(|words| words[0] == "GETSET").await?;
-    // B is slow from there on, and what it will write is as old.
-    stage.pass(stage.ttl() * 3 / 4).await?;
+    // B has already computed its timestamp, which grows stale while B is paused.
+    stage.advance(stage.ttl() * 3 / 4).await?;
     stage.until_held(&mut winner).await?;
-    loser.go_on().await?;
-    stage.pass(stage.ttl() / 2).await?;
+    loser.resume().await?;
+    stage.advance(stage.ttl() / 2).await?;
     let taken = next.acquire().await?;
-    Ok(stage.judge(&winner, &next, taken, "C's time stamp is unchanged"))
+    Ok(stage.judge(&winner, &next, taken, "C's timestamp is unchanged"))
 }
 
-/// The lock is released while another client checks whether it has expired.
+/// Releases the lock while another client is checking whether it has expired.
 pub(super) async fn given_back(stage: &Stage) -> Result<Verdict> {
     let (mut slow, mut next) = (stage.client("B").await?, stage.client("C").await?);
     let mut first = stage.holder("A").await?;
     slow.acquire_until(|words| words[0] == "GET").await?;
     first.release().await?;
-    slow.go_on_until(|words| matches!(words[0], "DEL" | "GETSET")).await?;
+    slow.resume_until(|words| matches!(words[0], "DEL" | "GETSET")).await?;
     stage.until_held(&mut next).await?;
-    let taken = slow.go_on().await?;
-    Ok(stage.judge(&next, &slow, taken, "B sees C's value, and gives up"))
+    let taken = slow.resume().await?;
+    Ok(stage.judge(&next, &slow, taken, "B sees C's value and gives up"))
 }
 
-/// The clocks of two clients differ.
+/// Sets one client's clock ahead of the holder's by twice the TTL.
 pub(super) async fn clocks_differ(stage: &Stage) -> Result<Verdict> {
     let ahead = 2 * stage.ttl();
     let mut fast = stage.client_ahead("B", ahead).await?;
-    stage.story.note(format!("B's clock is {} s ahead of A's", ahead.as_secs()));
+    stage.log.note(format!("B's clock is {} s ahead of A's", ahead.as_secs()));
     let holder = stage.holder("A").await?;
     let taken = fast.acquire().await?;
     Ok(stage.judge(&holder, &fast, taken, "B is denied"))
 }
 
-/// A holder is paused between its last look at the lock and its write, for longer than its lock
-/// lasts.
+/// Pauses the holder between its last check of the lock and its write, until the lock has expired.
 pub(super) async fn late_write(stage: &Stage) -> Result<Verdict> {
     let (mut second, mut first) = (stage.client("B").await?, stage.holder("A").await?);
-    first.stall();
-    stage.outlast().await?;
+    first.pause();
+    stage.advance_past_ttl().await?;
     stage.until_held(&mut second).await?;
     second.write();
-    first.wake();
-    // Behind its last look: whatever it would see now, it does not look.
+    first.unpause();
+    // A has already checked the lock, so it writes without checking again.
     let accepted = first.write();
     if !first.holds() {
         let what = "A's guard reports the loss, but A does not check it again before the write";
-        stage.story.note(what);
+        stage.log.note(what);
     }
     Ok(if accepted {
-        let why = "A writes after B, under a lock that has expired: no lock can prevent that";
+        let why =
+            "A's lock has expired, but A overwrites B's write; a lock alone cannot prevent this";
         Verdict::Unsafe(why.to_owned())
     } else {
-        Verdict::Fenced("the store refuses A's write: its token is smaller than B's".to_owned())
+        Verdict::Fenced(
+            "the store rejects A's write because A's token is lower than B's".to_owned(),
+        )
     })
 }

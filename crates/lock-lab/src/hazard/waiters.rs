@@ -1,27 +1,27 @@
-//! What clients do to one another while they wait for one lock: how many commands they send, and
-//! whether any of them gets it.
+//! Hazards that test contention: how many commands waiting clients send, and whether any of them
+//! acquires the lock.
 
 use std::time::Duration;
 
-use crate::recipe::{Servers, Waits};
+use crate::log::Verdict;
+use crate::monitor::{commands, node_command_count};
+use crate::recipe::{Servers, WaitStrategy};
 use crate::stage::Stage;
-use crate::story::Verdict;
-use crate::wire::{commands, counted};
 use crate::{Error, Result};
 
 const WAITERS: usize = 8;
 const SECOND: Duration = Duration::from_secs(1);
-/// Who has which node in a split vote.
+/// The index of each node that is taken in the split vote, and the client that holds it.
 const OTHERS: [(usize, &str); 4] = [(0, "B"), (1, "B"), (2, "C"), (3, "C")];
 
-/// Many wait for one lock: what one change of hands costs, in commands.
+/// Counts the commands needed to pass the lock to one of eight waiting clients.
 pub(super) async fn herd(stage: &Stage) -> Result<Verdict> {
     let mut holder = stage.holder("A").await?;
     let mut waiters = Vec::new();
     for number in 0..WAITERS {
         waiters.push(stage.client(&format!("W{number}")).await?);
     }
-    // Connected by now, which takes commands of its own.
+    // Let the clients connect first, so that connection setup is not counted.
     for waiter in &mut waiters {
         waiter.acquire().await?;
     }
@@ -35,71 +35,77 @@ pub(super) async fn herd(stage: &Stage) -> Result<Verdict> {
         holders += usize::from(waiter.acquire().await?);
     }
     if holders != 1 {
-        return Err(Error::Scene(format!("one of them gets it, not {holders}")));
+        return Err(Error::Scene(format!(
+            "expected exactly one waiter to acquire the lock, but {holders} did"
+        )));
     }
     let sent = commands(stage, waiters.iter().chain([&holder])).await? - before;
-    let per = if stage.about.servers == Servers::Five {
-        ", which poll with `try_lock`, summed over five nodes"
+    let detail = if stage.info.servers == Servers::Five {
+        " (polling with `try_lock`, summed over five nodes)"
     } else {
         ""
     };
-    let why = format!("commands until the next of eight clients has the lock{per}");
+    let why = format!("commands to pass the lock to one of eight waiting clients{detail}");
     Ok(Verdict::Counted(sent, why))
 }
 
-/// What a waiter does between two tries: how many commands one waiter sends in a second, to one
-/// server.
+/// Determines how many commands per second one waiting client sends to each server.
 pub(super) async fn spinning(stage: &Stage) -> Result<Verdict> {
     let (mut waiter, _holder) = (stage.client("B").await?, stage.holder("A").await?);
     waiter.acquire().await?;
-    let per_try = waiter.seat().sent();
-    Ok(match stage.about.waits {
-        Waits::NoLoop => Verdict::NotApplicable("the recipe does not say how to wait".to_owned()),
-        Waits::Spins => {
-            let why = format!("it retries without a pause, {per_try} commands per attempt");
+    let per_try = waiter.session().sent();
+    Ok(match stage.info.wait_strategy {
+        WaitStrategy::Unspecified => {
+            Verdict::NotApplicable("the recipe does not specify how to wait".to_owned())
+        }
+        WaitStrategy::Spin => {
+            let why = format!(
+                "the client retries without a delay, sending {per_try} commands per attempt"
+            );
             Verdict::BusyLoop(why)
         }
-        Waits::Sleeps(rest) => {
-            let rest = rest.as_millis();
-            let tries = u64::try_from(SECOND.as_millis() / rest).unwrap_or(u64::MAX);
-            let why = format!("{per_try} commands per attempt, then a pause of {rest} ms");
+        WaitStrategy::Sleep(delay) => {
+            let delay = delay.as_millis();
+            let tries = u64::try_from(SECOND.as_millis() / delay).unwrap_or(u64::MAX);
+            let why = format!(
+                "each attempt sends {per_try} command(s) and is followed by a delay of {delay} ms"
+            );
             Verdict::Counted(per_try * tries, why)
         }
-        Waits::ByItself => {
+        WaitStrategy::BuiltIn => {
             let before = commands(stage, [&waiter]).await?;
             waiter.wait(SECOND).await?;
             let all = commands(stage, [&waiter]).await? - before;
             let each = all / u64::try_from(stage.nodes().len()).unwrap_or(u64::MAX);
-            let why =
-                "counted over one second; with five nodes, those of A's keeper are among them";
+            let why = "measured over one second; with five nodes, the count includes A's renewals";
             Verdict::Counted(each, why.to_owned())
         }
     })
 }
 
-/// Several clients have a part of the nodes each, and none a majority.
+/// Divides the nodes among several clients so that none of them has a quorum.
 pub(super) async fn split_vote(stage: &Stage) -> Result<Verdict> {
     for (index, owner) in OTHERS {
         stage.set_key(index, owner).await?;
     }
-    stage.story.note("B has node-0 and node-1, C has node-2 and node-3");
+    stage.log.note("B holds node-0 and node-1, and C holds node-2 and node-3");
     let mut client = stage.client("A").await?;
     if client.acquire().await? {
-        let why = "A holds the lock with the grant of one node of five";
+        let why = "A holds the lock although only one of five nodes granted it";
         return Ok(Verdict::Unsafe(why.to_owned()));
     }
-    let gone = async || {
-        // The question and the release behind it.
-        let is_asked = counted(stage.node(4), stage.about.number).await? >= 2;
-        Ok(is_asked && !stage.has_key(4).await?)
+    let is_rolled_back = async || {
+        // Wait for two commands: A's attempt and its rollback.
+        let has_rollback = node_command_count(stage.node(4), stage.info.number).await? >= 2;
+        Ok(has_rollback && !stage.has_key(4).await?)
     };
-    stage.until("A releases its key where it was granted", gone).await?;
-    stage.story.note("node-4 has no key of A");
+    stage.until("A deletes its key from node-4", is_rolled_back).await?;
+    stage.log.note("A has deleted its key from node-4");
     for (index, _) in OTHERS {
         stage.delete_key(index).await?;
     }
-    stage.story.note("B and C release their keys");
+    stage.log.note("B and C release their keys");
     stage.until_held(&mut client).await?;
-    let why = "no client holds the lock; A leaves no key behind, and gets the lock once B and C have released theirs";
+    let why = "no client has a quorum; A rolls back its attempt, and acquires the lock once B and C release their keys";
     Ok(Verdict::Safe(why.to_owned()))
 }

@@ -1,4 +1,4 @@
-//! The recipes: what is known of each before it is played, and what its clients can do.
+//! The list of lock recipes, and the trait that their clients implement.
 
 mod one_server;
 mod quorlock;
@@ -7,246 +7,252 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 
-use self::one_server::{Client, Release, Take};
+use self::one_server::{Acquire, Client, Release};
 use self::quorlock::Fencing;
 use crate::Result;
-use crate::seat::Seat;
+use crate::session::Session;
 
-/// One client of a recipe. Every command goes through its [`Seat`], so that an interleaving can be
-/// forced between any two.
+/// A client that follows one lock recipe.
+///
+/// A single-server client sends every command through its [`Session`], which lets a hazard pause it
+/// between any two commands.
 pub trait Recipe: Send {
-    /// Tries once. The loop around it is [`Waits`].
-    fn acquire(&mut self) -> BoxFuture<'_, Result<Answer>>;
+    /// Makes one attempt to acquire the lock. [`WaitStrategy`] describes how the recipe retries.
+    fn acquire(&mut self) -> BoxFuture<'_, Result<OpResult>>;
 
-    /// Gives the lock back, as the recipe does it.
+    /// Releases the lock.
     fn release(&mut self) -> BoxFuture<'_, Result<()>>;
 
-    /// What the holder believes: the old recipes never look again.
+    /// Returns whether the client believes that it still holds the lock it acquired. The
+    /// single-server recipes never check, so the default is `true`.
     fn holds(&self) -> bool {
         true
     }
 
-    /// The fencing token of the lock that it holds.
+    /// Returns the fencing token of the held lock, if there is one.
     fn token(&self) -> Option<u64> {
         None
     }
 
-    /// Stops whatever it does in the background, as a paused process does.
-    fn stall(&mut self) {}
+    /// Suspends the client's background work, as if its process were paused.
+    fn pause(&mut self) {}
 
-    /// Goes on with it.
-    fn wake(&mut self) {}
+    /// Resumes the client's background work.
+    fn unpause(&mut self) {}
 
-    /// Waits for the lock for no longer than that, where [waiting is its own](Waits::ByItself).
-    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<Answer>>;
+    /// Waits up to `limit` for the lock. Only recipes that have [their own wait
+    /// loop](Waits::ByItself) use this method.
+    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<OpResult>>;
 }
 
-/// What an attempt came to.
+/// The result of an acquire or release operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    /// It holds the lock.
+pub enum OpResult {
+    /// The client acquired the lock.
     Held,
-    /// Somebody else does, or it may not; with the reason where there is more to say.
+    /// Another client holds the lock, or the nodes are in quarantine. The string gives details and
+    /// may be empty.
     Denied(String),
-    /// Servers did not answer in time, or not enough of them: neither a yes nor a no.
+    /// The attempt was neither granted nor denied, for example because too few servers replied in
+    /// time.
     Failed(String),
-    /// It has given it back.
+    /// The client released the lock.
     Released,
 }
 
-impl From<bool> for Answer {
+impl From<bool> for OpResult {
     fn from(held: bool) -> Self {
         if held { Self::Held } else { Self::Denied(String::new()) }
     }
 }
 
-/// What a recipe runs on.
+/// The servers that a recipe uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Servers {
-    /// One server.
+    /// A single server.
     One,
-    /// A primary with a replica that takes its place.
+    /// A primary and a replica that can be promoted.
     WithReplica,
-    /// Five independent ones.
+    /// Five independent nodes.
     Five,
 }
 
-/// How the lock of a client that died ends.
+/// The way in which a crashed client's lock expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ends {
-    /// The server lets the key expire.
-    Expiry,
-    /// Others compare a time stamp with their clock.
-    TimeStamp,
+pub enum Expiration {
+    /// The key has a TTL, and the server deletes it.
+    KeyTtl,
+    /// The key holds a timestamp, which other clients compare with their own clocks.
+    Timestamp,
 }
 
-/// What the loop around an attempt does in between.
+/// The way in which a recipe waits for a lock that is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Waits {
-    /// The recipe does not say how to wait.
-    NoLoop,
-    /// Nothing.
-    Spins,
-    /// It sleeps.
-    Sleeps(Duration),
-    /// Its own business.
-    ByItself,
+pub enum WaitStrategy {
+    /// The recipe does not specify how to wait.
+    Unspecified,
+    /// The client retries immediately.
+    Spin,
+    /// The client sleeps for a fixed time between attempts.
+    Sleep(Duration),
+    /// The recipe has its own loop in [`Recipe::wait`].
+    BuiltIn,
 }
 
-/// What is known of a recipe before it is played.
+/// The description of a recipe.
 #[derive(Debug)]
-pub struct About {
-    /// Its place in the tour.
+pub struct RecipeInfo {
+    /// The recipe's position in [`RECIPES`], starting at 1.
     pub number: u8,
-    /// Its name on the command line.
+    /// The name that selects the recipe on the command line.
     pub name: &'static str,
-    /// Its commands, in words.
+    /// A one-line summary of the recipe's commands.
     pub title: &'static str,
-    /// What its breaks teach, in a sentence.
+    /// The lesson to draw from the recipe's failures.
     pub lesson: &'static str,
-    /// What it runs on.
+    /// The servers that the recipe uses.
     pub servers: Servers,
-    /// How a dead client's lock ends.
-    pub ends: Ends,
-    /// What its loop does.
-    pub waits: Waits,
-    /// A client of it.
-    pub client: fn(Seat) -> Box<dyn Recipe>,
+    /// How a crashed client's lock expires.
+    pub expiration: Expiration,
+    /// How a client waits for the lock.
+    pub wait_strategy: WaitStrategy,
+    /// Creates a client that follows the recipe.
+    pub client: fn(Session) -> Box<dyn Recipe>,
 }
 
-/// What most recipes for one server have in common.
-const ONE_SERVER: About = About {
+/// The default fields for single-server recipes.
+const ONE_SERVER: RecipeInfo = RecipeInfo {
     number: 0,
     name: "",
     title: "",
     lesson: "",
     servers: Servers::One,
-    ends: Ends::Expiry,
-    waits: Waits::NoLoop,
-    client: |seat| Client::boxed(seat, Take::Set, Release::Script),
+    expiration: Expiration::KeyTtl,
+    wait_strategy: WaitStrategy::Unspecified,
+    client: |session| Client::boxed(session, Acquire::Set, Release::Script),
 };
-/// What both forms of quorlock have in common.
-const FIVE_SERVERS: About = About {
+/// The default fields for the two quorlock recipes.
+const FIVE_SERVERS: RecipeInfo = RecipeInfo {
     servers: Servers::Five,
-    waits: Waits::ByItself,
-    client: |seat| quorlock::Client::boxed(seat, Fencing::Off),
+    wait_strategy: WaitStrategy::BuiltIn,
+    client: |session| quorlock::Client::boxed(session, Fencing::Off),
     ..ONE_SERVER
 };
 
-/// All of them, in the order of the tour.
-pub static RECIPES: [About; 13] = [
-    About {
+/// All recipes, in the order of the matrix's columns.
+pub static RECIPES: [RecipeInfo; 13] = [
+    RecipeInfo {
         number: 1,
         name: "incr-expire",
-        title: "INCR, then EXPIRE; released by DEL",
-        lesson: "set the key and its expiry in one command; a client without the lock must not touch the key",
-        client: |seat| Client::boxed(seat, Take::IncrExpire, Release::Del),
+        title: "INCR, then EXPIRE; release with DEL",
+        lesson: "set the key and its expiry atomically, and never modify another client's key",
+        client: |session| Client::boxed(session, Acquire::IncrExpire, Release::Del),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 2,
         name: "incr-multi",
-        title: "INCR and EXPIRE in MULTI/EXEC; released by DEL",
-        lesson: "a client without the lock must not touch the key: here it renews the lock of a dead holder",
-        client: |seat| Client::boxed(seat, Take::IncrMulti, Release::Del),
+        title: "INCR and EXPIRE in MULTI/EXEC; release with DEL",
+        lesson: "never modify another client's key: here, waiters keep renewing a crashed holder's lock",
+        client: |session| Client::boxed(session, Acquire::IncrMulti, Release::Del),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 3,
         name: "setnx-expire",
-        title: "SETNX, then EXPIRE; released by TTL and DEL",
-        lesson: "set the key and its expiry in one command: SET NX EX",
-        waits: Waits::Sleeps(Duration::from_secs(1)),
-        client: |seat| Client::boxed(seat, Take::SetnxExpire, Release::TtlDel),
+        title: "SETNX, then EXPIRE; release with TTL and DEL",
+        lesson: "set the key and its expiry atomically with SET NX EX",
+        wait_strategy: WaitStrategy::Sleep(Duration::from_secs(1)),
+        client: |session| Client::boxed(session, Acquire::SetnxExpire, Release::TtlDel),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 4,
         name: "setnx-multi",
-        title: "SETNX and EXPIRE in MULTI/EXEC; released by DEL",
-        lesson: "a transaction cannot depend on the reply to its own SETNX, so the loser sends EXPIRE as well",
-        client: |seat| Client::boxed(seat, Take::SetnxMulti, Release::Del),
+        title: "SETNX and EXPIRE in MULTI/EXEC; release with DEL",
+        lesson: "a transaction cannot branch on its SETNX reply, so losers also run EXPIRE",
+        client: |session| Client::boxed(session, Acquire::SetnxMulti, Release::Del),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 5,
         name: "getset",
-        title: "SETNX with a time stamp, GET and GETSET when it is over; released by DEL while in time",
-        lesson: "no client's time of day may decide who holds a lock",
-        ends: Ends::TimeStamp,
-        // Its short form: `continue`, and nothing else.
-        waits: Waits::Spins,
-        client: |seat| Client::boxed(seat, Take::GetSet, Release::DelInTime),
+        title: "SETNX with a timestamp, GET and GETSET to take over an expired lock; release with DEL unless expired",
+        lesson: "never let a client's wall clock decide who holds the lock",
+        expiration: Expiration::Timestamp,
+        // The short version of this recipe loops without sleeping.
+        wait_strategy: WaitStrategy::Spin,
+        client: |session| Client::boxed(session, Acquire::GetSet, Release::DelIfUnexpired),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 6,
         name: "del-stale",
-        title: "SETNX with a time stamp, DEL of a lock that is over; released by DEL",
-        lesson: "let the server expire keys: a client that deletes an expired lock may delete a new one",
-        ends: Ends::TimeStamp,
-        waits: Waits::Sleeps(Duration::from_millis(1)),
-        client: |seat| Client::boxed(seat, Take::DelStale, Release::Del),
+        title: "SETNX with a timestamp, DEL to clear an expired lock; release with DEL",
+        lesson: "let the server expire keys, or a client may delete a newly acquired lock",
+        expiration: Expiration::Timestamp,
+        wait_strategy: WaitStrategy::Sleep(Duration::from_millis(1)),
+        client: |session| Client::boxed(session, Acquire::DelStale, Release::Del),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 7,
         name: "set-del",
-        title: "SET NX EX; released by DEL",
-        lesson: "give each lock a value of its own, and delete the key only if it still has that value",
-        waits: Waits::Sleeps(Duration::from_millis(5)),
-        client: |seat| Client::boxed(seat, Take::Set, Release::Del),
+        title: "SET NX EX; release with DEL",
+        lesson: "give each lock a unique value, and delete the key only if the value matches",
+        wait_strategy: WaitStrategy::Sleep(Duration::from_millis(5)),
+        client: |session| Client::boxed(session, Acquire::Set, Release::Del),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 8,
         name: "set-get-del",
-        title: "SET NX EX; released by GET and DEL",
-        lesson: "compare and delete in one step",
-        client: |seat| Client::boxed(seat, Take::Set, Release::GetDel),
+        title: "SET NX EX; release with GET and DEL",
+        lesson: "compare and delete atomically",
+        client: |session| Client::boxed(session, Acquire::Set, Release::GetDel),
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 9,
         name: "set-script",
-        title: "SET NX EX; released by a compare-and-delete script",
-        lesson: "the best that one server can do: it still fails if work outlives the TTL, or the server restarts",
+        title: "SET NX EX; release with a compare-and-delete script",
+        lesson: "even the best single-server recipe fails if work outlasts the TTL or the server restarts",
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 10,
         name: "try-lock",
-        title: "recipe 9, tried again every 100 ms or so, up to a time limit",
-        lesson: "pause for a random time between two attempts, and limit the wait",
-        waits: Waits::ByItself,
+        title: "recipe 9, retried about every 100 ms until a timeout",
+        lesson: "retry after a random delay, and set a timeout",
+        wait_strategy: WaitStrategy::BuiltIn,
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 11,
         name: "replica",
         title: "recipe 9 on a primary with a replica",
-        lesson: "a replica is a copy, not an independent node: it may not have the lock yet",
+        lesson: "a replica is not an independent node, and may not have the lock yet",
         servers: Servers::WithReplica,
         ..ONE_SERVER
     },
-    About {
+    RecipeInfo {
         number: 12,
         name: "quorlock",
-        title: "Redlock on five nodes, by quorlock",
-        lesson: "a majority survives what happens to a minority; only the store can refuse a late write",
+        title: "Redlock on five nodes, using quorlock",
+        lesson: "a quorum tolerates faults on a minority, but only the store can reject late writes",
         ..FIVE_SERVERS
     },
-    About {
+    RecipeInfo {
         number: 13,
         name: "quorlock-fenced",
-        title: "Redlock on five nodes, with a fencing token that the store compares",
-        lesson: "a lock cannot stop a late write: compare fencing tokens in the store",
-        client: |seat| quorlock::Client::boxed(seat, Fencing::On),
+        title: "recipe 12 with a fencing token that the store checks",
+        lesson: "a lock cannot prevent late writes, so check fencing tokens in the store",
+        client: |session| quorlock::Client::boxed(session, Fencing::On),
         ..FIVE_SERVERS
     },
 ];
 
-/// The one with that number or name.
-pub fn named(word: &str) -> Option<&'static About> {
-    RECIPES.iter().find(|about| about.name == word || about.number.to_string() == word)
+/// Returns the recipe with the given number or name.
+pub fn named(word: &str) -> Option<&'static RecipeInfo> {
+    RECIPES.iter().find(|info| info.name == word || info.number.to_string() == word)
 }

@@ -1,173 +1,176 @@
-//! Recipes 1 to 11: what a client of one server sends to take the lock, and to give it back. All of
-//! them are common recipes.
+//! Recipes 1 to 11, which are common ways to acquire and release a lock on a single server.
 
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use super::{Answer, Recipe};
+use super::{OpResult, Recipe};
 use crate::Result;
-use crate::seat::Seat;
+use crate::session::Session;
 
-/// Mostly it is 100 ms; a random one keeps waiters from going in step.
-const REST_MS: std::ops::Range<u64> = 50..150;
-/// As it is mostly written, with the key and the value as arguments.
+/// The range of the retry delay, in milliseconds. The recipe is usually written with a fixed 100
+/// ms, but a random delay keeps waiting clients from retrying in lockstep.
+const RETRY_DELAY_MS: std::ops::Range<u64> = 50..150;
+/// The usual release script, which takes the key and the lock value as arguments.
 const COMPARE_AND_DELETE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";
 
-/// The commands that take the lock.
+/// The commands that acquire the lock.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Take {
-    /// `INCR`, then `EXPIRE`, whoever won.
+pub(super) enum Acquire {
+    /// `INCR`, then `EXPIRE` regardless of whether the client won.
     IncrExpire,
-    /// The same in one transaction.
+    /// `INCR` and `EXPIRE` in one transaction.
     IncrMulti,
-    /// `SETNX`, then `EXPIRE` for who won. In another form of it the loser sends `EXPIRE` as well.
+    /// `SETNX`, then `EXPIRE` if the client won. In some versions, losers also send `EXPIRE`.
     SetnxExpire,
-    /// The same in one transaction.
+    /// `SETNX` and `EXPIRE` in one transaction.
     SetnxMulti,
-    /// `SETNX` with a time stamp, `GET` and `GETSET` where it is over. In other forms the
-    /// comparisons differ a little.
+    /// `SETNX` with a timestamp, then `GET`, then `GETSET` if the lock has expired. Other versions
+    /// compare the timestamps slightly differently.
     GetSet,
-    /// `SETNX` with a time stamp, and `DEL` of a lock that is over.
+    /// `SETNX` with a timestamp, then `GET`, then `DEL` and another `SETNX` if the lock has
+    /// expired.
     DelStale,
     /// `SET NX EX`.
     Set,
 }
 
-/// The commands that give it back.
+/// The commands that release the lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Release {
-    /// `DEL`. In one form there is a `GET` before the work, which says nothing about the time of
-    /// the `DEL` behind it.
+    /// An unconditional `DEL`. One version checks the key with `GET` before the work, but that does
+    /// not show who owns the key by the time of the `DEL`.
     Del,
-    /// `DEL` where `TTL` is not 0.
+    /// `TTL`, then `DEL` unless the reply is 0.
     TtlDel,
-    /// `DEL` while the client's own clock says that the lock is its own. Some forms do not even
-    /// look at that.
-    DelInTime,
-    /// `GET`, a comparison, and `DEL`.
+    /// `DEL` if the lock has not expired according to the client's clock. Some versions omit even
+    /// this check.
+    DelIfUnexpired,
+    /// `GET`, then `DEL` if the value belongs to this client.
     GetDel,
-    /// A script that compares and deletes.
+    /// A script that compares and deletes atomically.
     Script,
 }
 
-/// A client of one server.
+/// A client of a single-server recipe.
 pub(super) struct Client {
-    seat: Seat,
-    take: Take,
+    session: Session,
+    acquire: Acquire,
     release: Release,
-    /// When its own lock is over, in seconds since 1970.
-    over_at: u64,
+    /// The time at which this client's lock expires, in seconds since the Unix epoch.
+    expires_at: u64,
 }
 
 impl Client {
-    pub(super) fn boxed(seat: Seat, take: Take, release: Release) -> Box<dyn Recipe> {
-        Box::new(Self { seat, take, release, over_at: 0 })
+    pub(super) fn boxed(session: Session, acquire: Acquire, release: Release) -> Box<dyn Recipe> {
+        Box::new(Self { session, acquire, release, expires_at: 0 })
     }
 
     async fn attempt(&mut self) -> Result<bool> {
-        let (seat, key, ttl) = (&self.seat, self.seat.key(), self.seat.seconds());
-        self.over_at = seat.now() + seat.ttl().as_secs();
-        let stamp = self.over_at.to_string();
-        Ok(match self.take {
-            Take::IncrExpire => {
-                let count: i64 = seat.ask(&["INCR", key]).await?;
-                // A client that lost renews the winner's key, too.
-                let _: i64 = seat.ask(&["EXPIRE", key, &ttl]).await?;
+        let (session, key, ttl) = (&self.session, self.session.key(), self.session.seconds());
+        self.expires_at = session.now() + session.ttl().as_secs();
+        let stamp = self.expires_at.to_string();
+        Ok(match self.acquire {
+            Acquire::IncrExpire => {
+                let count: i64 = session.query(&["INCR", key]).await?;
+                // A client that lost the race also renews the winner's key.
+                let _: i64 = session.query(&["EXPIRE", key, &ttl]).await?;
                 count == 1
             }
-            Take::IncrMulti => self.transaction(&["INCR", key]).await?,
-            Take::SetnxExpire => {
-                let set = seat.ask::<i64>(&["SETNX", key, &stamp]).await? == 1;
+            Acquire::IncrMulti => self.transaction(&["INCR", key]).await?,
+            Acquire::SetnxExpire => {
+                let set = session.query::<i64>(&["SETNX", key, &stamp]).await? == 1;
                 if set {
-                    let _: i64 = seat.ask(&["EXPIRE", key, &ttl]).await?;
+                    let _: i64 = session.query(&["EXPIRE", key, &ttl]).await?;
                 }
                 set
             }
-            Take::SetnxMulti => self.transaction(&["SETNX", key, seat.name()]).await?,
-            Take::GetSet | Take::DelStale => {
-                if seat.ask::<i64>(&["SETNX", key, &stamp]).await? == 1 {
+            Acquire::SetnxMulti => self.transaction(&["SETNX", key, session.name()]).await?,
+            Acquire::GetSet | Acquire::DelStale => {
+                if session.query::<i64>(&["SETNX", key, &stamp]).await? == 1 {
                     return Ok(true);
                 }
-                // Nothing is less than any time.
-                let found: Option<u64> = seat.ask(&["GET", key]).await?;
-                found.unwrap_or(0) < seat.now() && self.take_over().await?
+                // A missing key counts as expired.
+                let found: Option<u64> = session.query(&["GET", key]).await?;
+                found.unwrap_or(0) < session.now() && self.take_over().await?
             }
-            Take::Set => {
-                let set = ["SET", key, seat.name(), "NX", "EX", &ttl];
-                seat.ask::<Option<String>>(&set).await?.is_some()
+            Acquire::Set => {
+                let set = ["SET", key, session.name(), "NX", "EX", &ttl];
+                session.query::<Option<String>>(&set).await?.is_some()
             }
         })
     }
 
-    /// A transaction cannot ask what its own first command said, so who has lost sends `EXPIRE` as
-    /// well.
+    /// Runs `first` and `EXPIRE` in a transaction, and returns whether `first` replied 1.
+    ///
+    /// A transaction cannot branch on a reply, so `EXPIRE` runs even if the client lost.
     async fn transaction(&self, first: &[&str]) -> Result<bool> {
-        let seat = &self.seat;
-        let _: String = seat.ask(&["MULTI"]).await?;
-        let _: String = seat.ask(first).await?;
-        let _: String = seat.ask(&["EXPIRE", seat.key(), &seat.seconds()]).await?;
-        let (first, _): (i64, i64) = seat.ask(&["EXEC"]).await?;
+        let session = &self.session;
+        let _: String = session.query(&["MULTI"]).await?;
+        let _: String = session.query(first).await?;
+        let _: String = session.query(&["EXPIRE", session.key(), &session.seconds()]).await?;
+        let (first, _): (i64, i64) = session.query(&["EXEC"]).await?;
         Ok(first == 1)
     }
 
-    /// Takes a lock whose time stamp is over.
+    /// Tries to take over a lock whose timestamp has expired.
     async fn take_over(&self) -> Result<bool> {
-        let (seat, key) = (&self.seat, self.seat.key());
-        if let Take::GetSet = self.take {
-            let old: Option<u64> = seat.ask(&["GETSET", key, &self.over_at.to_string()]).await?;
-            return Ok(old.unwrap_or(0) < seat.now());
+        let (session, key) = (&self.session, self.session.key());
+        if let Acquire::GetSet = self.acquire {
+            let old: Option<u64> =
+                session.query(&["GETSET", key, &self.expires_at.to_string()]).await?;
+            return Ok(old.unwrap_or(0) < session.now());
         }
-        let _: i64 = seat.ask(&["DEL", key]).await?;
-        // The recipe's loop goes round at once after this.
-        let stamp = (seat.now() + seat.ttl().as_secs()).to_string();
-        Ok(seat.ask::<i64>(&["SETNX", key, &stamp]).await? == 1)
+        let _: i64 = session.query(&["DEL", key]).await?;
+        // The recipe starts its next iteration immediately after the `DEL`.
+        let stamp = (session.now() + session.ttl().as_secs()).to_string();
+        Ok(session.query::<i64>(&["SETNX", key, &stamp]).await? == 1)
     }
 }
 
 impl Recipe for Client {
-    fn acquire(&mut self) -> BoxFuture<'_, Result<Answer>> {
+    fn acquire(&mut self) -> BoxFuture<'_, Result<OpResult>> {
         Box::pin(async { Ok(self.attempt().await?.into()) })
     }
 
     fn release(&mut self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let (seat, key) = (&self.seat, self.seat.key());
+            let (session, key) = (&self.session, self.session.key());
             let deletes = match self.release {
                 Release::Del => true,
-                // -2 and -1 are as true as any number, so this check passes always but for the last
-                // half second.
-                Release::TtlDel => seat.ask::<i64>(&["TTL", key]).await? != 0,
-                Release::DelInTime => self.over_at >= seat.now(),
+                // The recipe treats the reply as a boolean, so -1 and -2 count as true. The check
+                // therefore passes at all times except in the key's last half second.
+                Release::TtlDel => session.query::<i64>(&["TTL", key]).await? != 0,
+                Release::DelIfUnexpired => self.expires_at >= session.now(),
                 Release::GetDel => {
-                    let owner: Option<String> = seat.ask(&["GET", key]).await?;
-                    owner.as_deref() == Some(seat.name())
+                    let owner: Option<String> = session.query(&["GET", key]).await?;
+                    owner.as_deref() == Some(session.name())
                 }
                 Release::Script => {
-                    let script = ["EVAL", COMPARE_AND_DELETE, "1", key, seat.name()];
-                    let _: i64 = seat.ask(&script).await?;
+                    let script = ["EVAL", COMPARE_AND_DELETE, "1", key, session.name()];
+                    let _: i64 = session.query(&script).await?;
                     false
                 }
             };
             if deletes {
-                let _: i64 = seat.ask(&["DEL", key]).await?;
+                let _: i64 = session.query(&["DEL", key]).await?;
             }
             Ok(())
         })
     }
 
-    /// The loop of recipe 10: it tries, sleeps for a random time, and gives up after a time limit.
-    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<Answer>> {
+    /// Runs the loop of recipe 10, which retries after random delays until `limit` is reached.
+    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<OpResult>> {
         Box::pin(async move {
             let end = Instant::now() + limit;
             loop {
-                let answer = self.acquire().await?;
-                let rest = Duration::from_millis(rand::random_range(REST_MS));
-                if answer == Answer::Held || Instant::now() + rest >= end {
-                    return Ok(answer);
+                let result = self.acquire().await?;
+                let delay = Duration::from_millis(rand::random_range(RETRY_DELAY_MS));
+                if result == OpResult::Held || Instant::now() + delay >= end {
+                    return Ok(result);
                 }
-                sleep(rest).await;
+                sleep(delay).await;
             }
         })
     }

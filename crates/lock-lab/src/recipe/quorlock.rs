@@ -1,33 +1,34 @@
-//! Recipes 12 and 13: the lock of this repository, on five nodes, without and with a fencing token.
-//! A client is a thread with a runtime of its own, so that it can stand still as a whole.
+//! Recipes 12 and 13, which use quorlock on five nodes, without and with a fencing token.
+//!
+//! Each client has its own thread and runtime, so that pausing the client also pauses its renewals.
 
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorlock::{Error, Guard, Redlock};
-use tokio::sync::{mpsc as orders, oneshot};
+use tokio::sync::{mpsc as async_mpsc, oneshot};
 
-use super::{Answer, Recipe};
+use super::{OpResult, Recipe};
 use crate::Result;
-use crate::seat::Seat;
+use crate::session::Session;
 
-/// Whether a client wants a fencing token.
+/// Whether a client requests a fencing token.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fencing {
     Off,
     On,
 }
 
-enum Order {
-    /// Waits for the lock for no longer than that, or tries once.
-    Acquire(Option<Duration>, oneshot::Sender<Result<Answer>>),
+enum Request {
+    /// Acquires the lock, waiting up to the given timeout. Without a timeout, makes one attempt.
+    Acquire(Option<Duration>, oneshot::Sender<Result<OpResult>>),
     Release(oneshot::Sender<Result<()>>),
-    /// Blocks the thread until the other end says or is gone.
-    Stall(mpsc::Receiver<()>),
+    /// Blocks the thread until the sender sends a message or is dropped.
+    Pause(mpsc::Receiver<()>),
 }
 
-/// The lock that a client holds, with its fencing token if it wanted one.
+/// A held lock, and its fencing token if the client requested one.
 struct Held {
     guard: Guard,
     token: Option<u64>,
@@ -36,93 +37,97 @@ struct Held {
 type Shared = Arc<Mutex<Option<Held>>>;
 
 pub(super) struct Client {
-    orders: orders::UnboundedSender<Order>,
+    requests: async_mpsc::UnboundedSender<Request>,
     held: Shared,
-    /// Drops to end the stall.
-    stalled: Option<mpsc::Sender<()>>,
+    /// Set while the client is paused. Dropping the sender resumes the thread.
+    paused: Option<mpsc::Sender<()>>,
 }
 
 impl Client {
-    pub(super) fn boxed(seat: Seat, fencing: Fencing) -> Box<dyn Recipe> {
-        let (orders, taken) = orders::unbounded_channel();
+    pub(super) fn boxed(session: Session, fencing: Fencing) -> Box<dyn Recipe> {
+        let (requests, receiver) = async_mpsc::unbounded_channel();
         let held = Shared::default();
-        let its = Arc::clone(&held);
+        let thread_held = Arc::clone(&held);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            // Without one nothing is answered, and the actor hears that the client is gone.
+            // If the runtime cannot be built, the thread exits and requests fail with `ClientGone`.
             if let Ok(runtime) = runtime {
-                runtime.block_on(obey(seat, fencing, taken, &its));
+                runtime.block_on(serve(session, fencing, receiver, &thread_held));
             }
-            *its.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *thread_held.lock().unwrap_or_else(PoisonError::into_inner) = None;
         });
-        Box::new(Self { orders, held, stalled: None })
+        Box::new(Self { requests, held, paused: None })
     }
 
-    async fn order<T>(&self, order: impl FnOnce(oneshot::Sender<Result<T>>) -> Order) -> Result<T> {
-        let (answer, heard) = oneshot::channel();
-        // A thread that is gone drops the answer's other end.
-        let _ = self.orders.send(order(answer));
-        heard.await.unwrap_or(Err(crate::Error::ClientGone))
+    async fn request<T>(
+        &self,
+        request: impl FnOnce(oneshot::Sender<Result<T>>) -> Request,
+    ) -> Result<T> {
+        let (reply, response) = oneshot::channel();
+        // If the thread has exited, the reply sender is dropped and the `await` below fails.
+        let _ = self.requests.send(request(reply));
+        response.await.unwrap_or(Err(crate::Error::ClientGone))
     }
 
-    fn see<T>(&self, look: impl FnOnce(&Held) -> T) -> Option<T> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(look)
+    fn with_held<T>(&self, read: impl FnOnce(&Held) -> T) -> Option<T> {
+        self.held.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(read)
     }
 }
 
 impl Recipe for Client {
-    fn acquire(&mut self) -> BoxFuture<'_, Result<Answer>> {
-        Box::pin(self.order(|answer| Order::Acquire(None, answer)))
+    fn acquire(&mut self) -> BoxFuture<'_, Result<OpResult>> {
+        Box::pin(self.request(|reply| Request::Acquire(None, reply)))
     }
 
-    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<Answer>> {
-        Box::pin(self.order(move |answer| Order::Acquire(Some(limit), answer)))
+    fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<OpResult>> {
+        Box::pin(self.request(move |reply| Request::Acquire(Some(limit), reply)))
     }
 
     fn release(&mut self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.order(Order::Release))
+        Box::pin(self.request(Request::Release))
     }
 
     fn holds(&self) -> bool {
-        self.see(|held| held.guard.is_valid()).unwrap_or(false)
+        self.with_held(|held| held.guard.is_valid()).unwrap_or(false)
     }
 
     fn token(&self) -> Option<u64> {
-        self.see(|held| held.token).flatten()
+        self.with_held(|held| held.token).flatten()
     }
 
-    fn stall(&mut self) {
-        let (end, stall) = mpsc::channel();
-        // As above.
-        let _ = self.orders.send(Order::Stall(stall));
-        self.stalled = Some(end);
+    fn pause(&mut self) {
+        let (resume, pause) = mpsc::channel();
+        // A thread that has exited does not need to be paused.
+        let _ = self.requests.send(Request::Pause(pause));
+        self.paused = Some(resume);
     }
 
-    fn wake(&mut self) {
-        self.stalled = None;
+    fn unpause(&mut self) {
+        self.paused = None;
     }
 }
 
-async fn obey(
-    seat: Seat,
+async fn serve(
+    session: Session,
     fencing: Fencing,
-    mut orders: orders::UnboundedReceiver<Order>,
+    mut requests: async_mpsc::UnboundedReceiver<Request>,
     held: &Shared,
 ) {
-    let redlock = Redlock::builder(seat.urls()).ttl(seat.ttl()).max_ttl(seat.ttl()).build();
-    while let Some(order) = orders.recv().await {
-        match order {
-            Order::Stall(stall) => drop(stall.recv()),
-            Order::Acquire(limit, answer) => {
-                let got = match &redlock {
-                    Ok(redlock) => acquire(redlock, seat.key(), fencing, limit).await,
+    let redlock =
+        Redlock::builder(session.urls()).ttl(session.ttl()).max_ttl(session.ttl()).build();
+    while let Some(request) = requests.recv().await {
+        match request {
+            Request::Pause(pause) => drop(pause.recv()),
+            Request::Acquire(limit, reply) => {
+                let result = match &redlock {
+                    Ok(redlock) => acquire(redlock, session.key(), fencing, limit).await,
                     Err(error) => Err(error.clone()),
                 };
-                drop(answer.send(Ok(answered(got, held))));
+                drop(reply.send(Ok(to_op_result(result, held))));
             }
-            Order::Release(answer) => {
+            Request::Release(reply) => {
                 let taken = held.lock().unwrap_or_else(PoisonError::into_inner).take();
-                drop(answer.send(release(taken).await));
+                drop(reply.send(release(taken).await));
             }
         }
     }
@@ -151,24 +156,26 @@ async fn acquire(
     }))
 }
 
-/// Nodes that may have forgotten are a denial, with what the library says of them; whatever else is
-/// wrong is none.
-fn answered(got: std::result::Result<Option<Held>, Error>, keep: &Shared) -> Answer {
-    match got {
-        Ok(None) | Err(Error::Held { .. }) => Answer::Denied(String::new()),
+/// Converts the result of an attempt to an [`OpResult`], and stores an acquired lock in `held_slot`.
+///
+/// A quarantine counts as a denial, with the library's message as the reason. Any error other than
+/// `Held` and `Quarantined` is a failure.
+fn to_op_result(result: std::result::Result<Option<Held>, Error>, held_slot: &Shared) -> OpResult {
+    match result {
+        Ok(None) | Err(Error::Held { .. }) => OpResult::Denied(String::new()),
         Ok(held) => {
-            *keep.lock().unwrap_or_else(PoisonError::into_inner) = held;
-            Answer::Held
+            *held_slot.lock().unwrap_or_else(PoisonError::into_inner) = held;
+            OpResult::Held
         }
-        Err(error @ Error::Quarantined { .. }) => Answer::Denied(error.to_string()),
-        Err(error) => Answer::Failed(error.to_string()),
+        Err(error @ Error::Quarantined { .. }) => OpResult::Denied(error.to_string()),
+        Err(error) => OpResult::Failed(error.to_string()),
     }
 }
 
 async fn release(held: Option<Held>) -> Result<()> {
     let Some(Held { guard, .. }) = held else { return Ok(()) };
     match guard.release().await {
-        // It knew that it had lost it: that is an answer, not a failure of the stage.
+        // Losing the lock is a valid outcome of a scenario, so it is not an error here.
         Ok(_) | Err(Error::Lost { .. }) => Ok(()),
         Err(error) => Err(error.into()),
     }

@@ -1,5 +1,4 @@
-//! `model list | check NAME... | all [--long]`: lists the variants, or checks them. What they are
-//! is said in the library.
+//! The `model` program, which lists and checks the variants that `quorlock_model` defines.
 
 use std::process::ExitCode;
 
@@ -7,17 +6,22 @@ use quorlock_model::report;
 use quorlock_model::variants::{self, Expected, Size, Variant};
 
 const HELP: &str = "\
-Checks the algorithm of the lock in every state that a few nodes and attempts can reach.
-Some variants keep the rules of the library, and every promise has to hold. The others break one rule, and a promise has to fail.
+Check quorlock's algorithm in every state that a few nodes and attempts can reach.
 
-  model list             prints the variants
-  model check NAME...    checks these variants, and prints the shortest way to a broken promise
-  model all [--long]     checks all variants; those that take minutes only with --long
-  model --help           prints this text
+A variant that follows the library's rules and assumptions must satisfy every
+property. A variant that breaks a rule or an assumption must violate a specific
+property. No server or network connection is needed.
 
-Ends with 0 if every variant gave the expected result, else with 1. Nothing is connected to, no server is needed.
-Limits of the search: 5 nodes, 3 attempts, a TTL of 3 ticks, 2 extends of each lock, 3 faults. The promises and all results are in
-crates/quorlock-model/README.md.";
+Usage:
+  model list             List the variants
+  model check NAME...    Check the named variants and print the shortest counterexamples
+  model all [--long]     Check all variants, including the slowest only with --long
+  model --help           Print this help
+
+The exit status is 0 if every variant gives the expected result, and 1 otherwise.
+
+The search is limited to 5 nodes, 3 attempts, a TTL of 3 ticks, 2 renewals per
+lease and 3 faults. See crates/quorlock-model/README.md for the properties and results.";
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args().skip(1).collect();
@@ -25,16 +29,16 @@ fn main() -> ExitCode {
     let all = variants::all();
     match words[..] {
         ["list"] => {
-            for Variant { name, says, size, .. } in all {
+            for Variant { name, description, size, .. } in all {
                 let long = if size == Size::Long { " (long)" } else { "" };
-                println!("{name:26} {says}{long}");
+                println!("{name:26} {description}{long}");
             }
             ExitCode::SUCCESS
         }
-        ["all"] => check(all.iter().filter(|one| one.size != Size::Long)),
+        ["all"] => check(all.iter().filter(|variant| variant.size != Size::Long)),
         ["all", "--long"] => check(&all),
         ["check", ref names @ ..] if are_known(names, &all) => {
-            check(all.iter().filter(|one| names.contains(&one.name)))
+            check(all.iter().filter(|variant| names.contains(&variant.name)))
         }
         ["help" | "--help" | "-h"] => {
             println!("{HELP}");
@@ -48,25 +52,25 @@ fn main() -> ExitCode {
 }
 
 fn are_known(names: &[&str], all: &[Variant]) -> bool {
-    let is_known = |name: &&str| all.iter().any(|one| one.name == *name);
+    let is_known = |name: &&str| all.iter().any(|variant| variant.name == *name);
     !names.is_empty() && names.iter().all(is_known)
 }
 
 fn check<'a>(chosen: impl IntoIterator<Item = &'a Variant>) -> ExitCode {
-    let mut is_right = true;
+    let mut all_as_expected = true;
     for variant in chosen {
-        println!("{}: {}", variant.name, variant.says);
+        println!("{}: {}", variant.name, variant.description);
         let outcome = report::check(variant);
-        let is_expected = outcome.is_as(variant.expected);
+        let is_expected = outcome.matches(variant.expected);
         println!("  {outcome}");
         if !is_expected {
             let expected = match variant.expected {
-                Expected::Holds => "every promise holds".to_owned(),
-                Expected::Breaks(promise) => format!("this promise fails: {promise}"),
+                Expected::Holds => "every property to hold".to_owned(),
+                Expected::Violates(property) => format!("a violation of {property}"),
             };
-            println!("  NOT AS EXPECTED, which is: {expected}");
+            println!("  NOT AS EXPECTED: expected {expected}");
         }
-        is_right &= is_expected;
+        all_as_expected &= is_expected;
     }
-    if is_right { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if all_as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,59 +1,57 @@
-//! The variants of what happens to nodes: they forget and come back, or their membership is
-//! changed.
+//! The variants in which nodes lose their data or the node list changes.
 
-use super::{BRIEF, PROMPT, Size, THREE, Variant};
+use super::{BRIEF, LIMITED_ROUNDS, Size, THREE, Variant};
 use crate::action::Fault::{Flush, Replace, Restart, RollBack};
 use crate::action::NodeSet;
-use crate::rules::{Change, Follow, Joined, Quarantine, Rules, Start, World};
+use crate::rules::{Backdating, Change, Follow, Joined, Quarantine, Rules, World};
 
-const RIGHT: Rules = Rules::RIGHT;
-/// Nodes that are in use, and joined by whoever comes after what happens to them.
-const USED: World = World { joined: Joined::ByStrangers, ..BRIEF };
-/// Nodes that nobody has used.
+const CORRECT: Rules = Rules::CORRECT;
+/// Nodes that are already in use. After a fault, a client that has never seen the node joins it.
+const USED: World = World { joined: Joined::ByNewClients, ..BRIEF };
+/// Nodes that no client has used yet.
 const NEW: World = World { is_new: true, ..USED };
 
-/// Those in which a quarantine may count from the start, and those of what else makes a node vote
-/// again.
+/// Returns the variants that test the ways in which a quarantine can be shortened or skipped.
 pub(super) fn quarantines() -> Vec<Variant> {
-    [right(), beyond(), wrong()].concat()
+    [correct(), outside_assumptions(), incorrect()].concat()
 }
 
-fn right() -> Vec<Variant> {
-    // Time passes in smaller steps, or leases are extended.
+fn correct() -> Vec<Variant> {
+    // `SLOW` divides the TTL into more ticks, and `EXTENDED` also adds renewals.
     const SLOW: World = World { ttl: Some(2), ..USED };
-    const EXTENDED: World = World { joined: Joined::ByStrangers, ..PROMPT };
+    const EXTENDED: World = World { joined: Joined::ByNewClients, ..LIMITED_ROUNDS };
     vec![
         Variant::holds(
             "start-restarts",
-            "a quarantine may count from the start of the server; 3 restarts",
+            "quarantines may be backdated, and nodes restart 3 times",
             World { faults: &[Restart; 3], ..SLOW },
         )
         .sized(Size::Medium),
         Variant::holds(
             "start-flush",
-            "the same, 2 restarts and 1 flush",
+            "backdating with 2 restarts and 1 flush",
             World { faults: &[Restart, Restart, Flush], ..USED },
         ),
         Variant::holds(
             "start-replaced",
-            "the same, 1 node is replaced by a server that was already running",
+            "backdating, and an already running server replaces 1 node",
             World { faults: &[Replace], ..EXTENDED },
         )
         .sized(Size::Medium),
         Variant::holds(
             "start-new",
-            "new nodes; 1 is replaced in this way once all grant locks",
-            World { faults: &[Replace], is_apart: true, is_new: true, ..EXTENDED },
+            "a running server replaces 1 new node after all nodes leave quarantine",
+            World { faults: &[Replace], faults_need_all_voting: true, is_new: true, ..EXTENDED },
         )
         .sized(Size::Medium),
         Variant::holds(
             "start-known",
-            "2 are replaced in this way, and clients that knew them connect first",
-            World { faults: &[Replace; 2], joined: Joined::AtOnce, ..SLOW },
+            "running servers replace 2 nodes, and clients that knew those nodes connect first",
+            World { faults: &[Replace; 2], joined: Joined::Immediately, ..SLOW },
         ),
         Variant::holds(
             "rolled-back",
-            "2 nodes restart with their membership record and without the lock",
+            "2 nodes restart with their membership records but without the lock",
             World { faults: &[RollBack; 2], ..USED },
         ),
         Variant::holds(
@@ -64,86 +62,90 @@ fn right() -> Vec<Variant> {
     ]
 }
 
-/// What is assumed: that a node's process starts after the one before it has ended. The rule makes
-/// up for one that did not, not for more that goes wrong at the same time.
-fn beyond() -> Vec<Variant> {
+/// Returns the variants that violate assumption A7, which requires a node's server to start only
+/// after its predecessor has stopped.
+///
+/// The backdating rule tolerates one such replacement, but not in combination with other faults.
+fn outside_assumptions() -> Vec<Variant> {
     vec![
         Variant::two_holders(
             "replaced-and-restart",
-            "1 node is replaced by a server that was already running, another restarts",
+            "a running server replaces 1 node, and another node restarts",
             World { faults: &[Replace, Restart], ..USED },
         ),
         Variant::two_holders(
             "replaced-while-new",
-            "new nodes; 1 is replaced in this way before all grant locks",
+            "a running server replaces 1 new node before all nodes leave quarantine",
             World { faults: &[Replace], ..NEW },
         ),
     ]
 }
 
-fn wrong() -> Vec<Variant> {
-    let start = |start| Rules { start, ..RIGHT };
+fn incorrect() -> Vec<Variant> {
+    let backdating = |backdating| Rules { backdating, ..CORRECT };
     vec![
         Variant::two_holders(
             "start-whatever-it-shows",
-            "a quarantine counts from the start of a server that was flushed since",
+            "a quarantine is backdated although the server was flushed",
             World { faults: &[Flush; 2], ..USED },
         )
-        .by(start(Start::WhateverItShows)),
+        .with_rules(backdating(Backdating::DespiteDataLoss)),
         Variant::two_holders(
             "start-for-one-node",
-            "it counts from the start although the other nodes are a quorum",
+            "a quarantine is backdated although the other nodes form a quorum",
             World { faults: &[Replace], ..USED },
         )
-        .by(start(Start::ForOneNode)),
+        .with_rules(backdating(Backdating::DespiteQuorum)),
         Variant::two_holders(
             "start-for-later-nodes",
-            "it counts from the start if the others were no quorum within the last TTL",
-            World { faults: &[Replace], is_apart: true, ..NEW },
+            "a quarantine is backdated if the other nodes lacked a quorum within the last TTL",
+            World { faults: &[Replace], faults_need_all_voting: true, ..NEW },
         )
-        .by(start(Start::ForLaterNodes)),
+        .with_rules(backdating(Backdating::AfterRecentOutage)),
         Variant::two_holders(
             "start-taken-by-anyone",
-            "it counts from the start by a request for an older membership record",
-            World { faults: &[Replace], is_apart: true, ..NEW },
+            "a request for an older membership record backdates a quarantine",
+            World { faults: &[Replace], faults_need_all_voting: true, ..NEW },
         )
-        .by(start(Start::TakenByAnyone)),
+        .with_rules(backdating(Backdating::StaleRequest)),
         Variant::two_holders(
             "start-by-who-knew-the-node",
-            "it counts from the start by the request of a client that knew the node",
+            "a client that already knew the node backdates its quarantine",
             World { faults: &[Replace; 2], ..BRIEF },
         )
-        .by(start(Start::ByWhoKnewTheNode)),
+        .with_rules(backdating(Backdating::ByReturningClient)),
         Variant::two_holders(
             "start-without-margin",
-            "the uptime that a server reports is taken as exact",
+            "a server's reported uptime is treated as exact",
             World { faults: &[Restart; 2], ..USED },
         )
-        .by(start(Start::WithoutMargin)),
+        .with_rules(backdating(Backdating::WithoutMargin)),
         Variant::two_holders(
             "life-not-compared",
-            "a restarted node grants locks at once if its membership record survived",
+            "a restarted node skips quarantine if its membership record survived",
             World { faults: &[RollBack], ..USED },
         )
-        .by(Rules { quarantine: Quarantine::OfAnyLife, ..RIGHT }),
+        .with_rules(Rules { quarantine: Quarantine::IgnoringRestarts, ..CORRECT }),
         Variant::two_holders(
             "bootstrap-beside-a-holder",
             "`bootstrap` succeeds while a holder is connected",
             World { faults: &[Restart; 2], is_bootstrapped: true, ..USED },
         )
-        .by(Rules { bootstrap_alone: false, ..RIGHT }),
+        .with_rules(Rules { bootstrap_alone: false, ..CORRECT }),
     ]
 }
 
-/// Those of a change of membership, which the library does not have. Each but the first is broken.
-/// Rules that mend them were tried (extends that are checked, proofs for empty nodes, counters that
-/// are carried over) and are not here: each led to another trace, and all of them together were
-/// never checked to the end with what can go wrong.
+/// Returns the variants that change the node list, which the library does not support.
+///
+/// All but the first violate mutual exclusion. Possible fixes include checking the membership on
+/// renewal, requiring proofs for empty nodes, and carrying counters over. They are omitted because
+/// each one leads to another counterexample, and their combination has not been checked
+/// exhaustively with faults.
 pub(super) fn changes() -> Vec<Variant> {
     const FOUR: NodeSet = NodeSet::of(&[1, 2, 3, 4]);
     const OTHER_THREE: NodeSet = NodeSet::of(&[1, 2, 4]);
     let direct = Change { steps: &[(0, 1)], follow: Follow::Finished };
-    // Three nodes, then four, then three of which one is new.
+    // Add a fourth node, and then remove one of the original three.
     let replaced = |follow, base: World| World {
         memberships: &[THREE, FOUR, OTHER_THREE],
         clients: &[&[0], &[2]],
@@ -153,12 +155,12 @@ pub(super) fn changes() -> Vec<Variant> {
     let all = [
         Variant::holds(
             "change-waited",
-            "a second change of the node list waits for a TTL; no restart, no extend",
+            "a second node list change waits one TTL, with no restarts or renewals",
             replaced(Follow::Settled, BRIEF),
         ),
         Variant::two_holders(
             "change-directly",
-            "one node is exchanged for another in one step",
+            "a single change swaps one node for another",
             World {
                 memberships: &[THREE, OTHER_THREE],
                 clients: &[&[0, 1], &[0, 1]],
@@ -169,7 +171,7 @@ pub(super) fn changes() -> Vec<Variant> {
         Variant::two_holders(
             "change-second-at-once",
             "a second change begins before a quorum has finished the first",
-            replaced(Follow::AtOnce, BRIEF),
+            replaced(Follow::Immediately, BRIEF),
         ),
         Variant::two_holders(
             "change-first-thought",
@@ -178,9 +180,9 @@ pub(super) fn changes() -> Vec<Variant> {
         ),
         Variant::two_holders(
             "change-first-comer",
-            "a second change waits for a TTL, and a restarted node takes the node list of the first client",
+            "`change-waited`, but a node restarts and adopts the first client's list",
             replaced(Follow::Settled, World { faults: &[Restart], ..BRIEF }),
         ),
     ];
-    all.map(|one| one.sized(Size::Medium)).to_vec()
+    all.map(|variant| variant.sized(Size::Medium)).to_vec()
 }

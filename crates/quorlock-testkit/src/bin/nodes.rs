@@ -1,5 +1,6 @@
-//! Starts nodes that grant locks at once, runs a command with their URLs in `QUORLOCK_NODES`, and
-//! ends with its exit code; nothing stays behind. `nodes --help` says more.
+//! Runs a command against a temporary set of nodes.
+//!
+//! The command receives the nodes' URLs in `QUORLOCK_NODES`. Run `nodes --help` for details.
 
 use std::error::Error;
 use std::process::{ExitCode, ExitStatus};
@@ -11,15 +12,19 @@ use tokio::process::Command;
 const USAGE: &str = "usage: nodes COUNT COMMAND [ARGUMENT ...]";
 
 const HELP: &str = "\
-Starts COUNT nodes, runs COMMAND on them, stops them, and ends with the exit code of COMMAND.
+Start COUNT temporary nodes, run COMMAND, then stop the nodes and exit with COMMAND's status.
 
-  nodes COUNT COMMAND [ARGUMENT ...]
+Usage: nodes COUNT COMMAND [ARGUMENT ...]
 
-COMMAND gets the URLs of the nodes in QUORLOCK_NODES, separated by commas. They grant locks at once.
-QUORLOCK_BACKEND chooses what the nodes are: containers, processes, embedded, or auto (the default: the first of these that works).
+COMMAND receives a comma-separated list of the nodes' URLs in QUORLOCK_NODES. The nodes are
+already bootstrapped, so they grant locks immediately.
 
-  nodes 5 bash         a shell with five nodes
-  nodes 3 cargo run    a program of your own, on three";
+Set QUORLOCK_BACKEND to containers, processes or embedded to choose how the nodes run. The
+default, auto, uses the first of these that works.
+
+Examples:
+  nodes 5 bash         Open a shell with five nodes
+  nodes 3 cargo run    Run your own program against three nodes";
 
 #[tokio::main]
 async fn main() -> ExitCode {

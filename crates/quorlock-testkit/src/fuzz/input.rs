@@ -1,10 +1,12 @@
-//! The inputs: replies of real servers in both protocols, usual URLs and names, difficult ones, and
-//! random changes of all these.
+//! Provides the seed corpora and mutates them into new inputs.
+//!
+//! The corpora contain RESP2 and RESP3 replies from real servers, typical URLs and names, and edge
+//! cases.
 
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt};
 
-/// The depth of nested values.
+/// The nesting depth or repetition count of the large corpus entries.
 const DEEP: usize = 10_000;
 
 #[rustfmt::skip]
@@ -80,7 +82,7 @@ const URLS: &[&str] = &[
     "http://u:S3CRET@a",
     "host:6379",
     "",
-    // Characters inside of a password that would end a host or a node elsewhere.
+    // Passwords with characters that would normally terminate a host or a URL.
     "redis://u:57#S3CRET@a",
     "redis://S3CRET/3?x@a",
     "redis://u:S3CRET,a@b c@host:7001/2",
@@ -89,7 +91,7 @@ const URLS: &[&str] = &[
     "redis://host?user=u&password=S3CRET&db=2",
     "unix:///run/a.sock&pass=S3CRET",
     "unix:///run/a.sock;redis://:S3CRET@b",
-    // Several URLs in one text, as in an environment variable or a file.
+    // Lists of URLs, as they might appear in an environment variable or a file.
     "redis://a:7001,redis://:S3CRET@b:7001/,rediss://u:S3CRET@c",
     "\u{feff}redis://a\r\nredis://:S3CRET@b\r\nunix:///run/c.sock?pass=S3CRET,\r\n",
     "redis://localhost redis://127.1 redis://[::1]",
@@ -103,17 +105,18 @@ const NAMES: &[&str] = &[
     "\nquorlock:fence", "p\nquorlock:fence", "\nä\u{1F512}\u{0}\u{7f}", "{tag}\na\nb\nc\nd\ne",
 ];
 
-/// Text in front of a value that puts the value inside of another one.
-const NESTS: &[&str] = &["*1\r\n", "*2\r\n:1\r\n", "%1\r\n+k\r\n", "~1\r\n", "|1\r\n", ">1\r\n"];
+/// Prefixes that wrap the following value in a RESP aggregate.
+const NESTING_PREFIXES: &[&str] =
+    &["*1\r\n", "*2\r\n:1\r\n", "%1\r\n+k\r\n", "~1\r\n", "|1\r\n", ">1\r\n"];
 
 pub(super) fn replies() -> Vec<Vec<u8>> {
     let mut all = owned(REPLIES);
-    for nest in NESTS {
+    for nest in NESTING_PREFIXES {
         all.push(format!("{}:1\r\n", nest.repeat(DEEP)).into_bytes());
-        // The greatest depth that the driver accepts.
+        // The maximum depth that the `redis` crate accepts.
         all.push(format!("{}:1\r\n", nest.repeat(99)).into_bytes());
     }
-    // Every level announces many elements.
+    // Every nesting level declares a huge number of elements.
     all.push("*2147483647\r\n".repeat(DEEP).into_bytes());
     all.push("%2147483647\r\n".repeat(DEEP).into_bytes());
     all.push(format!("*{DEEP}\r\n{}", ":1\r\n".repeat(DEEP)).into_bytes());
@@ -126,7 +129,7 @@ pub(super) fn urls() -> Vec<Vec<u8>> {
     let mut all = owned(URLS);
     all.push(format!("redis://{}", "a".repeat(65_536)).into_bytes());
     all.push(format!("redis://{}", "[".repeat(DEEP)).into_bytes());
-    // Each part could begin a node, a login or a parameter.
+    // Each of these fragments could start a new node, credentials or a query parameter.
     for part in ["@a,u:", "a:/", ",", "?a&", "unix:/", "redis://a,"] {
         all.push(format!("redis://{}", part.repeat(DEEP)).into_bytes());
     }
@@ -150,10 +153,10 @@ fn owned(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// The greatest length of an input.
-const LONGEST: usize = 64 * 1024;
-/// Most inputs are made from small ones, since these find as much and take less time. One in this
-/// many is made from any.
+/// The maximum length of a mutated input.
+const MAX_LENGTH: usize = 64 * 1024;
+/// Only one pick in this many may choose a corpus entry longer than [`SMALL`]. Small entries find
+/// just as many bugs and run faster.
 const LARGE_ONE_IN: u32 = 500;
 const SMALL: usize = 1024;
 
@@ -173,15 +176,15 @@ const WORDS: &[&str] = &[
 ];
 
 pub(super) fn mutated(corpus: &[Vec<u8>], rng: &mut StdRng) -> Vec<u8> {
-    let mut input = drawn(corpus, rng).to_vec();
+    let mut input = pick_entry(corpus, rng).to_vec();
     for _ in 0..rng.random_range(1..=6) {
         change(&mut input, corpus, rng);
-        input.truncate(LONGEST);
+        input.truncate(MAX_LENGTH);
     }
     input
 }
 
-fn drawn<'a>(corpus: &'a [Vec<u8>], rng: &mut StdRng) -> &'a [u8] {
+fn pick_entry<'a>(corpus: &'a [Vec<u8>], rng: &mut StdRng) -> &'a [u8] {
     let large = rng.random_ratio(1, LARGE_ONE_IN);
     loop {
         let one = &corpus[rng.random_range(0..corpus.len())];
@@ -199,20 +202,20 @@ fn change(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut StdRng) {
             let word = word(WORDS, rng);
             insert(input, word, rng);
         }
-        3 => other_number(input, rng),
+        3 => replace_number(input, rng),
         4 => drop(input.drain(range(input.len(), rng))),
         5 => {
             let piece = input[range(input.len(), rng)].to_vec();
             insert(input, &piece, rng);
         }
         6 => {
-            let other = drawn(corpus, rng);
+            let other = pick_entry(corpus, rng);
             let piece = other[range(other.len(), rng)].to_vec();
             insert(input, &piece, rng);
         }
         7 => input.truncate(rng.random_range(0..=input.len())),
         8 => nest(input, rng),
-        _ => input.extend_from_slice(drawn(corpus, rng)),
+        _ => input.extend_from_slice(pick_entry(corpus, rng)),
     }
 }
 
@@ -237,8 +240,8 @@ fn range(length: usize, rng: &mut StdRng) -> std::ops::Range<usize> {
     a.min(b)..a.max(b)
 }
 
-/// Replaces a number by another one: a length, a count or a port.
-fn other_number(input: &mut Vec<u8>, rng: &mut StdRng) {
+/// Replaces a number, such as a length, count or port, with a boundary value.
+fn replace_number(input: &mut Vec<u8>, rng: &mut StdRng) {
     let is_digit = |at: &usize| input[*at].is_ascii_digit();
     let starts: Vec<_> = (0..input.len().min(SMALL))
         .filter(|at| is_digit(at) && (*at == 0 || !is_digit(&(at - 1))))
@@ -251,14 +254,15 @@ fn other_number(input: &mut Vec<u8>, rng: &mut StdRng) {
     input.splice(start..start + length, word(NUMBERS, rng).iter().copied());
 }
 
-/// Puts the value inside of others: mostly a few, sometimes as many as possible.
+/// Nests the input in aggregates, usually a few levels deep but occasionally as deep as the maximum
+/// length allows.
 fn nest(input: &mut Vec<u8>, rng: &mut StdRng) {
-    let nest = word(NESTS, rng);
-    let most = match rng.next_u32() % 100 {
-        0 => LONGEST / nest.len(),
+    let nest = word(NESTING_PREFIXES, rng);
+    let max_depth = match rng.next_u32() % 100 {
+        0 => MAX_LENGTH / nest.len(),
         1..10 => 120,
         _ => 4,
     };
-    let front = nest.repeat(rng.random_range(1..=most));
-    input.splice(0..0, front);
+    let prefix = nest.repeat(rng.random_range(1..=max_depth));
+    input.splice(0..0, prefix);
 }

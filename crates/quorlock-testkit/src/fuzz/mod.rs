@@ -1,8 +1,7 @@
-//! Feeds random bytes to everything that the library reads from outside, and checks what it makes
-//! of them.
+//! Fuzz targets for the parts of the library that parse external input.
 //!
-//! The program `fuzz` (`--bin fuzz`) runs on any compiler; the folder `fuzz` of the repository has
-//! targets for `cargo fuzz`. Both use [`Target::check`].
+//! Both the `fuzz` binary, which works on stable Rust, and the `cargo fuzz` targets in the
+//! repository's `fuzz` directory call [`Target::check`].
 
 mod input;
 mod reply;
@@ -15,21 +14,22 @@ use quorlock::seam::fuzz::{keys, nodes};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-/// The limits of the documentation of `InvalidInput`: bytes of a key, names in a lock, and a
-/// reserved beginning of names.
-const MOST: (usize, usize, &str) = (1024, 64, "quorlock:");
+// The limits that the documentation of `InvalidInput` states.
+const MAX_KEY_BYTES: usize = 1024;
+const MAX_NAMES: usize = 64;
+const RESERVED_PREFIX: &str = "quorlock:";
 
-/// The password in every URL of the corpus that has one.
+/// The password used by the URLs in the corpus.
 const SECRET: &str = "S3CRET";
 
-/// What reads the input.
+/// A part of the library that can be fuzzed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The reader of the bytes that a node sends.
+    /// The parser for replies from a node.
     Reply,
-    /// The parser of URLs of nodes.
+    /// The parser for node URLs.
     Url,
-    /// The checks of key prefixes and resource names.
+    /// The validation of key prefixes and resource names.
     Names,
 }
 
@@ -37,11 +37,11 @@ impl Target {
     /// All targets.
     pub const ALL: [Self; 3] = [Self::Reply, Self::Url, Self::Names];
 
-    /// Feeds one input to the library and checks the result.
+    /// Passes one input to the library and checks the result.
     ///
     /// # Errors
     ///
-    /// A description of what is wrong with the result.
+    /// Returns a description of the problem if the library handles the input incorrectly.
     pub fn check(self, input: &[u8]) -> Result<(), String> {
         match self {
             Self::Reply => reply::check(input),
@@ -50,7 +50,7 @@ impl Target {
         }
     }
 
-    /// Usual inputs, and some that are known to be difficult.
+    /// Returns the seed corpus, which contains typical inputs and known edge cases.
     pub fn corpus(self) -> Vec<Vec<u8>> {
         match self {
             Self::Reply => input::replies(),
@@ -59,10 +59,10 @@ impl Target {
         }
     }
 
-    /// Input number `number`. It depends on nothing but the corpus, the seed and the number.
+    /// Generates the input with the given number. The result depends only on the arguments.
     pub fn input(self, corpus: &[Vec<u8>], seed: u64, number: u64) -> Vec<u8> {
-        // The corpus itself comes first, as it is.
-        if let Some(whole) = usize::try_from(number).ok().and_then(|place| corpus.get(place)) {
+        // The first inputs are the unmodified corpus entries.
+        if let Some(whole) = usize::try_from(number).ok().and_then(|index| corpus.get(index)) {
             return whole.clone();
         }
         let mut rng = StdRng::seed_from_u64(seed.rotate_left(32) ^ number);
@@ -85,85 +85,91 @@ impl FromStr for Target {
 
     fn from_str(name: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|target| target.to_string() == name);
-        found.ok_or_else(|| format!("'{name}' is none of reply, url, names"))
+        found.ok_or_else(|| format!("unknown target '{name}': expected reply, url or names"))
     }
 }
 
-/// The library refuses names exactly if they break a documented limit, and makes one key of each.
-/// The first line of `text` is the prefix, the others are names.
+/// Checks that the library rejects names if and only if they exceed a documented limit, and that it
+/// derives one key from each distinct name.
+///
+/// If `text` has several lines, the first is the key prefix and the rest are names.
 fn check_names(text: &str) -> Result<(), String> {
     let (prefix, names) = text.split_once('\n').unwrap_or(("", text));
     let names: Vec<_> = names.split('\n').collect();
     let unique: BTreeSet<_> = names.iter().copied().collect();
-    let (bytes, count, reserved) = MOST;
-    let good = |name: &&str| {
+    let is_valid = |name: &&str| {
         let key = format!("{prefix}{name}");
         !name.is_empty()
-            && key.len() <= bytes
-            && !name.starts_with(reserved)
-            && !key.starts_with(reserved)
+            && key.len() <= MAX_KEY_BYTES
+            && !name.starts_with(RESERVED_PREFIX)
+            && !key.starts_with(RESERVED_PREFIX)
     };
-    let good = unique.len() <= count && unique.iter().all(good);
+    let is_valid = unique.len() <= MAX_NAMES && unique.iter().all(is_valid);
     match keys(&names, prefix) {
-        Ok(_) if !good => Err("taken, but not in order".to_owned()),
-        Err(error) if good => Err(format!("refused, but in order: {error}")),
+        Ok(_) if !is_valid => Err("invalid names were accepted".to_owned()),
+        Err(error) if is_valid => Err(format!("valid names were rejected: {error}")),
         Ok(keys) => {
             let expected: Vec<_> = unique.iter().map(|name| format!("{prefix}{name}")).collect();
-            (keys == expected).then_some(()).ok_or_else(|| format!("keys {keys:?}"))
+            (keys == expected).then_some(()).ok_or_else(|| format!("unexpected keys: {keys:?}"))
         }
         Err(_) => Ok(()),
     }
 }
 
-/// No error or name contains the password, and the name of a node, read as a URL, gives the same
-/// name.
+/// Checks that errors are a single line, that no error or node name reveals the password, and that
+/// parsing a node's name as a URL yields the same name.
 fn check_urls(text: &str) -> Result<(), String> {
     let names = match nodes(text) {
         Ok(names) => names,
         Err(error) => {
             let message = error.to_string();
             if message.contains(char::is_control) {
-                return Err(format!("more than one plain line: {message:?}"));
+                return Err(format!("the error contains a control character: {message:?}"));
             }
-            // Only this error contains a part of the input: the name of a server that was given
-            // twice.
-            let is_hidden = is_hidden(text) || !message.contains("given twice");
-            return if is_hidden { no_secret(&format!("{message} {error:?}")) } else { Ok(()) };
+            // Only the error for a duplicate server quotes the input. It includes the server's
+            // name, and a mutation may have moved the password into that name.
+            let must_hide = is_secret_outside_addresses(text) || !message.contains("given twice");
+            return if must_hide {
+                check_no_secret(&format!("{message} {error:?}"))
+            } else {
+                Ok(())
+            };
         }
     };
     if names.is_empty() || names.iter().any(String::is_empty) {
-        return Err("a node without a name".to_owned());
+        return Err("a node has no name".to_owned());
     }
-    if is_hidden(text) {
-        no_secret(&names.join(","))?;
+    if is_secret_outside_addresses(text) {
+        check_no_secret(&names.join(","))?;
     }
-    // The name of a socket is its path, which is no URL even with a scheme in front.
+    // A Unix socket is named after its path, which does not parse as a `redis://` URL.
     for name in names.iter().filter(|name| !name.starts_with('/')) {
         let again = nodes(&format!("redis://{name}"));
         if again.as_ref() != Ok(&vec![name.clone()]) {
-            return Err(format!("named {name:?}, which is read as {again:?}"));
+            return Err(format!("node name {name:?} does not round-trip: got {again:?}"));
         }
     }
     Ok(())
 }
 
-/// Refuses text that contains the password, in small letters too: host names are changed to those.
-fn no_secret(message: &str) -> Result<(), String> {
+/// Fails if `message` contains the password. The comparison ignores case because host names are
+/// converted to lowercase.
+fn check_no_secret(message: &str) -> Result<(), String> {
     if message.to_ascii_uppercase().contains(SECRET) {
-        return Err(format!("the password is repeated: {message}"));
+        return Err(format!("the password was leaked: {message}"));
     }
     Ok(())
 }
 
-/// Whether the password is in no host or path: it may stand before the `@` of a server, or behind a
-/// `?`. Each URL in the text counts by itself.
-fn is_hidden(text: &str) -> bool {
+/// Returns `true` if the password is not part of any host name or socket path. It may appear before
+/// a host's `@` or after a `?`. Each URL in `text` is checked separately.
+fn is_secret_outside_addresses(text: &str) -> bool {
     let text = text.to_ascii_uppercase();
     let mut is_socket = false;
     text.split(":/").all(|url| {
-        let place = if is_socket { url } else { url.rsplit('@').next().unwrap_or_default() };
+        let address = if is_socket { url } else { url.rsplit('@').next().unwrap_or_default() };
         is_socket = url.ends_with("UNIX");
-        !place.split(['?', '#']).next().unwrap_or_default().contains(SECRET)
+        !address.split(['?', '#']).next().unwrap_or_default().contains(SECRET)
     })
 }
 
@@ -172,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_corpus_and_a_thousand_inputs_after_it_are_read_as_they_should() {
+    fn the_corpus_and_a_thousand_mutations_pass() {
         for target in Target::ALL {
             let corpus = target.corpus();
             let count = u64::try_from(corpus.len()).unwrap() + 1000;
@@ -184,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_input_is_drawn_from_its_seed_and_number_alone() {
+    fn an_input_depends_only_on_its_seed_and_number() {
         let corpus = Target::Reply.corpus();
         let draw = |seed, number| Target::Reply.input(&corpus, seed, number);
         assert_eq!(draw(1, 5000), draw(1, 5000));

@@ -1,15 +1,14 @@
-//! Checks how the library reads replies: a second, simple implementation has to get the same
-//! result.
+//! Checks the library's interpretation of replies against a simple reference implementation.
 
 use std::cmp;
 
 use quorlock::seam::fuzz::{Read, Way, first_answer, replies, replies_to_readers};
 use quorlock::seam::{Reply, Verb};
 
-/// How many parts a reply may have on a connection.
-const MOST_PARTS: usize = 4096;
+/// The maximum number of elements that a connection accepts in one reply.
+const MAX_ELEMENTS: usize = 4096;
 
-/// What a reply means.
+/// The kind of a [`Reply`], without its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Meaning {
     Granted,
@@ -31,31 +30,33 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
     let all = all.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
     for read in all.into_iter().flatten() {
         let Read { verb, fenced, shared, way, reply } = read;
-        // Whoever may not use the queue has no place to give up. The driver finds this error
-        // anywhere in an answer.
+        // A client without permission to use the wait queue has no entry to remove, so the library
+        // handles this error specially. The `redis` crate finds it at any position in a reply.
         if matches!(verb, Verb::Dequeue { .. }) && contains(bytes, b"NOPERM") {
             continue;
         }
         let expected = match way {
-            Way::Natively => expected_natively(bytes),
-            Way::Together => expected_together(bytes),
-            Way::Alone if fenced && verb == Verb::Acquire => expected_counted(bytes),
+            Way::Natively => expected_native(bytes),
+            Way::Together => expected_batched(bytes),
+            Way::Alone if fenced && verb == Verb::Acquire => expected_fenced(bytes),
             Way::Alone if shared => expected_shared(verb, bytes),
             Way::Alone => expected(verb, bytes),
         };
         let found = match &reply {
             Some(reply) => meaning(reply),
-            // The library repeats the request in another form, which counts as a failure here. Only
-            // certain errors allow it.
+            // `None` means that the library resends the request in another form, which counts as a
+            // failure here. For an ordinary request, only `NOSCRIPT` justifies that.
             None if way != Way::Alone => Meaning::Failed,
             None if contains(bytes, b"NOSCRIPT") => Meaning::Failed,
-            None => return Err(format!("{verb:?}: the text is sent without a NOSCRIPT")),
+            None => {
+                return Err(format!("{verb:?}: the script was resent without a NOSCRIPT error"));
+            }
         };
         if found != expected {
-            return Err(format!("{verb:?}: taken for {found:?}, but it is {expected:?}"));
+            return Err(format!("{verb:?}: expected {expected:?}, got {found:?}"));
         }
     }
-    pieces_say_the_same(bytes)
+    check_chunking(bytes)
 }
 
 fn meaning(reply: &Reply) -> Meaning {
@@ -75,14 +76,15 @@ fn meaning(reply: &Reply) -> Meaning {
     }
 }
 
-/// Lists all valid replies. Every other one is a failure.
+/// Returns the expected meaning of `bytes` as a reply to `verb`. Any reply that is not listed here
+/// is a failure.
 fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
     let Some((kind, line, rest)) = first_line(bytes) else { return Meaning::Failed };
     match (verb, kind, number(line)) {
         (Verb::Acquire | Verb::Record, b'+', _) if line == "OK" => Meaning::Granted,
         (Verb::Look, b'_', _) => Meaning::Found,
         (Verb::Look, b'$' | b'*' | b'~', Some(..0)) => Meaning::Found,
-        (Verb::Look, b'$', _) if is_text(bytes) => Meaning::Found,
+        (Verb::Look, b'$', _) if is_bulk_string(bytes) => Meaning::Found,
         (Verb::Acquire, b'_', _) => Meaning::Denied,
         (Verb::Acquire, b'$' | b'*' | b'~', Some(..0)) => Meaning::Denied,
         (Verb::Certify | Verb::Repair | Verb::HoldBack, b':', Some(1)) => Meaning::Granted,
@@ -99,7 +101,7 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
             _ => Meaning::Failed,
         },
         (verb, b'*', Some(parts @ (3 | 4))) if verb.is_release() => match numbers::<3>(rest) {
-            _ if parts == 4 && !is_text(after_lines(3, rest)) => Meaning::Failed,
+            _ if parts == 4 && !is_bulk_string(after_lines(3, rest)) => Meaning::Failed,
             Some([0, (0..), (0..)]) if parts == 4 && verb == Verb::Undo => Meaning::Occupied,
             Some([(0..), (0..), (0..)]) => Meaning::Released,
             _ => Meaning::Failed,
@@ -108,7 +110,7 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
     }
 }
 
-/// As [`expected`], for a lock that readers share.
+/// Like [`expected`], but for a read lock.
 fn expected_shared(verb: Verb, bytes: &[u8]) -> Meaning {
     if matches!(verb, Verb::Release | Verb::Undo) {
         return expected(verb, bytes);
@@ -126,9 +128,9 @@ fn expected_shared(verb: Verb, bytes: &[u8]) -> Meaning {
     }
 }
 
-/// As [`expected`], for an acquire with a fencing token. The reply is 1 if the node accepts the
-/// proposed token, or else 1 and another token.
-fn expected_counted(bytes: &[u8]) -> Meaning {
+/// Like [`expected`], but for a fenced acquisition. A grant is either 1, if the node accepted the
+/// proposed fencing token, or an array of 1 and the token that the node chose.
+fn expected_fenced(bytes: &[u8]) -> Meaning {
     match first_line(bytes) {
         Some((b':', line, _)) if number(line) == Some(1) => Meaning::Counted,
         Some((b':', line, _)) if number(line) == Some(0) => Meaning::Denied,
@@ -141,41 +143,43 @@ fn expected_counted(bytes: &[u8]) -> Meaning {
     }
 }
 
-/// As [`expected`], for the compare-and-delete command of newer servers. Only 1 is an answer: after
-/// 0 the library runs its script.
-fn expected_natively(bytes: &[u8]) -> Meaning {
+/// Like [`expected`], but for the native compare-and-delete command of newer servers. Only 1 is
+/// conclusive. After a 0, the library falls back to its release script.
+fn expected_native(bytes: &[u8]) -> Meaning {
     match first_line(bytes) {
         Some((b':', line, _)) if number(line) == Some(1) => Meaning::Released,
         _ => Meaning::Failed,
     }
 }
 
-/// As [`expected`], for one lock of a command that releases several: it is deleted, missing, or
-/// held by another client. After anything else the library repeats the release.
-fn expected_together(bytes: &[u8]) -> Meaning {
+/// Like [`expected`], but for one lock in a batched release. The valid replies are 0 (missing), 1
+/// (deleted) and 2 (held by another client). After any other reply, the library resends the
+/// release.
+fn expected_batched(bytes: &[u8]) -> Meaning {
     match first_line(bytes) {
         Some((b':', line, _)) if matches!(number(line), Some(0..=2)) => Meaning::Released,
         _ => Meaning::Failed,
     }
 }
 
-/// The type of a value, its first line, and the bytes after it.
+/// Splits a RESP value into its type byte, the rest of its first line, and the remaining bytes.
 fn first_line(bytes: &[u8]) -> Option<(u8, &str, &[u8])> {
     let (kind, rest) = bytes.split_first()?;
     let end = rest.windows(2).position(|two| two == b"\r\n")?;
     Some((*kind, std::str::from_utf8(&rest[..end]).ok()?, &rest[end + 2..]))
 }
 
-/// Parses a number as the driver does: with spaces around it, a plus sign and leading zeros.
+/// Parses a number as the `redis` crate does, allowing surrounding whitespace, a plus sign and
+/// leading zeros.
 fn number(line: &str) -> Option<i64> {
     line.trim().parse().ok()
 }
 
 fn numbers<const N: usize>(mut bytes: &[u8]) -> Option<[i64; N]> {
     let mut numbers = [0; N];
-    for place in &mut numbers {
+    for slot in &mut numbers {
         let (b':', line, rest) = first_line(bytes)? else { return None };
-        (*place, bytes) = (number(line)?, rest);
+        (*slot, bytes) = (number(line)?, rest);
     }
     Some(numbers)
 }
@@ -184,8 +188,8 @@ fn after_lines(count: usize, bytes: &[u8]) -> &[u8] {
     (0..count).fold(bytes, |bytes, _| first_line(bytes).map_or(&[][..], |(_, _, rest)| rest))
 }
 
-/// Whether the bytes begin with a whole string of a given length.
-fn is_text(bytes: &[u8]) -> bool {
+/// Returns `true` if `bytes` starts with a complete bulk string.
+fn is_bulk_string(bytes: &[u8]) -> bool {
     let Some((b'$', line, rest)) = first_line(bytes) else { return false };
     let length = number(line).and_then(|length| usize::try_from(length).ok());
     length.is_some_and(|length| rest.get(length..).is_some_and(|end| end.starts_with(b"\r\n")))
@@ -195,21 +199,23 @@ fn contains(bytes: &[u8], word: &[u8]) -> bool {
     bytes.windows(word.len()).any(|window| window == word)
 }
 
-/// Checks that a connection reads the same value, whatever the pieces in which the bytes arrive.
-/// Bytes that are no value as a whole are not checked: a connection may still read one, for
-/// instance after an additional line feed.
-fn pieces_say_the_same(bytes: &[u8]) -> Result<(), String> {
+/// Checks that a connection decodes the same value regardless of how the bytes are split into
+/// chunks.
+///
+/// Input that does not parse as a whole is skipped, because a connection may still decode a value
+/// from it, for example after an extra line feed.
+fn check_chunking(bytes: &[u8]) -> Result<(), String> {
     let size = cmp::max(1 + bytes.len() % 7, bytes.len() / 64);
     let Ok(whole) = redis::parse_redis_value(bytes) else { return Ok(()) };
-    // A reply with too many parts ends its connection.
-    if bytes[0] != b'$' && bytes.iter().filter(|byte| **byte == b'\n').count() > MOST_PARTS {
+    // A connection is closed if a reply has too many elements.
+    if bytes[0] != b'$' && bytes.iter().filter(|byte| **byte == b'\n').count() > MAX_ELEMENTS {
         return Ok(());
     }
     for size in [bytes.len(), size] {
         let read = first_answer(bytes, size);
-        // Compares texts, since a NaN is not equal to itself.
+        // Compare the debug output, because NaN is not equal to itself.
         if format!("{read:?}") != format!("Some({whole:?})") {
-            return Err(format!("{whole:?} as a whole, but {read:?} in pieces of {size}"));
+            return Err(format!("expected {whole:?}, got {read:?} with chunks of {size} bytes"));
         }
     }
     Ok(())
@@ -219,11 +225,11 @@ fn pieces_say_the_same(bytes: &[u8]) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    /// The driver has a bug (redis 1.8.1, with the parser combine 4.6.9): if a piece ends right
-    /// after a byte that begins no value, the driver skips that byte, and reads the next ones as a
-    /// value. The library must not pass it such pieces.
+    /// Guards against a bug in `redis` 1.8.1 with `combine` 4.6.9. If a chunk ends right after a
+    /// byte that cannot start a value, the parser skips that byte and decodes the following bytes
+    /// as a value. The library must never pass it such a chunk.
     #[test]
-    fn a_stray_byte_ends_a_connection_in_whatever_pieces_it_comes() {
+    fn a_stray_byte_is_rejected_at_every_chunk_size() {
         for stray in [&b"x+OK\r\n"[..], b"\n+OK\r\n", b"*1\r\nx+OK\r\n"] {
             for size in 1..=stray.len() {
                 assert_eq!(first_answer(stray, size), None, "{size}");
@@ -232,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oracle_knows_a_grant_from_what_looks_like_one() {
+    fn the_reference_implementation_rejects_near_misses() {
         let acquire = |bytes: &str| expected(Verb::Acquire, bytes.as_bytes());
         assert_eq!(acquire("+OK\r\n"), Meaning::Granted);
         for other in

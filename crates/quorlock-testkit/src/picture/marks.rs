@@ -1,15 +1,14 @@
-//! What is drawn in the lanes: leases, operations, faults, and broken promises.
+//! Draws the marks in the lanes: leases, operations, faults and violations.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::lanes::{Kind, Label, Lane, View, WIDTH};
 use super::operation::{Operation, millis};
-use super::{COLOURS, Found, Note, Text};
+use super::{COLORS, Found, Note, Text};
 use crate::checker::Hold;
 
-/// Draws a note: in the lanes of its nodes, else in those of the workers of its client, else at the
-/// top.
+/// Draws a note in the lanes that it mentions, or above the lanes if it mentions none.
 pub(super) fn draw_note(body: &mut String, view: &View, note: &Note) {
     let until = until(note);
     if !view.shows(note.at, until) {
@@ -18,8 +17,8 @@ pub(super) fn draw_note(body: &mut String, view: &View, note: &Note) {
     let (y, height) = (view.top - 4.0, 4.0);
     let lanes = lanes(view, &note.text);
     let rows = lanes.iter().map(|lane| match lane.kind {
-        // Two holders are drawn over their leases.
-        Kind::Worker if class(&note.text) == "ends" => (lane.y + 3.0, 15.0),
+        // An overlap is drawn on top of the leases.
+        Kind::Worker if class(&note.text) == "overlap" => (lane.y + 3.0, 15.0),
         Kind::Worker => (lane.y + 10.0, 10.0),
         Kind::Node => (lane.y + 5.0, 20.0),
     });
@@ -37,7 +36,7 @@ pub(super) fn draw_note(body: &mut String, view: &View, note: &Note) {
     }
 }
 
-/// Writes into the bars of nodes what they are, where there is room.
+/// Labels a note's bars in node lanes with its first word, if that fits.
 pub(super) fn label_note(body: &mut String, view: &View, note: &Note) {
     let until = until(note);
     let word = note.text.split([' ', ':']).next().unwrap_or_default();
@@ -48,7 +47,7 @@ pub(super) fn label_note(body: &mut String, view: &View, note: &Note) {
     }
 }
 
-/// Draws a line where a broken promise was found.
+/// Draws a vertical line at the time when a violation was detected.
 pub(super) fn draw_finding(body: &mut String, view: &View, found: &Found) {
     let Some(at) = found.moments.last().filter(|at| view.shows(**at, **at)) else { return };
     let _ = write!(
@@ -60,24 +59,25 @@ pub(super) fn draw_finding(body: &mut String, view: &View, found: &Found) {
     );
 }
 
-/// The width of something that lasts that long, or of the smallest that is drawn.
+/// Returns the width of a time span, which is at least one microsecond.
 pub(super) fn width(from: Duration, until: Duration) -> String {
     millis(until.saturating_sub(from).max(Duration::from_micros(1)))
 }
 
-/// The lanes that a text names: those of nodes, or else those of the workers of a client.
+/// Returns the lanes of the nodes that `text` mentions. If there are none, returns the lanes of the
+/// workers of the clients that it mentions.
 fn lanes<'a>(view: &'a View, text: &str) -> Vec<&'a Lane> {
     let of = |kind: Kind| view.lanes.iter().filter(move |lane| lane.kind == kind);
-    let nodes: Vec<&Lane> = of(Kind::Node).filter(|lane| names(text, &lane.name)).collect();
+    let nodes: Vec<&Lane> = of(Kind::Node).filter(|lane| mentions(text, &lane.name)).collect();
     if !nodes.is_empty() {
         return nodes;
     }
     let client = |worker: &str| worker.split('.').next().unwrap_or_default().to_owned();
-    of(Kind::Worker).filter(|lane| names(text, &client(&lane.name))).collect()
+    of(Kind::Worker).filter(|lane| mentions(text, &client(&lane.name))).collect()
 }
 
-/// Whether a text has this name in it, and not only as a part of another one.
-fn names(text: &str, name: &str) -> bool {
+/// Returns whether `text` contains `name` as a whole word.
+fn mentions(text: &str, name: &str) -> bool {
     let is_part = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     !name.is_empty()
         && text.match_indices(name).any(|(at, _)| {
@@ -86,7 +86,7 @@ fn names(text: &str, name: &str) -> bool {
         })
 }
 
-/// How long a note lasts: `for 120 ms` at its end says so.
+/// Parses a note's duration from a suffix such as `for 120 ms`.
 fn length(note: &str) -> Option<Duration> {
     let (_, length) = note.rsplit_once(" for ")?;
     length.strip_suffix(" ms")?.parse().ok().map(Duration::from_millis)
@@ -96,12 +96,12 @@ fn until(note: &Note) -> Duration {
     note.at + length(&note.text).unwrap_or_default()
 }
 
-/// The CSS class: something that a client heard, two holders at once, or a fault.
+/// Returns the CSS class of a note: an informational event, overlapping leases, or a fault.
 fn class(note: &str) -> &'static str {
-    if note.contains(" hears") || note.contains(" repaired ") {
-        "heard"
+    if note.contains(" hears") || note.contains(" repaired ") || note.starts_with("promoted") {
+        "event"
     } else if note.starts_with("two holders") {
-        "ends"
+        "overlap"
     } else {
         "fault"
     }
@@ -112,7 +112,7 @@ const BAR: f64 = 16.0;
 /// Draws an operation as a thin bar below the leases.
 pub(super) fn draw_operation(body: &mut String, lane: &Lane, operation: &Operation, end: Duration) {
     let event = &operation.event;
-    let words: Vec<String> = operation.moments().into_iter().map(|(_, words)| words).collect();
+    let labels: Vec<String> = operation.moments().into_iter().map(|(_, labels)| labels).collect();
     let _ = write!(
         body,
         "<rect class=\"{}\" x=\"{}\" y=\"{}\" width=\"{}\" height=\"6\"><title>{}: {} ({} to {} ms)</title></rect>",
@@ -121,23 +121,23 @@ pub(super) fn draw_operation(body: &mut String, lane: &Lane, operation: &Operati
         lane.y + BAR + 5.0,
         width(event.inv, event.ret.unwrap_or(end)),
         Text(&event.client),
-        Text(words.join(", ")),
+        Text(labels.join(", ")),
         millis(event.inv),
         event.ret.map_or_else(|| "?".to_owned(), millis)
     );
 }
 
-/// The rows of a lane: one for each resource that its worker held.
+/// The rows within a lane, one for each resource that the worker held.
 #[derive(Debug)]
 pub(super) struct Rows<'a> {
     pub(super) lane: &'a Lane,
-    /// The resources by their numbers, which are those of their colours.
+    /// The indices of the resources, which also determine their colors.
     pub(super) resources: Vec<usize>,
 }
 
 impl Rows<'_> {
-    /// The top and the height of the row of a resource.
-    fn place(&self, resource: usize) -> (f64, f64) {
+    /// Returns the top edge and the height of a resource's row.
+    fn row_bounds(&self, resource: usize) -> (f64, f64) {
         let number = self.resources.iter().position(|other| *other == resource);
         let height = BAR / self.resources.len().max(1) as f64;
         (self.lane.y + 3.0 + height * number.unwrap_or_default() as f64, height - 1.0)
@@ -145,11 +145,11 @@ impl Rows<'_> {
 
     /// Draws a lease.
     pub(super) fn draw_hold(&self, body: &mut String, resource: usize, hold: &Hold) {
-        let (y, height) = self.place(resource);
+        let (y, height) = self.row_bounds(resource);
         let _ = write!(
             body,
             "<rect class=\"r{}\" x=\"{}\" y=\"{y:.1}\" width=\"{}\" height=\"{height:.1}\"><title>{}: {}</title></rect>",
-            resource % COLOURS,
+            resource % COLORS,
             millis(hold.from),
             width(hold.from, hold.until),
             Text(&hold.resource),
@@ -157,8 +157,8 @@ impl Rows<'_> {
         );
     }
 
-    /// Draws all leases on a resource as one shape. Those that follow each other within less than
-    /// the picture can show are one bar.
+    /// Draws all leases on a resource as one shape. Leases are merged if the gap between them is
+    /// too small to see.
     pub(super) fn draw_summary<'b>(
         &self,
         body: &mut String,
@@ -166,7 +166,7 @@ impl Rows<'_> {
         resource: usize,
         holds: impl Iterator<Item = &'b Hold>,
     ) {
-        let (y, height) = self.place(resource);
+        let (y, height) = self.row_bounds(resource);
         let smallest = view.length.div_f64(WIDTH);
         let mut bars: Vec<(Duration, Duration)> = Vec::new();
         for hold in holds.filter(|hold| hold.counted() && view.shows(hold.from, hold.until)) {
@@ -175,7 +175,7 @@ impl Rows<'_> {
                 None => bars.push((hold.from, hold.until)),
             }
         }
-        let _ = write!(body, "<path class=\"r{}\" d=\"", resource % COLOURS);
+        let _ = write!(body, "<path class=\"r{}\" d=\"", resource % COLORS);
         for (from, until) in bars {
             let (x, width) = (from.as_secs_f64() * 1e3, (until - from).as_secs_f64() * 1e3);
             let _ = write!(body, "M{x:.1} {y:.1}h{width:.1}v{height:.1}h-{width:.1}z");
@@ -189,16 +189,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_lasts_as_long_as_its_note_says() {
+    fn the_duration_is_parsed_from_the_note() {
         assert_eq!(length("freeze of n3 for 120 ms"), Some(Duration::from_millis(120)));
         assert_eq!(length("freeze of n3"), None);
     }
 
     #[test]
-    fn a_name_is_found_whole_also_with_a_hyphen() {
-        assert!(names("frozen: node-1 for 5 ms", "node-1"));
-        assert!(names("freeze of n1", "n1"));
-        assert!(!names("frozen: node-10 for 5 ms", "node-1"));
-        assert!(!names("freeze of n1", ""));
+    fn names_match_as_whole_words_including_hyphens() {
+        assert!(mentions("frozen: node-1 for 5 ms", "node-1"));
+        assert!(mentions("freeze of n1", "n1"));
+        assert!(!mentions("frozen: node-10 for 5 ms", "node-1"));
+        assert!(!mentions("freeze of n1", ""));
     }
 }

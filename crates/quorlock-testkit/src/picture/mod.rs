@@ -1,10 +1,13 @@
-//! Draws what clients did as a time line, with a lane for each worker and each node: as an HTML
-//! page without other files, as a part of one, or as an SVG file.
+//! Draws a run as a timeline, with one lane for each client and each node.
+//!
+//! The output can be a self-contained HTML page, a fragment of such a page, or an SVG file.
 
 mod lanes;
+mod legend;
 mod marks;
 mod operation;
 mod scene;
+mod standalone;
 
 use std::fmt::{self, Write as _};
 use std::ops::RangeInclusive;
@@ -12,81 +15,84 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::legend::{LegendEntry, Mark};
 pub(crate) use self::operation::{Operation, millis, operations};
-use self::scene::{Detail, Scene};
+use self::scene::Scene;
 use crate::history::History;
 
-/// Makes the time lines of a page zoomable. Without it, each is a plain picture.
+/// The script that makes a page's timelines zoomable. Without it, they are static images.
 const SCRIPT: &str = include_str!("zoom.js");
 
-/// A remark for the reader of a time line.
+/// An annotation on the timeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
-    /// The time.
+    /// The time of the event.
     pub at: Duration,
-    /// A fault, or an event that the library reported. It is drawn in the lanes that it names.
-    /// `for 120 ms` at its end says how long it lasted.
+    /// A description of a fault, or of an event that the library reported.
+    ///
+    /// The note is drawn in the lanes whose names appear in the text. A suffix such as `for 120 ms`
+    /// gives it a duration.
     pub text: String,
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// What is wrong.
+    /// A description of the violation.
     pub text: String,
-    /// All moments that belong to it; the last one is when it was found. None, if it belongs to no
-    /// moment.
+    /// The times that are relevant to the violation, ending with the time when it was detected.
+    /// This is empty if the violation is not tied to a particular time.
     pub moments: Vec<Duration>,
 }
 
-/// A part of the run with a name, such as a step of a script.
+/// A named part of the run, such as a step of a script.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chapter {
-    /// Its begin and its end.
+    /// The start and end times.
     pub span: RangeInclusive<Duration>,
-    /// What happens in it.
+    /// The name of the part.
     pub title: String,
 }
 
-/// More lanes below the others: of what the run is compared with. What its workers did is in the
-/// same history.
+/// Additional lanes for a setup that the run is compared with. They are drawn below the main lanes,
+/// and their events come from the same history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Beside {
-    /// The heading of these lanes.
+    /// The heading above these lanes. Any lines after the first are drawn as a description.
     pub title: String,
-    /// The names of its workers.
+    /// The names of the clients in the comparison.
     pub workers: Vec<String>,
-    /// The names of its nodes.
+    /// The names of the nodes in the comparison.
     pub nodes: Vec<String>,
 }
 
-/// What a page shows.
+/// The contents of a timeline.
 #[derive(Clone, Debug)]
 pub struct Picture<'a> {
     /// The heading.
     pub title: String,
-    /// A line below it, such as the command that repeats the run.
+    /// The text below the heading, such as the command that reproduces the run.
     pub about: String,
-    /// The names of the workers: those of the clients in the history.
+    /// The names of the workers, which must match the client names in the history.
     pub workers: Vec<String>,
-    /// The names of the nodes, as the notes call them.
+    /// The names of the nodes, as they appear in the notes.
     pub nodes: Vec<String>,
-    /// What the run is compared with.
+    /// The setup that the run is compared with, if any.
     pub beside: Option<Beside>,
-    /// What the workers did.
+    /// The workers' operations.
     pub history: &'a History,
-    /// What happened to nodes and clients.
+    /// The faults and other events that affected nodes and clients.
     pub notes: &'a [Note],
     /// The parts of the run, in order.
     pub chapters: Vec<Chapter>,
-    /// The broken promises. The first few get a picture each.
+    /// The violated guarantees. Each of the first few gets a close-up timeline.
     pub found: Vec<Found>,
-    /// The part of the run that is always drawn, with its heading. `None`: the whole run.
+    /// The heading and time range of the main timeline, or `None` to draw the whole run.
     pub part: Option<(String, RangeInclusive<Duration>)>,
 }
 
 impl Picture<'_> {
-    /// The page. It needs no other files.
+    /// Returns a self-contained HTML page.
     #[must_use]
     pub fn page(&self) -> String {
         let scene = Scene::of(self);
@@ -94,35 +100,42 @@ impl Picture<'_> {
         let (title, about) = (Text(&self.title), Text(&self.about));
         let _ = write!(body, "<h1>{title}</h1><p><code>{about}</code></p>");
         match self.found.len() {
-            0 => body.push_str("<p>Nothing was found.</p>"),
+            0 => body.push_str("<p>No violations were found.</p>"),
             _ => self.list_findings(&mut body),
         }
         scene.draw_close_ups(&mut body);
         let (heading, range) = self.range(&scene);
         let _ = write!(body, "<h2>{}</h2>", Text(heading));
         scene.draw_figure(&mut body, range);
-        scene.explain(&mut body);
+        scene.write_legend(&mut body);
         document(&self.title, &body)
     }
 
-    /// Only the time line and its legend, for the body of a [`document`].
+    /// Returns the timeline and its legend as an HTML fragment, for the body of a [`document`].
     #[must_use]
     pub fn figure(&self) -> String {
         let scene = Scene::of(self);
         let mut body = String::new();
         scene.draw_figure(&mut body, self.range(&scene).1);
-        scene.explain(&mut body);
+        scene.write_legend(&mut body);
         body
     }
 
-    /// The time line as an SVG file, without what only a zoomed picture shows.
+    /// Returns an SVG file with the heading, a default legend and the timeline. Details that are
+    /// visible only when zoomed in are omitted.
     #[must_use]
     pub fn svg(&self) -> String {
+        self.svg_with_legend(&[])
+    }
+
+    /// Returns the same SVG file as [`svg`](Self::svg), with custom legend entries.
+    ///
+    /// Entries for marks that are not in the timeline are omitted. Marks that `legend` does not
+    /// cover get their default entries.
+    #[must_use]
+    pub fn svg_with_legend(&self, legend: &[LegendEntry]) -> String {
         let scene = Scene::of(self);
-        let mut file = String::new();
-        scene.draw(&mut file, self.range(&scene).1, Detail::AtAGlance);
-        file.push('\n');
-        file
+        standalone::draw(self, &scene, &self.range(&scene).1, legend)
     }
 
     fn range(&self, scene: &Scene<'_>) -> (String, RangeInclusive<Duration>) {
@@ -139,8 +152,8 @@ impl Picture<'_> {
     }
 }
 
-/// An HTML page with this title and body. It needs no other files, and its time lines can be
-/// zoomed.
+/// Returns a self-contained HTML page with the given title and body. Any timelines in the body are
+/// zoomable.
 #[must_use]
 pub fn document(title: &str, body: &str) -> String {
     format!(
@@ -151,7 +164,7 @@ pub fn document(title: &str, body: &str) -> String {
     )
 }
 
-/// Escapes text for HTML.
+/// A wrapper that escapes its value for HTML when displayed.
 #[derive(Clone, Copy, Debug)]
 pub struct Text<T>(pub T);
 
@@ -170,17 +183,11 @@ impl<T: fmt::Display> fmt::Display for Text<T> {
     }
 }
 
-/// How many colours there are for the leases on different locks: `r0` and so on in the style sheet.
-pub(super) const COLOURS: usize = 5;
+/// The number of colors for leases on different locks. The style sheet calls them `r0`, `r1` and so
+/// on.
+pub(super) const COLORS: usize = 5;
 
-/// What the colours mean.
-pub(super) const LEGEND: &str = "<b class=\"asks\"></b> asks for a lock \
-    <b class=\"gives\"></b> gives it back <b class=\"extends\"></b> extends it \
-    <b class=\"ends\"></b> lost it, is dead, or is one of two holders <b class=\"fault\"></b> a fault \
-    <b class=\"heard\"></b> what a client heard. \
-    Rest the pointer on anything to read what it is.";
-
-/// The style sheet of a page and of a picture.
+/// The style sheet for both HTML pages and SVG files.
 pub(super) const STYLE: &str = include_str!("page.css");
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Describes the operations of workers in a few words, for time lines and pictures.
+//! Groups history events into operations, and gives each one a short label for timelines.
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use crate::history::{Action, Event, History, Outcome, Verdict};
 
-/// One operation of a worker: one event, or several that differ only in their resource.
+/// One operation of a worker. An operation on several resources combines one event per resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     pub(crate) event: Event,
     pub(crate) resources: String,
 }
 
-/// All operations, in the order of their first events.
+/// Returns all operations, in the order of their first events.
 pub(crate) fn operations(history: &History) -> Vec<Operation> {
     let names: BTreeMap<(&str, u64), &str> = history
         .events()
@@ -29,8 +29,8 @@ pub(crate) fn operations(history: &History) -> Vec<Operation> {
     for event in history.events() {
         let attempt = event.attempt().map(|attempt| (event.client.as_str(), attempt));
         let name = attempt.and_then(|attempt| names.get(&attempt)).copied().unwrap_or_default();
-        let same = |other: &&mut Operation| other.is_also(event);
-        // The events of one lock on several resources follow each other directly.
+        let same = |other: &&mut Operation| other.is_same_operation(event);
+        // The events of a multi-resource lock are adjacent, so a short search is enough.
         match operations.iter_mut().rev().take(8).find(same) {
             Some(operation) => {
                 operation.resources.push(',');
@@ -43,7 +43,7 @@ pub(crate) fn operations(history: &History) -> Vec<Operation> {
 }
 
 impl Operation {
-    fn is_also(&self, event: &Event) -> bool {
+    fn is_same_operation(&self, event: &Event) -> bool {
         let own = &self.event;
         own.attempt().is_some()
             && own.attempt() != event.attempt()
@@ -52,8 +52,8 @@ impl Operation {
             && outcome(own) == outcome(event)
     }
 
-    /// The text for its begin, if it takes time.
-    fn begun(&self) -> Option<String> {
+    /// Returns the label for the start of the operation, or `None` if it is instantaneous.
+    fn start_label(&self) -> Option<String> {
         let resources = &self.resources;
         match &self.event.action {
             Action::Acquire { .. } => Some(format!("ask {resources}")),
@@ -66,8 +66,8 @@ impl Operation {
         }
     }
 
-    /// The text for its end.
-    fn ended(&self) -> Option<String> {
+    /// Returns the label for the end of the operation, or `None` if its outcome is unknown.
+    fn end_label(&self) -> Option<String> {
         let resources = &self.resources;
         match self.event.action {
             Action::Acquire { outcome, .. } => match outcome {
@@ -88,30 +88,33 @@ impl Operation {
             Action::Leads { ref resource, .. } => Some(format!("leads {resource}")),
             Action::Release { .. } => Some(format!("released {resources}")),
             Action::Lost { .. } => Some(format!("LOST {resources}")),
-            Action::Write { verdict: Verdict::Accepted, .. } => Some("stored".to_owned()),
-            Action::Write { verdict: Verdict::Refused, .. } => Some("turned away".to_owned()),
+            Action::Write { verdict: Verdict::Accepted, .. } => Some("write accepted".to_owned()),
+            Action::Write { verdict: Verdict::Refused, .. } => Some("write rejected".to_owned()),
             Action::Write { verdict: Verdict::Unknown, .. } => None,
             Action::Died => Some("DEAD".to_owned()),
         }
     }
 
-    /// Its moments with their texts: begin and end, or only the end if it took no time.
+    /// Returns the times and labels of the operation's start and end. An operation that took no
+    /// time has only an end.
     pub(crate) fn moments(&self) -> Vec<(Duration, String)> {
         let Event { inv, ret, .. } = self.event;
-        let ended = ret.and_then(|ret| Some((ret, self.ended()?)));
+        let ended = ret.and_then(|ret| Some((ret, self.end_label()?)));
         match ended {
             Some((ret, words)) if ret == inv => vec![(inv, words)],
-            ended => self.begun().map(|words| (inv, words)).into_iter().chain(ended).collect(),
+            ended => {
+                self.start_label().map(|words| (inv, words)).into_iter().chain(ended).collect()
+            }
         }
     }
 
-    /// Its kind, as the CSS class for the picture.
+    /// Returns the CSS class for this kind of operation.
     pub(crate) fn class(&self) -> &'static str {
         match self.event.action {
-            Action::Acquire { .. } => "asks",
-            Action::Extend { .. } | Action::Shares { .. } => "extends",
-            Action::Release { .. } | Action::Write { .. } | Action::Leads { .. } => "gives",
-            Action::Lost { .. } | Action::Died => "ends",
+            Action::Acquire { .. } => "acquire",
+            Action::Extend { .. } | Action::Shares { .. } => "renew",
+            Action::Release { .. } | Action::Write { .. } | Action::Leads { .. } => "release",
+            Action::Lost { .. } | Action::Died => "lost",
         }
     }
 }
@@ -123,7 +126,7 @@ fn outcome(event: &Event) -> Option<Outcome> {
     }
 }
 
-/// A time in milliseconds, exact to the microsecond, without zeros at the end.
+/// Formats a time in milliseconds, with microsecond precision and no trailing zeros.
 pub(crate) fn millis(time: Duration) -> String {
     let micros = time.as_micros();
     let text = format!("{}.{:03}", micros / 1000, micros % 1000);
@@ -152,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_no_time_is_one_moment() {
+    fn an_instantaneous_operation_has_one_label() {
         let mut worker = Recorder::new("c0.w0");
         let history = [worker.acquire("a", ms(1)).refused(ms(1)), worker.acquire("a", ms(3))];
         let operations = operations(&history.into_iter().collect());
@@ -161,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn milliseconds_have_no_zeros_at_the_end() {
+    fn milliseconds_have_no_trailing_zeros() {
         let us = Duration::from_micros;
         let texts = [us(0), us(120_000), us(1_500), us(7), us(1_230)].map(millis);
         assert_eq!(texts, ["0", "120", "1.5", "0.007", "1.23"]);

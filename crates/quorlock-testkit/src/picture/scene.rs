@@ -1,5 +1,4 @@
-//! The drawing of one part of a run: everything that is in it, sorted out, from the background to
-//! the front.
+//! Selects the operations and leases in a time range, and draws them from back to front.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -9,47 +8,48 @@ use std::time::Duration;
 use super::lanes::{Lane, View, WIDTH, draw_axis, draw_chapters};
 use super::marks::{Rows, draw_finding, draw_note, draw_operation, label_note};
 use super::operation::{Operation, millis, operations};
-use super::{COLOURS, LEGEND, Picture, STYLE, Text};
+use super::{Picture, Text, legend};
 use crate::checker::{self, Hold};
 
-/// How many findings get a picture of their own at most.
-const CLOSE_UPS: usize = 3;
+/// The maximum number of close-up timelines for violations.
+const MAX_CLOSE_UPS: usize = 3;
 const MARGIN: Duration = Duration::from_millis(50);
-/// Up to so many operations are drawn one by one. Of more there is a summary, and the operations
-/// are seen in a zoomed picture.
-const AT_A_GLANCE: usize = 1_000;
-/// The operations of a zoomed picture are shown and hidden in groups of this size.
-const GROUP: usize = 200;
-/// Of more operations than this, only those near a note can be zoomed into: a page has to stay
-/// small enough to be opened.
-const ZOOMABLE: usize = 20_000;
-const NEAR: Duration = Duration::from_millis(500);
+/// The maximum number of operations and leases that are drawn individually. Above this, a summary
+/// is drawn, and the details appear only when zoomed in.
+const MAX_UNSUMMARIZED: usize = 1_000;
+/// When zooming, operations are shown and hidden in groups of this size.
+const GROUP_SIZE: usize = 200;
+/// The maximum number of operations and leases in a zoomable timeline. Above this, only those near
+/// a note are included, to keep the page small enough for a browser.
+const MAX_ZOOMABLE: usize = 20_000;
+const NEAR_NOTE: Duration = Duration::from_millis(500);
 
-/// How much is drawn.
+/// The level of detail to draw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// What is seen without zooming.
-    AtAGlance,
-    /// Also what is seen in a zoomed picture.
+    /// Only what is visible without zooming.
+    Overview,
+    /// Everything, including details that appear when zoomed in.
     Zoomable,
 }
 
-/// Everything that is drawn, sorted out.
+/// The operations and leases of a run, prepared for drawing.
 pub(super) struct Scene<'a> {
     picture: &'a Picture<'a>,
     operations: Vec<Operation>,
     holds: Vec<Hold>,
-    resources: Vec<String>,
+    /// The names of the locks that were held, in the order of their colors.
+    pub(super) resources: Vec<String>,
     pub(super) end: Duration,
 }
 
-/// One thing in the lane of a worker.
-enum Turn<'a> {
+/// An item in a worker's lane.
+enum Item<'a> {
     Operation(&'a Operation),
     Hold(&'a Hold),
 }
 
-impl Turn<'_> {
+impl Item<'_> {
     fn client(&self) -> &str {
         match self {
             Self::Operation(operation) => &operation.event.client,
@@ -80,12 +80,12 @@ impl<'a> Scene<'a> {
         }
     }
 
-    /// Findings get a picture each, unless an earlier picture shows them.
+    /// Draws a close-up of each violation that an earlier close-up does not already show.
     pub(super) fn draw_close_ups(&self, body: &mut String) {
         let mut shown: Vec<RangeInclusive<Duration>> = Vec::new();
         for found in &self.picture.found {
             let Some(at) = found.moments.last() else { continue };
-            if shown.len() < CLOSE_UPS && !shown.iter().any(|range| range.contains(at)) {
+            if shown.len() < MAX_CLOSE_UPS && !shown.iter().any(|range| range.contains(at)) {
                 let range = close_up(&found.moments);
                 let _ = write!(body, "<h2>{}</h2>", Text(&found.text));
                 self.draw_figure(body, range.clone());
@@ -94,50 +94,46 @@ impl<'a> Scene<'a> {
         }
     }
 
-    pub(super) fn explain(&self, body: &mut String) {
-        body.push_str("<p class=\"legend\">");
-        for (number, resource) in self.resources.iter().enumerate() {
-            let _ =
-                write!(body, "<b class=\"r{}\"></b> holds {} ", number % COLOURS, Text(resource));
-        }
-        let _ = write!(body, "{LEGEND}</p>");
+    /// Writes the legend of an HTML figure.
+    pub(super) fn write_legend(&self, body: &mut String) {
+        legend::write_html(body, &self.resources);
     }
 
-    /// Draws a part of the run so that a page can zoom it.
+    /// Draws a time range as a zoomable HTML figure.
     pub(super) fn draw_figure(&self, body: &mut String, range: RangeInclusive<Duration>) {
-        body.push_str("<figure class=\"timeline\">");
-        self.draw(body, range, Detail::Zoomable);
-        body.push_str("</figure>");
-    }
-
-    pub(super) fn draw(&self, body: &mut String, range: RangeInclusive<Duration>, detail: Detail) {
-        let picture = self.picture;
-        let view = View::new(picture, &range, &self.busy(&range));
-        let height = view.height;
-        let space =
-            if detail == Detail::AtAGlance { " xmlns=\"http://www.w3.org/2000/svg\"" } else { "" };
+        let view = self.view(&range);
         let _ = write!(
             body,
-            "<svg{space} class=\"picture\" viewBox=\"0 0 {WIDTH} {height}\" role=\"img\">"
+            "<figure class=\"timeline\">\
+             <svg class=\"picture\" viewBox=\"0 0 {WIDTH} {}\" role=\"img\">",
+            view.height
         );
-        if detail == Detail::AtAGlance {
-            let ground = "<rect class=\"ground\" width=\"100%\" height=\"100%\"/>";
-            let _ = write!(body, "<style>{STYLE}</style>{ground}");
-        }
-        view.draw_lanes(body);
-        draw_axis(body, &view);
-        draw_chapters(body, &view, &picture.chapters);
-        view.open_time(body);
-        self.draw_turns(body, &view, detail);
-        picture.notes.iter().for_each(|note| draw_note(body, &view, note));
-        picture.found.iter().for_each(|found| draw_finding(body, &view, found));
-        body.push_str("</svg>");
-        picture.notes.iter().for_each(|note| label_note(body, &view, note));
-        body.push_str("</svg>");
+        self.draw(body, &view, Detail::Zoomable);
+        body.push_str("</svg></figure>");
     }
 
-    /// The clients that did something in this part of the run.
-    fn busy(&self, range: &RangeInclusive<Duration>) -> BTreeSet<&str> {
+    /// Lays out the lanes for a time range.
+    pub(super) fn view(&self, range: &RangeInclusive<Duration>) -> View {
+        View::new(self.picture, range, &self.active_clients(range))
+    }
+
+    /// Draws the timeline. The caller provides the enclosing `<svg>` element.
+    pub(super) fn draw(&self, body: &mut String, view: &View, detail: Detail) {
+        let picture = self.picture;
+        view.draw_lanes(body);
+        draw_axis(body, view);
+        view.draw_headings(body);
+        draw_chapters(body, view, &picture.chapters);
+        view.open_time(body);
+        self.draw_items(body, view, detail);
+        picture.notes.iter().for_each(|note| draw_note(body, view, note));
+        picture.found.iter().for_each(|found| draw_finding(body, view, found));
+        body.push_str("</svg>");
+        picture.notes.iter().for_each(|note| label_note(body, view, note));
+    }
+
+    /// Returns the clients that were active in `range`.
+    fn active_clients(&self, range: &RangeInclusive<Duration>) -> BTreeSet<&str> {
         let (from, until) = (*range.start(), *range.end());
         let events = self.operations.iter().map(|operation| &operation.event);
         let asking =
@@ -147,11 +143,11 @@ impl<'a> Scene<'a> {
         asking.map(|event| event.client.as_str()).chain(holding).collect()
     }
 
-    fn draw_turns(&self, body: &mut String, view: &View, detail: Detail) {
+    fn draw_items(&self, body: &mut String, view: &View, detail: Detail) {
         let rows: Vec<Rows<'_>> = view.lanes.iter().map(|lane| self.rows(lane)).collect();
-        let turns = self.turns(view);
-        if turns.len() <= AT_A_GLANCE {
-            return turns.iter().for_each(|turn| self.draw_turn(body, &rows, turn));
+        let items = self.items(view);
+        if items.len() <= MAX_UNSUMMARIZED {
+            return items.iter().for_each(|item| self.draw_item(body, &rows, item));
         }
         body.push_str("<g class=\"summary\">");
         for rows in &rows {
@@ -163,11 +159,11 @@ impl<'a> Scene<'a> {
             }
         }
         body.push_str("</g>");
-        if detail == Detail::AtAGlance {
+        if detail == Detail::Overview {
             return;
         }
-        for group in self.zoomable(turns).chunks(GROUP) {
-            let spans = group.iter().map(|turn| turn.span(self.end));
+        for group in self.zoomable(items).chunks(GROUP_SIZE) {
+            let spans = group.iter().map(|item| item.span(self.end));
             let (from, until) =
                 spans.reduce(|all, one| (all.0.min(one.0), all.1.max(one.1))).unwrap_or_default();
             let (from, until) = (millis(from), millis(until));
@@ -175,7 +171,7 @@ impl<'a> Scene<'a> {
                 body,
                 "<g class=\"turns\" display=\"none\" data-from=\"{from}\" data-until=\"{until}\">"
             );
-            group.iter().for_each(|turn| self.draw_turn(body, &rows, turn));
+            group.iter().for_each(|item| self.draw_item(body, &rows, item));
             body.push_str("</g>");
         }
     }
@@ -190,34 +186,34 @@ impl<'a> Scene<'a> {
         Rows { lane, resources: numbers.collect() }
     }
 
-    /// What is in view, by its begin: operations below the leases.
-    fn turns(&self, view: &View) -> Vec<Turn<'_>> {
-        let operations = self.operations.iter().map(Turn::Operation);
-        let mut turns: Vec<_> = operations.chain(self.holds.iter().map(Turn::Hold)).collect();
-        turns.retain(|turn| {
-            let (from, until) = turn.span(self.end);
-            view.worker(turn.client()).is_some() && view.shows(from, until)
+    /// Returns the visible operations and leases, ordered by start time.
+    fn items(&self, view: &View) -> Vec<Item<'_>> {
+        let operations = self.operations.iter().map(Item::Operation);
+        let mut items: Vec<_> = operations.chain(self.holds.iter().map(Item::Hold)).collect();
+        items.retain(|item| {
+            let (from, until) = item.span(self.end);
+            view.worker(item.client()).is_some() && view.shows(from, until)
         });
-        turns.sort_by_key(|turn| turn.span(self.end).0);
-        turns
+        items.sort_by_key(|item| item.span(self.end).0);
+        items
     }
 
-    fn zoomable<'b>(&self, mut turns: Vec<Turn<'b>>) -> Vec<Turn<'b>> {
-        if turns.len() > ZOOMABLE {
-            turns.retain(|turn| {
-                let at = turn.span(self.end).0;
-                self.picture.notes.iter().any(|note| note.at.abs_diff(at) <= NEAR)
+    fn zoomable<'b>(&self, mut items: Vec<Item<'b>>) -> Vec<Item<'b>> {
+        if items.len() > MAX_ZOOMABLE {
+            items.retain(|item| {
+                let at = item.span(self.end).0;
+                self.picture.notes.iter().any(|note| note.at.abs_diff(at) <= NEAR_NOTE)
             });
-            turns.truncate(ZOOMABLE);
+            items.truncate(MAX_ZOOMABLE);
         }
-        turns
+        items
     }
 
-    fn draw_turn(&self, body: &mut String, rows: &[Rows<'_>], turn: &Turn<'_>) {
-        let Some(rows) = rows.iter().find(|rows| rows.lane.name == turn.client()) else { return };
-        match turn {
-            Turn::Operation(operation) => draw_operation(body, rows.lane, operation, self.end),
-            Turn::Hold(hold) => {
+    fn draw_item(&self, body: &mut String, rows: &[Rows<'_>], item: &Item<'_>) {
+        let Some(rows) = rows.iter().find(|rows| rows.lane.name == item.client()) else { return };
+        match item {
+            Item::Operation(operation) => draw_operation(body, rows.lane, operation, self.end),
+            Item::Hold(hold) => {
                 let number = self.resources.iter().position(|name| *name == hold.resource);
                 rows.draw_hold(body, number.unwrap_or_default(), hold);
             }
@@ -225,7 +221,7 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// The moments and something around them.
+/// Returns a range that covers `moments`, with a margin on both sides.
 fn close_up(moments: &[Duration]) -> RangeInclusive<Duration> {
     let from = moments.iter().min().copied().unwrap_or_default();
     let until = moments.iter().max().copied().unwrap_or_default();
@@ -239,14 +235,20 @@ mod tests {
     use crate::history::{History, Recorder};
     use crate::picture::Note;
 
-    /// One worker that takes turns of a millisecond, and a node that is frozen meanwhile.
-    fn draw(turns: u64, detail: Detail) -> String {
+    /// Draws one worker that holds the lock for a millisecond at a time while a node is frozen.
+    fn draw(leases: u64, detail: Detail) -> String {
         let (mut worker, mut history, ms) =
             (Recorder::new("worker-1"), History::new(), Duration::from_millis);
-        for turn in 1..=turns {
-            let taken =
-                worker.acquire("r", ms(4 * turn)).granted(ms(4 * turn + 1), ms(1_000_000), None);
-            history.extend([taken, worker.release(turn, ms(4 * turn + 2)).done(ms(4 * turn + 3))]);
+        for attempt in 1..=leases {
+            let taken = worker.acquire("r", ms(4 * attempt)).granted(
+                ms(4 * attempt + 1),
+                ms(1_000_000),
+                None,
+            );
+            history.extend([
+                taken,
+                worker.release(attempt, ms(4 * attempt + 2)).done(ms(4 * attempt + 3)),
+            ]);
         }
         let notes = [Note { at: ms(5), text: "frozen: node-0 for 900 ms".to_owned() }];
         let picture = Picture {
@@ -262,25 +264,25 @@ mod tests {
             part: None,
         };
         let (scene, mut body) = (Scene::of(&picture), String::new());
-        scene.draw(&mut body, Duration::ZERO..=scene.end, detail);
+        scene.draw(&mut body, &scene.view(&(Duration::ZERO..=scene.end)), detail);
         body
     }
 
     #[test]
-    fn few_turns_are_drawn_one_by_one() {
-        let body = draw(10, Detail::AtAGlance);
+    fn a_few_operations_are_drawn_individually() {
+        let body = draw(10, Detail::Overview);
         assert_eq!(body.matches("worker-1: ask r, got r").count(), 10);
         assert!(!body.contains("class=\"summary\""));
-        assert_eq!(body.matches("class=\"fault\"").count(), 1, "in one lane only");
+        assert_eq!(body.matches("class=\"fault\"").count(), 1, "the fault belongs in one lane");
     }
 
     #[test]
-    fn many_turns_are_one_shape_and_seen_one_by_one_in_a_zoomed_picture() {
+    fn many_operations_are_summarized_until_zoomed_in() {
         let body = draw(1_000, Detail::Zoomable);
         assert_eq!(body.matches("class=\"summary\"").count(), 1);
         assert_eq!(body.matches("worker-1: ask r, got r").count(), 1_000);
-        assert_eq!(body.matches("display=\"none\"").count(), 3_000 / GROUP);
-        let glance = draw(1_000, Detail::AtAGlance);
+        assert_eq!(body.matches("display=\"none\"").count(), 3_000 / GROUP_SIZE);
+        let glance = draw(1_000, Detail::Overview);
         assert!(glance.contains("class=\"summary\"") && !glance.contains("worker-1: ask"));
     }
 }

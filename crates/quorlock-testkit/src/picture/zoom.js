@@ -1,11 +1,13 @@
-// Makes the time lines of a page zoomable: by buttons, by the wheel with Ctrl, by two fingers, by a click on a chapter. Dragging moves
-// them. The part `.time` of a picture has milliseconds as its unit, so that only its `viewBox` changes; texts are placed anew.
+// Makes a page's timelines zoomable with buttons, Ctrl and the mouse wheel, a pinch, or a click on
+// a chapter. Dragging pans a timeline. The `.time` element uses milliseconds as its horizontal
+// unit, so zooming only has to change its `viewBox` and reposition the text.
 "use strict";
-// As many operations are drawn one by one; of more the summary is shown.
-const AT_ONCE = 1600, GROUP = 200;
-// The width of a letter, and what is free beside a text.
-const LETTER = 6.3, FREE = 8;
-const CLOSEST = 2;
+// At most MAX_DETAILED operations are drawn individually. Above that, the summary is shown instead.
+const MAX_DETAILED = 1600, GROUP = 200;
+// The approximate width of a character, and the padding around a label. Keep in sync with lanes.rs.
+const CHAR_WIDTH = 6.3, LABEL_PADDING = 8;
+// The shortest time range that can be shown, in milliseconds.
+const MIN_RANGE = 2;
 
 for (const figure of document.querySelectorAll("figure.timeline")) {
   const picture = figure.querySelector("svg"), time = picture.querySelector(".time");
@@ -27,7 +29,7 @@ for (const figure of document.querySelectorAll("figure.timeline")) {
     set(picture, { viewBox: `0 0 ${width} ${height}` });
     set(time, { width: width - names, viewBox: `${from} 0 ${length} ${height}` });
     const seen = turns.filter(group => isSeen(span(group)));
-    const singly = seen.length > 0 && seen.length * GROUP <= AT_ONCE;
+    const singly = seen.length > 0 && seen.length * GROUP <= MAX_DETAILED;
     turns.forEach(group => show(group, singly && seen.includes(group)));
     if (summary) show(summary, !singly);
     for (const chapter of chapters) {
@@ -37,8 +39,8 @@ for (const figure of document.querySelectorAll("figure.timeline")) {
     }
     for (const label of labels) {
       const [left, right] = span(label).map(x), { text, short } = label.dataset;
-      set(label, { x: left + FREE / 2 });
-      label.textContent = [text, short].find(words => words.length * LETTER + FREE <= right - left) ?? "";
+      set(label, { x: left + LABEL_PADDING / 2 });
+      label.textContent = [text, short].find(words => words.length * CHAR_WIDTH + LABEL_PADDING <= right - left) ?? "";
     }
     drawAxis();
     back.disabled = length === whole;
@@ -61,11 +63,11 @@ for (const figure of document.querySelectorAll("figure.timeline")) {
   }
 
   function view(newFrom, newLength) {
-    length = Math.min(whole, Math.max(CLOSEST, newLength));
+    length = Math.min(whole, Math.max(MIN_RANGE, newLength));
     from = Math.min(begin + whole - length, Math.max(begin, newFrom));
     draw();
   }
-  // Zooms around a place, given as a share of what is seen.
+  // Zooms around a point, given as a fraction of the visible range.
   const zoom = (factor, share = 0.5) => view(from + length * share * (1 - factor), length * factor);
   const share = event => {
     const { left, width: shown } = picture.getBoundingClientRect();
@@ -96,26 +98,26 @@ for (const figure of document.querySelectorAll("figure.timeline")) {
     else zoom(Math.exp(Math.max(-50, Math.min(50, event.deltaY)) / 100), share(event));
   }, { passive: false });
 
-  const fingers = new Map();
+  const pointers = new Map();
   let moved = 0, pressed = null;
   picture.addEventListener("pointerdown", event => {
-    if (fingers.size === 0) [moved, pressed] = [0, event.target.closest(".chapter")];
-    fingers.set(event.pointerId, event.clientX);
+    if (pointers.size === 0) [moved, pressed] = [0, event.target.closest(".chapter")];
+    pointers.set(event.pointerId, event.clientX);
     picture.setPointerCapture(event.pointerId);
   });
   picture.addEventListener("pointermove", event => {
-    if (!fingers.has(event.pointerId)) return;
-    const before = [...fingers.values()], by = event.clientX - fingers.get(event.pointerId);
-    fingers.set(event.pointerId, event.clientX);
-    const after = [...fingers.values()];
+    if (!pointers.has(event.pointerId)) return;
+    const before = [...pointers.values()], by = event.clientX - pointers.get(event.pointerId);
+    pointers.set(event.pointerId, event.clientX);
+    const after = [...pointers.values()];
     moved += Math.abs(by);
     if (after.length === 1) return view(from - by / (width - names) * length, length);
     const apart = places => Math.max(20, Math.abs(places[0] - places[1]));
     zoom(apart(before) / apart(after), share(event));
   });
   const lift = event => {
-    const isClick = event.type === "pointerup" && moved < 4 && fingers.size === 1;
-    fingers.delete(event.pointerId);
+    const isClick = event.type === "pointerup" && moved < 4 && pointers.size === 1;
+    pointers.delete(event.pointerId);
     if (!isClick || !pressed) return;
     const [since, until] = span(pressed);
     if (from === since && length === until - since) view(begin, whole);

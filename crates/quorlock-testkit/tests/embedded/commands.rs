@@ -1,12 +1,12 @@
-//! What each command answers, word for word as the server does, also on a node with unusual
-//! settings.
+//! Tests that each command returns exactly the same reply as a real server, including on nodes with
+//! non-default settings.
 
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, Reply, Role};
 
 use crate::raw::Raw;
-use crate::tracking::say_hello;
+use crate::tracking::switch_to_resp3;
 
-/// A reply as `redis-cli` would show it, with the type in front.
+/// Formats a reply compactly, with a prefix that indicates its type.
 fn show(reply: &Reply) -> String {
     match reply {
         Reply::Nil => "nil".to_owned(),
@@ -22,11 +22,11 @@ fn show(reply: &Reply) -> String {
     }
 }
 
-/// Runs the commands in order on one node.
+/// Runs the commands in order on a new node and asserts each reply.
 #[track_caller]
-fn check(story: &[(&str, &str)]) {
+fn check(cases: &[(&str, &str)]) {
     let node = EmbeddedNode::pipe("node");
-    for (command, expected) in story {
+    for (command, expected) in cases {
         let words: Vec<&str> = command.split(' ').collect();
         assert_eq!(show(&node.run(&words)), *expected, "{command}");
     }
@@ -36,7 +36,7 @@ const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong k
 const NOT_AN_INTEGER: &str = "-ERR value is not an integer or out of range";
 
 #[tokio::test(start_paused = true)]
-async fn values_are_set_read_and_counted() {
+async fn values_can_be_set_read_and_incremented() {
     check(&[
         ("GET k", "nil"),
         ("SET k v", "+OK"),
@@ -81,7 +81,7 @@ async fn a_list_is_the_wrong_type_for_a_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_are_counted_listed_and_deleted_each_database_for_itself() {
+async fn keys_can_be_counted_listed_and_deleted() {
     check(&[
         ("SET lock:a 1", "+OK"),
         ("SET lock:b 1", "+OK"),
@@ -106,7 +106,7 @@ async fn keys_are_counted_listed_and_deleted_each_database_for_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn expiry_is_set_read_and_taken_away() {
+async fn expiry_can_be_set_read_and_removed() {
     check(&[
         ("SET k v PX 1500", "+OK"),
         ("PTTL k", ":1500"),
@@ -141,7 +141,7 @@ async fn expiry_is_set_read_and_taken_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unknown_and_misused_commands_are_refused_in_the_servers_words() {
+async fn invalid_commands_return_the_same_errors_as_redis() {
     check(&[
         ("PING", "+PONG"),
         ("PING hello", "$hello"),
@@ -157,10 +157,10 @@ async fn unknown_and_misused_commands_are_refused_in_the_servers_words() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn info_tells_what_a_lock_asks_a_node() {
+async fn info_contains_the_fields_that_the_library_reads() {
     let node = EmbeddedNode::pipe("node");
     let info = node.run(&["INFO"]);
-    let info = info.text().expect("text");
+    let info = info.text().expect("INFO should return a string");
     for line in [
         "redis_version:7.0.15",
         "tcp_port:6379",
@@ -178,7 +178,7 @@ async fn info_tells_what_a_lock_asks_a_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn info_counts_the_keys_that_have_not_expired_also_for_a_script() {
+async fn info_reports_keyspace_statistics_and_works_in_scripts() {
     check(&[
         ("INFO keyspace", "=# Keyspace\r\n"),
         ("SET a v", "+OK"),
@@ -196,14 +196,14 @@ async fn info_counts_the_keys_that_have_not_expired_also_for_a_script() {
 }
 
 #[track_caller]
-fn assert_says(node: &EmbeddedNode, section: &str, line: &str) {
+fn assert_info_contains(node: &EmbeddedNode, section: &str, line: &str) {
     for command in [
         &["INFO", section][..],
         &["INFO"],
         &["EVAL", "return redis.call('INFO', ARGV[1])", "0", section],
     ] {
         let reply = node.run(command);
-        let text = reply.text().expect("text");
+        let text = reply.text().expect("INFO should return a string");
         assert!(text.lines().any(|found| found == line), "{line} in {text}");
     }
 }
@@ -211,12 +211,12 @@ fn assert_says(node: &EmbeddedNode, section: &str, line: &str) {
 const READONLY: &str = "READONLY You can't write against a read only replica.";
 
 #[tokio::test(start_paused = true)]
-async fn a_replica_says_so_and_refuses_writes_also_those_of_scripts() {
+async fn a_replica_reports_its_role_and_rejects_writes_even_in_scripts() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
     client.ask("SET k v", "+OK\r\n").await;
     node.set_role(Role::Replica);
-    assert_says(&node, "replication", "role:slave");
+    assert_info_contains(&node, "replication", "role:slave");
     for command in ["SET k w", "DEL absent", "PEXPIRE k 5", "FLUSHALL", "SET k v PX abc"] {
         client.ask(command, &format!("-{READONLY}\r\n")).await;
     }
@@ -227,31 +227,35 @@ async fn a_replica_says_so_and_refuses_writes_also_those_of_scripts() {
         .ask("EVAL return(redis.pcall('DEL','k').err) 0", &format!("$53\r\n{READONLY}\r\n"))
         .await;
     client.ask("EVAL redis.call('DEL','k') 0", &format!("-{READONLY} script: ")).await;
-    assert_eq!(node.run(&["SET", "k", "w"]), Reply::Status("OK".to_owned()), "as its master would");
+    assert_eq!(
+        node.run(&["SET", "k", "w"]),
+        Reply::Status("OK".to_owned()),
+        "run() should bypass the read-only check"
+    );
     node.set_role(Role::Master);
-    assert_says(&node, "replication", "role:master");
+    assert_info_contains(&node, "replication", "role:master");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_says_what_it_was_told_to_say_also_after_a_restart() {
+async fn reported_settings_survive_a_restart() {
     let node = EmbeddedNode::pipe("node");
     node.set_mode(Mode::Cluster);
     node.set_eviction_policy("volatile-lru");
     node.set_max_memory(1 << 20);
     node.bounce().unwrap();
-    assert_says(&node, "cluster", "cluster_enabled:1");
-    assert_says(&node, "server", "redis_mode:cluster");
-    assert_says(&node, "memory", "maxmemory_policy:volatile-lru");
-    assert_says(&node, "memory", "maxmemory:1048576");
-    let Reply::Map(greeting) = node.run(&["HELLO"]) else { panic!("HELLO answers with a map") };
-    assert!(greeting.contains(&("mode".to_owned(), Reply::Bulk(b"cluster".to_vec()))));
+    assert_info_contains(&node, "cluster", "cluster_enabled:1");
+    assert_info_contains(&node, "server", "redis_mode:cluster");
+    assert_info_contains(&node, "memory", "maxmemory_policy:volatile-lru");
+    assert_info_contains(&node, "memory", "maxmemory:1048576");
+    let Reply::Map(hello) = node.run(&["HELLO"]) else { panic!("HELLO should return a map") };
+    assert!(hello.contains(&("mode".to_owned(), Reply::Bulk(b"cluster".to_vec()))));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_may_refuse_to_track() {
+async fn a_node_can_be_configured_to_reject_tracking() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
-    say_hello(&mut client).await;
+    switch_to_resp3(&mut client).await;
     node.refuse_tracking();
     let refused = "-NOPERM this user has no permissions to run the 'client|tracking' command\r\n";
     client.ask("CLIENT TRACKING ON OPTIN", refused).await;
@@ -265,7 +269,7 @@ async fn a_node_may_refuse_to_track() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_may_know_the_older_protocol_only() {
+async fn a_node_can_be_limited_to_resp2() {
     let node = EmbeddedNode::pipe("node");
     node.know_resp2_only();
     let mut client = Raw(node.connect().unwrap());

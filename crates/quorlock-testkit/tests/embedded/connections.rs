@@ -1,36 +1,42 @@
-//! What belongs to a connection: its protocol, name, database and password, over TCP and over
-//! pipes, raw and through the driver that the library uses.
+//! Tests per-connection state: the protocol, client name, database and authentication.
+//!
+//! The tests use both TCP and pipes, and both raw bytes and the `redis` crate.
 
 use quorlock_testkit::embedded::EmbeddedNode;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, ProtocolVersion, RedisConnectionInfo, RedisResult, Value, cmd};
 use tokio::net::TcpStream;
 
-use crate::raw::{LIMIT, Raw, eventually};
+use crate::raw::{Raw, TIMEOUT, eventually};
 
-/// The driver over a pipe.
+/// Opens a `redis` connection over a pipe.
 pub(crate) async fn over_pipe(
     node: &EmbeddedNode,
     info: RedisConnectionInfo,
 ) -> RedisResult<MultiplexedConnection> {
-    let pipe = node.connect().expect("the node is up");
+    let pipe = node.connect().expect("the node should be up");
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let (connection, driver) = MultiplexedConnection::new_with_config(&info, pipe, config).await?;
     tokio::spawn(driver);
     Ok(connection)
 }
 
-/// The driver over TCP, by the node's own URL.
+/// Opens a `redis` connection over TCP, appending `query` to the node's URL.
 pub(crate) async fn over_tcp(node: &EmbeddedNode, query: &str) -> MultiplexedConnection {
-    let client = redis::Client::open(format!("{}/{query}", node.url())).expect("the URL is right");
-    client.get_multiplexed_async_connection_with_config(&patient()).await.expect("the node is up")
+    let client =
+        redis::Client::open(format!("{}/{query}", node.url())).expect("the URL should be valid");
+    client
+        .get_multiplexed_async_connection_with_config(&long_timeouts())
+        .await
+        .expect("the node should be up")
 }
 
-/// The driver's own limits are too short for a busy machine.
-pub(crate) fn patient() -> AsyncConnectionConfig {
+/// Returns a configuration with longer timeouts, because the defaults are too short for a busy
+/// host.
+pub(crate) fn long_timeouts() -> AsyncConnectionConfig {
     AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(LIMIT))
-        .set_response_timeout(Some(LIMIT))
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT))
 }
 
 #[tokio::test]
@@ -44,29 +50,30 @@ async fn the_driver_connects_over_tcp_in_both_protocols() {
         assert_eq!(nil, Value::Nil);
     }
     assert!(node.log().iter().any(|line| line == "SELECT 3"), "{:?}", node.log());
-    assert_eq!(node.run(&["EXISTS", "k"]).int(), Some(0), "database 0 is another one");
-    assert_eq!(node.keys(), ["k"], "keys() sees all databases");
+    assert_eq!(node.run(&["EXISTS", "k"]).int(), Some(0), "database 0 should be unaffected");
+    assert_eq!(node.keys(), ["k"], "keys() should list all databases");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_password_is_asked_for_and_taken_in_both_protocols() {
+async fn authentication_works_in_both_protocols() {
     let node = EmbeddedNode::pipe("node");
     node.set_password(Some("secret"));
     for protocol in [ProtocolVersion::RESP2, ProtocolVersion::RESP3] {
         let info = RedisConnectionInfo::default().set_protocol(protocol);
         let right = info.clone().set_password("secret");
-        let mut connection = over_pipe(&node, right).await.expect("the password is right");
+        let mut connection =
+            over_pipe(&node, right).await.expect("the password should be accepted");
         let pong: String = cmd("PING").query_async(&mut connection).await.unwrap();
         assert_eq!(pong, "PONG");
         assert!(over_pipe(&node, info.set_password("wrong")).await.is_err());
     }
-    let mut stranger = Raw(node.connect().unwrap());
-    stranger.ask("GET k", "-NOAUTH Authentication required.\r\n").await;
-    stranger
+    let mut unauthenticated = Raw(node.connect().unwrap());
+    unauthenticated.ask("GET k", "-NOAUTH Authentication required.\r\n").await;
+    unauthenticated
         .ask("AUTH wrong", "-WRONGPASS invalid username-password pair or user is disabled.\r\n")
         .await;
-    stranger.ask("AUTH default secret", "+OK\r\n").await;
-    stranger.ask("GET k", "$-1\r\n").await;
+    unauthenticated.ask("AUTH default secret", "+OK\r\n").await;
+    unauthenticated.ask("GET k", "$-1\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -98,7 +105,7 @@ async fn hello_switches_the_protocol_and_names_the_client() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_kill_ends_another_connection_and_no_other() {
+async fn client_kill_closes_only_the_given_connection() {
     let node = EmbeddedNode::pipe("node");
     let (mut first, mut second) = (Raw(node.connect().unwrap()), Raw(node.connect().unwrap()));
     second.ask("CLIENT KILL ID 7", ":0\r\n").await;
@@ -111,17 +118,17 @@ async fn client_kill_ends_another_connection_and_no_other() {
 }
 
 #[tokio::test]
-async fn quit_is_answered_before_the_connection_ends() {
+async fn quit_replies_before_closing_the_connection() {
     let node = EmbeddedNode::tcp().await.unwrap();
     let addr = node.url().replace("redis://", "");
     let mut client = Raw(TcpStream::connect(addr).await.unwrap());
     client.ask("QUIT", "+OK\r\n").await;
     assert_eq!(client.end().await, std::io::ErrorKind::UnexpectedEof);
-    eventually("no connection is left", || node.connections() == 0).await;
+    eventually("all connections are closed", || node.connections() == 0).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn pipelined_commands_are_answered_in_order_and_noted_with_their_arguments() {
+async fn pipelined_commands_run_in_order_and_are_logged() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
     for command in ["SET k v PX 5", "INCR n", "GET k"] {
@@ -132,11 +139,11 @@ async fn pipelined_commands_are_answered_in_order_and_noted_with_their_arguments
     assert_eq!((node.commands(), node.answered()), (3, 3));
     assert_eq!((node.connections(), node.accepted()), (1, 1));
     node.run(&["PING"]);
-    assert_eq!(node.commands(), 3, "the observer is not counted");
+    assert_eq!(node.commands(), 3, "commands from run() should not be counted");
 }
 
 #[tokio::test(start_paused = true)]
-async fn nonsense_is_answered_with_an_error_and_an_end() {
+async fn a_protocol_error_is_reported_and_closes_the_connection() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
     tokio::io::AsyncWriteExt::write_all(&mut client.0, b"GET k\r\n").await.unwrap();

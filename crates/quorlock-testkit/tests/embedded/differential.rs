@@ -1,10 +1,12 @@
-//! The embedded node against a real server: the same commands at the same time, the same replies.
-//! The clocks of both stand still but for the steps that a test makes, so times are compared to the
+//! Compares the embedded node with a real server by sending the same commands to both.
+//!
+//! Both clocks are frozen and only move when a test steps them, so times can be compared to the
 //! millisecond.
 //!
-//! The embedded node models Redis 7.0, and must match that version exactly. Against newer servers,
-//! the tests ignore a few known changes that the library does not depend on. They are skipped, with
-//! a message, if there is no server, if it is older than 7.0, or if its clock cannot be replaced.
+//! The embedded node models Redis 7.0 and must match that version exactly. Against newer servers,
+//! the tests ignore a few known changes that the library does not depend on. The tests are skipped,
+//! with a message, if there is no server, if it is older than 7.0, or if its clock cannot be
+//! replaced.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -20,31 +22,33 @@ use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Value, cmd};
 use tempfile::TempDir;
 
-use super::connections::{over_tcp, patient};
+use super::connections::{long_timeouts, over_tcp};
 use super::scripts::{
     ACQUIRE, ACQUIRE_FENCED, CERTIFY, EXPIRE, EXTEND, RELEASE, RELEASE_TOGETHER, REPAIR,
 };
 
 const MODELED_VERSION: (u32, u32) = (7, 0);
 
-/// Equivalent texts in the replies of different versions. Each is replaced with the shorter one.
+/// Pairs of equivalent strings in the replies of different versions. The first string in each pair
+/// is replaced with the second.
 const REWORDED: [(&str, &str); 3] = [
     ("'FOO', with args beginning with: \")", "'FOO'\")"),
     ("avg_ttl=0,subexpiry=0", "avg_ttl=0"),
     ("0.10000000000000001", "0.1"),
 ];
 
-/// A real server on a socket in a folder of its own, so that nobody else can be asked by mistake.
-/// Ended when dropped.
+/// A real server, which is killed on drop. It listens only on a Unix socket in a private directory,
+/// so a test cannot reach another server by mistake.
 pub(crate) struct RealServer {
     child: Child,
-    folder: TempDir,
+    directory: TempDir,
     /// Whether the server is newer than the version that the embedded node models.
     pub(crate) is_newer: bool,
 }
 
 impl RealServer {
-    /// None, said aloud, where there is no server to start, or none that takes this clock.
+    /// Starts a server. Prints a skip message and returns `None` if no suitable server is installed
+    /// or its clock cannot be replaced.
     pub(crate) async fn start() -> Option<Self> {
         let program = std::env::var_os("QUORLOCK_REDIS_SERVER").filter(|name| !name.is_empty());
         let program = program.unwrap_or_else(|| "redis-server".into());
@@ -52,63 +56,67 @@ impl RealServer {
             return skipped("no redis-server on PATH or in QUORLOCK_REDIS_SERVER");
         };
         if version < MODELED_VERSION {
-            return skipped(
-                "this server lacks commands of Redis 7.0, which the embedded node models",
-            );
+            return skipped("the server is older than Redis 7.0, which the embedded node models");
         }
-        let folder = TempDir::new().expect("a folder for the socket");
-        let clock = folder.path().join("clock");
-        std::fs::write(&clock, START_US.to_ne_bytes()).expect("the folder is writable");
+        let directory = TempDir::new().expect("failed to create a temporary directory");
+        let clock = directory.path().join("clock");
+        std::fs::write(&clock, START_US.to_ne_bytes()).expect("failed to create the clock file");
         let mut command = Command::new(program);
         command.args(["--port", "0", "--save", "", "--appendonly", "no"]);
         command.args(["--enable-debug-command", "local"]);
-        command.arg("--unixsocket").arg(folder.path().join("socket"));
-        command.env("QUORLOCK_CLOCK", &clock).env("LD_PRELOAD", still_clock(&folder)?);
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn().expect("it starts");
-        let server = Self { child, folder, is_newer: version > MODELED_VERSION };
+        command.arg("--unixsocket").arg(directory.path().join("socket"));
+        command.env("QUORLOCK_CLOCK", &clock).env("LD_PRELOAD", build_clock_library(&directory)?);
+        let child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .spawn()
+            .expect("failed to start the server");
+        let server = Self { child, directory, is_newer: version > MODELED_VERSION };
         for _ in 0..1000 {
             if let Ok(mut connection) = server.try_connect("").await {
                 if time_us(&mut connection).await != START_US {
-                    return skipped("this redis-server does not take another clock");
+                    return skipped("the server's clock cannot be replaced with LD_PRELOAD");
                 }
-                // It is to notice that a key has expired when it is asked for, as the embedded node
-                // does, and at no other time: what it had deleted meanwhile would not come back
+                // Disable active expiry, so that the server only deletes an expired key on access,
+                // as the embedded node does. A key deleted in the background would not reappear
                 // when the clock is set back.
-                let mut quiet = cmd("DEBUG");
-                quiet.arg("SET-ACTIVE-EXPIRE").arg(0);
-                assert_eq!(quiet.query_async(&mut connection).await, Ok(Value::Okay));
+                let mut debug = cmd("DEBUG");
+                debug.arg("SET-ACTIVE-EXPIRE").arg(0);
+                assert_eq!(debug.query_async(&mut connection).await, Ok(Value::Okay));
                 return Some(server);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("redis-server is on PATH but does not answer");
+        panic!("redis-server started but does not reply");
     }
 
     pub(crate) fn socket(&self) -> PathBuf {
-        self.folder.path().join("socket")
+        self.directory.path().join("socket")
     }
 
-    pub(crate) fn show(&self, time_us: i64) {
-        let clock = std::fs::File::options().write(true).open(self.folder.path().join("clock"));
-        clock.and_then(|clock| clock.write_all_at(&time_us.to_ne_bytes(), 0)).expect("its clock");
+    pub(crate) fn set_time(&self, time_us: i64) {
+        let clock = std::fs::File::options().write(true).open(self.directory.path().join("clock"));
+        clock
+            .and_then(|clock| clock.write_all_at(&time_us.to_ne_bytes(), 0))
+            .expect("failed to write the clock file");
     }
 
     pub(crate) async fn try_connect(&self, query: &str) -> RedisResult<MultiplexedConnection> {
         let url = format!("redis+unix://{}{query}", self.socket().display());
         let client = redis::Client::open(url)?;
-        client.get_multiplexed_async_connection_with_config(&patient()).await
+        client.get_multiplexed_async_connection_with_config(&long_timeouts()).await
     }
 }
 
 impl Drop for RealServer {
     fn drop(&mut self) {
-        // Errors mean that it has ended already.
+        // These only fail if the server has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The major and minor version of a server program, or `None` if it does not run.
+/// Returns the major and minor version of a server executable, or `None` if it cannot be run.
 fn version_of(program: &OsStr) -> Option<(u32, u32)> {
     let output = Command::new(program).arg("--version").output().ok()?;
     let output = String::from_utf8_lossy(&output.stdout);
@@ -116,91 +124,94 @@ fn version_of(program: &OsStr) -> Option<(u32, u32)> {
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }
 
-/// Builds what shows a server the time of a file. None, said aloud, without a C compiler.
-fn still_clock(folder: &TempDir) -> Option<PathBuf> {
-    let library = folder.path().join("clock.so");
+/// Compiles `clock.c` into a library for `LD_PRELOAD`. Prints a skip message and returns `None` if
+/// that fails.
+fn build_clock_library(directory: &TempDir) -> Option<PathBuf> {
+    let library = directory.path().join("clock.so");
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/embedded/clock.c");
     let built = Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library).status();
     match built {
         Ok(status) if status.success() => Some(library),
-        _ => skipped("the clock that the server is to be shown cannot be built with cc"),
+        _ => skipped("failed to compile clock.c with cc"),
     }
 }
 
-/// What the server's clock begins with: microseconds since 1970.
+/// The initial time on the server's clock, in microseconds since the Unix epoch.
 pub(crate) const START_US: i64 = 1_700_000_000_000_000;
 
 pub(crate) async fn time_us(connection: &mut MultiplexedConnection) -> i64 {
-    let time: (i64, i64) = cmd("TIME").query_async(connection).await.expect("it says the time");
+    let time: (i64, i64) = cmd("TIME").query_async(connection).await.expect("TIME should succeed");
     time.0 * 1_000_000 + time.1
 }
 
-/// A real server and an embedded node, asked the same at the same time.
+/// A real server and an embedded node that receive the same commands at the same clock times.
 struct Pair<'a> {
     server: &'a RealServer,
     real: MultiplexedConnection,
     embedded: MultiplexedConnection,
     node: EmbeddedNode,
     time_us: i64,
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
 impl<'a> Pair<'a> {
     async fn new(server: &'a RealServer, query: &str) -> Self {
-        let node = EmbeddedNode::tcp().await.expect("loopback");
+        let node = EmbeddedNode::tcp().await.expect("failed to bind a loopback port");
         node.set_clock_rate(0.0);
         let mut embedded = over_tcp(&node, query).await;
         let time_us = time_us(&mut embedded).await;
-        let real = server.try_connect(query).await.expect("the server answers");
-        server.show(time_us);
-        let mut pair = Self { server, real, embedded, node, time_us, story: Vec::new() };
-        pair.ask(&["FLUSHALL"]).await;
-        pair.ask(&["SCRIPT", "FLUSH"]).await;
+        let real = server.try_connect(query).await.expect("the server should be up");
+        server.set_time(time_us);
+        let mut pair = Self { server, real, embedded, node, time_us, transcript: Vec::new() };
+        pair.compare(&["FLUSHALL"]).await;
+        pair.compare(&["SCRIPT", "FLUSH"]).await;
         pair
     }
 
-    /// Moves both clocks by so many milliseconds.
+    /// Moves both clocks by `by_ms` milliseconds.
     fn step(&mut self, by_ms: i64) {
-        self.story.push(format!("(clock {by_ms:+} ms)"));
+        self.transcript.push(format!("(clock {by_ms:+} ms)"));
         let direction = if by_ms < 0 { ClockJump::Backward } else { ClockJump::Forward };
         self.node.jump_clock(Duration::from_millis(by_ms.unsigned_abs()), direction);
         self.time_us += 1000 * by_ms;
-        self.server.show(self.time_us);
+        self.server.set_time(self.time_us);
     }
 
-    /// Asserts that both answer the same.
-    async fn ask(&mut self, words: &[&str]) {
-        self.story.push(words.join(" "));
-        let [embedded, real] = self.answers(words).await;
+    /// Sends a command to both and asserts that the replies are equal.
+    async fn compare(&mut self, words: &[&str]) {
+        self.transcript.push(words.join(" "));
+        let [embedded, real] = self.replies(words).await;
         assert_eq!(
             embedded,
             real,
-            "the embedded node against the server:\n{}",
-            self.story.join("\n")
+            "the embedded node (left) differs from the server (right) after:\n{}",
+            self.transcript.join("\n")
         );
     }
 
-    /// What the embedded node answers, and the server.
-    async fn answers(&mut self, words: &[&str]) -> [Result<Value, String>; 2] {
+    /// Sends a command to both and returns the embedded node's reply followed by the server's.
+    async fn replies(&mut self, words: &[&str]) -> [Result<Value, String>; 2] {
         let mut command = cmd(words[0]);
         command.arg(&words[1..]);
         let embedded = command.query_async::<Value>(&mut self.embedded).await;
         let real = command.query_async::<Value>(&mut self.real).await;
-        [embedded, real].map(|answer| match answer {
+        [embedded, real].map(|reply| match reply {
             Ok(value) => Ok(value),
             Err(error) => Err(error.to_string()),
         })
     }
 }
 
-/// Past the test harness, which keeps the words of tests that pass to itself.
+/// Prints a skip message and returns `None`. This writes to stderr directly because the test
+/// harness hides the `eprintln!` output of passing tests.
 fn skipped<T>(why: &str) -> Option<T> {
-    writeln!(std::io::stderr(), "skipped: the embedded node against a real server: {why}")
-        .expect("standard error is open");
+    writeln!(std::io::stderr(), "skipped: comparison with a real server: {why}")
+        .expect("failed to write to stderr");
     None
 }
 
-/// A random command of a lock, over few keys and tokens, so that they meet.
+/// Generates a random lock-related command. It uses only a few keys and lock values, so that
+/// commands often interact.
 fn random_command(rng: &mut StdRng, shas: &[String]) -> Vec<String> {
     fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
         from[rng.random_range(0..from.len())]
@@ -208,10 +219,10 @@ fn random_command(rng: &mut StdRng, shas: &[String]) -> Vec<String> {
     let keys = ["a", "b", "c"];
     let ttls = ["1000", "1001", "2000", "5000", "0", "-1", "x"];
     let (key, other) = (pick(rng, &keys), pick(rng, &keys));
-    let (token, ttl) = (pick(rng, &["t1", "t2"]), pick(rng, &ttls));
+    let (lock_value, ttl) = (pick(rng, &["t1", "t2"]), pick(rng, &ttls));
     let words: Vec<&str> = match rng.random_range(0..25) {
-        0 | 1 => vec!["SET", key, token, "NX", "PX", ttl],
-        2 => vec!["SET", key, token, pick(rng, &["XX", "GET", "KEEPTTL", "NX"])],
+        0 | 1 => vec!["SET", key, lock_value, "NX", "PX", ttl],
+        2 => vec!["SET", key, lock_value, pick(rng, &["XX", "GET", "KEEPTTL", "NX"])],
         3 => vec!["GET", key],
         4 => vec!["DEL", key, other],
         5 => vec!["PTTL", key],
@@ -228,9 +239,20 @@ fn random_command(rng: &mut StdRng, shas: &[String]) -> Vec<String> {
             let numbers = ["1", "2", "3", "1700000000000000", "9007199254740990", "x"];
             let (one, two) = (pick(rng, &numbers), pick(rng, &numbers));
             let [lock, counter] = [key, other];
-            vec!["EVALSHA", &shas[script], "2", lock, counter, token, ttl, one, two, "86400000"]
+            vec![
+                "EVALSHA",
+                &shas[script],
+                "2",
+                lock,
+                counter,
+                lock_value,
+                ttl,
+                one,
+                two,
+                "86400000",
+            ]
         }
-        22 => vec![pick(rng, &["SETNX", "GETSET"]), key, token],
+        22 => vec![pick(rng, &["SETNX", "GETSET"]), key, lock_value],
         24 => vec![
             "GETRANGE",
             key,
@@ -239,64 +261,64 @@ fn random_command(rng: &mut StdRng, shas: &[String]) -> Vec<String> {
         ],
         23 => vec![pick(rng, &["MULTI", "EXEC", "EXEC", "DISCARD"])],
         16 => vec![
-            "EVALSHA", &shas[4], "4", key, other, "fence:1", "fence:2", token, ttl, "7", "60000",
+            "EVALSHA", &shas[4], "4", key, other, "fence:1", "fence:2", lock_value, ttl, "7",
+            "60000",
         ],
-        17 => vec!["EVALSHA", &shas[5], "2", key, "fence:1", token, "7", "9", "60000"],
+        17 => vec!["EVALSHA", &shas[5], "2", key, "fence:1", lock_value, "7", "9", "60000"],
         _ => {
             let script = [0, 1, 2, 3, 6, 6, 7][rng.random_range(0..7)];
             let ttl = if script == 6 { pick(rng, &["t1", "t2"]) } else { ttl };
-            vec!["EVALSHA", &shas[script], "2", key, other, token, ttl]
+            vec!["EVALSHA", &shas[script], "2", key, other, lock_value, ttl]
         }
     };
     words.into_iter().map(str::to_owned).collect()
 }
 
-/// In this order: without fencing, with it only, of several locks, and of a lock that is held at
-/// least for a while.
+/// The scripts under test. [`random_command`] refers to them by index.
 const SCRIPTS: [&str; 8] =
     [ACQUIRE, EXTEND, RELEASE, REPAIR, ACQUIRE_FENCED, CERTIFY, RELEASE_TOGETHER, EXPIRE];
 
 const STEPS_MS: [i64; 9] = [1, 1, 499, 999, 1000, 1001, 3000, -1, -1500];
 
 #[tokio::test]
-async fn random_commands_of_a_lock_are_answered_as_by_a_real_server() {
+async fn replies_to_random_lock_commands_match_a_real_server() {
     let Some(server) = RealServer::start().await else { return };
     for seed in 0..300 {
         let query = if seed % 2 == 0 { "" } else { "?protocol=resp3" };
         let mut pair = Pair::new(&server, query).await;
-        pair.story.push(format!("seed {seed}"));
+        pair.transcript.push(format!("seed {seed}"));
         let mut shas = Vec::new();
         for script in SCRIPTS {
-            pair.ask(&["SCRIPT", "LOAD", script]).await;
+            pair.compare(&["SCRIPT", "LOAD", script]).await;
             let sha = pair.node.run(&["SCRIPT", "LOAD", script]);
-            shas.push(sha.text().expect("the script compiles").to_owned());
+            shas.push(sha.text().expect("the script should compile").to_owned());
         }
-        pair.story.clear();
+        pair.transcript.clear();
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..30 {
             if rng.random_ratio(1, 3) {
-                // Around every TTL, so that a key is asked about in the last millisecond it has and
-                // the first it has not.
+                // The steps are close to the TTLs, so that keys are accessed in the last
+                // millisecond before they expire and the first millisecond after.
                 pair.step(STEPS_MS[rng.random_range(0..STEPS_MS.len())]);
             }
             let words = random_command(&mut rng, &shas);
-            pair.ask(&words.iter().map(String::as_str).collect::<Vec<_>>()).await;
+            pair.compare(&words.iter().map(String::as_str).collect::<Vec<_>>()).await;
         }
     }
 }
 
 #[tokio::test]
-async fn odd_commands_are_answered_as_by_a_real_server() {
+async fn replies_to_edge_cases_match_a_real_server() {
     let Some(server) = RealServer::start().await else { return };
     let mut pair = Pair::new(&server, "").await;
-    let commands = ODD.iter().map(|command| command.split(' ').collect());
-    let scripts = ODD_SCRIPTS.iter().map(|script| vec!["EVAL", script, "1", "k", "arg"]);
+    let commands = EDGE_CASE_COMMANDS.iter().map(|command| command.split(' ').collect());
+    let scripts = EDGE_CASE_SCRIPTS.iter().map(|script| vec!["EVAL", script, "1", "k", "arg"]);
     let mut different = Vec::new();
     for words in commands.chain(scripts) {
         let words: Vec<&str> = words;
-        let [embedded, real] = pair.answers(&words).await.map(|answer| {
+        let [embedded, real] = pair.replies(&words).await.map(|reply| {
             let reworded = REWORDED.iter().filter(|_| server.is_newer);
-            reworded.fold(format!("{answer:?}"), |text, (long, short)| text.replace(long, short))
+            reworded.fold(format!("{reply:?}"), |text, (long, short)| text.replace(long, short))
         });
         if embedded != real {
             different
@@ -306,9 +328,9 @@ async fn odd_commands_are_answered_as_by_a_real_server() {
     assert!(different.is_empty(), "{}", different.join("\n"));
 }
 
-/// Commands at the edges of what a server takes.
+/// Edge cases in command syntax and arguments.
 #[rustfmt::skip]
-const ODD: &[&str] = &[
+const EDGE_CASE_COMMANDS: &[&str] = &[
     "FOO a b", "FOO", "GET", "PING a b", "ECHO", "TYPE nokey", "KEYS", "DBSIZE x", "TIME x",
     "SET k v", "SET k v NX XX", "SET k v PX 0", "SET k v PX abc", "SET k v EX -1", "SET k v PX",
     "SET k v PX 9223372036854775807", "SET k v PX 9223372036854775808", "SET k v KEEPTTL PX 1",
@@ -336,9 +358,9 @@ const ODD: &[&str] = &[
     "INFO cluster keyspace", "SELECT 0",
 ];
 
-/// Scripts at the edges of what a server takes.
+/// Edge cases in scripts.
 #[rustfmt::skip]
-const ODD_SCRIPTS: &[&str] = &[
+const EDGE_CASE_SCRIPTS: &[&str] = &[
     "return redis.call('NOPE')", "return redis.call('GET')", "return redis.call()",
     "return redis.pcall()", "return redis.call('SET', 'a', {})",
     "return redis.call('EVAL', 'return 1', 0)", "return redis.call('CLIENT', 'ID')",

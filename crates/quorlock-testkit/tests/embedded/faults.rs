@@ -1,5 +1,5 @@
-//! The node's faults: frozen, crashed, wiped, failing, slow, with a clock that runs wrong; and that
-//! nothing stays behind.
+//! Tests the embedded node's faults (pauses, crashes, wipes, errors, delays and clock skew), and
+//! its cleanup on drop.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -12,74 +12,77 @@ use tokio::time::{Instant, advance};
 use crate::raw::{Raw, eventually};
 
 #[tokio::test(start_paused = true)]
-async fn a_frozen_node_takes_commands_in_and_runs_them_when_it_goes_on() {
+async fn a_paused_node_buffers_commands_and_runs_them_on_resume() {
     let node = EmbeddedNode::pipe("node");
     let mut old = Raw(node.connect().unwrap());
     old.ask("PING", "+PONG\r\n").await;
     node.pause();
-    let mut new = Raw(node.connect().expect("a frozen node accepts"));
+    let mut new = Raw(node.connect().expect("a paused node should accept connections"));
     old.send("SET k v").await;
-    eventually("it has arrived", || node.commands() == 2).await;
+    eventually("the command has arrived", || node.commands() == 2).await;
     new.send("GET k").await;
     old.expect_silence().await;
     new.expect_silence().await;
     assert_eq!((node.commands(), node.answered()), (3, 1));
-    assert!(node.keys().is_empty(), "nothing has run");
+    assert!(node.keys().is_empty(), "no command should have run");
     node.resume();
     old.expect("+OK\r\n").await;
     new.expect("$1\r\nv\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_orphan_runs_after_its_client_has_closed() {
+async fn a_buffered_command_runs_after_its_client_disconnects() {
     let node = EmbeddedNode::pipe("node");
     node.pause();
     let mut client = Raw(node.connect().unwrap());
     client.send("SET k orphan").await;
     drop(client);
-    eventually("the close was seen", || node.connections() == 0).await;
+    eventually("the connection is closed", || node.connections() == 0).await;
     node.resume();
     assert_eq!(node.run(&["GET", "k"]).text(), Some("orphan"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_orphan_whose_connection_was_killed_does_not_run() {
+async fn a_buffered_command_does_not_run_if_its_connection_is_killed() {
     let node = EmbeddedNode::pipe("node");
     node.pause();
     let mut client = Raw(node.connect().unwrap());
     client.send("SET k orphan").await;
     drop(client);
-    eventually("the close was seen", || node.connections() == 0).await;
+    eventually("the connection is closed", || node.connections() == 0).await;
     assert_eq!(node.run(&["CLIENT", "KILL", "ID", "1"]), Reply::Int(1));
     node.resume();
     assert!(node.keys().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kill_that_arrived_first_spares_the_commands_behind_it() {
+async fn client_kill_discards_only_commands_that_arrived_after_it() {
     let node = EmbeddedNode::pipe("node");
     let (mut victim, mut killer) = (Raw(node.connect().unwrap()), Raw(node.connect().unwrap()));
     node.pause();
     victim.send("SET before v").await;
-    eventually("it has arrived", || node.commands() == 1).await;
+    eventually("the command has arrived", || node.commands() == 1).await;
     killer.send("CLIENT KILL ID 1").await;
-    eventually("it has arrived", || node.commands() == 2).await;
+    eventually("the command has arrived", || node.commands() == 2).await;
     victim.send("SET behind v").await;
-    eventually("it has arrived", || node.commands() == 3).await;
+    eventually("the command has arrived", || node.commands() == 3).await;
     node.resume();
     killer.expect(":1\r\n").await;
-    assert_eq!(node.keys(), ["before"], "in the order of arrival");
+    assert_eq!(node.keys(), ["before"], "commands should run in order of arrival");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_ends_connections_refuses_new_ones_and_loses_the_data() {
+async fn a_crash_closes_connections_refuses_new_ones_and_loses_the_data() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
     client.ask("SET k v", "+OK\r\n").await;
     let run_id = node.run_id();
     node.crash();
     client.end().await;
-    assert_eq!(node.connect().expect_err("nobody is there").kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        node.connect().expect_err("the node should be down").kind(),
+        ErrorKind::ConnectionRefused
+    );
     assert!(!node.is_up());
     node.restart().unwrap();
     assert!(node.is_up());
@@ -90,7 +93,7 @@ async fn a_crash_ends_connections_refuses_new_ones_and_loses_the_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_intact_keeps_the_data_and_their_expiry() {
+async fn crash_intact_keeps_keys_and_their_expiry() {
     let node = EmbeddedNode::pipe("node");
     node.run(&["SET", "k", "v", "PX", "1000"]);
     node.crash_intact();
@@ -100,12 +103,12 @@ async fn a_crash_intact_keeps_the_data_and_their_expiry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crash_forgets_what_a_frozen_node_had_taken_in() {
+async fn a_crash_discards_the_buffered_commands_of_a_paused_node() {
     let node = EmbeddedNode::pipe("node");
     node.pause();
     let mut client = Raw(node.connect().unwrap());
     client.send("SET k v").await;
-    eventually("it has arrived", || node.commands() == 1).await;
+    eventually("the command has arrived", || node.commands() == 1).await;
     node.bounce().unwrap();
     client.end().await;
     assert!(node.keys().is_empty());
@@ -120,7 +123,8 @@ async fn over_tcp_a_crash_resets_refuses_and_comes_back_on_the_same_port() {
         let mut client = Raw(TcpStream::connect(&addr).await.unwrap());
         client.ask("SET k v", "+OK\r\n").await;
         node.crash();
-        let refused = std::net::TcpStream::connect(&addr).expect_err("refused at once");
+        let refused =
+            std::net::TcpStream::connect(&addr).expect_err("the connection should be refused");
         assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
         assert_eq!(client.end().await, ErrorKind::ConnectionReset);
         node.restart().unwrap();
@@ -130,7 +134,7 @@ async fn over_tcp_a_crash_resets_refuses_and_comes_back_on_the_same_port() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wipe_forgets_keys_and_nothing_else() {
+async fn a_wipe_only_deletes_keys() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
     client.ask("SET k v", "+OK\r\n").await;
@@ -149,13 +153,13 @@ async fn a_failing_node_refuses_data_commands_and_runs_none() {
         client.ask(command, "-OOM command not allowed when used memory > 'maxmemory'.\r\n").await;
     }
     client.ask("PING", "+PONG\r\n").await;
-    assert_eq!(node.run(&["GET", "k"]), Reply::Nil, "the observer still sees");
+    assert_eq!(node.run(&["GET", "k"]), Reply::Nil, "run() should be unaffected");
     node.fail_with(None);
     client.ask("SET k v", "+OK\r\n").await;
 }
 
 #[tokio::test]
-async fn when_the_last_handle_goes_everything_ends() {
+async fn dropping_the_last_handle_shuts_the_node_down() {
     let node = EmbeddedNode::tcp().await.unwrap();
     let addr = node.url().replace("redis://", "");
     let mut over_tcp = Raw(TcpStream::connect(&addr).await.unwrap());
@@ -169,7 +173,8 @@ async fn when_the_last_handle_goes_everything_ends() {
     over_tcp.end().await;
     over_pipe.end().await;
     assert!(std::net::TcpStream::connect(&addr).is_err());
-    eventually("no task is left", || Handle::current().metrics().num_alive_tasks() == 0).await;
+    eventually("all tasks have finished", || Handle::current().metrics().num_alive_tasks() == 0)
+        .await;
 }
 
 const fn ms(number: u64) -> Duration {
@@ -177,7 +182,7 @@ const fn ms(number: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_is_there_until_its_time_is_over_and_not_a_millisecond_longer() {
+async fn keys_expire_with_millisecond_precision() {
     let node = EmbeddedNode::pipe("node");
     node.run(&["SET", "k", "v", "PX", "100"]);
     advance(ms(40)).await;
@@ -192,7 +197,7 @@ async fn a_key_is_there_until_its_time_is_over_and_not_a_millisecond_longer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_jump_forward_expires_early_and_one_backward_late() {
+async fn clock_jumps_make_keys_expire_earlier_or_later() {
     let node = EmbeddedNode::pipe("node");
     node.run(&["SET", "k", "v", "PX", "1000"]);
     node.jump_clock(ms(400), ClockJump::Forward);
@@ -204,7 +209,7 @@ async fn a_jump_forward_expires_early_and_one_backward_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fast_clock_expires_early() {
+async fn a_fast_clock_makes_keys_expire_early() {
     let node = EmbeddedNode::pipe("node");
     node.run(&["SET", "k", "v", "PX", "1000"]);
     node.set_clock_rate(2.0);
@@ -213,7 +218,7 @@ async fn a_fast_clock_expires_early() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_replies_are_late_by_exactly_that_much_and_overlap() {
+async fn reply_delays_are_exact_and_do_not_accumulate() {
     let node = EmbeddedNode::pipe("node");
     node.slow(ms(30));
     let mut client = Raw(node.connect().unwrap());
@@ -235,7 +240,7 @@ async fn a_reply_never_overtakes_a_slower_one() {
     let mut client = Raw(node.connect().unwrap());
     node.slow(ms(50));
     client.send("ECHO first").await;
-    eventually("it has arrived", || node.commands() == 1).await;
+    eventually("the command has arrived", || node.commands() == 1).await;
     node.slow(Duration::ZERO);
     client.send("ECHO second").await;
     client.expect("$5\r\nfirst\r\n$6\r\nsecond\r\n").await;

@@ -1,5 +1,5 @@
-//! The embedded node: its commands, scripts, time and faults, and its likeness to the real server.
-//! The wire in front of it is tested in `proxy`.
+//! Tests the embedded node's commands, scripts, clock and faults, and compares it with a real
+//! server. Network faults are tested in `proxy.rs`.
 
 #[path = "../raw/mod.rs"]
 mod raw;

@@ -1,5 +1,5 @@
-//! Scripts: the library's own Lua files, the conversions between Lua and Redis, and the error
-//! texts.
+//! Tests Lua scripting: the library's scripts, conversions between Lua and Redis values, and error
+//! messages.
 
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use redis::aio::MultiplexedConnection;
@@ -25,25 +25,26 @@ async fn run<T: FromRedisValue>(
     args.iter().for_each(|arg| {
         call.arg(*arg);
     });
-    call.invoke_async(connection).await.expect("the script runs")
+    call.invoke_async(connection).await.expect("the script should succeed")
 }
 
-/// Both keys taken, extended, one lost and repaired, given back; another's key untouched.
-async fn the_library_files_do_their_work(
-    node: &EmbeddedNode,
-    mut connection: MultiplexedConnection,
-) {
+/// Acquires, extends, repairs and releases a lock on two keys, and checks that other clients' keys
+/// are left alone.
+async fn exercise_library_scripts(node: &EmbeddedNode, mut connection: MultiplexedConnection) {
     let c = &mut connection;
     let keys = ["a", "b"];
     assert_eq!(run::<i64>(c, ACQUIRE, &keys, &["token", "60000"]).await, 1);
     assert_eq!(run::<i64>(c, ACQUIRE, &["b", "c"], &["other", "60000"]).await, 0);
-    assert_eq!(node.keys(), keys, "all or nothing");
+    assert_eq!(node.keys(), keys, "a denied acquire should set no keys");
 
     let (kept, left): (i64, i64) = run(c, EXTEND, &keys, &["token", "90000"]).await;
     assert_eq!(kept, 1);
     assert!((50_000..=60_000).contains(&left), "{left}");
     run::<(i64, i64)>(c, EXTEND, &keys, &["token", "10"]).await;
-    assert!(node.run(&["PTTL", "a"]).int() > Some(80_000), "never shorter");
+    assert!(
+        node.run(&["PTTL", "a"]).int() > Some(80_000),
+        "a renewal should never shorten the TTL"
+    );
     assert_eq!(run::<(i64, i64)>(c, EXTEND, &keys, &["other", "90000"]).await, (-1, -2));
 
     node.run(&["DEL", "b"]);
@@ -57,8 +58,8 @@ async fn the_library_files_do_their_work(
     for ms in ["40000", "50000"] {
         assert_eq!(run::<(i64, i64, i64)>(c, EXPIRE, &keys, &["token", ms]).await, (2, 0, 0));
         for key in keys {
-            let left = node.run(&["PTTL", key]).int().expect("a number");
-            assert!((30_000..=40_000).contains(&left), "{key}, never longer: {left}");
+            let left = node.run(&["PTTL", key]).int().expect("expected an integer");
+            assert!((30_000..=40_000).contains(&left), "the TTL of {key} should not grow: {left}");
         }
     }
 
@@ -67,7 +68,7 @@ async fn the_library_files_do_their_work(
     let all = ["a", "b", "gone", "list", "other"];
     let (released, others, persistent, first): (i64, i64, i64, String) =
         run(c, RELEASE, &all, &["token"]).await;
-    assert_eq!((released, others, persistent, &*first), (2, 2, 1, ""), "no client has a list");
+    assert_eq!((released, others, persistent, &*first), (2, 2, 1, ""), "a list has no holder");
     assert_eq!(node.keys(), ["list", "other"]);
 
     node.run(&["SET", "a", "one"]);
@@ -82,37 +83,37 @@ async fn the_library_files_do_their_work(
 }
 
 #[tokio::test]
-async fn the_files_run_over_tcp_in_both_protocols() {
+async fn library_scripts_run_over_tcp_in_both_protocols() {
     let node = EmbeddedNode::tcp().await.unwrap();
     for query in ["", "?protocol=resp3"] {
-        the_library_files_do_their_work(&node, over_tcp(&node, query).await).await;
+        exercise_library_scripts(&node, over_tcp(&node, query).await).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_files_run_over_a_pipe_in_both_protocols() {
+async fn library_scripts_run_over_a_pipe_in_both_protocols() {
     let node = EmbeddedNode::pipe("node");
     for protocol in [ProtocolVersion::RESP2, ProtocolVersion::RESP3] {
         let info = RedisConnectionInfo::default().set_protocol(protocol);
-        the_library_files_do_their_work(&node, over_pipe(&node, info).await.unwrap()).await;
+        exercise_library_scripts(&node, over_pipe(&node, info).await.unwrap()).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flushed_script_is_asked_for_again() {
+async fn a_flush_or_restart_clears_the_script_cache() {
     let node = EmbeddedNode::pipe("node");
     let script = Script::new("return 7");
     let call = |node: &EmbeddedNode| node.run(&["EVALSHA", script.get_hash(), "0"]);
     let missing = Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
     assert_eq!(call(&node), missing);
     assert_eq!(node.run(&["EVAL", "return 7", "0"]), Reply::Int(7));
-    assert_eq!(call(&node), Reply::Int(7), "EVAL leaves the script behind");
+    assert_eq!(call(&node), Reply::Int(7), "EVAL should cache the script");
     node.flush_scripts();
     assert_eq!(call(&node), missing);
     assert_eq!(node.run(&["SCRIPT", "LOAD", "return 7"]).text(), Some(script.get_hash()));
     assert_eq!(call(&node), Reply::Int(7));
     node.bounce().unwrap();
-    assert_eq!(call(&node), missing, "scripts do not outlive the process");
+    assert_eq!(call(&node), missing, "a restart should clear the script cache");
 }
 
 #[tokio::test(start_paused = true)]
@@ -207,5 +208,5 @@ async fn errors_name_the_script_and_the_line() {
 
 fn sha1(node: &EmbeddedNode, body: &str) -> String {
     let loaded = node.run(&["SCRIPT", "LOAD", body]);
-    loaded.text().expect("the script compiles").to_owned()
+    loaded.text().expect("the script should compile").to_owned()
 }

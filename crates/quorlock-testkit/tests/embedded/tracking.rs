@@ -1,5 +1,8 @@
-//! Who is notified when a key changes that it has read, in which order with the replies, and who is
-//! not: first on the embedded node, then the same bytes on each connection as from a real server.
+//! Tests client tracking: which connections receive invalidation messages, and how those are
+//! ordered relative to replies.
+//!
+//! The first tests use only the embedded node. The rest compare each connection's bytes with those
+//! from a real server.
 
 use std::time::Duration;
 
@@ -13,39 +16,39 @@ use tokio::time::{Instant, advance, timeout};
 
 use super::differential::RealServer;
 use super::scripts::{ACQUIRE, EXTEND, RELEASE, RELEASE_TOGETHER, REPAIR};
-use crate::raw::{LIMIT, Raw, eventually};
+use crate::raw::{Raw, TIMEOUT, eventually};
 
-const OF_K: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n";
-const OF_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
+const INVALIDATE_K: &str = ">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n";
+const INVALIDATE_ALL: &str = ">2\r\n$10\r\ninvalidate\r\n_\r\n";
 
-/// Changes to RESP3; what the node says of itself, in whichever order, is passed over.
-pub(crate) async fn say_hello<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>) {
+/// Switches to RESP3 and discards the `HELLO` reply, whose fields may be in any order.
+pub(crate) async fn switch_to_resp3<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>) {
     client.send("HELLO 3").await;
     client.send("ECHO hello").await;
     read_through(client, "$5\r\nhello\r\n").await;
 }
 
-/// What comes up to these bytes, and with them; nothing may follow.
+/// Reads until the received data ends with `end`, and returns all of it.
 async fn read_through<S: AsyncRead + Unpin>(client: &mut Raw<S>, end: &str) -> String {
     let mut read = Vec::new();
     while !read.ends_with(end.as_bytes()) {
-        let result = timeout(LIMIT, client.0.read_buf(&mut read)).await;
+        let result = timeout(TIMEOUT, client.0.read_buf(&mut read)).await;
         let so_far = String::from_utf8_lossy(&read);
-        assert!(matches!(result, Ok(Ok(1..))), "{end:?} was expected, but: {result:?}; {so_far:?}");
+        assert!(matches!(result, Ok(Ok(1..))), "expected {end:?}, got {result:?} after {so_far:?}");
     }
     String::from_utf8_lossy(&read).into_owned()
 }
 
-/// Switches tracking on.
-async fn begin<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>) {
-    say_hello(client).await;
+/// Switches to RESP3 and enables opt-in tracking.
+async fn enable_tracking<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>) {
+    switch_to_resp3(client).await;
     client.ask("CLIENT TRACKING ON OPTIN", "+OK\r\n").await;
 }
 
-/// A connection that tracks `k`, which is not there.
+/// Opens a connection that tracks the key `k`, which must not exist.
 async fn tracker(node: &EmbeddedNode) -> Raw<DuplexStream> {
-    let mut client = Raw(node.connect().expect("the node is up"));
-    begin(&mut client).await;
+    let mut client = Raw(node.connect().expect("the node should be up"));
+    enable_tracking(&mut client).await;
     read(&mut client, "_\r\n").await;
     client
 }
@@ -56,65 +59,67 @@ async fn read<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>, value: &st
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_change_is_told_once_and_before_the_next_reply() {
+async fn a_change_sends_one_invalidation_before_the_next_reply() {
     let node = EmbeddedNode::pipe("node");
     let mut client = tracker(&node).await;
     let mut other = Raw(node.connect().unwrap());
     other.ask("SET k v", "+OK\r\n").await;
-    client.ask("PING", &format!("{OF_K}+PONG\r\n")).await;
+    client.ask("PING", &format!("{INVALIDATE_K}+PONG\r\n")).await;
     node.run(&["SET", "k", "w"]);
     client.ask("PING", "+PONG\r\n").await;
     read(&mut client, "$1\r\nw\r\n").await;
     node.run(&["DEL", "k"]);
-    client.expect(OF_K).await;
+    client.expect(INVALIDATE_K).await;
     client.expect_silence().await;
 }
 
 #[tokio::test]
-async fn over_tcp_as_well() {
+async fn tracking_works_over_tcp() {
     let node = EmbeddedNode::tcp().await.unwrap();
     let addr = node.url().replace("redis://", "");
     let mut client = Raw(TcpStream::connect(addr).await.unwrap());
-    begin(&mut client).await;
+    enable_tracking(&mut client).await;
     read(&mut client, "_\r\n").await;
     node.run(&["SET", "k", "v"]);
-    client.ask("GET k", &format!("{OF_K}$1\r\nv\r\n")).await;
+    client.ask("GET k", &format!("{INVALIDATE_K}$1\r\nv\r\n")).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_its_own_change_a_connection_is_told_behind_the_reply() {
+async fn a_clients_own_change_is_invalidated_after_the_reply() {
     let node = EmbeddedNode::pipe("node");
     let mut client = tracker(&node).await;
     for command in ["PING", "SET k v", "PING", "FLUSHALL", "PING"] {
         client.send(command).await;
     }
-    client.expect(&format!("+PONG\r\n+OK\r\n{OF_K}+PONG\r\n+OK\r\n{OF_ALL}+PONG\r\n")).await;
+    client
+        .expect(&format!("+PONG\r\n+OK\r\n{INVALIDATE_K}+PONG\r\n+OK\r\n{INVALIDATE_ALL}+PONG\r\n"))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flush_is_told_to_all_who_track_whatever_they_read() {
+async fn a_flush_notifies_every_resp3_client_that_enabled_tracking() {
     let node = EmbeddedNode::pipe("node");
     let (mut first, mut second) = (tracker(&node).await, Raw(node.connect().unwrap()));
-    begin(&mut second).await;
+    enable_tracking(&mut second).await;
     let mut third = Raw(node.connect().unwrap());
     third.ask("CLIENT TRACKING ON OPTIN", "+OK\r\n").await;
     node.wipe();
     node.run(&["SET", "k", "v"]);
     for client in [&mut first, &mut second] {
-        client.ask("PING", &format!("{OF_ALL}+PONG\r\n")).await;
+        client.ask("PING", &format!("{INVALIDATE_ALL}+PONG\r\n")).await;
     }
     third.ask("PING", "+PONG\r\n").await;
     for flush in [&["FLUSHDB"][..], &["FLUSHALL"], &["EVAL", "redis.call('FLUSHALL')", "0"]] {
         node.run(flush);
-        second.expect(OF_ALL).await;
+        second.expect(INVALIDATE_ALL).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn expiry_is_told_when_the_node_notices() {
+async fn an_expired_key_is_invalidated_when_the_node_deletes_it() {
     let node = EmbeddedNode::pipe("node");
     let mut client = Raw(node.connect().unwrap());
-    begin(&mut client).await;
+    enable_tracking(&mut client).await;
     for notice in
         [(|node| drop(node.run(&["GET", "k"]))) as fn(&EmbeddedNode), EmbeddedNode::notice_expired]
     {
@@ -124,29 +129,30 @@ async fn expiry_is_told_when_the_node_notices() {
         advance(Duration::from_millis(101)).await;
         client.ask("PING", "+PONG\r\n").await;
         notice(&node);
-        client.ask("PING", &format!("{OF_K}+PONG\r\n")).await;
+        client.ask("PING", &format!("{INVALIDATE_K}+PONG\r\n")).await;
     }
     node.run(&["SET", "k", "v", "PX", "100"]);
     read(&mut client, "$1\r\nv\r\n").await;
     node.jump_clock(Duration::from_secs(1), ClockJump::Forward);
-    client.ask("GET k", &format!("_\r\n{OF_K}")).await;
+    client.ask("GET k", &format!("_\r\n{INVALIDATE_K}")).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_frozen_node_tells_when_it_goes_on_and_before_what_it_has_taken_in() {
+async fn a_resumed_node_sends_invalidations_before_running_buffered_commands() {
     let node = EmbeddedNode::pipe("node");
     let mut client = tracker(&node).await;
     node.pause();
     client.send("PING").await;
-    eventually("it has arrived", || node.log().last().is_some_and(|line| line == "PING")).await;
+    eventually("the command has arrived", || node.log().last().is_some_and(|line| line == "PING"))
+        .await;
     node.wipe();
     client.expect_silence().await;
     node.resume();
-    client.expect(&format!("{OF_ALL}+PONG\r\n")).await;
+    client.expect(&format!("{INVALIDATE_ALL}+PONG\r\n")).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_node_tells_as_late_as_it_answers() {
+async fn a_slow_node_delays_invalidations_like_replies() {
     let node = EmbeddedNode::pipe("node");
     let mut client = tracker(&node).await;
     let start = Instant::now();
@@ -154,43 +160,44 @@ async fn a_slow_node_tells_as_late_as_it_answers() {
     node.run(&["SET", "k", "v"]);
     node.slow(Duration::ZERO);
     client.send("PING").await;
-    client.expect(OF_K).await;
+    client.expect(INVALIDATE_K).await;
     assert_eq!(start.elapsed(), Duration::from_millis(30));
     client.expect("+PONG\r\n").await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_told_of_a_run_that_has_ended() {
+async fn a_restart_clears_the_tracked_keys() {
     let node = EmbeddedNode::pipe("node");
     tracker(&node).await;
     node.bounce().unwrap();
     let mut client = Raw(node.connect().unwrap());
-    begin(&mut client).await;
+    enable_tracking(&mut client).await;
     node.run(&["SET", "k", "v"]);
     client.ask("PING", "+PONG\r\n").await;
 }
 
-/// Connections to both, and what was sent over them.
+/// Matching connections to a real server and an embedded node, with a log of the commands sent.
 struct Pair<'a> {
     server: &'a RealServer,
     node: EmbeddedNode,
     connections: Vec<(Raw<UnixStream>, Raw<TcpStream>)>,
     time_us: i64,
-    /// How many have come.
+    /// The number of invalidation messages received so far.
     pushes: usize,
-    story: Vec<String>,
+    transcript: Vec<String>,
 }
 
-/// A `CLIENT` command: it does not end what `CLIENT CACHING YES` has begun.
+/// A command whose reply marks the end of the output to compare. It is a `CLIENT` subcommand
+/// because those do not consume a preceding `CLIENT CACHING YES`.
 const MARK: [&str; 2] = ["CLIENT", "GETNAME"];
-const MARKED: &str = "$4\r\nmark\r\n";
+const MARK_REPLY: &str = "$4\r\nmark\r\n";
 
 impl<'a> Pair<'a> {
-    /// Connections of these protocols.
+    /// Opens one pair of connections for each RESP version in `protocols`.
     async fn new(server: &'a RealServer, protocols: &[u8]) -> Self {
-        let mut real = server.try_connect("").await.expect("the server answers");
+        let mut real = server.try_connect("").await.expect("the server should be up");
         assert_eq!(cmd("FLUSHALL").query_async(&mut real).await, Ok(Value::Okay));
-        let node = EmbeddedNode::tcp().await.expect("loopback");
+        let node = EmbeddedNode::tcp().await.expect("failed to bind a loopback port");
         node.set_clock_rate(0.0);
         let mut pair = Self {
             server,
@@ -198,10 +205,10 @@ impl<'a> Pair<'a> {
             connections: Vec::new(),
             time_us: 0,
             pushes: 0,
-            story: Vec::new(),
+            transcript: Vec::new(),
         };
         pair.time_us = pair.node_time_us();
-        server.show(pair.time_us);
+        server.set_time(pair.time_us);
         for protocol in protocols {
             pair.connect(*protocol).await;
         }
@@ -210,70 +217,75 @@ impl<'a> Pair<'a> {
 
     fn node_time_us(&self) -> i64 {
         let script = "local t = redis.call('TIME') return t[1] * 1000000 + t[2]";
-        self.node.run(&["EVAL", script, "0"]).int().expect("a number")
+        self.node.run(&["EVAL", script, "0"]).int().expect("expected an integer")
     }
 
     async fn connect(&mut self, protocol: u8) {
         let addr = self.node.url().replace("redis://", "");
-        let mut real = Raw(UnixStream::connect(self.server.socket()).await.expect("the server"));
-        let mut embedded = Raw(TcpStream::connect(addr).await.expect("the node"));
+        let mut real =
+            Raw(UnixStream::connect(self.server.socket()).await.expect("the server should be up"));
+        let mut embedded = Raw(TcpStream::connect(addr).await.expect("the node should be up"));
         if protocol == 3 {
-            say_hello(&mut real).await;
-            say_hello(&mut embedded).await;
+            switch_to_resp3(&mut real).await;
+            switch_to_resp3(&mut embedded).await;
         }
         self.connections.push((real, embedded));
-        self.ask(self.connections.len() - 1, &["CLIENT", "SETNAME", "mark"]).await;
+        self.compare(self.connections.len() - 1, &["CLIENT", "SETNAME", "mark"]).await;
     }
 
-    /// Moves both clocks by so many milliseconds.
+    /// Advances both clocks by `by_ms` milliseconds.
     fn step(&mut self, by_ms: u64) {
-        self.story.push(format!("(clock +{by_ms} ms)"));
+        self.transcript.push(format!("(clock +{by_ms} ms)"));
         self.node.jump_clock(Duration::from_millis(by_ms), ClockJump::Forward);
-        self.time_us += 1000 * i64::try_from(by_ms).expect("it is small");
-        self.server.show(self.time_us);
+        self.time_us += 1000 * i64::try_from(by_ms).expect("the step should fit in an i64");
+        self.server.set_time(self.time_us);
     }
 
-    /// Asserts that the same comes over each connection, up to the reply to a command that is sent
-    /// over it afterwards.
-    async fn ask(&mut self, asking: usize, words: &[&str]) {
-        self.story.push(format!("{asking}: {}", words.join(" ")));
-        send(&mut self.connections[asking], words).await;
-        let order = (asking..self.connections.len()).chain(0..asking);
+    /// Sends a command on the connection with index `sender`. Then sends [`MARK`] on every
+    /// connection, and asserts that both servers produced the same bytes up to its reply.
+    async fn compare(&mut self, sender: usize, words: &[&str]) {
+        self.transcript.push(format!("{sender}: {}", words.join(" ")));
+        send(&mut self.connections[sender], words).await;
+        let order = (sender..self.connections.len()).chain(0..sender);
         for connection in order {
             send(&mut self.connections[connection], &MARK).await;
             let (real, embedded) = &mut self.connections[connection];
-            let mut real = read_through(real, MARKED).await;
-            let mut embedded = read_through(embedded, MARKED).await;
+            let mut real = read_through(real, MARK_REPLY).await;
+            let mut embedded = read_through(embedded, MARK_REPLY).await;
             if self.server.is_newer {
                 [real, embedded] = [real, embedded].map(|bytes| normalized(&bytes));
             }
-            let story = self.story.join("\n");
-            assert_eq!(embedded, real, "connection {connection} of the embedded node:\n{story}");
+            let transcript = self.transcript.join("\n");
+            assert_eq!(
+                embedded, real,
+                "connection {connection} differs from the server after:\n{transcript}"
+            );
             self.pushes += real.matches("\r\ninvalidate\r\n").count();
         }
     }
 
-    /// Like [`ask`](Self::ask), for a command that may be any script.
+    /// Like [`compare`](Self::compare), but for a command that may be an arbitrary script.
     ///
-    /// Redis 7.0 tracks the keys that a script declares, and newer servers those that it reads. So
-    /// with a newer server, a script is only tracked if the two are the same.
-    async fn ask_random(&mut self, asking: usize, words: &[&str]) {
+    /// Redis 7.0 tracks the keys that a script declares, while newer servers track the keys that it
+    /// reads. With a newer server, a script is therefore only tracked if the two sets are the same.
+    async fn compare_random(&mut self, sender: usize, words: &[&str]) {
         if self.server.is_newer && words[0] == "EVAL" && !words.starts_with(&READS_ITS_KEY) {
-            // This uses up a preceding `CLIENT CACHING YES`.
-            self.ask(asking, &["PING"]).await;
+            // This consumes any preceding `CLIENT CACHING YES`.
+            self.compare(sender, &["PING"]).await;
         }
-        self.ask(asking, words).await;
+        self.compare(sender, words).await;
     }
 }
 
 const READS_ITS_KEY: [&str; 3] = ["EVAL", "return redis.call('GET', KEYS[1])", "1"];
 
-/// Hides two differences between Redis 7.0 and newer servers. Those word the error for an unknown
-/// command differently, and notify a client of its own flush before the reply instead of after it.
-/// The library never flushes.
+/// Hides two differences between Redis 7.0 and newer servers. Newer servers word the error for an
+/// unknown command differently, and they notify the flushing client before the reply instead
+/// of after it. The library never flushes.
 fn normalized(bytes: &str) -> String {
-    let rest = bytes.replace(OF_ALL, "").replace(", with args beginning with: \r\n", "\r\n");
-    OF_ALL.repeat(bytes.matches(OF_ALL).count()) + &rest
+    let rest =
+        bytes.replace(INVALIDATE_ALL, "").replace(", with args beginning with: \r\n", "\r\n");
+    INVALIDATE_ALL.repeat(bytes.matches(INVALIDATE_ALL).count()) + &rest
 }
 
 async fn send(connection: &mut (Raw<UnixStream>, Raw<TcpStream>), words: &[&str]) {
@@ -283,20 +295,20 @@ async fn send(connection: &mut (Raw<UnixStream>, Raw<TcpStream>), words: &[&str]
 
 async fn send_words<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>, words: &[&str]) {
     let bytes = cmd(words[0]).arg(&words[1..]).get_packed_command();
-    client.0.write_all(&bytes).await.expect("the connection is open");
+    client.0.write_all(&bytes).await.expect("the connection should be open");
 }
 
 fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
     from[rng.random_range(0..from.len())]
 }
 
-/// A random command about few keys, so that they meet.
+/// Generates a random command. It uses only two keys, so that commands often interact.
 fn random_command(rng: &mut StdRng) -> Vec<&'static str> {
     let (key, other) = (pick(rng, &["a", "b"]), pick(rng, &["a", "b"]));
-    let (token, ttl) = (pick(rng, &["t1", "t2"]), pick(rng, &["1000", "1001", "5000"]));
+    let (lock_value, ttl) = (pick(rng, &["t1", "t2"]), pick(rng, &["1000", "1001", "5000"]));
     match rng.random_range(0..20) {
-        0 | 1 => vec!["SET", key, token, "NX", "PX", ttl],
-        2 => vec!["SET", key, token, pick(rng, &["XX", "GET", "KEEPTTL", "NX"])],
+        0 | 1 => vec!["SET", key, lock_value, "NX", "PX", ttl],
+        2 => vec!["SET", key, lock_value, pick(rng, &["XX", "GET", "KEEPTTL", "NX"])],
         3 => vec!["DEL", key, other],
         4 => vec!["PEXPIRE", key, ttl, pick(rng, &["NX", "XX", "GT", "LT"])],
         5 => vec![pick(rng, &["INCR", "PERSIST"]), key],
@@ -317,7 +329,7 @@ fn random_command(rng: &mut StdRng) -> Vec<&'static str> {
             key,
             other,
         ],
-        _ => random_script(rng, key, other, token, ttl),
+        _ => random_script(rng, key, other, lock_value, ttl),
     }
 }
 
@@ -325,15 +337,15 @@ fn random_script(
     rng: &mut StdRng,
     key: &'static str,
     other: &'static str,
-    token: &'static str,
+    lock_value: &'static str,
     ttl: &'static str,
 ) -> Vec<&'static str> {
     let script = pick(rng, &[ACQUIRE, EXTEND, RELEASE, REPAIR, RELEASE_TOGETHER]);
-    let second = if script == RELEASE_TOGETHER { token } else { ttl };
-    vec!["EVAL", script, "2", key, other, token, second]
+    let second = if script == RELEASE_TOGETHER { lock_value } else { ttl };
+    vec!["EVAL", script, "2", key, other, lock_value, second]
 }
 
-/// A random command that reads keys, or may.
+/// Generates a random command that may read keys.
 fn random_read(rng: &mut StdRng) -> Vec<&'static str> {
     let (key, other) = (pick(rng, &["a", "b"]), pick(rng, &["a", "b"]));
     let scripts = [
@@ -359,45 +371,46 @@ fn random_read(rng: &mut StdRng) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn random_changes_are_told_to_the_same_connections_in_the_same_order() {
+async fn invalidations_for_random_commands_match_a_real_server() {
     let Some(server) = RealServer::start().await else { return };
     let mut pushes = 0;
     for seed in 0..200 {
         let protocols: &[u8] = if seed % 5 == 0 { &[3, 2] } else { &[3, 3] };
         let mut pair = Pair::new(&server, protocols).await;
-        pair.story.push(format!("seed {seed}"));
+        pair.transcript.push(format!("seed {seed}"));
         let mut rng = StdRng::seed_from_u64(seed);
         for connection in 0..2 {
-            pair.ask(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"]).await;
+            pair.compare(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"]).await;
         }
         for _ in 0..40 {
-            let asking = rng.random_range(0..2);
+            let sender = rng.random_range(0..2);
             if rng.random_ratio(1, 5) {
                 pair.step([1, 999, 1000, 1001, 5000][rng.random_range(0..5)]);
             }
             if rng.random_ratio(1, 2) {
-                pair.ask(asking, &["CLIENT", "CACHING", "YES"]).await;
+                pair.compare(sender, &["CLIENT", "CACHING", "YES"]).await;
                 if rng.random_ratio(1, 4) {
-                    pair.ask_random(asking, &random_command(&mut rng)).await;
+                    pair.compare_random(sender, &random_command(&mut rng)).await;
                 }
-                pair.ask_random(asking, &random_read(&mut rng)).await;
+                pair.compare_random(sender, &random_read(&mut rng)).await;
             } else {
-                pair.ask_random(asking, &random_command(&mut rng)).await;
+                pair.compare_random(sender, &random_command(&mut rng)).await;
             }
         }
         pushes += pair.pushes;
     }
-    assert!(pushes > 1000, "only {pushes}");
+    assert!(pushes > 1000, "only {pushes} invalidation messages");
 }
 
-/// What a lock does: a marker is read, others change it, it expires, all is flushed.
+/// Mirrors how the library tracks a membership record. The key is read, and is then modified,
+/// expires or is flushed.
 #[tokio::test]
-async fn a_marker_is_told_of_whatever_becomes_of_it() {
+async fn invalidations_for_a_membership_record_match_a_real_server() {
     let Some(server) = RealServer::start().await else { return };
     let mut pair = Pair::new(&server, &[3, 3, 2]).await;
     let all = 0..3;
     for connection in all.clone() {
-        pair.ask(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"]).await;
+        pair.compare(connection, &["CLIENT", "TRACKING", "ON", "OPTIN"]).await;
     }
     let flushing = "redis.call('FLUSHALL') return redis.call('SET', 'lock', 't')";
     let changes: &[&[&str]] = &[
@@ -412,31 +425,31 @@ async fn a_marker_is_told_of_whatever_becomes_of_it() {
         &["SET", "marker", "x", "NX"],
     ];
     for (change, by) in changes.iter().flat_map(|change| all.clone().map(move |by| (change, by))) {
-        pair.ask(by, &["SET", "marker", "m", "PX", "1000"]).await;
+        pair.compare(by, &["SET", "marker", "m", "PX", "1000"]).await;
         for connection in all.clone() {
-            pair.ask(connection, &["CLIENT", "CACHING", "YES"]).await;
-            pair.ask(connection, &["GET", "marker"]).await;
+            pair.compare(connection, &["CLIENT", "CACHING", "YES"]).await;
+            pair.compare(connection, &["GET", "marker"]).await;
         }
         if ["GET", "NX"].iter().any(|word| change.contains(word)) {
             pair.step(1001);
         }
-        pair.ask(by, change).await;
-        pair.ask(by, change).await;
+        pair.compare(by, change).await;
+        pair.compare(by, change).await;
     }
     assert!(pair.pushes > changes.len() * 3, "{}", pair.pushes);
 }
 
 #[tokio::test]
-async fn a_replica_refuses_what_a_real_one_refuses() {
+async fn a_replica_rejects_the_same_commands_as_a_real_one() {
     let Some(server) = RealServer::start().await else { return };
     let mut pair = Pair::new(&server, &[3, 2]).await;
-    pair.ask(0, &["SET", "k", "v"]).await;
-    pair.ask(1, &["SET", "n", "1"]).await;
-    let mut real = server.try_connect("").await.expect("the server answers");
-    // Nobody is there: it stays as it is.
-    let copied: Value =
+    pair.compare(0, &["SET", "k", "v"]).await;
+    pair.compare(1, &["SET", "n", "1"]).await;
+    let mut real = server.try_connect("").await.expect("the server should be up");
+    // Nothing listens on port 0, so the replica never syncs and keeps its data.
+    let reply: Value =
         cmd("REPLICAOF").arg("127.0.0.1").arg(0).query_async(&mut real).await.unwrap();
-    assert_eq!(copied, Value::Okay);
+    assert_eq!(reply, Value::Okay);
     pair.node.set_role(Role::Replica);
     for words in [
         &["SET", "k", "w"][..],
@@ -455,7 +468,7 @@ async fn a_replica_refuses_what_a_real_one_refuses() {
         &["EVAL", ACQUIRE, "1", "k", "t", "1000"],
         &["EVAL", ACQUIRE, "1", "new", "t", "1000"],
     ] {
-        pair.ask(0, words).await;
-        pair.ask(1, words).await;
+        pair.compare(0, words).await;
+        pair.compare(1, words).await;
     }
 }

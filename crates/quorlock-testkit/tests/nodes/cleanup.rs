@@ -1,5 +1,5 @@
-//! A test process from outside: which back end it gets, what it says about that, and that it leaves
-//! nothing behind.
+//! Observes a test process from outside to check its choice of backend, its messages and its
+//! cleanup.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -9,16 +9,19 @@ use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use quorlock_testkit::{Backend, Cluster};
 
-use crate::{Checked, backends, serves, until};
+use crate::{TestResult, backends, responds, until};
 
 const HELPER: &str = "cleanup::helper_with_two_nodes";
 const ROLE: &str = "QUORLOCK_TESTKIT_HELPER";
 pub(crate) const STARTED: &str = "helper has nodes at ";
 
-/// Not a test of its own: what the tests below run as another process. It starts two nodes, says
-/// where they are, and then ends, or does not.
+/// The entry point of the child process that the other tests start. It does nothing when run as a
+/// normal test.
+///
+/// It starts two nodes and prints their URLs. It then either exits or waits to be killed, depending
+/// on its role.
 #[tokio::test]
-async fn helper_with_two_nodes() -> Checked {
+async fn helper_with_two_nodes() -> TestResult {
     let Ok(role) = std::env::var(ROLE) else { return Ok(()) };
     let cluster = Cluster::start(2).await.inspect_err(|error| eprintln!("{error}"))?;
     let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.url()).collect();
@@ -30,7 +33,7 @@ async fn helper_with_two_nodes() -> Checked {
     Ok(())
 }
 
-/// The other process; killed if the test fails.
+/// The child process, which is killed on drop.
 struct Helper {
     child: Child,
     nodes: Vec<String>,
@@ -44,19 +47,20 @@ impl Helper {
             .env("QUORLOCK_BACKEND", backend.to_string())
             .stdout(Stdio::piped())
             .spawn()?;
-        let mut printed = BufReader::new(child.stdout.take().expect("it is piped")).lines();
+        let mut printed = BufReader::new(child.stdout.take().expect("stdout is piped")).lines();
         let mut helper = Self { child, nodes: Vec::new() };
         for line in printed.by_ref() {
             let line = line?;
-            // The test harness prints the test's name before it.
+            // The test harness prints the test's name at the start of the same line.
             if let Some((_, nodes)) = line.split_once(STARTED) {
                 helper.nodes = nodes.split(' ').map(str::to_owned).collect();
                 break;
             }
         }
-        // It goes on printing, and fails where nobody reads. This ends with it.
+        // Keep draining the output, because the child would fail if it wrote to a closed pipe. The
+        // thread finishes when the child exits.
         std::thread::spawn(move || printed.for_each(drop));
-        assert_eq!(helper.nodes.len(), 2, "the helper has not started its nodes");
+        assert_eq!(helper.nodes.len(), 2, "the helper did not start its nodes");
         Ok(helper)
     }
 
@@ -69,11 +73,12 @@ impl Helper {
         self.child.wait().map(drop)
     }
 
-    /// What is still there of it: servers that answer, containers, networks, its folder.
+    /// Lists what the child has left behind: running servers, containers, networks and directories.
     async fn residue(&self, backend: Backend) -> Vec<String> {
-        let folders = std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();
-        let mut left: Vec<_> =
-            folders.map(|folder| folder.file_name().to_string_lossy().into_owned()).collect();
+        let directories = std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten();
+        let mut left: Vec<_> = directories
+            .map(|directory| directory.file_name().to_string_lossy().into_owned())
+            .collect();
         if backend == Backend::Containers {
             left.extend(docker(&["ps", "--all", "--format", "{{.Names}}"]));
             left.extend(docker(&["network", "ls", "--format", "{{.Name}}"]));
@@ -81,7 +86,7 @@ impl Helper {
         let mine = format!("-{}-", self.pid());
         left.retain(|name| name.starts_with("quorlock-") && name.contains(&mine));
         for url in &self.nodes {
-            if serves(url).await {
+            if responds(url).await {
                 left.push(url.clone());
             }
         }
@@ -97,77 +102,74 @@ impl Drop for Helper {
 }
 
 fn docker(args: &[&str]) -> Vec<String> {
-    let output =
-        Command::new("docker").args(args).output().expect("containers were available a moment ago");
+    let output = Command::new("docker").args(args).output().expect("failed to run docker");
     String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
 }
 
 fn kill(pid: u32, with: Signal) {
-    let pid = Pid::from_raw(i32::try_from(pid).expect("a process number"));
-    signal::kill(pid, with).expect("it was started here and not waited for");
+    let pid = Pid::from_raw(i32::try_from(pid).expect("the PID should fit in an i32"));
+    signal::kill(pid, with).expect("the process should still exist");
 }
 
-async fn is_cleaned_up(helper: &Helper, backend: Backend) {
-    until("nothing is left of the other process", async || {
-        helper.residue(backend).await.is_empty()
-    })
-    .await;
+async fn wait_for_cleanup(helper: &Helper, backend: Backend) {
+    until("the helper has been cleaned up", async || helper.residue(backend).await.is_empty())
+        .await;
 }
 
 async fn real_backends() -> Result<Vec<Backend>, quorlock_testkit::Error> {
     let mut backends = backends().await?;
     backends.retain(|backend| *backend != Backend::Embedded);
     if backends.is_empty() {
-        eprintln!("skipped: no real servers here");
+        eprintln!("skipped: no backend with real servers is available");
     }
     Ok(backends)
 }
 
 #[tokio::test]
-async fn a_killed_process_leaves_nothing_behind() -> Checked {
+async fn a_killed_process_leaves_nothing_behind() -> TestResult {
     for backend in real_backends().await? {
         for signal in [Signal::SIGKILL, Signal::SIGTERM] {
             let mut helper = Helper::start(backend, "stays")?;
             assert!(
                 !helper.residue(backend).await.is_empty(),
-                "{backend}: the test looks at the wrong things"
+                "{backend}: the running helper's resources were not found"
             );
             helper.end(signal)?;
-            is_cleaned_up(&helper, backend).await;
+            wait_for_cleanup(&helper, backend).await;
         }
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_process_that_ends_by_itself_leaves_nothing_behind() -> Checked {
+async fn a_process_that_exits_normally_leaves_nothing_behind() -> TestResult {
     for backend in real_backends().await? {
         let mut helper = Helper::start(backend, "ends")?;
         assert!(helper.child.wait()?.success());
-        is_cleaned_up(&helper, backend).await;
+        wait_for_cleanup(&helper, backend).await;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn the_next_process_cleans_up_where_the_reaper_was_killed_too() -> Checked {
+async fn the_next_process_cleans_up_if_the_reaper_was_also_killed() -> TestResult {
     if !Path::new("/proc/self/cmdline").exists() {
-        eprintln!("skipped: no /proc here, the reaper cannot be found");
+        eprintln!("skipped: finding the reaper requires /proc");
         return Ok(());
     }
     for backend in real_backends().await? {
         let mut helper = Helper::start(backend, "stays")?;
         assert!(
             !helper.residue(backend).await.is_empty(),
-            "{backend}: the test looks at the wrong things"
+            "{backend}: the running helper's resources were not found"
         );
         kill(reaper_of(helper.pid()), Signal::SIGKILL);
         helper.end(Signal::SIGKILL)?;
 
         let mut next = Helper::start(backend, "ends")?;
         assert!(next.child.wait()?.success());
-        is_cleaned_up(&helper, backend).await;
-        is_cleaned_up(&next, backend).await;
+        wait_for_cleanup(&helper, backend).await;
+        wait_for_cleanup(&next, backend).await;
     }
     Ok(())
 }
@@ -182,12 +184,13 @@ fn reaper_of(pid: u32) -> u32 {
             let command = String::from_utf8_lossy(&command);
             command.contains("quorlock-testkit-reaper") && command.contains(&mine)
         })
-        .expect("every process with nodes has a reaper")
+        .expect("the helper should have a reaper")
 }
 
-/// Runs the helper where no program can be found, unless the variables say where one is.
+/// Runs the helper with an empty `PATH`, so that it only finds the programs that `variables` point
+/// to.
 pub(crate) fn run_helper(variables: &[(&str, &str)]) -> Output {
-    let this = std::env::current_exe().expect("a test has a file");
+    let this = std::env::current_exe().expect("failed to locate the test executable");
     Command::new(this)
         .args(["--exact", HELPER, "--nocapture"])
         .env_remove("QUORLOCK_REDIS_SERVER")
@@ -197,7 +200,7 @@ pub(crate) fn run_helper(variables: &[(&str, &str)]) -> Output {
         .env(ROLE, "ends")
         .envs(variables.iter().copied())
         .output()
-        .expect("this program runs")
+        .expect("failed to run the helper")
 }
 
 pub(crate) fn text(output: &Output) -> String {
@@ -205,31 +208,31 @@ pub(crate) fn text(output: &Output) -> String {
 }
 
 #[test]
-fn where_nothing_is_installed_nodes_are_embedded_and_it_is_said_why_once() {
+fn auto_falls_back_to_embedded_nodes_and_explains_why_once() {
     let output = run_helper(&[("QUORLOCK_BACKEND", "auto")]);
-    let said = text(&output);
-    assert!(output.status.success() && said.contains(STARTED), "{said}");
-    assert_eq!(said.matches("quorlock-testkit: embedded").count(), 1, "{said}");
-    assert!(said.contains("containers: no docker command on PATH"), "{said}");
+    let printed = text(&output);
+    assert!(output.status.success() && printed.contains(STARTED), "{printed}");
+    assert_eq!(printed.matches("quorlock-testkit: embedded").count(), 1, "{printed}");
+    assert!(printed.contains("containers: no docker command on PATH"), "{printed}");
     assert!(
-        said.contains("processes: neither redis-server nor valkey-server is on PATH"),
-        "{said}"
+        printed.contains("processes: neither redis-server nor valkey-server is on PATH"),
+        "{printed}"
     );
 }
 
 #[test]
-fn what_is_asked_for_and_cannot_be_had_is_an_error_that_says_what_to_do() {
+fn requesting_an_unavailable_backend_fails_with_a_hint() {
     let processes = ("QUORLOCK_BACKEND", "processes");
     let missing = ("QUORLOCK_REDIS_SERVER", "/nowhere/redis-server");
     for (variables, hint) in [
         (&[processes][..], "install one or name it in QUORLOCK_REDIS_SERVER"),
         (&[processes, missing], "QUORLOCK_REDIS_SERVER=/nowhere/redis-server does not run"),
         (&[("QUORLOCK_BACKEND", "containers")], "no docker command on PATH"),
-        (&[("QUORLOCK_BACKEND", "docker")], "say auto, containers, processes or embedded"),
+        (&[("QUORLOCK_BACKEND", "docker")], "expected auto, containers, processes or embedded"),
     ] {
         let output = run_helper(variables);
-        let said = text(&output);
-        assert!(!output.status.success() && !said.contains(STARTED), "{variables:?}: {said}");
-        assert!(said.contains(hint), "{variables:?}: {said}");
+        let printed = text(&output);
+        assert!(!output.status.success() && !printed.contains(STARTED), "{variables:?}: {printed}");
+        assert!(printed.contains(hint), "{variables:?}: {printed}");
     }
 }

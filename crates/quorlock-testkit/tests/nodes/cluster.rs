@@ -1,10 +1,10 @@
-//! What a test gets from `Cluster` and `Node`, on every back end that is here.
+//! Tests the `Cluster` and `Node` APIs on every available backend.
 
 use quorlock_testkit::{Backend, Cluster, Error};
 
-use crate::{Checked, SILENCE, backends, client, run_id, serves, until};
+use crate::{SILENCE, TestResult, backends, client, responds, run_id, until};
 
-async fn each(size: usize, test: impl AsyncFn(Cluster) -> Checked) -> Checked {
+async fn on_each_backend(size: usize, test: impl AsyncFn(Cluster) -> TestResult) -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(size).backend(backend).start().await?;
         assert_eq!(cluster.backend(), backend);
@@ -14,8 +14,8 @@ async fn each(size: usize, test: impl AsyncFn(Cluster) -> Checked) -> Checked {
 }
 
 #[tokio::test]
-async fn five_nodes_answer_and_know_nothing_of_each_other() -> Checked {
-    each(5, async |cluster| {
+async fn a_cluster_has_five_independent_nodes() -> TestResult {
+    on_each_backend(5, async |cluster| {
         assert_eq!(cluster.len(), 5);
         cluster.node(2).command(&["SET", "k", "v"]).await?;
         for (index, node) in cluster.nodes().iter().enumerate() {
@@ -36,8 +36,8 @@ async fn five_nodes_answer_and_know_nothing_of_each_other() -> Checked {
 }
 
 #[tokio::test]
-async fn a_paused_node_is_silent_and_executes_afterwards_what_it_was_sent() -> Checked {
-    each(1, async |cluster| {
+async fn a_paused_node_does_not_reply_and_runs_buffered_commands_on_resume() -> TestResult {
+    on_each_backend(1, async |cluster| {
         let node = cluster.node(0);
         let mut connection = client(&node.url()).await?;
         node.pause().await?;
@@ -48,20 +48,19 @@ async fn a_paused_node_is_silent_and_executes_afterwards_what_it_was_sent() -> C
             let set = redis::Cmd::set("k", "late");
             tokio::time::timeout(SILENCE, set.exec_async(&mut connection)).await
         });
-        assert!(sent.await?.is_err(), "a frozen node has answered");
+        assert!(sent.await?.is_err(), "a paused node replied");
 
         node.resume().await?;
         node.resume().await?;
-        until("the command was executed", async || matches!(node.get("k").await, Ok(Some(_))))
-            .await;
+        until("the command has run", async || matches!(node.get("k").await, Ok(Some(_)))).await;
         Ok(())
     })
     .await
 }
 
 #[tokio::test]
-async fn a_crashed_node_is_gone_and_comes_back_empty_under_its_address() -> Checked {
-    each(1, async |cluster| {
+async fn a_crashed_node_restarts_empty_at_the_same_address() -> TestResult {
+    on_each_backend(1, async |cluster| {
         let node = cluster.node(0);
         let (url, before) = (node.url(), run_id(node).await?);
         node.command(&["SET", "k", "v"]).await?;
@@ -80,8 +79,8 @@ async fn a_crashed_node_is_gone_and_comes_back_empty_under_its_address() -> Chec
 }
 
 #[tokio::test]
-async fn a_frozen_node_can_crash_and_is_awake_when_it_is_back() -> Checked {
-    each(1, async |cluster| {
+async fn a_node_that_crashes_while_paused_restarts_unpaused() -> TestResult {
+    on_each_backend(1, async |cluster| {
         let node = cluster.node(0);
         node.pause().await?;
         node.crash().await?;
@@ -93,8 +92,8 @@ async fn a_frozen_node_can_crash_and_is_awake_when_it_is_back() -> Checked {
 }
 
 #[tokio::test]
-async fn a_bounced_node_is_another_process_and_a_wiped_one_is_the_same() -> Checked {
-    each(1, async |cluster| {
+async fn a_bounce_changes_the_run_id_and_a_wipe_does_not() -> TestResult {
+    on_each_backend(1, async |cluster| {
         let node = cluster.node(0);
         let first = run_id(node).await?;
         node.command(&["SET", "k", "v"]).await?;
@@ -110,8 +109,8 @@ async fn a_bounced_node_is_another_process_and_a_wiped_one_is_the_same() -> Chec
 }
 
 #[tokio::test]
-async fn a_node_forgets_its_scripts_when_they_are_flushed() -> Checked {
-    each(1, async |cluster| {
+async fn a_node_forgets_its_scripts_when_they_are_flushed() -> TestResult {
+    on_each_backend(1, async |cluster| {
         let node = cluster.node(0);
         let sha: String =
             redis::from_redis_value(node.command(&["SCRIPT", "LOAD", "return 1"]).await?)?;
@@ -128,8 +127,7 @@ async fn a_node_forgets_its_scripts_when_they_are_flushed() -> Checked {
 }
 
 #[tokio::test]
-async fn the_client_reaches_a_proxied_node_through_the_proxy_and_the_observer_does_not() -> Checked
-{
+async fn cluster_urls_use_the_proxy_and_node_methods_bypass_it() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(3).backend(backend).proxied().start().await?;
         let mut connection = client(&cluster.urls()[1]).await?;
@@ -144,46 +142,46 @@ async fn the_client_reaches_a_proxied_node_through_the_proxy_and_the_observer_do
 }
 
 #[tokio::test]
-async fn an_unpooled_cluster_is_gone_when_it_is_dropped() -> Checked {
+async fn an_unpooled_cluster_stops_when_dropped() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(1).backend(backend).unpooled().start().await?;
         let url = cluster.node(0).url();
-        assert!(serves(&url).await);
+        assert!(responds(&url).await);
         drop(cluster);
-        until("nobody serves", async || !serves(&url).await).await;
+        until("the node has stopped", async || !responds(&url).await).await;
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn the_logs_of_a_failed_test_are_kept() -> Checked {
+async fn the_logs_of_a_failed_test_are_kept() -> TestResult {
     let Some(&backend) = backends().await?.iter().find(|backend| **backend != Backend::Embedded)
     else {
-        eprintln!("skipped: no real servers here");
+        eprintln!("skipped: no backend with real servers is available");
         return Ok(());
     };
     let cluster = Cluster::builder(2).backend(backend).start().await?;
     let failing = tokio::spawn(async move {
         let _cluster = cluster;
-        panic!("on purpose: the logs of this cluster are looked for");
+        panic!("deliberate panic to test that the logs are saved");
     });
     assert!(failing.await.unwrap_err().is_panic());
 
     let mine = format!("quorlock-failed-{}-", std::process::id());
     let entries = std::fs::read_dir(std::env::temp_dir())?.flatten();
-    let folder =
+    let directory =
         entries.map(|entry| entry.path()).find(|path| path.to_string_lossy().contains(&mine));
-    let folder = folder.expect("the logs are in a folder with this process's number");
-    let log = std::fs::read_to_string(folder.join("node-1.log"))?;
-    std::fs::remove_dir_all(folder)?;
+    let directory = directory.expect("the logs should be in a directory named after this PID");
+    let log = std::fs::read_to_string(directory.join("node-1.log"))?;
+    std::fs::remove_dir_all(directory)?;
     assert!(log.contains("Ready to accept connections"), "{log}");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_cluster_of_no_nodes_or_of_very_many_is_refused() {
+async fn an_invalid_cluster_size_is_rejected() {
     for size in [0, 17] {
         let refused = Cluster::start(size).await;
-        assert!(matches!(refused, Err(Error::ClusterSize(said)) if said == size));
+        assert!(matches!(refused, Err(Error::ClusterSize(reported)) if reported == size));
     }
 }

@@ -1,5 +1,5 @@
-//! How the test kit handles a container engine or a server that is installed but does not work.
-//! Both are mocked by shell scripts.
+//! Tests the fallback from a container engine or server that is installed but does not work. Both
+//! are mocked with shell scripts.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -20,9 +20,10 @@ const FAIL_RUN: &str = "run*) echo 'cannot start a container' >&2; exit 125 ;;";
 struct Machine(TempDir);
 
 impl Machine {
-    /// `cases` are branches of a shell `case` statement on the arguments.
+    /// Creates a mock of `program`. `cases` contains the branches of a shell `case` statement that
+    /// matches on the arguments.
     fn with(program: &str, cases: &str) -> Self {
-        let directory = TempDir::new().expect("a temporary directory");
+        let directory = TempDir::new().expect("failed to create a temporary directory");
         let script = format!(
             "#!/bin/sh\necho \"$*\" >>\"$0.calls\"\ncase \"$*\" in\n{cases}\n{ENGINE}esac\n"
         );
@@ -31,29 +32,32 @@ impl Machine {
         let write = ["-c", r#"printf %s "$1" >"$0" && chmod +x "$0""#];
         let path = directory.path().join(program);
         let written = Command::new("sh").args(write).arg(path).arg(script).status();
-        assert!(written.expect("sh runs").success());
+        assert!(written.expect("failed to run sh").success());
         let path = std::env::var_os("PATH").expect("PATH is set");
         for tool in ["sh", "sleep", "rm", "cat", "readlink"] {
             let found = std::env::split_paths(&path).map(|it| it.join(tool)).find(|it| it.exists());
-            symlink(found.expect(tool), directory.path().join(tool)).expect("a link");
+            symlink(found.expect(tool), directory.path().join(tool))
+                .expect("failed to create a symlink");
         }
         Self(directory)
     }
 
-    /// Runs a test with `auto`, asserts that it got embedded nodes, and returns its output.
+    /// Runs the helper with the `auto` backend, asserts that it fell back to embedded nodes, and
+    /// returns its output.
     fn falls_back(&self, variables: &[(&str, &str)]) -> String {
         let path = self.0.path().to_str().expect("the path is UTF-8");
         let output =
             run_helper(&[&[("PATH", path), ("QUORLOCK_BACKEND", "auto")], variables].concat());
-        let said = text(&output);
-        assert!(output.status.success() && said.contains(STARTED), "{said}");
-        assert!(said.contains("quorlock-testkit: embedded ("), "{said}");
-        said
+        let printed = text(&output);
+        assert!(output.status.success() && printed.contains(STARTED), "{printed}");
+        assert!(printed.contains("quorlock-testkit: embedded ("), "{printed}");
+        printed
     }
 
-    /// The address in the `--publish` option of each `docker run`.
+    /// Returns the value of the `--publish` option from each `docker run`.
     fn published_ports(&self) -> Vec<String> {
-        let calls = fs::read_to_string(self.0.path().join("docker.calls")).expect("docker has run");
+        let calls =
+            fs::read_to_string(self.0.path().join("docker.calls")).expect("docker should have run");
         let options = calls.lines().filter_map(|call| call.split_once("--publish "));
         options.filter_map(|(_, rest)| Some(rest.split_once(' ')?.0.to_owned())).collect()
     }
@@ -64,29 +68,32 @@ fn auto_falls_back_with_the_first_error_of_an_engine_that_cannot_create_a_networ
     let cases = r#"
 "network create"*) [ ! -e "$0.network" ] || { echo "network already exists" >&2; exit 1; }; : >"$0.network" ;;
 "network inspect"*) echo "cannot inspect the network" >&2; exit 125 ;;"#;
-    let said = Machine::with("docker", cases).falls_back(&[]);
-    assert!(said.contains("cannot inspect the network") && !said.contains("exists"), "{said}");
+    let printed = Machine::with("docker", cases).falls_back(&[]);
+    assert!(
+        printed.contains("cannot inspect the network") && !printed.contains("exists"),
+        "{printed}"
+    );
 }
 
 #[test]
 fn auto_falls_back_if_containers_run_but_cannot_be_reached() {
-    let said = Machine::with("docker", "").falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
-    assert!(said.contains("is running but unreachable"), "{said}");
+    let printed = Machine::with("docker", "").falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
+    assert!(printed.contains("is running but unreachable"), "{printed}");
 }
 
 #[test]
 fn auto_falls_back_if_the_installed_server_does_not_start() {
     let machine = Machine::with("redis-server", "*) echo 'Bad directive'; exit 1 ;;");
-    let said = machine.falls_back(&[]);
-    assert!(said.contains("Bad directive"), "{said}");
+    let printed = machine.falls_back(&[]);
+    assert!(printed.contains("Bad directive"), "{printed}");
 }
 
 #[test]
 fn a_slow_pull_is_announced_and_its_image_is_used() {
     let cases = format!("'image inspect'*) exit 1 ;;\npull*) sleep 3 ;;\n{FAIL_RUN}");
-    let said = Machine::with("docker", &cases).falls_back(&[]);
-    assert!(said.contains("pulling redis:8"), "{said}");
-    assert!(said.contains("cannot start a container"), "{said}");
+    let printed = Machine::with("docker", &cases).falls_back(&[]);
+    assert!(printed.contains("pulling redis:8"), "{printed}");
+    assert!(printed.contains("cannot start a container"), "{printed}");
 }
 
 #[test]
@@ -100,8 +107,8 @@ fn a_published_port_that_is_taken_is_replaced_by_another() {
             r#"run*) [ -e "$0.once" ] && echo "another error" >&2 || echo "{message}" >&2; : >"$0.once"; exit 125 ;;"#
         );
         let machine = Machine::with("docker", &cases);
-        let said = machine.falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
-        assert!(said.contains("another error"), "{said}");
+        let printed = machine.falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
+        assert!(printed.contains("another error"), "{printed}");
         let ports = machine.published_ports();
         assert!(ports.len() == 2 && ports[0] != ports[1], "{ports:?}");
     }
@@ -109,6 +116,7 @@ fn a_published_port_that_is_taken_is_replaced_by_another() {
 
 #[test]
 fn an_invalid_value_for_published_ports_is_reported() {
-    let said = Machine::with("docker", FAIL_RUN).falls_back(&[("QUORLOCK_PUBLISH_PORTS", "maybe")]);
-    assert!(said.contains("QUORLOCK_PUBLISH_PORTS must be 1 or 0"), "{said}");
+    let printed =
+        Machine::with("docker", FAIL_RUN).falls_back(&[("QUORLOCK_PUBLISH_PORTS", "maybe")]);
+    assert!(printed.contains("QUORLOCK_PUBLISH_PORTS must be 1 or 0"), "{printed}");
 }

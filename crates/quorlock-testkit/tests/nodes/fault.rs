@@ -1,4 +1,5 @@
-//! Every fault, on every back end that is here: it is felt while it lasts, and not afterwards.
+//! Tests on every available backend that each fault takes effect when injected and stops when
+//! healed.
 
 use std::time::Duration;
 
@@ -6,13 +7,13 @@ use quorlock_testkit::embedded::ClockJump;
 use quorlock_testkit::proxy::Direction;
 use quorlock_testkit::{Cluster, Error, Fault};
 
-use crate::{Checked, SILENCE, backends, client, run_id, until};
+use crate::{SILENCE, TestResult, backends, client, run_id, until};
 
-async fn serves(cluster: &Cluster, index: usize) -> bool {
-    crate::serves(&cluster.urls()[index]).await
+async fn responds(cluster: &Cluster, index: usize) -> bool {
+    crate::responds(&cluster.urls()[index]).await
 }
 
-/// The faults that silence a node: of node 1.
+/// Returns the faults that make node 1 unresponsive.
 fn silencing() -> [Fault; 6] {
     [
         Fault::Pause(1),
@@ -25,54 +26,54 @@ fn silencing() -> [Fault; 6] {
 }
 
 #[tokio::test]
-async fn a_silencing_fault_silences_one_node_until_it_is_healed() -> Checked {
+async fn a_silencing_fault_silences_one_node_until_it_is_healed() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(2).backend(backend).proxied().start().await?;
         for fault in silencing() {
             assert!(fault.available(&cluster), "{fault}");
-            until("both nodes serve", async || {
-                serves(&cluster, 0).await && serves(&cluster, 1).await
+            until("both nodes reply", async || {
+                responds(&cluster, 0).await && responds(&cluster, 1).await
             })
             .await;
 
             fault.inject(&cluster).await?;
-            assert!(!serves(&cluster, 1).await, "{backend}: {fault} is not felt");
-            assert!(serves(&cluster, 0).await, "{backend}: {fault} is felt by another node");
+            assert!(!responds(&cluster, 1).await, "{backend}: {fault} had no effect");
+            assert!(responds(&cluster, 0).await, "{backend}: {fault} affected another node");
 
             fault.heal(&cluster).await?;
-            until("the node serves again", async || serves(&cluster, 1).await).await;
+            until("the node replies again", async || responds(&cluster, 1).await).await;
         }
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_container_is_cut_off_without_a_proxy_and_keeps_its_memory_and_address() -> Checked {
+async fn a_container_can_be_partitioned_without_a_proxy_or_a_restart() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(2).backend(backend).start().await?;
         let fault = Fault::Partition(1);
         if !fault.available(&cluster) {
-            eprintln!("skipped: {backend} have no network");
+            eprintln!("skipped: the {backend} backend needs a proxy for partitions");
             continue;
         }
         let before = run_id(cluster.node(1)).await?;
         let mut connection = client(&cluster.urls()[1]).await?;
         fault.inject(&cluster).await?;
         fault.inject(&cluster).await?;
-        assert!(!serves(&cluster, 1).await);
+        assert!(!responds(&cluster, 1).await);
         let ping = redis::Cmd::ping();
-        let asking = ping.exec_async(&mut connection);
-        assert!(!matches!(tokio::time::timeout(SILENCE, asking).await, Ok(Ok(()))));
+        let pinging = ping.exec_async(&mut connection);
+        assert!(!matches!(tokio::time::timeout(SILENCE, pinging).await, Ok(Ok(()))));
 
         fault.heal(&cluster).await?;
-        assert!(serves(&cluster, 1).await);
+        assert!(responds(&cluster, 1).await);
         assert_eq!(run_id(cluster.node(1)).await?, before);
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_bounce_a_wipe_and_a_flush_are_over_at_once() -> Checked {
+async fn a_node_is_available_immediately_after_a_bounce_wipe_or_script_flush() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(2).backend(backend).start().await?;
         for fault in [Fault::Bounce(0), Fault::Wipe(0), Fault::FlushScripts(0)] {
@@ -93,7 +94,7 @@ async fn a_bounce_a_wipe_and_a_flush_are_over_at_once() -> Checked {
 }
 
 #[tokio::test]
-async fn a_slow_wire_delays_each_way_until_it_is_healed() -> Checked {
+async fn a_slow_link_delays_replies_until_it_is_healed() -> TestResult {
     let delay = Duration::from_millis(150);
     for backend in backends().await? {
         let cluster = Cluster::builder(1).backend(backend).proxied().start().await?;
@@ -102,9 +103,9 @@ async fn a_slow_wire_delays_each_way_until_it_is_healed() -> Checked {
         fault.inject(&cluster).await?;
         let ping = redis::Cmd::ping();
         let early = tokio::time::timeout(delay, ping.exec_async(&mut connection)).await;
-        assert!(early.is_err(), "{backend}: answered within one way's delay");
+        assert!(early.is_err(), "{backend}: the reply was not delayed");
         fault.heal(&cluster).await?;
-        until("it serves at once", async || {
+        until("the node replies promptly", async || {
             matches!(
                 tokio::time::timeout(delay, ping.exec_async(&mut connection)).await,
                 Ok(Ok(()))
@@ -116,12 +117,12 @@ async fn a_slow_wire_delays_each_way_until_it_is_healed() -> Checked {
 }
 
 #[tokio::test]
-async fn a_jump_of_the_clock_makes_keys_expire_and_jumping_back_is_possible() -> Checked {
+async fn a_clock_jump_expires_keys_and_healing_reverses_the_jump() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(1).backend(backend).start().await?;
         let fault = Fault::JumpClock(0, ClockJump::Forward, Duration::from_secs(60));
         if !fault.available(&cluster) {
-            eprintln!("skipped: the clock of {backend} is the machine's");
+            eprintln!("skipped: the {backend} backend uses the host's clock");
             continue;
         }
         let node = cluster.node(0);
@@ -137,7 +138,7 @@ async fn a_jump_of_the_clock_makes_keys_expire_and_jumping_back_is_possible() ->
 }
 
 #[tokio::test]
-async fn a_fault_that_cannot_be_had_is_an_error_and_changes_nothing() -> Checked {
+async fn an_unavailable_fault_is_an_error_and_changes_nothing() -> TestResult {
     for backend in backends().await? {
         let cluster = Cluster::builder(1).backend(backend).start().await?;
         let impossible = [
@@ -154,13 +155,13 @@ async fn a_fault_that_cannot_be_had_is_an_error_and_changes_nothing() -> Checked
                 "{backend}: {refused:?}"
             );
         }
-        assert!(serves(&cluster, 0).await);
+        assert!(responds(&cluster, 0).await);
     }
     Ok(())
 }
 
 #[test]
-fn a_fault_says_its_verb_and_its_node() {
+fn a_fault_displays_its_kind_and_node() {
     assert_eq!(Fault::Pause(3).to_string(), "pause node-3");
     assert_eq!(
         Fault::PartitionOneway(0, Direction::Replies).to_string(),

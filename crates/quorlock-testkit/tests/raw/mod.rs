@@ -1,72 +1,74 @@
-//! A client that sends bytes and reads bytes, and bounded waiting. It understands no reply.
+//! Test helpers: a minimal client that compares replies byte for byte, and polling with a timeout.
 
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// One connection, TCP or pipe.
+/// A TCP or in-memory connection to a node.
 pub(crate) struct Raw<S>(pub(crate) S);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Raw<S> {
-    /// Sends one command; does not wait for anything.
+    /// Sends a space-separated command without waiting for the reply.
     pub(crate) async fn send(&mut self, command: &str) {
         let words: Vec<&str> = command.split(' ').collect();
         let mut bytes = format!("*{}\r\n", words.len());
         for word in words {
             bytes += &format!("${}\r\n{word}\r\n", word.len());
         }
-        self.0.write_all(bytes.as_bytes()).await.expect("the connection is open");
+        self.0.write_all(bytes.as_bytes()).await.expect("the connection should be open");
     }
 
-    /// Asserts that exactly these bytes come next.
+    /// Asserts that the next bytes received are exactly `bytes`.
     #[track_caller]
     pub(crate) fn expect(&mut self, bytes: &str) -> impl Future<Output = ()> {
         let caller = std::panic::Location::caller();
         async move {
             let mut read = vec![0; bytes.len()];
-            let result = tokio::time::timeout(LIMIT, self.0.read_exact(&mut read)).await;
+            let result = tokio::time::timeout(TIMEOUT, self.0.read_exact(&mut read)).await;
             assert!(
                 matches!(result, Ok(Ok(_))),
-                "{caller}: {bytes:?} was expected, but: {result:?}; so far {:?}",
+                "{caller}: expected {bytes:?}, got {result:?} after reading {:?}",
                 String::from_utf8_lossy(&read)
             );
             assert_eq!(String::from_utf8_lossy(&read), bytes, "{caller}");
         }
     }
 
-    /// Sends one command and asserts its reply.
+    /// Sends a command and asserts that the reply is `reply`.
     pub(crate) async fn ask(&mut self, command: &str, reply: &str) {
         self.send(command).await;
         self.expect(reply).await;
     }
 
-    /// Asserts that nothing comes for a second: no byte, no end.
+    /// Asserts that for one second, nothing is received and the connection stays open.
     pub(crate) async fn expect_silence(&mut self) {
         let read = tokio::time::timeout(Duration::from_secs(1), self.0.read_u8()).await;
-        assert!(read.is_err(), "silence was expected, but: {read:?}");
+        assert!(read.is_err(), "expected no data, got {read:?}");
     }
 
-    /// Waits until the other side has ended the connection; says how.
+    /// Waits for the peer to close the connection and returns the kind of the resulting read error.
     pub(crate) async fn end(&mut self) -> std::io::ErrorKind {
-        let read = tokio::time::timeout(LIMIT, self.0.read_u8()).await;
-        read.expect("the connection ends within the limit").expect_err("nothing more comes").kind()
+        let read = tokio::time::timeout(TIMEOUT, self.0.read_u8()).await;
+        read.expect("the connection should close in time")
+            .expect_err("expected no more data")
+            .kind()
     }
 }
 
-/// Far above what anything here takes, and below every patience.
-pub(crate) const LIMIT: Duration = Duration::from_secs(10);
+/// The timeout for operations in these tests. It is far longer than any of them should take.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until the condition holds.
+/// Polls `condition` until it returns `true`, and panics if that takes longer than [`TIMEOUT`].
 #[track_caller]
 pub(crate) fn eventually(what: &str, condition: impl Fn() -> bool) -> impl Future<Output = ()> {
     let caller = std::panic::Location::caller();
     async move {
-        for _ in 0..LIMIT.as_millis() {
+        for _ in 0..TIMEOUT.as_millis() {
             if condition() {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        panic!("{caller}: not within {LIMIT:?}: {what}");
+        panic!("{caller}: timed out after {TIMEOUT:?} waiting until {what}");
     }
 }

@@ -1,42 +1,47 @@
-//! The pages of the manual: their links, and the tests that they name.
+//! Reads the repository's Markdown pages and extracts their links and the test names they cite.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::{Path, PathBuf};
 
-/// A page: its path from the root of the repository, and its text.
+/// A Markdown page. Its path is relative to the repository root.
 pub(super) struct Page {
     pub(super) path: String,
     pub(super) text: String,
 }
 
-/// The root of the repository.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// All documents that lead to one another.
+/// Returns the pages in the repository root, the pages in `docs/`, and every README.
 pub(super) fn pages() -> Vec<Page> {
-    let mut paths: Vec<_> = [
-        "README.md",
-        "CONTRIBUTING.md",
-        "SECURITY.md",
-        "docker/README.md",
-        "crates/quorlock/README.md",
-        "crates/lock-lab/README.md",
-        "crates/quorlock-model/README.md",
-    ]
-    .map(str::to_owned)
-    .into();
-    let docs = std::fs::read_dir(root().join("docs")).expect("there are documents");
-    let names = docs.map(|entry| entry.expect("it can be read").file_name().into_string());
-    let names =
-        names.map(|name| name.expect("a name in UTF-8")).filter(|name| name.ends_with(".md"));
-    paths.extend(names.map(|name| format!("docs/{name}")));
-    let read = |path: &String| std::fs::read_to_string(root().join(path)).expect("it is a text");
-    paths.iter().map(|path| Page { path: path.clone(), text: read(path) }).collect()
+    let mut pages = Vec::new();
+    collect("", &mut pages);
+    pages.sort_by(|a, b| a.path.cmp(&b.path));
+    pages
 }
 
-/// The lines outside of blocks of code.
+/// Adds the pages under `directory`, which is either empty or ends with a slash.
+fn collect(directory: &str, pages: &mut Vec<Page>) {
+    for entry in fs::read_dir(root().join(directory)).expect("the directory should be readable") {
+        let entry = entry.expect("the directory should be readable");
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let path = format!("{directory}{name}");
+        // `file_type` does not follow symbolic links, so each page is found only once.
+        let file_type = entry.file_type().expect("the file type should be readable");
+        let is_page = name == "README.md"
+            || name.ends_with(".md") && (directory.is_empty() || directory.starts_with("docs/"));
+        if file_type.is_dir() && name != "target" && !name.starts_with('.') {
+            collect(&format!("{path}/"), pages);
+        } else if file_type.is_file() && is_page {
+            let text = fs::read_to_string(entry.path()).expect("the page should be UTF-8");
+            pages.push(Page { path, text });
+        }
+    }
+}
+
+/// Returns the lines that are outside code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
     text.lines().filter(move |line| {
@@ -46,16 +51,26 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Where `](...)` leads to, for what is neither on the web nor code.
+/// Returns the targets of the relative links outside code blocks, from both inline links
+/// (`[text](target)`) and link definitions (`[label]: target`).
 fn links(text: &str) -> impl Iterator<Item = &str> {
-    let of_line = |line| {
-        let parts: Vec<&str> = str::split(line, "](").skip(1).collect();
-        parts.into_iter().filter_map(|part| part.split_once(')').map(|(link, _)| link))
-    };
-    prose(text).flat_map(of_line).filter(|link| !link.contains("://"))
+    let targets = prose(text).flat_map(|line| {
+        let inline = line.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        inline.chain(definition(line))
+    });
+    // Remove the optional title and angle brackets.
+    let targets = targets.filter_map(|target| target.split_whitespace().next());
+    targets.map(|target| target.trim_matches(['<', '>'])).filter(|link| !link.contains("://"))
 }
 
-/// The anchor that a forge makes of a heading.
+/// Returns the text after `[label]:` if the line is a link definition.
+fn definition(line: &str) -> Option<&str> {
+    let (label, rest) = line.trim_start().strip_prefix('[')?.split_once(']')?;
+    let is_footnote = label.starts_with('^');
+    rest.strip_prefix(':').filter(|_| !is_footnote)
+}
+
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().to_lowercase().replace(' ', "-");
     kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
@@ -66,55 +81,70 @@ fn anchors(text: &str) -> BTreeSet<String> {
     headings.map(|line| anchor(line.trim_start_matches('#'))).collect()
 }
 
-/// Links that lead nowhere.
-pub(super) fn dead_links(pages: &[Page], exists: impl Fn(&str) -> bool) -> Vec<String> {
+/// Reports the links whose file or heading does not exist.
+pub(super) fn broken_links(pages: &[Page], exists: impl Fn(&str) -> bool) -> Vec<String> {
     let by_path: BTreeMap<_, _> =
         pages.iter().map(|page| (page.path.as_str(), anchors(&page.text))).collect();
-    let mut dead = Vec::new();
+    let mut broken = Vec::new();
     for page in pages {
         for link in links(&page.text) {
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let path = if file.is_empty() { page.path.clone() } else { beside(&page.path, file) };
-            let is_there = exists(&path);
-            let is_said = heading.is_empty()
+            let path = resolve(&page.path, link);
+            let heading = link.split_once('#').map_or("", |(_, heading)| heading);
+            let has_heading = heading.is_empty()
                 || by_path.get(path.as_str()).is_some_and(|anchors| anchors.contains(heading));
-            if !is_there || !is_said {
-                dead.push(format!("{}: {link}", page.path));
+            if !exists(&path) || !has_heading {
+                broken.push(format!("{}: {link}", page.path));
             }
         }
     }
-    dead
+    broken
 }
 
-/// A path that is relative to the folder of another.
-fn beside(page: &str, file: &str) -> String {
+/// Reports the links from pages in `docs/` to files outside that directory.
+pub(super) fn links_out_of_docs(pages: &[Page]) -> Vec<String> {
+    let manual = pages.iter().filter(|page| page.path.starts_with("docs/"));
+    let violations = manual.flat_map(|page| {
+        links(&page.text)
+            .filter(|link| !Path::new(&resolve(&page.path, link)).starts_with("docs"))
+            .map(|link| format!("{}: {link} is outside docs/", page.path))
+    });
+    violations.collect()
+}
+
+/// Returns the file that a link on `page` points to, relative to the repository root.
+fn resolve(page: &str, link: &str) -> String {
+    let file = link.split('#').next().unwrap_or_default();
+    if file.is_empty() {
+        return page.to_owned();
+    }
     let mut parts: Vec<_> = page.split('/').collect();
     parts.pop();
     for part in file.split('/') {
         match part {
-            ".." => drop(parts.pop()),
+            ".." if parts.last().is_some_and(|last| *last != "..") => drop(parts.pop()),
             "." | "" => {}
             part => parts.push(part),
         }
     }
-    parts.join("/")
+    // The library's `docs` directory is a symbolic link to the top-level one.
+    parts.join("/").replace("crates/quorlock/docs/", "docs/")
 }
 
-/// Whether there is such a file in the repository.
-pub(super) fn is_in_the_repository(path: &str) -> bool {
-    root().join(path).exists()
+pub(super) fn exists_in_repository(path: &str) -> bool {
+    !path.starts_with("..") && root().join(path).exists()
 }
 
-/// Pages of `docs/` that the README does not link to.
-pub(super) fn left_out(pages: &[Page]) -> Vec<String> {
+/// Reports the pages in `docs/` that the top-level README does not link to.
+pub(super) fn unlisted_pages(pages: &[Page]) -> Vec<String> {
     let readme = pages.iter().find(|page| page.path == "README.md");
     let listed: BTreeSet<_> = readme.iter().flat_map(|page| links(&page.text)).collect();
-    let of_manual = pages.iter().filter(|page| page.path.starts_with("docs/"));
-    let missing = of_manual.filter(|page| !listed.contains(&*page.path));
+    let manual = pages.iter().filter(|page| page.path.starts_with("docs/"));
+    let missing = manual.filter(|page| !listed.contains(&*page.path));
     missing.map(|page| format!("the README does not list {}", page.path)).collect()
 }
 
-/// Words in a text that are names of tests: long, in one piece, and not of metrics.
+/// Returns the inline code spans that look like test names: long snake_case identifiers other than
+/// metric names.
 pub(super) fn tests_named(text: &str) -> impl Iterator<Item = &str> {
     let is_name = |word: &&str| {
         word.len() >= 20

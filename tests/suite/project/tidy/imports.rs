@@ -1,16 +1,16 @@
-//! Which file imports which: no circles in any crate, and the layers of the library as
-//! `docs/how-it-works.md` has them.
+//! Builds each crate's import graph, to find cycles and to check the library against the layers in
+//! `docs/how-it-works.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::source::{Source, paths};
 
-/// The modules of one crate, each with those that it imports. The root of the crate, which declares
-/// and re-exports them, is left out.
+/// Maps each module of a crate to the modules that it imports. The crate root is omitted, because
+/// it declares and re-exports the other modules.
 #[derive(Debug, Default)]
 pub(super) struct Imports(BTreeMap<String, BTreeSet<String>>);
 
-/// The imports of each crate or program among these files.
+/// Groups the files by crate and returns the import graph of each crate.
 pub(super) fn by_crate(all: &[Source]) -> BTreeMap<String, Imports> {
     let mut crates: BTreeMap<String, Vec<&Source>> = BTreeMap::new();
     for source in all.iter().filter(|source| source.path.contains("/src/")) {
@@ -24,7 +24,7 @@ impl Imports {
     pub(super) fn of(files: &[&Source]) -> Self {
         let modules: BTreeSet<_> = files.iter().map(|source| source.module()).collect();
         let is_root = |module: &str| matches!(module, "" | "lib" | "main");
-        // The nearest module that a path leads through.
+        // Finds the innermost module that contains the item at `path`.
         let module_of = |path: &str| {
             let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
             ends.map(|end| &path[..end]).rfind(|part| modules.contains(*part)).map(str::to_owned)
@@ -42,51 +42,53 @@ impl Imports {
         Self(imports)
     }
 
-    /// One circle, if there is any: each module imports the next one, and the last one the first.
-    pub(super) fn circle(&self) -> Option<Vec<String>> {
+    /// Returns a cycle, if there is one. Each module in it imports the next, and the last imports
+    /// the first.
+    pub(super) fn cycle(&self) -> Option<Vec<String>> {
         let mut left = self.0.clone();
-        // What imports nothing that is left can be in no circle.
+        // A module that imports none of the remaining modules cannot be part of a cycle.
         while let Some(free) =
             left.iter().find(|(_, used)| !used.iter().any(|it| left.contains_key(it)))
         {
             let free = free.0.clone();
             left.remove(&free);
         }
-        let mut way = vec![left.keys().next()?.clone()];
+        let mut chain = vec![left.keys().next()?.clone()];
         loop {
-            let next = left[way.last()?].iter().find(|used| left.contains_key(*used))?.clone();
-            if let Some(start) = way.iter().position(|seen| *seen == next) {
-                return Some(way.split_off(start));
+            let next = left[chain.last()?].iter().find(|used| left.contains_key(*used))?.clone();
+            if let Some(start) = chain.iter().position(|seen| *seen == next) {
+                return Some(chain.split_off(start));
             }
-            way.push(next);
+            chain.push(next);
         }
     }
 
-    /// Imports from a higher layer, modules without a layer, and layers without a module. A module
-    /// at the root stands for its folder.
+    /// Reports imports from a higher layer, modules that are missing from `layers`, and entries in
+    /// `layers` that have no module. A submodule belongs to the layer of its top-level module.
     pub(super) fn against(&self, layers: &[Vec<String>]) -> Vec<String> {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
         let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));
-        let mut complaints = Vec::new();
+        let mut violations = Vec::new();
         for (module, used) in &self.0 {
             let Some(own) = layer(&top(module)) else {
-                complaints.push(format!("`{module}` is missing in the source map"));
+                violations.push(format!("`{module}` is missing from the source map"));
                 continue;
             };
             let higher = used.iter().filter(|used| layer(&top(used)).is_some_and(|it| it > own));
-            complaints.extend(
+            violations.extend(
                 higher.map(|used| format!("`{module}` imports `{used}` from a higher layer")),
             );
         }
         let known: BTreeSet<_> = self.0.keys().map(|module| top(module)).collect();
         let gone = layers.iter().flatten().filter(|name| !known.contains(*name));
-        complaints
+        violations
             .extend(gone.map(|name| format!("the source map has `{name}`, which does not exist")));
-        complaints
+        violations
     }
 }
 
-/// The layers of the source map, lowest first: the names in the first column of its table.
+/// Returns the layers in the source map, lowest first. Each row of the table is one layer, and its
+/// first column lists the modules.
 pub(super) fn layers(page: &str) -> Vec<Vec<String>> {
     let map =
         page.split("\n## ").find(|section| section.starts_with("Source map")).unwrap_or_default();
@@ -99,7 +101,7 @@ pub(super) fn layers(page: &str) -> Vec<Vec<String>> {
     cells.map(names).collect()
 }
 
-/// The paths that a file imports or names, from the root of its crate.
+/// Returns the paths that a file imports or mentions, relative to the crate root.
 fn used(source: &Source) -> Vec<String> {
     let module = source.module();
     let parent = module.rsplit_once('/').map_or("", |(parent, _)| parent);
@@ -126,7 +128,7 @@ fn used(source: &Source) -> Vec<String> {
     used.iter().map(|path| path.trim_start_matches('/').to_owned()).collect()
 }
 
-/// `a::{b, c::{d, e}}` as `a::b`, `a::c::d` and `a::c::e`.
+/// Expands a use tree. For example, `a::{b, c::{d, e}}` becomes `a::b`, `a::c::d` and `a::c::e`.
 fn expanded(path: &str) -> Vec<String> {
     let Some((prefix, rest)) = path.split_once('{') else { return vec![path.to_owned()] };
     let inner = rest.strip_suffix('}').unwrap_or(rest);

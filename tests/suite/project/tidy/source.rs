@@ -1,42 +1,47 @@
-//! One file of source, and what can be said about its form. Which file may use which does not live
-//! here.
+//! Reads Rust source files and checks the conventions that apply within a single file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// A file: its path in the repository, and its text.
+/// A source file. Its path is relative to the repository root.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) path: String,
     pub(super) text: String,
 }
 
-/// Every Rust file under these folders of the repository, sorted by path.
-pub(super) fn under(folders: &[&str]) -> Vec<Source> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the repository");
+/// Returns every Rust file under the given directories of the repository, sorted by path.
+pub(super) fn under(directories: &[&str]) -> Vec<Source> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("the package should be in a workspace");
     let mut found = Vec::new();
-    folders.iter().for_each(|folder| collect(root, &root.join(folder), &mut found));
+    directories.iter().for_each(|directory| collect(root, &root.join(directory), &mut found));
     found.sort_by(|a: &Source, b| a.path.cmp(&b.path));
     found
 }
 
-fn collect(root: &Path, folder: &Path, found: &mut Vec<Source>) {
-    for entry in std::fs::read_dir(folder).expect("the folder can be read") {
-        let path = entry.expect("the folder can be read").path();
+fn collect(root: &Path, directory: &Path, found: &mut Vec<Source>) {
+    for entry in std::fs::read_dir(directory).expect("the directory should be readable") {
+        let path = entry.expect("the directory should be readable").path();
         if path.is_dir() {
-            // What cargo has built is not ours.
+            // Skip build output.
             if !path.ends_with("target") {
                 collect(root, &path, found);
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = std::fs::read_to_string(&path).expect("the file can be read");
-            let path = path.strip_prefix(root).expect("it is inside").display().to_string();
+            let text = std::fs::read_to_string(&path).expect("the file should be readable");
+            let path = path
+                .strip_prefix(root)
+                .expect("the file should be in the repository")
+                .display()
+                .to_string();
             found.push(Source { path, text });
         }
     }
 }
 
-/// The same files without those that are tests, and without the tests inside of the others.
+/// Removes the files that contain only tests, and the inline test modules of the other files.
 pub(super) fn without_tests(all: &[Source]) -> Vec<Source> {
     let tests: BTreeSet<_> = all.iter().flat_map(Source::test_files).collect();
     let rest = all.iter().filter(|source| !tests.contains(&source.path));
@@ -44,13 +49,13 @@ pub(super) fn without_tests(all: &[Source]) -> Vec<Source> {
 }
 
 impl Source {
-    /// The name of its module, folders included: `round`, `redis_node`, `redis_node/wire`.
+    /// Returns the module path with `/` as the separator, such as `retry` or `redis_node/pipeline`.
     pub(super) fn module(&self) -> String {
         let inside = self.path.split_once("/src/").map_or(&*self.path, |(_, inside)| inside);
         inside.trim_end_matches(".rs").trim_end_matches("/mod").to_owned()
     }
 
-    /// Lines of code with their numbers: no comments.
+    /// Returns the lines that are not comments, with their line numbers.
     pub(super) fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines = (1..).zip(self.text.lines());
         lines.filter(|(_, line)| !line.trim_start().starts_with("//"))
@@ -60,9 +65,9 @@ impl Source {
         format!("{}:{line}: {what}", self.path)
     }
 
-    pub(super) fn lacks_head(&self) -> Option<String> {
+    pub(super) fn missing_doc_comment(&self) -> Option<String> {
         let head = self.text.strip_prefix("//! ").is_some_and(|head| !head.trim().is_empty());
-        (!head).then(|| self.at(1, "does not say in `//!` what lives here"))
+        (!head).then(|| self.at(1, "does not start with a `//!` comment"))
     }
 
     pub(super) fn is_longer_than(&self, longest: usize) -> Option<String> {
@@ -70,31 +75,32 @@ impl Source {
         (lines > longest).then(|| self.at(lines, &format!("longer than {longest} lines")))
     }
 
-    /// Goes by rustfmt's layout: a function ends with a brace in the column where it began.
+    /// Reports the functions that are too long. This relies on rustfmt, which indents the closing
+    /// brace of a function like its first line.
     pub(super) fn functions_longer_than(&self, longest: usize) -> Vec<String> {
         let lines: Vec<_> = self.text.lines().collect();
         let starts = lines.iter().enumerate().filter(|(_, line)| is_function(line));
         let long = starts.filter_map(|(start, line)| {
             let rest = &lines[start..];
-            let signed = rest.iter().find(|line| line.ends_with(['{', ';', '}']))?;
+            let signature_end = rest.iter().find(|line| line.ends_with(['{', ';', '}']))?;
             let end = format!("{}}}", &line[..line.len() - line.trim_start().len()]);
             let length = rest.iter().position(|line| *line == end)? + 1;
-            let what = format!("a function of {length} lines, above {longest}");
-            (signed.ends_with('{') && length > longest).then(|| self.at(start + 1, &what))
+            let what = format!("the function has {length} lines, but the limit is {longest}");
+            (signature_end.ends_with('{') && length > longest).then(|| self.at(start + 1, &what))
         });
         long.collect()
     }
 
-    /// Where the code says one of these.
-    pub(super) fn says(&self, words: &[&str]) -> Vec<String> {
-        let said = self.code().flat_map(|(number, line)| {
+    /// Reports each line of code that contains one of `words`.
+    pub(super) fn occurrences(&self, words: &[&str]) -> Vec<String> {
+        let found = self.code().flat_map(|(number, line)| {
             words.iter().filter(move |word| line.contains(**word)).map(move |word| (number, word))
         });
-        said.map(|(number, word)| self.at(number, &format!("says `{word}`"))).collect()
+        found.map(|(number, word)| self.at(number, &format!("contains `{word}`"))).collect()
     }
 
-    /// Where the code names one of these crates.
-    pub(super) fn names(&self, crates: &[&str]) -> Vec<String> {
+    /// Reports each line of code that uses one of `crates`.
+    pub(super) fn crate_uses(&self, crates: &[&str]) -> Vec<String> {
         let named = self.code().flat_map(|(number, line)| {
             let names = move |name: &&&str| {
                 line.contains(&format!("use {name};"))
@@ -102,10 +108,10 @@ impl Source {
             };
             crates.iter().filter(names).map(move |name| (number, name))
         });
-        named.map(|(number, name)| self.at(number, &format!("names `{name}`"))).collect()
+        named.map(|(number, name)| self.at(number, &format!("uses `{name}`"))).collect()
     }
 
-    pub(super) fn selects_at_random(&self) -> Vec<String> {
+    pub(super) fn unbiased_selects(&self) -> Vec<String> {
         let selects = self.text.match_indices("select! {").filter(|(at, found)| {
             let line = self.text[..*at].rsplit('\n').next().unwrap_or_default();
             let is_code = !line.trim_start().starts_with("//");
@@ -115,22 +121,50 @@ impl Source {
         selects.map(|(at, _)| self.at(number(at), "`select!` without `biased;`")).collect()
     }
 
-    /// The files of the modules that it has only under test.
+    /// Reports the enums in `exported` that lack `#[non_exhaustive]`, and their struct variants
+    /// that lack it.
+    pub(super) fn exhaustive_items(&self, exported: &[&str]) -> Vec<String> {
+        let mut violations = Vec::new();
+        let (mut current_enum, mut is_marked) = (None, false);
+        for (number, line) in self.code() {
+            let declared = line.strip_prefix("pub enum ").map(leading_name);
+            let variant = line.strip_prefix("    ").filter(|it| it.starts_with(char::is_uppercase));
+            let item = if let Some(name) = declared.filter(|name| exported.contains(name)) {
+                current_enum = Some(name);
+                Some(name.to_owned())
+            } else {
+                let with_fields = current_enum.zip(variant.filter(|it| it.contains(" {")));
+                with_fields.map(|(name, variant)| format!("{name}::{}", leading_name(variant)))
+            };
+            if let Some(item) = item.filter(|_| !is_marked) {
+                violations.push(self.at(number, &format!("`{item}` is not `#[non_exhaustive]`")));
+            }
+            // An attribute applies only to the next item or variant.
+            let starts_item = variant.is_some() || line.starts_with("pub");
+            is_marked = line.trim() == "#[non_exhaustive]" || is_marked && !starts_item;
+            if line == "}" {
+                current_enum = None;
+            }
+        }
+        violations
+    }
+
+    /// Returns the paths of the `#[cfg(test)]` modules that this file declares.
     fn test_files(&self) -> Vec<String> {
         let lines: Vec<_> = self.text.lines().collect();
         let names = lines.windows(2).filter(|pair| pair[0].trim() == "#[cfg(test)]");
         let names = names.filter_map(|pair| {
             pair[1].trim_start_matches("pub(crate) ").strip_prefix("mod ")?.strip_suffix(';')
         });
-        let (folder, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
+        let (directory, file) = self.path.rsplit_once('/').unwrap_or(("", &self.path));
         let inside = match file.trim_end_matches(".rs") {
-            "lib" | "main" | "mod" => folder.to_owned(),
-            module => format!("{folder}/{module}"),
+            "lib" | "main" | "mod" => directory.to_owned(),
+            module => format!("{directory}/{module}"),
         };
         names.map(|name| format!("{inside}/{name}.rs")).collect()
     }
 
-    /// Blank lines in the place of its test modules, so that the numbers of the others stay.
+    /// Replaces inline test modules with blank lines, which preserves the line numbers.
     fn without_inner_tests(&self) -> Self {
         let mut inside = false;
         let mut text = String::new();
@@ -146,6 +180,10 @@ impl Source {
     }
 }
 
+fn leading_name(code: &str) -> &str {
+    code.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default()
+}
+
 fn is_function(line: &str) -> bool {
     let words = line.trim_start().split(' ').take_while(|word| *word != "fn");
     let known = |word: &str| {
@@ -154,13 +192,14 @@ fn is_function(line: &str) -> bool {
     line.contains("fn ") && words.into_iter().all(known)
 }
 
-/// The paths that begin with `prefix` in this line, without it: `b/c` of `crate::b::c`.
+/// Returns the paths in `line` that start with `prefix`, with the prefix removed and `/` as the
+/// separator. For example, `crate::b::c` with the prefix `crate::` yields `b/c`.
 pub(super) fn paths(line: &str, prefix: &str) -> Vec<String> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let starts = line.match_indices(prefix);
     let starts = starts.filter(|(at, _)| !line[..*at].ends_with(is_word));
-    let behind = starts.map(|(at, found)| &line[at + found.len()..]);
+    let after = starts.map(|(at, found)| &line[at + found.len()..]);
     let whole =
-        behind.map(|rest| rest.split(|c| !is_word(c) && c != ':').next().unwrap_or_default());
+        after.map(|rest| rest.split(|c| !is_word(c) && c != ':').next().unwrap_or_default());
     whole.map(|path| path.trim_end_matches(':').replace("::", "/")).collect()
 }

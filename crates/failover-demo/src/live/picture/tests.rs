@@ -1,4 +1,4 @@
-//! Tests of the picture: what is on it on small and large terminals, and how the time line counts.
+//! Tests the dashboard's layout at different terminal sizes, and the timeline's calculations.
 
 use quorlock_testkit::checker::Ended;
 use ratatui::{Terminal, backend::TestBackend};
@@ -25,13 +25,13 @@ fn snapshot() -> Snapshot {
     let node = |(index, name)| Node {
         name,
         condition: if index > 2 { Condition::Dead } else { Condition::Up },
-        votes_in: None,
-        key_of: (index < 3).then(|| "worker-2".to_owned()),
+        quarantine_left: None,
+        key_owner: (index < 3).then(|| "worker-2".to_owned()),
     };
-    let outcome = Outcome::Expected("153 turns".to_owned());
+    let outcome = Outcome::Expected("153 acquisitions".to_owned());
     let step = |title: &str, outcome| StepView {
         title: title.to_owned(),
-        expected: "the workers go on",
+        expected: "the workers continue",
         outcome,
     };
     Snapshot {
@@ -49,14 +49,15 @@ fn snapshot() -> Snapshot {
             step("1 of 9: all is well", Some(outcome)),
             step("2 of 9: kill two nodes", None),
         ],
-        chosen: 1,
-        answer: "node-1 is up".to_owned(),
+        selected: 1,
+        message: "node-1 is up".to_owned(),
     }
 }
 
 fn lines(width: u16, height: u16, snapshot: &Snapshot) -> Vec<String> {
-    let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("it is in memory");
-    terminal.draw(|frame| draw(frame, snapshot)).expect("it is in memory");
+    let mut terminal =
+        Terminal::new(TestBackend::new(width, height)).expect("the test backend cannot fail");
+    terminal.draw(|frame| draw(frame, snapshot)).expect("the test backend cannot fail");
     let cells = terminal.backend().buffer().content();
     let line =
         |cells: &[ratatui::buffer::Cell]| cells.iter().map(ratatui::buffer::Cell::symbol).collect();
@@ -64,33 +65,33 @@ fn lines(width: u16, height: u16, snapshot: &Snapshot) -> Vec<String> {
 }
 
 #[test]
-fn everything_has_its_place_on_a_small_and_on_a_large_terminal() {
-    for (width, height) in [LEAST, (200, 50)] {
+fn everything_fits_on_small_and_large_terminals() {
+    for (width, height) in [MIN_SIZE, (200, 50)] {
         let lines = lines(width, height, &snapshot());
         let text = lines.join("\n");
-        for words in [
+        for label in [
             "one lock on 5 nodes (containers), 9 s",
             "2 of 9: kill two nodes",
-            "expected: the workers go on",
-            "  node-0  up                 key of worker-2",
+            "expected: the workers continue",
+            "  node-0  up                 held by worker-2",
             "▶ node-1",
             "  node-4  dead",
-            "turns per second",
-            "hand-over",
+            "acquisitions/s",
+            "handover",
             "▾ dead 3, 4",
             "worker-4",
-            "guard",
-            "ok  1 of 9: all is well: 153 turns",
+            "others",
+            "ok  1 of 9: all is well: 153 acquisitions",
             "node-1 is up",
             HELP,
         ] {
-            assert!(text.contains(words), "{width}x{height} lacks {words:?}:\n{text}");
+            assert!(text.contains(label), "{width}x{height} does not show {label:?}:\n{text}");
         }
         let lane = |name: &str| {
             lines
                 .iter()
                 .find(|line| line.get(2..).is_some_and(|line| line.starts_with(name)))
-                .expect("it has a lane")
+                .expect("the worker should have a lane")
         };
         assert_eq!(lane("worker-1").matches('█').count(), 10, "two seconds");
         assert_eq!(lane("worker-3").matches('█').count(), 0);
@@ -107,9 +108,10 @@ fn two_holders_on_one_redis_are_red() {
     };
     let [a, b] = CLIENTS;
     let compared = Some(vec![hold(a, 94, 96), hold(b, 96, 99), hold(a, 98, 100)]);
-    let mut terminal = Terminal::new(TestBackend::new(LEAST.0, LEAST.1)).expect("in memory");
+    let mut terminal = Terminal::new(TestBackend::new(MIN_SIZE.0, MIN_SIZE.1))
+        .expect("the test backend cannot fail");
     let snapshot = Snapshot { compared, ..snapshot() };
-    terminal.draw(|frame| draw(frame, &snapshot)).expect("it is in memory");
+    terminal.draw(|frame| draw(frame, &snapshot)).expect("the test backend cannot fail");
     let cells = terminal.backend().buffer().content();
     let red = cells.iter().filter(|cell| cell.fg == TWO_HOLDERS && cell.symbol() == "█");
     assert_eq!(red.count(), 2 * 5, "one second, in both lanes");
@@ -123,9 +125,9 @@ fn with_64_workers_the_keys_are_still_explained() {
 }
 
 #[test]
-fn a_terminal_that_is_too_small_is_told_what_it_needs() {
-    assert!(lines(60, 30, &snapshot())[0].starts_with("The picture needs 80 columns"));
-    assert!(lines(120, 10, &snapshot())[0].starts_with("The picture needs 80 columns"));
+fn a_small_terminal_shows_the_required_size() {
+    assert!(lines(60, 30, &snapshot())[0].starts_with("The dashboard needs 80 columns"));
+    assert!(lines(120, 10, &snapshot())[0].starts_with("The dashboard needs 80 columns"));
 }
 
 fn ms(ms: u64) -> Duration {
@@ -150,11 +152,11 @@ fn a_column_shows_the_share_of_its_time_in_which_the_lock_was_held() {
     let window = Window::until(ms(990), 3);
     let shares = window.shares([hold(100, 450), hold(700, 710), hold(950, 5000)].iter());
     let rounded: Vec<f64> = shares.iter().map(|share| (share * 100.0).round() / 100.0).collect();
-    assert_eq!(rounded, [0.25, 0.05, 0.25], "400 to 600, to 800, to 1000 ms");
+    assert_eq!(rounded, [0.25, 0.05, 0.25], "the columns start at 400, 600 and 800 ms");
 }
 
 #[test]
-fn faults_of_one_moment_share_their_words() {
+fn simultaneous_faults_share_a_label() {
     let fault = |node, condition, from, until: Option<u64>| Fault {
         node,
         condition,

@@ -1,73 +1,79 @@
-//! Hours of faults on real servers. Client processes use everything that the library has, while
-//! nodes, networks and clients fail. At the end, several judges look for broken promises.
+//! Chaos-tests quorlock against real servers.
 //!
-//! | question | file |
+//! Client processes exercise the library's features while nodes, networks and clients fail at
+//! random, for up to several hours. At the end, several independent checks look for violations of
+//! the guarantees.
+//!
+//! | Module | Responsibility |
 //! |---|---|
-//! | How does a run go on, and how does it end? | `run`, `report` |
-//! | What do the clients do? | `client/`; `beside` has clients of older versions |
-//! | What do the locks protect, and who saw two holders? | `store/` |
-//! | What can fail, and when? | `nemesis` |
-//! | What is it done to? | `site` |
+//! | `run` | Drives a run from start to finish. |
+//! | `report` | Performs the final checks and reports the results. |
+//! | `client` | Implements the client processes. |
+//! | `other_version` | Runs clients built from another version of the library. |
+//! | `store` | Simulates the resource that the locks protect, and detects overlapping holders. |
+//! | `nemesis` | Plans and injects the faults. |
+//! | `testbed` | Manages the nodes, proxies and client processes. |
 
-mod beside;
 mod client;
 mod nemesis;
 mod options;
+mod other_version;
 mod report;
 mod run;
-mod site;
 mod store;
+mod testbed;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use tokio::runtime::Builder;
 
-use self::options::Task;
+use self::options::Mode;
 
-/// Anything that can be printed.
 pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// The result of everything here that can fail.
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
-// What all processes of a run have to agree on.
+// The following constants are shared by all processes in a run.
 
-/// The longest TTL. Restarted nodes grant no new locks for as long, so it is short.
+/// The maximum TTL. It is short because a restarted node stays in quarantine for this long.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(3);
-/// What most tasks compete for.
+/// The resources that most operations compete for.
 pub(crate) const RESOURCES: [&str; 3] = ["r0", "r1", "r2"];
-/// Locked with `hold_at_least`, so its keys may stay after the release.
-pub(crate) const KEPT: &str = "kept";
-/// Passed from one process to another. If no process goes on with it, its keys expire.
-pub(crate) const PASSED: &str = "passed";
-/// What the tasks want to lead.
-pub(crate) const LED: &str = "led";
-/// How many tasks of each client acquire locks.
+/// The resource that is locked with `hold_at_least`. Its keys may outlive the release.
+pub(crate) const MIN_HOLD_RESOURCE: &str = "kept";
+/// The resource whose lease is handed from one process to another. If no process resumes the lease,
+/// its keys expire.
+pub(crate) const HANDOVER_RESOURCE: &str = "passed";
+/// The resource that is used for leader election.
+pub(crate) const LEADER_RESOURCE: &str = "led";
+/// The number of worker tasks in each client process.
 pub(crate) const TASKS: usize = 3;
 
-/// The run was not possible: wrong options, no nodes, no folder.
-const EXIT_IMPOSSIBLE: u8 = 2;
+/// The exit status for a run that could not be carried out, for example because the nodes did not
+/// start or the report directory is unusable.
+const EXIT_ERROR: u8 = 2;
 
 fn main() -> ExitCode {
-    let task = Task::from_arguments();
-    let ended = match task {
-        // One thread: then timers of the library and of the judges are late together.
-        Task::Client => alone(client::work()),
-        Task::Store => alone(store::serve()),
-        Task::Run(options) => everything(run::run(&options)),
+    let mode = Mode::from_arguments();
+    let result = match mode {
+        // These use a single thread, so that a stall delays the library's timers and the timers
+        // that check them by the same amount.
+        Mode::Client => run_single_threaded(client::work()),
+        Mode::Store => run_single_threaded(store::serve()),
+        Mode::Run(options) => run_multi_threaded(run::run(&options)),
     };
-    ended.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         eprintln!("chaos: {error}");
-        ExitCode::from(EXIT_IMPOSSIBLE)
+        ExitCode::from(EXIT_ERROR)
     })
 }
 
-fn alone(work: impl Future<Output = Result<()>>) -> Result<ExitCode> {
+fn run_single_threaded(work: impl Future<Output = Result<()>>) -> Result<ExitCode> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(work).map(|()| ExitCode::SUCCESS)
 }
 
-fn everything(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
+fn run_multi_threaded(run: impl Future<Output = Result<ExitCode>>) -> Result<ExitCode> {
     Builder::new_multi_thread().enable_all().build()?.block_on(run)
 }

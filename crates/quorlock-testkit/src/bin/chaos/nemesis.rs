@@ -1,7 +1,11 @@
-//! The faults of one seed: always the same ones at the same times, several at a time.
+//! Plans and injects faults.
 //!
-//! They keep to the assumptions on which the guarantees rest: a node that loses its keys restarts
-//! or is flushed, which clients can notice, and no clock runs ahead. So no promise may break.
+//! The seed determines which faults are planned and when they start. Several faults can be active
+//! at once.
+//!
+//! All faults respect the assumptions behind the guarantees: a node only loses keys through a
+//! restart or a flush, both of which clients can detect, and no clock jumps forward. Any violation
+//! is therefore a bug.
 
 use std::fmt;
 use std::time::Duration;
@@ -16,144 +20,146 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::site::Site;
+use crate::testbed::Testbed;
 use crate::{MAX_TTL, Result};
 
-/// The time between two faults, in milliseconds.
-const PACE: (u64, u64) = (50, 3_000);
-/// How long a fault lasts, in milliseconds.
-const LENGTH: (u64, u64) = (20, 5_000);
+/// The range of intervals between faults, in milliseconds.
+const INTERVAL_MS: (u64, u64) = (50, 3_000);
+/// The range of fault durations, in milliseconds.
+const DURATION_MS: (u64, u64) = (20, 5_000);
 
-macro_rules! troubles {
-    ($($(#[$doc:meta])* $trouble:ident = $name:literal,)*) => {
+macro_rules! fault_kinds {
+    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
         /// A kind of fault.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-        pub(crate) enum Trouble { $($(#[$doc])* $trouble,)* }
+        pub(crate) enum FaultKind { $($(#[$doc])* $kind,)* }
 
-        impl Trouble {
-            /// All kinds, in the order of reports.
-            const ALL: &[Self] = &[$(Self::$trouble,)*];
+        impl FaultKind {
+            /// All kinds, in declaration order.
+            const ALL: &[Self] = &[$(Self::$kind,)*];
 
-            /// The name in reports.
+            /// Returns the name used in reports.
             pub(crate) fn name(self) -> &'static str {
-                match self { $(Self::$trouble => $name,)* }
+                match self { $(Self::$kind => $name,)* }
             }
         }
     };
 }
 
-troubles! {
-    /// A node receives commands, and runs them only at the end.
+fault_kinds! {
+    /// A node receives commands but does not execute them until the fault ends.
     Pause = "pause",
-    /// A node is killed, and started again without its data.
+    /// A node is killed, and later restarted without its data.
     Crash = "crash",
-    /// A node restarts at once, without its data.
+    /// A node restarts immediately, without its data.
     Restart = "restart",
-    /// A node restarts with its data. Later crashes bring these old data back.
+    /// A node saves a snapshot and restarts with it. Later restarts also load this snapshot, which
+    /// is stale by then.
     RestartWithData = "restart with data",
-    /// All nodes restart, one after the other.
-    Roll = "rolling restart",
+    /// All nodes restart, one at a time.
+    RollingRestart = "rolling restart",
     /// A node loses all keys.
     Flush = "flush",
-    /// A node loses its scripts.
+    /// A node's script cache is flushed.
     FlushScripts = "script flush",
-    /// A node ends the connections of all clients.
+    /// A node closes all client connections.
     KillConnections = "killed connections",
-    /// A node refuses a command for lack of rights.
-    Rights = "missing right",
-    /// A node accepts no writes.
+    /// The ACL permission for one command is revoked on a node.
+    MissingPermission = "missing permission",
+    /// A node rejects all writes.
     ReadOnly = "read-only",
-    /// A node has no memory left.
-    Full = "out of memory",
-    /// A client that does not read its replies uses up the memory of a node.
-    FullOfReplies = "full output buffers",
-    /// A container loses its network.
+    /// A node exceeds its `maxmemory` limit.
+    OutOfMemory = "out of memory",
+    /// A client that never reads its replies exhausts a node's memory.
+    FullOutputBuffers = "full output buffers",
+    /// A container is disconnected from its network.
     Unplug = "unplugged",
-    /// The clock of a node is set back.
+    /// A node's clock jumps backward.
     ClockBack = "clock set back",
-    /// Everything is lost.
+    /// Traffic is dropped in both directions.
     Partition = "partition",
-    /// Requests are lost.
+    /// Requests are dropped.
     LostRequests = "lost requests",
-    /// Replies are lost.
+    /// Replies are dropped.
     LostReplies = "lost replies",
-    /// Everything is held back, and delivered at the end.
+    /// Traffic is buffered, and delivered when the fault ends.
     Hold = "held back",
-    /// Everything takes longer.
+    /// Traffic is delayed.
     Delay = "delay",
-    /// Connections break.
+    /// Connections are reset.
     Reset = "reset",
-    /// A client process is stopped, often for longer than its TTL.
-    Stop = "stopped client",
-    /// A client process is killed, and another one takes its place.
-    Kill = "killed client",
-    /// A client process can open no file and no connection.
-    NoFiles = "no free files",
+    /// A client process is paused, often for longer than the maximum TTL.
+    PauseClient = "paused client",
+    /// A client process is killed and replaced.
+    KillClient = "killed client",
+    /// A client process runs out of file descriptors, so it cannot open connections.
+    OutOfFiles = "out of file descriptors",
 }
 
-/// What a fault strikes.
+/// The component that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
-    Nodes,
+pub(crate) enum Target {
+    AllNodes,
     Node,
     Network,
     Client,
 }
 
-impl Trouble {
-    pub(crate) fn place(self) -> Place {
+impl FaultKind {
+    pub(crate) fn target(self) -> Target {
         match self {
-            Self::Roll => Place::Nodes,
-            Self::Stop | Self::Kill | Self::NoFiles => Place::Client,
+            Self::RollingRestart => Target::AllNodes,
+            Self::PauseClient | Self::KillClient | Self::OutOfFiles => Target::Client,
             Self::Partition
             | Self::LostRequests
             | Self::LostReplies
             | Self::Hold
             | Self::Delay
-            | Self::Reset => Place::Network,
-            _ => Place::Node,
+            | Self::Reset => Target::Network,
+            _ => Target::Node,
         }
     }
 
-    /// Whether it is over at once.
-    fn is_short(self) -> bool {
-        use Trouble::{
-            ClockBack, Flush, FlushScripts, Kill, KillConnections, Reset, Restart, Roll,
+    /// Returns `true` if the fault is a single event rather than a condition that lasts.
+    fn is_instantaneous(self) -> bool {
+        use FaultKind::{
+            ClockBack, Flush, FlushScripts, KillClient, KillConnections, Reset, Restart,
+            RollingRestart,
         };
         matches!(
             self,
             Restart
                 | Self::RestartWithData
-                | Roll
+                | RollingRestart
                 | Flush
                 | FlushScripts
                 | KillConnections
                 | Reset
-                | Kill
+                | KillClient
                 | ClockBack
         )
     }
 
-    /// All kinds that nodes of this kind can have.
+    /// Returns the kinds of fault that `backend` supports.
     pub(crate) fn all(backend: Backend) -> Vec<Self> {
-        let has = |trouble: &Self| match trouble {
+        let is_supported = |kind: &Self| match kind {
             Self::Unplug => backend == Backend::Containers,
             Self::ClockBack => backend == Backend::Embedded,
-            // They need commands that embedded nodes do not know.
+            // These need commands that embedded nodes do not implement.
             Self::RestartWithData
-            | Self::Rights
+            | Self::MissingPermission
             | Self::ReadOnly
-            | Self::Full
-            | Self::FullOfReplies => backend != Backend::Embedded,
+            | Self::OutOfMemory
+            | Self::FullOutputBuffers => backend != Backend::Embedded,
             _ => true,
         };
-        Self::ALL.iter().copied().filter(has).collect()
+        Self::ALL.iter().copied().filter(is_supported).collect()
     }
 }
 
-/// The part of the network that a fault strikes.
+/// The connections that a network fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum Scope {
     /// Between one node and all clients.
     Node,
     /// Between one client and all nodes.
@@ -162,266 +168,280 @@ pub(crate) enum Reach {
     Link,
 }
 
-/// One fault, with everything that is random about it.
+/// A fault whose random parameters have all been chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Strike {
-    /// How long after the one before.
+pub(crate) struct PlannedFault {
+    /// The time since the start of the previous fault.
     pub(crate) after: Duration,
-    pub(crate) trouble: Trouble,
+    pub(crate) kind: FaultKind,
     pub(crate) node: usize,
     pub(crate) client: usize,
-    pub(crate) reach: Reach,
+    pub(crate) scope: Scope,
     pub(crate) length: Duration,
-    /// Chooses between the forms of a trouble.
-    pub(crate) form: usize,
-    /// Whether it may happen although only just enough nodes are left.
-    pub(crate) is_bold: bool,
+    /// A random number that selects details, such as which permission to revoke.
+    pub(crate) variant: usize,
+    /// Whether to inject the fault even if the healthy nodes only just form a quorum.
+    pub(crate) may_break_quorum: bool,
 }
 
-/// The faults of a seed, without an end. Whether each can happen then depends on the others, and on
-/// how fast this machine is.
-pub(crate) fn strikes(
+/// Returns the infinite sequence of faults for `seed`.
+///
+/// A planned fault is skipped if it conflicts with an active one, so the faults that actually occur
+/// also depend on the speed of the host.
+pub(crate) fn plan_faults(
     seed: u64,
     (nodes, clients): (usize, usize),
-    troubles: Vec<Trouble>,
-) -> impl Iterator<Item = Strike> {
+    kinds: Vec<FaultKind>,
+) -> impl Iterator<Item = PlannedFault> {
     let mut dice = Dice::new(seed, "nemesis");
     std::iter::from_fn(move || {
-        let trouble = dice.pick(&troubles)?;
-        let length = match trouble {
-            Trouble::Stop if dice.chance(0.6) => MAX_TTL + dice.millis(0, 3_000),
-            _ => dice.millis(LENGTH.0, LENGTH.1),
+        let kind = dice.pick(&kinds)?;
+        let length = match kind {
+            FaultKind::PauseClient if dice.chance(0.6) => MAX_TTL + dice.millis(0, 3_000),
+            _ => dice.millis(DURATION_MS.0, DURATION_MS.1),
         };
-        Some(Strike {
-            after: dice.millis(PACE.0, PACE.1),
-            trouble,
+        Some(PlannedFault {
+            after: dice.millis(INTERVAL_MS.0, INTERVAL_MS.1),
+            kind,
             node: dice.below(nodes),
             client: dice.below(clients),
-            reach: dice.pick(&[Reach::Node, Reach::Client, Reach::Link])?,
-            length: if trouble.is_short() { Duration::ZERO } else { length },
-            form: dice.below(1_000),
-            is_bold: dice.chance(0.2),
+            scope: dice.pick(&[Scope::Node, Scope::Client, Scope::Link])?,
+            length: if kind.is_instantaneous() { Duration::ZERO } else { length },
+            variant: dice.below(1_000),
+            may_break_quorum: dice.chance(0.2),
         })
     })
 }
 
-impl fmt::Display for Strike {
+impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.trouble.name())?;
-        match (self.trouble.place(), self.reach) {
-            (Place::Nodes, _) => {}
-            (Place::Node, _) | (Place::Network, Reach::Node) => write!(f, " of n{}", self.node)?,
-            // Clients are named by the caller: another process may have taken the place.
-            (Place::Client, _) | (Place::Network, Reach::Client) => {}
-            (Place::Network, Reach::Link) => write!(f, " to n{}", self.node)?,
+        f.write_str(self.kind.name())?;
+        match (self.kind.target(), self.scope) {
+            (Target::AllNodes, _) => {}
+            (Target::Node, _) | (Target::Network, Scope::Node) => write!(f, " of n{}", self.node)?,
+            // The caller appends the client's name, which changes when its process is replaced.
+            (Target::Client, _) | (Target::Network, Scope::Client) => {}
+            (Target::Network, Scope::Link) => write!(f, " to n{}", self.node)?,
         }
         Ok(())
     }
 }
 
-/// How many nodes may have a fault at the same time, so that the others are a quorum. A bold fault
-/// goes beyond.
-const SPARE: usize = 2;
-/// Rights that a node may refuse for a while.
-const RIGHTS: [&str; 5] = ["set", "get", "evalsha", "info", "del"];
-/// How far a clock is set back at most, in milliseconds: its keys live longer by that.
-const SET_BACK: usize = 1_000;
-/// The size of a reply that nobody reads, and how many a node has to keep.
-const REPLY: usize = 256 << 10;
-const REPLIES: usize = 128;
+/// The number of nodes that can be faulty while the rest still form a quorum. A fault with
+/// `may_break_quorum` set ignores this limit.
+const SPARE_NODES: usize = 2;
+/// The commands whose ACL permission may be revoked temporarily.
+const REVOCABLE_COMMANDS: [&str; 5] = ["set", "get", "evalsha", "info", "del"];
+/// The limit on a backward clock jump, in milliseconds. The node's keys live longer by the size of
+/// the jump.
+const MAX_CLOCK_JUMP_MS: usize = 1_000;
+/// The size in bytes and the number of the unread replies that fill a node's output buffer.
+const UNREAD_REPLY_SIZE: usize = 256 << 10;
+const UNREAD_REPLIES: usize = 128;
 
-/// Makes faults happen until `over` is ready, and returns when all have ended.
+/// Injects faults until `stop` completes, then waits for the active faults to end.
 ///
 /// # Errors
 ///
-/// A fault could not be caused or ended.
-pub(crate) async fn rage(site: &Site, over: impl Future<Output = ()>) -> Result<()> {
-    let size = (site.cluster.len(), site.seats.len());
-    let strikes = strikes(site.seed, size, Trouble::all(site.cluster.backend()));
-    let mut going_on = FuturesUnordered::new();
-    let mut over = std::pin::pin!(over);
+/// Returns an error if a fault cannot be injected or healed.
+pub(crate) async fn inject_faults(testbed: &Testbed, stop: impl Future<Output = ()>) -> Result<()> {
+    let size = (testbed.cluster.len(), testbed.slots.len());
+    let plan = plan_faults(testbed.seed, size, FaultKind::all(testbed.cluster.backend()));
+    let mut active = FuturesUnordered::new();
+    let mut stop = std::pin::pin!(stop);
     let mut due = Instant::now();
-    'strikes: for strike in strikes {
-        due += strike.after;
+    'plan: for planned in plan {
+        due += planned.after;
         loop {
             tokio::select! {
                 biased;
-                () = &mut over => break 'strikes,
-                Some(ended) = going_on.next() => ended?,
+                () = &mut stop => break 'plan,
+                Some(ended) = active.next() => ended?,
                 () = sleep_until(due) => break,
             }
         }
-        going_on.push(happen(site, strike));
+        active.push(run_fault(testbed, planned));
     }
-    while let Some(ended) = going_on.next().await {
+    while let Some(ended) = active.next().await {
         ended?;
     }
     Ok(())
 }
 
-/// Lets one fault happen, from its begin to its end. It does not, if others are in its way.
-async fn happen(site: &Site, strike: Strike) -> Result<()> {
-    let spares_enough = strike.is_bold || site.away() < SPARE;
-    match strike.trouble.place() {
-        // It takes long, and costs a node all the time.
-        Place::Nodes if !strike.is_bold => Ok(()),
-        Place::Nodes => roll(site).await,
-        Place::Client => strike_client(site, strike).await,
-        Place::Network if strike.reach != Reach::Node => strike_network(site, strike).await,
-        Place::Network | Place::Node => {
-            let Ok(_busy) = site.busy[strike.node].try_lock() else { return Ok(()) };
-            match strike.trouble.place() {
-                _ if !spares_enough => Ok(()),
-                Place::Network => strike_network(site, strike).await,
-                _ => strike_node(site, strike).await,
+/// Injects one fault and heals it after its duration. Skips the fault if it conflicts with active
+/// ones.
+async fn run_fault(testbed: &Testbed, planned: PlannedFault) -> Result<()> {
+    let is_allowed = planned.may_break_quorum || testbed.unavailable_nodes() < SPARE_NODES;
+    match planned.kind.target() {
+        // A rolling restart keeps one node unavailable for a long time.
+        Target::AllNodes if !planned.may_break_quorum => Ok(()),
+        Target::AllNodes => rolling_restart(testbed).await,
+        Target::Client => run_client_fault(testbed, planned).await,
+        Target::Network if planned.scope != Scope::Node => {
+            run_network_fault(testbed, planned).await
+        }
+        Target::Network | Target::Node => {
+            let Ok(_busy) = testbed.busy[planned.node].try_lock() else { return Ok(()) };
+            match planned.kind.target() {
+                _ if !is_allowed => Ok(()),
+                Target::Network => run_network_fault(testbed, planned).await,
+                _ => run_node_fault(testbed, planned).await,
             }
         }
     }
 }
 
-fn note(site: &Site, strike: Strike, client: &str) {
-    let length = match strike.length.as_millis() {
+fn note(testbed: &Testbed, planned: PlannedFault, client: &str) {
+    let length = match planned.length.as_millis() {
         0 => String::new(),
         millis => format!(" for {millis} ms"),
     };
-    let name = strike.trouble.name();
-    site.note(name, format!("{strike}{client}{length}"));
+    let name = planned.kind.name();
+    testbed.note(name, format!("{planned}{client}{length}"));
 }
 
-/// Restarts all nodes, one after the other, as an operator does: each grants locks again before the
-/// next one restarts.
-async fn roll(site: &Site) -> Result<()> {
-    let Ok(_only) = site.rolling.try_lock() else { return Ok(()) };
-    site.note(Trouble::Roll.name(), Trouble::Roll.name().to_owned());
-    for (node, busy) in site.busy.iter().enumerate() {
+/// Performs a rolling restart as an operator would, waiting out each node's quarantine before
+/// restarting the next node.
+async fn rolling_restart(testbed: &Testbed) -> Result<()> {
+    let Ok(_only) = testbed.rolling.try_lock() else { return Ok(()) };
+    testbed.note(FaultKind::RollingRestart.name(), FaultKind::RollingRestart.name().to_owned());
+    for (node, busy) in testbed.busy.iter().enumerate() {
         let _busy = busy.lock().await;
-        Fault::Bounce(node).inject(&site.cluster).await?;
+        Fault::Bounce(node).inject(&testbed.cluster).await?;
         sleep(MAX_TTL).await;
     }
     Ok(())
 }
 
-async fn strike_node(site: &Site, strike: Strike) -> Result<()> {
-    let Strike { node, length, form, .. } = strike;
-    let back = Duration::from_millis((form % SET_BACK) as u64);
-    let fault = match strike.trouble {
-        Trouble::Pause => Fault::Pause(node),
-        Trouble::Crash => Fault::Crash(node),
-        Trouble::Restart | Trouble::RestartWithData => Fault::Bounce(node),
-        Trouble::Flush => Fault::Wipe(node),
-        Trouble::FlushScripts => Fault::FlushScripts(node),
-        Trouble::Unplug => Fault::Partition(node),
-        Trouble::ClockBack => Fault::JumpClock(node, ClockJump::Backward, back),
-        _ => return strike_settings(site, strike).await,
+async fn run_node_fault(testbed: &Testbed, planned: PlannedFault) -> Result<()> {
+    let PlannedFault { node, length, variant, .. } = planned;
+    let back = Duration::from_millis((variant % MAX_CLOCK_JUMP_MS) as u64);
+    let fault = match planned.kind {
+        FaultKind::Pause => Fault::Pause(node),
+        FaultKind::Crash => Fault::Crash(node),
+        FaultKind::Restart | FaultKind::RestartWithData => Fault::Bounce(node),
+        FaultKind::Flush => Fault::Wipe(node),
+        FaultKind::FlushScripts => Fault::FlushScripts(node),
+        FaultKind::Unplug => Fault::Partition(node),
+        FaultKind::ClockBack => Fault::JumpClock(node, ClockJump::Backward, back),
+        _ => return run_command_fault(testbed, planned).await,
     };
-    if strike.trouble == Trouble::RestartWithData {
-        site.cluster.node(node).command(&["SAVE"]).await?;
+    if planned.kind == FaultKind::RestartWithData {
+        testbed.cluster.node(node).command(&["SAVE"]).await?;
     }
-    note(site, strike, "");
-    fault.inject(&site.cluster).await?;
+    note(testbed, planned, "");
+    fault.inject(&testbed.cluster).await?;
     if !length.is_zero() {
         sleep(length).await;
-        fault.heal(&site.cluster).await?;
+        fault.heal(&testbed.cluster).await?;
     }
     if matches!(fault, Fault::Crash(_) | Fault::Bounce(_) | Fault::Wipe(_)) {
-        // The node is in quarantine: it counts as away.
+        // Keep the node marked as unavailable until its quarantine ends.
         sleep(MAX_TTL).await;
     }
     Ok(())
 }
 
-/// Changes a setting of a node for a while.
-async fn strike_settings(site: &Site, strike: Strike) -> Result<()> {
-    // Clients of other nodes than processes have no user of their own.
-    let user = if site.cluster.backend() == Backend::Processes { USER } else { "default" };
-    let right = RIGHTS[strike.form % RIGHTS.len()];
-    let (without, with) = (format!("-{right}"), format!("+{right}"));
+/// Injects a fault by sending the node an administrative command, and reverts it afterward.
+async fn run_command_fault(testbed: &Testbed, planned: PlannedFault) -> Result<()> {
+    // Clients have a dedicated ACL user only on the `processes` backend.
+    let user = if testbed.cluster.backend() == Backend::Processes { USER } else { "default" };
+    let command = REVOCABLE_COMMANDS[planned.variant % REVOCABLE_COMMANDS.len()];
+    let (without, with) = (format!("-{command}"), format!("+{command}"));
     let replicas = "min-replicas-to-write";
-    let (begin, end): (&[&str], &[&str]) = match strike.trouble {
-        Trouble::KillConnections => (&["CLIENT", "KILL", "TYPE", "normal"], &["PING"]),
-        Trouble::Rights => (&["ACL", "SETUSER", user, &without], &["ACL", "SETUSER", user, &with]),
-        Trouble::ReadOnly => (&["CONFIG", "SET", replicas, "1"], &["CONFIG", "SET", replicas, "0"]),
-        Trouble::Full => {
+    let (begin, end): (&[&str], &[&str]) = match planned.kind {
+        FaultKind::KillConnections => (&["CLIENT", "KILL", "TYPE", "normal"], &["PING"]),
+        FaultKind::MissingPermission => {
+            (&["ACL", "SETUSER", user, &without], &["ACL", "SETUSER", user, &with])
+        }
+        FaultKind::ReadOnly => {
+            (&["CONFIG", "SET", replicas, "1"], &["CONFIG", "SET", replicas, "0"])
+        }
+        FaultKind::OutOfMemory => {
             (&["CONFIG", "SET", "maxmemory", "1"], &["CONFIG", "SET", "maxmemory", "0"])
         }
-        Trouble::FullOfReplies => {
+        FaultKind::FullOutputBuffers => {
             (&["CONFIG", "SET", "maxmemory", "16mb"], &["CONFIG", "SET", "maxmemory", "0"])
         }
         _ => return Ok(()),
     };
-    let node = site.cluster.node(strike.node);
-    note(site, strike, "");
+    let node = testbed.cluster.node(planned.node);
+    note(testbed, planned, "");
     node.command(begin).await?;
-    let glutton = match strike.trouble {
-        Trouble::FullOfReplies => Some(order_replies(node.addr()).await?),
+    let slow_reader = match planned.kind {
+        FaultKind::FullOutputBuffers => Some(fill_output_buffer(node.addr()).await?),
         _ => None,
     };
-    sleep(strike.length).await;
-    drop(glutton);
+    sleep(planned.length).await;
+    drop(slow_reader);
     node.command(end).await?;
     Ok(())
 }
 
-/// Orders large replies on a connection that nobody reads.
-async fn order_replies(node: std::net::SocketAddr) -> Result<TcpStream> {
+/// Requests large replies and returns the connection without reading them.
+async fn fill_output_buffer(node: std::net::SocketAddr) -> Result<TcpStream> {
     let mut stream = TcpStream::connect(node).await?;
-    let order = format!("*2\r\n$4\r\nECHO\r\n${REPLY}\r\n{}\r\n", "x".repeat(REPLY));
-    for _ in 0..REPLIES {
-        stream.write_all(order.as_bytes()).await?;
+    let request = format!(
+        "*2\r\n$4\r\nECHO\r\n${UNREAD_REPLY_SIZE}\r\n{}\r\n",
+        "x".repeat(UNREAD_REPLY_SIZE)
+    );
+    for _ in 0..UNREAD_REPLIES {
+        stream.write_all(request.as_bytes()).await?;
     }
     Ok(stream)
 }
 
-async fn strike_network(site: &Site, strike: Strike) -> Result<()> {
-    let seat = &site.seats[strike.client];
-    let proxies: Vec<&Proxy> = match strike.reach {
-        Reach::Node => site.seats.iter().map(|seat| &seat.proxies[strike.node]).collect(),
-        Reach::Client => seat.proxies.iter().collect(),
-        Reach::Link => vec![&seat.proxies[strike.node]],
+async fn run_network_fault(testbed: &Testbed, planned: PlannedFault) -> Result<()> {
+    let slot = &testbed.slots[planned.client];
+    let proxies: Vec<&Proxy> = match planned.scope {
+        Scope::Node => testbed.slots.iter().map(|slot| &slot.proxies[planned.node]).collect(),
+        Scope::Client => slot.proxies.iter().collect(),
+        Scope::Link => vec![&slot.proxies[planned.node]],
     };
-    let client = match strike.reach {
-        Reach::Client | Reach::Link => format!(" of {}", seat.name()),
-        Reach::Node => String::new(),
+    let client = match planned.scope {
+        Scope::Client | Scope::Link => format!(" of {}", slot.name()),
+        Scope::Node => String::new(),
     };
-    note(site, strike, &client);
-    // A delay beyond the time limit of the shortest TTL, and one that only costs time.
-    let delay = strike.length / 20;
-    proxies.iter().for_each(|proxy| match strike.trouble {
-        Trouble::Partition => proxy.partition(),
-        Trouble::LostRequests => proxy.partition_oneway(Direction::Requests),
-        Trouble::LostReplies => proxy.partition_oneway(Direction::Replies),
-        Trouble::Hold => proxy.hold(),
-        Trouble::Delay => proxy.slow(delay),
+    note(testbed, planned, &client);
+    // This gives delays of up to 250 ms. Some exceed the request timeout of locks with short TTLs,
+    // while others only slow the clients down.
+    let delay = planned.length / 20;
+    proxies.iter().for_each(|proxy| match planned.kind {
+        FaultKind::Partition => proxy.partition(),
+        FaultKind::LostRequests => proxy.partition_oneway(Direction::Requests),
+        FaultKind::LostReplies => proxy.partition_oneway(Direction::Replies),
+        FaultKind::Hold => proxy.hold(),
+        FaultKind::Delay => proxy.slow(delay),
         _ => proxy.reset(),
     });
-    sleep(strike.length).await;
-    // This also ends other faults of the same connections.
+    sleep(planned.length).await;
+    // This also heals any other faults on the same proxies.
     proxies.iter().for_each(|proxy| proxy.repair());
     Ok(())
 }
 
-async fn strike_client(site: &Site, strike: Strike) -> Result<()> {
-    let seat = &site.seats[strike.client];
-    let Ok(mut member) = seat.member.try_lock() else { return Ok(()) };
-    // The first client lives as long as the run: its memory is measured.
-    if strike.trouble == Trouble::Kill && strike.client == 0 {
+async fn run_client_fault(testbed: &Testbed, planned: PlannedFault) -> Result<()> {
+    let slot = &testbed.slots[planned.client];
+    let Ok(mut child) = slot.child.try_lock() else { return Ok(()) };
+    // The first client must survive the whole run, because its memory use is measured.
+    if planned.kind == FaultKind::KillClient && planned.client == 0 {
         return Ok(());
     }
-    if member.has_ended() {
-        site.found(format!("{} has ended by itself", member.name));
-        return site.replace(seat, &mut member).await;
+    if child.has_exited() {
+        testbed.record_violation(format!("{} exited unexpectedly", child.name));
+        return testbed.replace(slot, &mut child).await;
     }
-    note(site, strike, &format!(" {}", member.name));
-    match strike.trouble {
-        Trouble::Stop => {
-            member.stop(site.clock.now())?;
-            sleep(strike.length).await;
-            member.resume()
+    note(testbed, planned, &format!(" {}", child.name));
+    match planned.kind {
+        FaultKind::PauseClient => {
+            child.pause(testbed.clock.now())?;
+            sleep(planned.length).await;
+            child.resume()
         }
-        Trouble::Kill => site.replace(seat, &mut member).await,
+        FaultKind::KillClient => testbed.replace(slot, &mut child).await,
         _ => {
-            member.use_up_files(strike.length).await?;
-            sleep(strike.length).await;
+            child.exhaust_file_descriptors(planned.length).await?;
+            sleep(planned.length).await;
             Ok(())
         }
     }
@@ -432,14 +452,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_always_has_the_same_faults_and_sooner_or_later_all() {
-        let drawn = |seed| -> Vec<Strike> {
-            strikes(seed, (5, 4), Trouble::all(Backend::Processes)).take(500).collect()
+    fn the_plan_is_deterministic_and_covers_every_kind() {
+        let drawn = |seed| -> Vec<PlannedFault> {
+            plan_faults(seed, (5, 4), FaultKind::all(Backend::Processes)).take(500).collect()
         };
         assert_eq!(drawn(1), drawn(1));
         assert_ne!(drawn(1), drawn(2));
-        for trouble in Trouble::all(Backend::Processes) {
-            assert!(drawn(1).iter().any(|strike| strike.trouble == trouble), "{trouble:?}");
+        for kind in FaultKind::all(Backend::Processes) {
+            assert!(drawn(1).iter().any(|planned| planned.kind == kind), "{kind:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The options of the command line.
+//! Command-line options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,104 +7,108 @@ use clap::{Parser, Subcommand, ValueEnum};
 use quorlock_testkit::Backend;
 use serde::{Deserialize, Serialize};
 
-/// What this process is for.
+/// The role of this process.
 #[derive(Debug)]
-pub(crate) enum Task {
-    /// A whole run.
+pub(crate) enum Mode {
+    /// Coordinate a run.
     Run(Options),
-    /// A client, for the process that started this one.
+    /// Act as a client in the parent process's run.
     Client,
-    /// The store, for the process that started this one.
+    /// Act as the store in the parent process's run.
     Store,
 }
 
-/// Runs client processes with real locks on five real servers, while nodes, networks and clients
-/// fail, and looks for broken promises.
+/// Run client processes against five real servers while nodes, networks and clients fail at random,
+/// and check that no guarantee is violated.
 ///
-/// Exit codes: 0 if every promise was kept; 1 if not; 2 if the run was not possible; 130 after a
-/// second Ctrl-C. The first one ends the faults, and what has happened is judged.
+/// Press Ctrl-C once to stop injecting faults and check the run so far. Press it again to exit
+/// immediately.
+///
+/// Exit status: 0 if all checks passed, 1 if a check failed, 2 if the run could not be carried out,
+/// and 130 after a second Ctrl-C.
 #[derive(Debug, Parser)]
 #[command(name = "chaos", args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
     #[command(subcommand)]
-    part: Option<Part>,
-    /// The kind of the nodes [default: that of QUORLOCK_BACKEND, or the most realistic one that
-    /// this machine can run]
+    role: Option<ChildRole>,
+    /// Run the nodes on this backend [default: QUORLOCK_BACKEND, or the most realistic backend
+    /// available]
     #[arg(long, value_enum)]
     pub(crate) backend: Option<Backend>,
-    /// How long there are faults
+    /// Inject faults for N minutes
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     minutes: Option<u64>,
-    /// The same in seconds
+    /// Inject faults for N seconds
     #[arg(long, value_name = "N", default_value_t = 60)]
     seconds: u64,
-    /// No faults, only clients: what a fault changes shows in comparison
+    /// Run the clients without faults, as a baseline for comparison
     #[arg(long)]
     pub(crate) calm: bool,
-    /// Decides which faults happen, and when [default: another one each time]
+    /// Set the seed that determines which faults occur and when [default: random]
     #[arg(long, value_name = "N")]
     pub(crate) seed: Option<u64>,
-    /// Number of client processes, each with three tasks
+    /// Run N client processes, each with three tasks
     #[arg(long, value_name = "N", default_value_t = 4)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) clients: u16,
-    /// Write the history, and a page that shows it, into this new folder
-    #[arg(long, value_name = "FOLDER")]
+    /// Write the history and an HTML timeline to DIR, which must be new or empty
+    #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
-    /// A `quorlock-test-client` of another version, which competes for the same locks
-    #[arg(long, value_name = "PROGRAM")]
-    pub(crate) beside: Option<PathBuf>,
-    /// Plant a bug that the run has to find
+    /// Compete for the same locks with PROGRAM, a `quorlock-test-client` from another version
+    #[arg(long = "beside", value_name = "PROGRAM")]
+    pub(crate) other_version: Option<PathBuf>,
+    /// Enable a deliberate bug that the checks should detect
     #[arg(long, value_enum, hide = true)]
     pub(crate) plant: Option<Plant>,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
-enum Part {
-    /// Uses locks until the standard input ends
+enum ChildRole {
+    /// Acquire and release locks until standard input is closed
     #[command(hide = true)]
     Client,
-    /// Orders what clients do until the standard input ends
+    /// Record the order of client accesses until standard input is closed
     #[command(hide = true)]
     Store,
 }
 
-impl Task {
-    /// Reads the command line. Ends the process if it is wrong.
+impl Mode {
+    /// Parses the command line, and exits the process if it is invalid.
     pub(crate) fn from_arguments() -> Self {
         let options = Options::parse();
-        match options.part {
-            Some(Part::Client) => Self::Client,
-            Some(Part::Store) => Self::Store,
+        match options.role {
+            Some(ChildRole::Client) => Self::Client,
+            Some(ChildRole::Store) => Self::Store,
             None => Self::Run(options),
         }
     }
 }
 
 impl Options {
-    /// How long there are faults.
+    /// Returns how long faults are injected.
     pub(crate) fn length(&self) -> Duration {
         Duration::from_secs(self.minutes.map_or(self.seconds, |minutes| minutes * 60))
     }
 
-    /// The command that has the same faults again.
+    /// Returns a command line that repeats the same fault plan.
     pub(crate) fn command(&self, seed: u64, backend: Backend) -> String {
         let (seconds, clients) = (self.length().as_secs(), self.clients);
-        let beside = self.beside.iter().map(|program| format!(" --beside {}", program.display()));
-        let beside = beside.collect::<String>();
+        let extra =
+            self.other_version.iter().map(|program| format!(" --beside {}", program.display()));
+        let extra = extra.collect::<String>();
         format!(
-            "chaos --backend {backend} --seconds {seconds} --seed {seed} --clients {clients}{beside}"
+            "chaos --backend {backend} --seconds {seconds} --seed {seed} --clients {clients}{extra}"
         )
     }
 }
 
-/// A planted bug.
+/// A deliberate bug, used to test that the checks work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 pub(crate) enum Plant {
-    /// Clients go on after they have lost a lock.
+    /// Clients keep working after they have lost a lock.
     WorksOn,
-    /// Clients never release a lock, and so it is extended forever.
+    /// Clients never release their locks, so the locks are renewed forever.
     NeverReleases,
-    /// The store accepts writes with old fencing tokens.
+    /// The store accepts writes with stale fencing tokens.
     IgnoresTokens,
 }

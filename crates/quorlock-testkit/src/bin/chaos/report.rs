@@ -1,4 +1,4 @@
-//! The end of a run: the clients end, everything is judged, and the verdict is printed and written.
+//! Performs the checks at the end of a run and reports the results.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -13,124 +13,138 @@ use quorlock_testkit::history::History;
 use quorlock_testkit::picture::{Found, Picture};
 use tokio::time::sleep;
 
-use crate::site::{Record, Site};
-use crate::store::{Judgement, Store};
-use crate::{KEPT, LED, MAX_TTL, PASSED, RESOURCES, Result, client};
+use crate::store::{Store, StoreReport};
+use crate::testbed::{Record, Testbed};
+use crate::{
+    HANDOVER_RESOURCE, LEADER_RESOURCE, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES, Result, client,
+};
 
-/// How much longer than its TTL a key may be seen: clocks differ, and nodes are slow.
+/// Extra time allowed for a key to expire, to account for clock differences and slow nodes.
 const SLACK: Duration = Duration::from_secs(1);
-/// How long a free lock may take on nodes without faults.
-const AT_ONCE: Duration = Duration::from_secs(5);
-/// What the library keeps beside the lock keys: counters of fencing tokens stay for a day.
-const RECORDS: &str = "quorlock:";
+/// The timeout for acquiring a free lock, or closing a client, when all nodes are healthy.
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The prefix of the library's auxiliary keys. These may outlive a lock: fencing counters, for
+/// example, are kept for a day.
+const AUXILIARY_KEY_PREFIX: &str = "quorlock:";
 
-/// Lets the clients go on for a while without faults, and ends them. Then looks for keys that are
-/// left and locks that cannot be had.
+/// Lets the clients run without faults for a while and shuts them down. Then checks for leftover
+/// keys and for locks that cannot be acquired.
 ///
 /// # Errors
 ///
-/// A node does not answer.
-pub(crate) async fn settle(site: &Site) -> Result<()> {
-    // All quarantines are over then, also one that a client notices only at the end of another.
+/// Returns an error if a node does not reply.
+pub(crate) async fn settle(testbed: &Testbed) -> Result<()> {
+    // Wait for all quarantines to end, including one that a client only notices as another one
+    // ends.
     sleep(MAX_TTL * 2 + SLACK).await;
-    let living = end_clients(site).await;
-    // The value of a key that is read names all readers.
-    let of_the_living = |value: &str| living.iter().any(|id| value.contains(id));
-    for left in keys(site).await? {
-        // A lease that was passed on, and a lock that is held for longer than its guard, may still
-        // be there.
-        if of_the_living(&left.value) && ![KEPT, PASSED].contains(&left.residue.key.as_str()) {
-            site.found(format!("{} after its client has closed", Violation::Residue(left.residue)));
+    let client_ids = shut_down_clients(testbed).await;
+    // Search the whole value, because the value of a read lock lists all of its readers.
+    let belongs_to_closed_client = |value: &str| client_ids.iter().any(|id| value.contains(id));
+    for leftover in keys(testbed).await? {
+        // Keys may legitimately remain after a lease was handed over, or after a lock acquired with
+        // `hold_at_least` was released.
+        if belongs_to_closed_client(&leftover.value)
+            && ![MIN_HOLD_RESOURCE, HANDOVER_RESOURCE].contains(&leftover.residue.key.as_str())
+        {
+            testbed.record_violation(format!(
+                "{} after its client closed",
+                Violation::Residue(leftover.residue)
+            ));
         }
     }
     sleep(MAX_TTL + SLACK).await;
-    for left in keys(site).await? {
-        site.found(format!("{} after one TTL", Violation::Residue(left.residue)));
+    for leftover in keys(testbed).await? {
+        testbed.record_violation(format!("{} after one TTL", Violation::Residue(leftover.residue)));
     }
-    lock_everything(site).await
+    lock_everything(testbed).await
 }
 
-/// Lets all clients end. Returns the ids with which the values of their keys begin.
-async fn end_clients(site: &Site) -> Vec<String> {
-    let ending =
-        site.seats.iter().map(async |seat| (seat.name(), seat.member.lock().await.dismiss().await));
+/// Shuts down all clients and returns their IDs, which are the prefixes of their lock values.
+async fn shut_down_clients(testbed: &Testbed) -> Vec<String> {
+    let ending = testbed
+        .slots
+        .iter()
+        .map(async |slot| (slot.name(), slot.child.lock().await.shut_down().await));
     let mut ids = Vec::new();
     for (name, ended) in join_all(ending).await {
         match ended {
-            Ok(farewell) => {
-                let undrained = farewell.undrained.into_iter();
-                undrained.for_each(|error| site.found(format!("{name} cannot close: {error}")));
-                ids.push(farewell.id);
+            Ok(exit_report) => {
+                let undrained = exit_report.undrained.into_iter();
+                undrained.for_each(|error| {
+                    testbed.record_violation(format!("{name} failed to close: {error}"))
+                });
+                ids.push(exit_report.id);
             }
-            Err(error) => site.found(error.to_string()),
+            Err(error) => testbed.record_violation(error.to_string()),
         }
     }
     ids
 }
 
-/// A lock key on a node.
-struct Left {
+/// A lock key that still exists on a node.
+struct LeftoverKey {
     residue: Residue,
     value: String,
 }
 
-async fn keys(site: &Site) -> Result<Vec<Left>> {
-    let mut left = Vec::new();
-    for node in site.cluster.nodes() {
+async fn keys(testbed: &Testbed) -> Result<Vec<LeftoverKey>> {
+    let mut leftover = Vec::new();
+    for node in testbed.cluster.nodes() {
         for key in node.keys().await? {
-            if key.starts_with(RECORDS) {
+            if key.starts_with(AUXILIARY_KEY_PREFIX) {
                 continue;
             }
-            // It may expire between the two commands.
+            // The key may have expired since it was listed.
             if let Some(value) = node.get(&key).await? {
-                left.push(Left { residue: Residue { node: node.name(), key }, value });
+                leftover.push(LeftoverKey { residue: Residue { node: node.name(), key }, value });
             }
         }
     }
-    Ok(left)
+    Ok(leftover)
 }
 
-/// Checks that a new client gets every lock.
-async fn lock_everything(site: &Site) -> Result<()> {
-    let urls = site.cluster.nodes().iter().map(|node| node.client_url());
-    let builder = Redlock::builder(urls).node_names(site.node_names());
+/// Checks that a new client can acquire every lock.
+async fn lock_everything(testbed: &Testbed) -> Result<()> {
+    let urls = testbed.cluster.nodes().iter().map(|node| node.client_url());
+    let builder = Redlock::builder(urls).node_names(testbed.node_names());
     let redlock = builder.ttl(MAX_TTL).max_ttl(MAX_TTL).build()?;
-    for name in RESOURCES.iter().chain([&KEPT, &PASSED, &LED]) {
-        if let Err(error) = redlock.lock(*name).wait_for(AT_ONCE).await {
-            site.found(format!("{name} cannot be locked although all faults are over: {error}"));
+    for name in RESOURCES.iter().chain([&MIN_HOLD_RESOURCE, &HANDOVER_RESOURCE, &LEADER_RESOURCE]) {
+        if let Err(error) = redlock.lock(*name).wait_for(HEALTHY_TIMEOUT).await {
+            testbed
+                .record_violation(format!("failed to lock {name} after all faults ended: {error}"));
         }
     }
-    if let Err(error) = redlock.close(AT_ONCE).await {
-        site.found(format!("the last client cannot close: {error}"));
+    if let Err(error) = redlock.close(HEALTHY_TIMEOUT).await {
+        testbed.record_violation(format!("the final client failed to close: {error}"));
     }
     Ok(())
 }
 
-/// Everything that a run has shown.
+/// The merged history of a run and the results of checking it.
 #[derive(Debug)]
 pub(crate) struct Verdict {
     pub(crate) history: History,
     pub(crate) found: Vec<Found>,
-    pub(crate) store: Judgement,
+    pub(crate) store: StoreReport,
 }
 
-/// Judges everything: by the history, and by what the store saw.
+/// Checks the merged history of all clients, and adds the violations that the store detected.
 ///
 /// # Errors
 ///
-/// The store or a file of the history is gone.
-pub(crate) async fn judge(site: &Site, store: &Store) -> Result<Verdict> {
+/// Returns an error if the store is unreachable or a journal cannot be read.
+pub(crate) async fn judge(testbed: &Testbed, store: &Store) -> Result<Verdict> {
     let mut history = History::new();
-    let record = std::mem::take(&mut *site.record());
+    let record = std::mem::take(&mut *testbed.record());
     for file in &record.journals {
         client::read(file, &mut history)?;
     }
     history.extend(record.events.iter().cloned());
     let mut found = record.found.clone();
-    *site.record() = record;
+    *testbed.record() = record;
     let violations = Checker::new().check(&history);
-    // Restarted nodes lose their counters, so the order of two calls at the same time is not
-    // promised.
+    // Restarted nodes lose their fencing counters, so the tokens of concurrent acquisitions are not
+    // guaranteed to be ordered.
     let violations = violations.iter().filter(|violation| !violation.is_order_of_one_time());
     found.extend(
         violations
@@ -141,61 +155,66 @@ pub(crate) async fn judge(site: &Site, store: &Store) -> Result<Verdict> {
     Ok(Verdict { history, found, store })
 }
 
-/// How much more a client may use in the last quarter of a run than in the first.
-const ALLOWED: f64 = 1.10;
-/// A shorter run says nothing: a process first needs more while it gets to know its work.
-const LONG_ENOUGH: Duration = Duration::from_secs(600);
+/// The maximum ratio of a client's mean memory use in the last quarter of a run to that in the
+/// first quarter.
+const MAX_GROWTH: f64 = 1.10;
+/// The minimum run length for the memory check. In shorter runs, normal growth during warm-up would
+/// look like a leak.
+const MIN_RUN_LENGTH: Duration = Duration::from_secs(600);
 
-/// The memory of the client that lives as long as the run, in kilobytes.
+/// The mean memory use, in kilobytes, of the first client at the start and end of a run. That
+/// client is never killed.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Growth {
+pub(crate) struct MemoryGrowth {
     first: f64,
     last: f64,
     is_long_enough: bool,
 }
 
-impl Growth {
-    /// Compares the first and the last quarter of these samples, which were taken at equal
-    /// distances.
+impl MemoryGrowth {
+    /// Averages the first and last quarters of `samples`, which must be evenly spaced. Returns
+    /// `None` if there are fewer than four samples.
     pub(crate) fn of(samples: &[u64], length: Duration) -> Option<Self> {
         let quarter = samples.len() / 4;
         let mean = |part: &[u64]| part.iter().sum::<u64>() as f64 / part.len() as f64;
         (quarter > 0).then(|| Self {
             first: mean(&samples[..quarter]),
             last: mean(&samples[samples.len() - quarter..]),
-            is_long_enough: length >= LONG_ENOUGH,
+            is_long_enough: length >= MIN_RUN_LENGTH,
         })
     }
 
-    /// Whether it grows by more than a run of this length explains.
-    pub(crate) fn is_too_much(self) -> bool {
-        self.is_long_enough && self.last > self.first * ALLOWED
+    /// Returns `true` if the run was long enough to check and memory use grew beyond the limit.
+    pub(crate) fn is_excessive(self) -> bool {
+        self.is_long_enough && self.last > self.first * MAX_GROWTH
     }
 }
 
-impl fmt::Display for Growth {
+impl fmt::Display for MemoryGrowth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { first, last, .. } = self;
         write!(
             f,
-            "memory of the first client: {first:.0} kB in the first quarter, {last:.0} kB in the last"
+            "first client's memory use: {first:.0} kB in the first quarter, {last:.0} kB in the last"
         )?;
-        f.write_str(match (self.is_too_much(), self.is_long_enough) {
-            (true, _) => ": TOO MUCH MORE",
+        f.write_str(match (self.is_excessive(), self.is_long_enough) {
+            (true, _) => " (EXCESSIVE GROWTH)",
             (false, true) => "",
-            (false, false) => " (judged from ten minutes on)",
+            (false, false) => " (not checked in runs shorter than 10 minutes)",
         })
     }
 }
 
-/// How many broken promises are printed.
-const MOST_PRINTED: usize = 20;
-/// How much of a run is drawn if nothing was found.
-const DRAWN: Duration = Duration::from_secs(20);
-/// How much before a drawn moment belongs to it: longer than any lock is held.
-const BEFORE: Duration = Duration::from_secs(30);
+/// The maximum number of violations to print.
+const MAX_PRINTED: usize = 20;
+/// The length of the final part of the run that the timeline always shows. The same length of
+/// history is kept after each violation.
+const TIMELINE_WINDOW: Duration = Duration::from_secs(20);
+/// The length of history that is kept before each point of interest. It is longer than any lock is
+/// held.
+const TIMELINE_LEAD_IN: Duration = Duration::from_secs(30);
 
-/// A finished run.
+/// The results of a finished run.
 #[derive(Debug)]
 pub(crate) struct Report<'a> {
     /// The command that repeats the run.
@@ -204,60 +223,62 @@ pub(crate) struct Report<'a> {
     pub(crate) ended: Duration,
     pub(crate) record: &'a Record,
     pub(crate) verdict: &'a Verdict,
-    pub(crate) memory: Option<Growth>,
+    pub(crate) memory: Option<MemoryGrowth>,
 }
 
 impl Report<'_> {
-    /// Whether every promise was kept.
+    /// Returns `true` if there were no violations and no excessive memory growth.
     pub(crate) fn is_clean(&self) -> bool {
-        self.verdict.found.is_empty() && !self.memory.is_some_and(|memory| memory.is_too_much())
+        self.verdict.found.is_empty() && !self.memory.is_some_and(|memory| memory.is_excessive())
     }
 
-    /// Prints the counts, and what was found.
+    /// Prints the fault and outcome counts, the memory use and the violations.
     pub(crate) fn print(&self) {
-        println!("{:<24}{:>10}", "fault", "times");
+        println!("{:<24}{:>10}", "fault", "count");
         self.record.faults.iter().for_each(|(name, times)| println!("{name:<24}{times:>10}"));
-        println!("\n{:<34}{:>10}", "outcome", "times");
+        println!("\n{:<38}{:>10}", "outcome", "count");
         let counts = &self.verdict.store.counts;
-        counts.iter().for_each(|(name, times)| println!("{name:<34}{times:>10}"));
+        counts.iter().for_each(|(name, times)| println!("{name:<38}{times:>10}"));
         if let Some(memory) = self.memory {
             println!("\n{memory}");
         }
-        println!("\n{} broken promises", self.verdict.found.len());
-        for found in self.verdict.found.iter().take(MOST_PRINTED) {
+        println!("\nviolations: {}", self.verdict.found.len());
+        for found in self.verdict.found.iter().take(MAX_PRINTED) {
             println!("    {}", found.text);
         }
-        println!("again: {}", self.command);
+        println!("rerun with: {}", self.command);
     }
 
-    /// Writes the history of the run itself, and the page. Those of the clients are in the folder
-    /// already.
+    /// Writes the coordinator's events and the HTML timeline to `directory`, which already contains
+    /// the clients' journals.
     ///
     /// # Errors
     ///
-    /// A file cannot be written.
-    pub(crate) fn write(&self, folder: &Path) -> Result<()> {
-        let mut file = BufWriter::new(File::create(folder.join("run.jsonl"))?);
+    /// Returns an error if a file cannot be written.
+    pub(crate) fn write(&self, directory: &Path) -> Result<()> {
+        let mut file = BufWriter::new(File::create(directory.join("run.jsonl"))?);
         self.record.events.iter().cloned().collect::<History>().write_lines(&mut file)?;
         file.flush()?;
-        fs::write(folder.join("index.html"), self.page())?;
+        fs::write(directory.join("index.html"), self.page())?;
         Ok(())
     }
 
     fn page(&self) -> String {
-        let part = self.ended.saturating_sub(DRAWN)..=self.ended;
+        let part = self.ended.saturating_sub(TIMELINE_WINDOW)..=self.ended;
         let moments = self.verdict.found.iter().flat_map(|found| &found.moments);
         let moments: Vec<Duration> = moments.copied().chain([self.ended]).collect();
-        // Hours of history are too much for a page, so it gets only what is drawn.
+        // Hours of history would be too large for one page, so keep only the events near the parts
+        // that are drawn.
         let is_drawn = |at: Duration| {
-            let mut near =
-                moments.iter().map(|moment| moment.saturating_sub(BEFORE)..=*moment + DRAWN);
+            let mut near = moments
+                .iter()
+                .map(|moment| moment.saturating_sub(TIMELINE_LEAD_IN)..=*moment + TIMELINE_WINDOW);
             near.any(|range| range.contains(&at))
         };
         let events = self.verdict.history.events().iter().filter(|event| is_drawn(event.inv));
         let history: History = events.cloned().collect();
         let picture = Picture {
-            title: "A run with faults on real servers".to_owned(),
+            title: "Chaos test".to_owned(),
             about: self.command.clone(),
             workers: self.record.workers.clone(),
             nodes: (0..5).map(|node| format!("n{node}")).collect(),
@@ -266,7 +287,7 @@ impl Report<'_> {
             beside: None,
             chapters: Vec::new(),
             found: self.verdict.found.clone(),
-            part: Some(("The end of the faults".to_owned(), part)),
+            part: Some(("End of the fault phase".to_owned(), part)),
         };
         picture.page()
     }
@@ -277,14 +298,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_run_may_not_need_a_tenth_more_at_its_end() {
-        let judged = |last, length| {
+    fn growth_over_ten_percent_fails_only_long_runs() {
+        let is_excessive = |last, length| {
             let samples = [[1000; 5], [5000; 5], [1; 5], [last; 5]].concat();
-            Growth::of(&samples, length).unwrap().is_too_much()
+            MemoryGrowth::of(&samples, length).unwrap().is_excessive()
         };
-        assert!(!judged(1100, LONG_ENOUGH));
-        assert!(judged(1101, LONG_ENOUGH));
-        assert!(!judged(9000, LONG_ENOUGH / 2));
-        assert_eq!(Growth::of(&[1, 2, 3], LONG_ENOUGH), None);
+        assert!(!is_excessive(1100, MIN_RUN_LENGTH));
+        assert!(is_excessive(1101, MIN_RUN_LENGTH));
+        assert!(!is_excessive(9000, MIN_RUN_LENGTH / 2));
+        assert_eq!(MemoryGrowth::of(&[1, 2, 3], MIN_RUN_LENGTH), None);
     }
 }

@@ -1,4 +1,4 @@
-//! One run, from its begin to its report.
+//! Drives a run from startup to the final report.
 
 use std::fs;
 use std::future::pending;
@@ -13,126 +13,133 @@ use tokio::process::{Child, ChildStdin};
 use tokio::time::{sleep, timeout};
 
 use crate::Result;
-use crate::beside::compete;
-use crate::nemesis::rage;
+use crate::nemesis::inject_faults;
 use crate::options::{Options, Plant};
-use crate::report::{Growth, Report, judge, settle};
-use crate::site::{self, Site};
-use crate::store::{Address, Opening, Store};
+use crate::other_version::compete;
+use crate::report::{MemoryGrowth, Report, judge, settle};
+use crate::store::{Address, Store, StoreConfig};
+use crate::testbed::{self, Testbed};
 
-/// How often the memory of a client is measured.
-const MEASURE_EVERY: Duration = Duration::from_secs(1);
-/// How often the run says that it goes on, in measurements.
-const SPEAK_EVERY: usize = 60;
-const EXIT_BROKEN: u8 = 1;
+/// The interval at which the first client's memory use is sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of memory samples between progress messages.
+const SAMPLES_PER_MESSAGE: usize = 60;
+const EXIT_CHECK_FAILED: u8 = 1;
 const EXIT_INTERRUPTED: u8 = 130;
 
-/// Runs everything. Returns the exit code.
+/// Performs a run, handling Ctrl-C, and returns the exit status.
 ///
 /// # Errors
 ///
-/// The run is not possible here.
+/// Returns an error if the run cannot be carried out.
 pub(crate) async fn run(options: &Options) -> Result<ExitCode> {
     let mut interrupt = Interrupt::new()?;
     let (first, second) = tokio::sync::oneshot::channel::<()>();
     let listening = async {
         interrupt.heard().await;
-        eprintln!("chaos: the faults end now; press Ctrl-C again to end at once");
+        eprintln!("chaos: stopping the faults; press Ctrl-C again to exit immediately");
         drop(first);
         interrupt.heard().await;
     };
     tokio::select! {
         biased;
         () = listening => {
-            eprintln!("chaos: interrupted; nodes and clients are ended");
+            eprintln!("chaos: interrupted; stopping the nodes and clients");
             Ok(ExitCode::from(EXIT_INTERRUPTED))
         }
-        code = until_the_end(options, async { drop(second.await) }) => code,
+        code = run_and_report(options, async { drop(second.await) }) => code,
     }
 }
 
-async fn until_the_end(
+async fn run_and_report(
     options: &Options,
     interrupted: impl Future<Output = ()>,
 ) -> Result<ExitCode> {
     let seed = options.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
-    let folder = match &options.report {
-        Some(folder) => new_folder(folder)?,
+    let directory = match &options.report {
+        Some(directory) => create_report_directory(directory)?,
         None => quorlock_testkit::scratch_folder()?,
     };
     let begin = HostClock::new()?.now();
     let clock = HostClock::new()?.since(begin);
-    let (_store, _open, address) = open_store(begin, options.plant).await?;
-    let site = Site::open(options, (clock, begin), (seed, address, folder.clone())).await?;
-    println!("seed {seed}, {:?} of faults on {}", options.length(), site.cluster.backend());
+    let (_store, _open, address) = start_store(begin, options.plant).await?;
+    let testbed =
+        Testbed::open(options, (clock, begin), (seed, address, directory.clone())).await?;
+    println!("seed {seed}, duration {:?}, backend {}", options.length(), testbed.cluster.backend());
     let mut memory = Vec::new();
-    let over = async { drop(timeout(options.length(), interrupted).await) };
+    let fault_phase = async { drop(timeout(options.length(), interrupted).await) };
     let faults = async {
         if options.calm {
-            over.await;
+            fault_phase.await;
             return Ok(());
         }
-        rage(&site, over).await
+        inject_faults(&testbed, fault_phase).await
     };
     let store = Store::connect(address).await?;
-    let beside = async {
-        match &options.beside {
-            Some(program) => compete(&site, &store, program).await,
+    let other_version = async {
+        match &options.other_version {
+            Some(program) => compete(&testbed, &store, program).await,
             None => pending().await,
         }
     };
     tokio::select! {
         biased;
         ended = faults => ended?,
-        failed = beside => failed?,
-        () = measure(&site, &mut memory) => {}
+        failed = other_version => failed?,
+        () = sample_memory(&testbed, &mut memory) => {}
     }
     let ended = clock.now();
-    settle(&site).await?;
-    let verdict = judge(&site, &store).await?;
-    let record = std::mem::take(&mut *site.record());
-    let memory = Growth::of(&memory, options.length());
-    let command = options.command(seed, site.cluster.backend());
+    settle(&testbed).await?;
+    let verdict = judge(&testbed, &store).await?;
+    let record = std::mem::take(&mut *testbed.record());
+    let memory = MemoryGrowth::of(&memory, options.length());
+    let command = options.command(seed, testbed.cluster.backend());
     let report = Report { command, ended, record: &record, verdict: &verdict, memory };
     report.print();
     if options.report.is_some() {
-        report.write(&folder)?;
+        report.write(&directory)?;
     }
-    Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_BROKEN) })
+    Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_CHECK_FAILED) })
 }
 
-/// A folder for a report: it must not contain an older one.
-fn new_folder(folder: &PathBuf) -> Result<PathBuf> {
-    fs::create_dir_all(folder)?;
-    if fs::read_dir(folder)?.next().is_some() {
-        return Err(format!("{} is not empty", folder.display()).into());
+/// Creates the report directory if necessary. It must be empty, so that two reports are never
+/// mixed.
+fn create_report_directory(directory: &PathBuf) -> Result<PathBuf> {
+    fs::create_dir_all(directory)?;
+    if fs::read_dir(directory)?.next().is_some() {
+        return Err(format!("report directory {} is not empty", directory.display()).into());
     }
-    Ok(fs::canonicalize(folder)?)
+    Ok(fs::canonicalize(directory)?)
 }
 
-async fn open_store(begin: Duration, plant: Option<Plant>) -> Result<(Child, ChildStdin, Address)> {
-    let opening = Opening { begin, ignores_tokens: plant == Some(Plant::IgnoresTokens) };
-    let folder = quorlock_testkit::scratch_folder()?;
+async fn start_store(
+    begin: Duration,
+    plant: Option<Plant>,
+) -> Result<(Child, ChildStdin, Address)> {
+    let config = StoreConfig { begin, ignores_tokens: plant == Some(Plant::IgnoresTokens) };
+    let directory = quorlock_testkit::scratch_folder()?;
     let (mut process, input) =
-        site::start("store", &folder, &serde_json::to_string(&opening)?).await?;
-    let output = process.stdout.take().ok_or("the store has no output")?;
-    let address = BufReader::new(output).lines().next_line().await?.ok_or("no store")?;
+        testbed::start("store", &directory, &serde_json::to_string(&config)?).await?;
+    let output = process.stdout.take().ok_or("the store's stdout is not piped")?;
+    let address = BufReader::new(output).lines().next_line().await?;
+    let address = address.ok_or("the store exited before printing its address")?;
     Ok((process, input, address.parse()?))
 }
 
-/// Measures the memory of the first client, forever, and says now and then that the run goes on.
-async fn measure(site: &Site, samples: &mut Vec<u64>) {
+/// Samples the first client's memory use and prints periodic progress messages. Never returns.
+async fn sample_memory(testbed: &Testbed, samples: &mut Vec<u64>) {
     loop {
-        sleep(MEASURE_EVERY).await;
-        // While it is locked, the client is stopped: it needs what it needed before.
-        let measured = match site.seats[0].member.try_lock() {
-            Ok(member) => member.memory(),
+        sleep(SAMPLE_INTERVAL).await;
+        // The mutex is locked while the client has a fault, such as a pause. Reuse the previous
+        // sample in that case.
+        let measured = match testbed.slots[0].child.try_lock() {
+            Ok(child) => child.memory(),
             Err(_) => samples.last().copied(),
         };
         samples.extend(measured);
-        if samples.len().is_multiple_of(SPEAK_EVERY) {
-            let faults: u64 = site.record().faults.values().sum();
-            eprintln!("chaos: {} min, {faults} faults", samples.len() / SPEAK_EVERY);
+        if samples.len().is_multiple_of(SAMPLES_PER_MESSAGE) {
+            let faults: u64 = testbed.record().faults.values().sum();
+            eprintln!("chaos: {} min, {faults} faults", samples.len() / SAMPLES_PER_MESSAGE);
         }
     }
 }

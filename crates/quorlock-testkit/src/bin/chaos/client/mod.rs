@@ -1,7 +1,8 @@
-//! A client process: real, so that it can be stopped and killed. It works until its standard input
-//! ends.
+//! Implements a client, which acquires and releases locks until its standard input is closed.
+//!
+//! Each client is a separate process so that it can be paused and killed.
 
-mod deeds;
+mod operations;
 mod worker;
 
 use std::fs::{self, File};
@@ -23,80 +24,82 @@ use crate::options::Plant;
 use crate::store::{Address, Store};
 use crate::{MAX_TTL, Result, TASKS};
 
-/// How many files a client may have open: so few that it can use them up.
-const MOST_FILES: u64 = 128;
-/// How long the last releases may take.
-const CLOSE_WITHIN: Duration = Duration::from_secs(10);
+/// The client's limit on open files. It is low so that the client can easily exhaust it.
+const MAX_OPEN_FILES: u64 = 128;
+/// The time to wait for pending releases during shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a client has to know, as one line on its standard input: URLs have passwords, and arguments
-/// are public.
+/// A client's configuration, sent as one line of JSON on its standard input. It is not passed as
+/// arguments because the URLs contain passwords, and other users can see a process's arguments.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Assignment {
-    /// Another name for every process.
+pub(crate) struct ClientConfig {
+    /// A name that is unique to this process.
     pub(crate) name: String,
     pub(crate) urls: Vec<String>,
     pub(crate) node_names: Vec<String>,
     pub(crate) store: Address,
     pub(crate) journal: PathBuf,
-    /// When the run began, on the monotonic clock.
+    /// The start of the run, on the monotonic clock.
     pub(crate) begin: Duration,
     pub(crate) seed: u64,
     pub(crate) plant: Option<Plant>,
 }
 
-/// What a client says before it ends, as one line on its standard output.
+/// The report that a client prints as one line of JSON before it exits.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Farewell {
-    /// The id with which the values of its keys begin.
+pub(crate) struct ExitReport {
+    /// The client's ID, which is the prefix of its lock values.
     pub(crate) id: String,
-    /// Why some releases were not confirmed.
+    /// The error from `close`, if some releases were not confirmed.
     pub(crate) undrained: Option<String>,
 }
 
-/// The names of the tasks of a client.
+/// Returns the names of a client's worker tasks.
 pub(crate) fn tasks_of(client: &str) -> impl Iterator<Item = String> {
     (0..TASKS).map(move |task| format!("{client}.w{task}"))
 }
 
-/// Works until the standard input ends. A line of it is a time in milliseconds, for which all files
-/// are used up.
+/// Runs the workers until standard input is closed.
+///
+/// The first line of input is the [`ClientConfig`]. Each later line is a duration in milliseconds
+/// for which the client exhausts its file descriptors.
 ///
 /// # Errors
 ///
-/// The first line makes no sense, or the store is gone.
+/// Returns an error if the input is invalid or the store is unreachable.
 pub(crate) async fn work() -> Result<()> {
-    // With it the test kit ends this process if all others were killed.
+    // This file lets the test kit's reaper kill this process if the coordinator is killed.
     fs::write("pid", std::process::id().to_string())?;
-    platform::limit_files(MOST_FILES)?;
-    let mut orders = orders();
-    let assignment = orders.recv().await.ok_or("no assignment")?;
-    let assignment: Assignment = serde_json::from_str(&assignment)?;
-    let redlock = Redlock::builder(&assignment.urls)
-        .node_names(&assignment.node_names)
-        .label(&assignment.name)
+    platform::limit_files(MAX_OPEN_FILES)?;
+    let mut stdin_lines = stdin_lines();
+    let config = stdin_lines.recv().await.ok_or("no client configuration on stdin")?;
+    let config: ClientConfig = serde_json::from_str(&config)?;
+    let redlock = Redlock::builder(&config.urls)
+        .node_names(&config.node_names)
+        .label(&config.name)
         .ttl(MAX_TTL)
         .max_ttl(MAX_TTL)
         .build()?;
-    let (over, is_over) = signal::channel(());
+    let (stop_sender, stop_receiver) = signal::channel(());
     let mut tasks = Vec::new();
-    for worker in workers(&assignment, &redlock).await? {
-        tasks.push(tokio::spawn(worker.run(is_over.clone())));
+    for worker in workers(&config, &redlock).await? {
+        tasks.push(tokio::spawn(worker.run(stop_receiver.clone())));
     }
-    while let Some(order) = orders.recv().await {
-        use_up_files(Duration::from_millis(order.parse()?)).await;
+    while let Some(line) = stdin_lines.recv().await {
+        exhaust_file_descriptors(Duration::from_millis(line.parse()?)).await;
     }
-    drop(over);
+    drop(stop_sender);
     for task in tasks {
         task.await??;
     }
-    let (id, closed) = (redlock.id(), redlock.close(CLOSE_WITHIN).await);
-    let farewell = Farewell { id, undrained: closed.err().map(|error| error.to_string()) };
-    println!("{}", serde_json::to_string(&farewell)?);
+    let (id, closed) = (redlock.id(), redlock.close(CLOSE_TIMEOUT).await);
+    let exit_report = ExitReport { id, undrained: closed.err().map(|error| error.to_string()) };
+    println!("{}", serde_json::to_string(&exit_report)?);
     Ok(())
 }
 
-async fn workers(assignment: &Assignment, redlock: &Redlock) -> Result<Vec<Worker>> {
-    let Assignment { name, store, journal, begin, seed, plant, .. } = assignment;
+async fn workers(config: &ClientConfig, redlock: &Redlock) -> Result<Vec<Worker>> {
+    let ClientConfig { name, store, journal, begin, seed, plant, .. } = config;
     let store = Store::connect(*store).await?;
     let journal = Journal::create(journal)?;
     let clock = HostClock::new()?.since(*begin);
@@ -113,11 +116,11 @@ async fn workers(assignment: &Assignment, redlock: &Redlock) -> Result<Vec<Worke
     Ok(tasks_of(name).map(worker).collect())
 }
 
-/// The lines of the standard input.
-fn orders() -> mpsc::UnboundedReceiver<String> {
-    let (sender, orders) = mpsc::unbounded_channel();
-    // A thread of its own: a runtime waits for its blocking reads when it ends, and this one may
-    // never return.
+/// Returns a channel that receives the lines of standard input.
+fn stdin_lines() -> mpsc::UnboundedReceiver<String> {
+    let (sender, stdin_lines) = mpsc::unbounded_channel();
+    // Use a dedicated thread. A tokio runtime waits for its blocking reads when it shuts down, and
+    // this read may never return.
     std::thread::spawn(move || {
         for line in stdin().lines().map_while(io::Result::ok) {
             if sender.send(line).is_err() {
@@ -125,47 +128,50 @@ fn orders() -> mpsc::UnboundedReceiver<String> {
             }
         }
     });
-    orders
+    stdin_lines
 }
 
-/// Opens files until the system refuses, and closes them after a while.
-async fn use_up_files(length: Duration) {
+/// Opens files until that fails, and closes them again after `length`.
+async fn exhaust_file_descriptors(length: Duration) {
     let files: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
     sleep(length).await;
     drop(files);
 }
 
-/// The file in which this process writes its history. Each event is one write, so a process that is
-/// killed loses nothing that it had done. Clones write to the same file.
+/// The file in which this process records its history. Clones write to the same file.
+///
+/// Each event is written with a single unbuffered write, so no recorded event is lost if the
+/// process is killed.
 #[derive(Clone, Debug)]
 pub(crate) struct Journal(Arc<File>);
 
 impl Journal {
-    /// Begins a new file.
+    /// Creates a journal at `path`.
     ///
     /// # Errors
     ///
-    /// The file cannot be made.
+    /// Returns an error if the file already exists or cannot be created.
     pub(crate) fn create(path: &Path) -> io::Result<Self> {
         Ok(Self(Arc::new(File::create_new(path)?)))
     }
 
-    /// Adds an event. A client that cannot write its history ends, since nothing that it does could
-    /// be judged.
+    /// Appends an event. Exits the process if the write fails, because an incomplete history cannot
+    /// be checked.
     pub(crate) fn push(&self, event: &Event) {
-        let line = event.to_line().expect("a run does not last for 584 years") + "\n";
+        let line = event.to_line().expect("a run should last less than 584 years") + "\n";
         if let Err(error) = (&*self.0).write_all(line.as_bytes()) {
-            eprintln!("chaos: the history cannot be written: {error}");
+            eprintln!("chaos: failed to write the history: {error}");
             std::process::exit(2);
         }
     }
 }
 
-/// Adds the events of a file to a history. A line that a killed process did not finish is left out.
+/// Appends the events in the journal at `path` to `history`. Ignores an incomplete last line, which
+/// a killed process may leave.
 ///
 /// # Errors
 ///
-/// The file cannot be read, or a finished line is not an event.
+/// Returns an error if the file cannot be read or a complete line is not a valid event.
 pub(crate) fn read(path: &Path, history: &mut History) -> io::Result<()> {
     let text = fs::read_to_string(path)?;
     let finished = text.rsplit_once('\n').map_or("", |(finished, _)| finished);

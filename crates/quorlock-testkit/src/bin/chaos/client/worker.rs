@@ -1,5 +1,5 @@
-//! One task of a client process: it acquires locks, visits the store while it holds them, and ends
-//! them.
+//! Implements a worker, a task that acquires locks, visits the store while holding them, and
+//! records its actions in the history.
 
 use std::pin::pin;
 use std::time::{Duration, Instant};
@@ -17,19 +17,19 @@ use crate::Result;
 use crate::options::Plant;
 use crate::store::{Store, Visit};
 
-/// How long a task waits between two locks, in milliseconds.
-const THINKS: (u64, u64) = (5, 400);
-/// How long it works with a lock, in milliseconds.
-const WORKS: (u64, u64) = (1, 800);
-/// How long it waits between two visits to the store, in milliseconds.
-const BETWEEN_VISITS: (u64, u64) = (2, 40);
+/// The range of delays between operations, in milliseconds.
+const IDLE_MS: (u64, u64) = (5, 400);
+/// The range of times for which a lock is held, in milliseconds.
+const WORK_MS: (u64, u64) = (1, 800);
+/// The range of delays between visits to the store, in milliseconds.
+const VISIT_INTERVAL_MS: (u64, u64) = (2, 40);
 
-/// The TTL of locks that their task extends itself.
-pub(super) const EXTENDED_BY_HAND: Duration = Duration::from_millis(400);
-/// How long after a release it writes once more at most, in milliseconds.
-const LATE: u64 = 500;
+/// The TTL of locks that the worker extends manually.
+pub(super) const MANUAL_RENEWAL_TTL: Duration = Duration::from_millis(400);
+/// The maximum delay between a release and a deliberately late write, in milliseconds.
+const MAX_LATE_WRITE_MS: u64 = 500;
 
-/// A task, with everything that it needs.
+/// The state of one worker task.
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) redlock: Redlock,
@@ -42,33 +42,33 @@ pub(super) struct Worker {
     pub(super) plant: Option<Plant>,
 }
 
-/// An acquire that has begun.
-pub(super) struct Asked {
-    /// Each resource, with its acquire in the history.
+/// An acquisition that has been started.
+pub(super) struct Acquisition {
+    /// Each requested resource, with its acquire event for the history.
     locks: Vec<(String, Event)>,
-    /// The latest visit to the store that this process knew of.
+    /// The number of the latest store visit that this process knew of at the start.
     seen: u64,
 }
 
 /// A held lock.
 pub(super) struct Held {
     guard: Guard,
-    pass: Pass,
-    entry: Entry,
-    /// Whether the deed extends the lock itself.
-    pub(super) by_hand: bool,
+    info: LockInfo,
+    history: LockRecorder,
+    /// Whether the worker extends the lock manually.
+    pub(super) renews_manually: bool,
 }
 
-/// What the store gets to see of a lock.
-struct Pass {
+/// The details of a lock that are sent to the store with each visit.
+struct LockInfo {
     token: Option<u64>,
     is_shared: bool,
-    asked: Asked,
+    asked: Acquisition,
 }
 
-/// A guard of any kind, with its fencing token.
+/// Any kind of guard, which can be split into a plain [`Guard`] and an optional fencing token.
 pub(super) trait Acquired {
-    /// Whether others may hold the lock in the same way.
+    /// Whether this is a read lock.
     const IS_SHARED: bool = false;
     fn parts(self) -> (Guard, Option<u64>);
 }
@@ -94,51 +94,51 @@ impl Acquired for ReadGuard {
 }
 
 impl Worker {
-    /// Does one deed after the other until the run is over.
+    /// Performs random operations until the sender for `stop` is dropped.
     ///
     /// # Errors
     ///
-    /// The store is gone.
-    pub(super) async fn run(mut self, over: watch::Receiver<()>) -> Result<()> {
-        while over.has_changed().is_ok() {
-            sleep(self.dice.millis(THINKS.0, THINKS.1)).await;
-            self.turn().await?;
+    /// Returns an error if the store is unreachable.
+    pub(super) async fn run(mut self, stop: watch::Receiver<()>) -> Result<()> {
+        while stop.has_changed().is_ok() {
+            sleep(self.dice.millis(IDLE_MS.0, IDLE_MS.1)).await;
+            self.run_operation().await?;
         }
         Ok(())
     }
 
-    /// Notes that an acquire begins.
-    pub(super) fn ask(&mut self, resources: &[&str]) -> Asked {
+    /// Creates the history events for an acquisition that starts now.
+    pub(super) fn begin_acquire(&mut self, resources: &[&str]) -> Acquisition {
         let now = self.clock.now();
         let begun = |name: &&str| ((*name).to_owned(), self.recorder.acquire(name, now));
-        Asked { locks: resources.iter().map(begun).collect(), seen: self.store.seen() }
+        Acquisition { locks: resources.iter().map(begun).collect(), seen: self.store.seen() }
     }
 
-    /// Records and counts the outcome of an acquire. Returns the lock, if the client has it.
-    pub(super) fn got<A: Acquired>(
+    /// Records and counts the outcome of an acquisition. Returns the lock if it was acquired.
+    pub(super) fn finish_acquire<A: Acquired>(
         &self,
-        deed: &str,
-        asked: Asked,
+        operation: &str,
+        asked: Acquisition,
         outcome: std::result::Result<Option<A>, Error>,
     ) -> Option<Held> {
         let now = self.clock.now();
-        self.count_acquire(deed, outcome.as_ref().map(Option::is_some));
+        self.count_acquire(operation, outcome.as_ref().map(Option::is_some));
         let Ok(Some(acquired)) = outcome else {
             self.refused(asked);
             return None;
         };
         let (guard, token) = acquired.parts();
-        // A guard that is lost already never counted.
+        // If the guard is already lost, record a lease of zero length.
         let deadline = guard.valid_until().map_or(now, |until| self.clock.at(until));
-        let Asked { locks, seen } = asked;
-        // A lock on one of several names has only that one.
+        let Acquisition { locks, seen } = asked;
+        // `any_of` acquires only one of the requested resources. Record the rest as refused.
         let (held, others): (Vec<_>, Vec<_>) = (locks.into_iter())
             .partition(|(name, _)| guard.resources().names().any(|held| held == name));
-        self.refused(Asked { locks: others, seen });
+        self.refused(Acquisition { locks: others, seen });
         for (_, event) in &held {
             self.journal.push(&event.clone().granted(now, deadline, token));
         }
-        let entry = Entry {
+        let history = LockRecorder {
             recorder: self.recorder.clone(),
             journal: self.journal.clone(),
             clock: self.clock,
@@ -146,19 +146,20 @@ impl Worker {
             deadline,
         };
         if A::IS_SHARED {
-            entry.shares(now);
+            history.shares(now);
         }
-        let pass = Pass { token, is_shared: A::IS_SHARED, asked: Asked { locks: held, seen } };
-        Some(Held { guard, pass, entry, by_hand: false })
+        let info =
+            LockInfo { token, is_shared: A::IS_SHARED, asked: Acquisition { locks: held, seen } };
+        Some(Held { guard, info, history, renews_manually: false })
     }
 
-    /// Records that an acquire did not get the lock.
-    pub(super) fn refused(&self, asked: Asked) {
+    /// Records that an acquisition failed.
+    pub(super) fn refused(&self, asked: Acquisition) {
         let now = self.clock.now();
         asked.locks.into_iter().for_each(|(_, event)| self.journal.push(&event.refused(now)));
     }
 
-    fn count_acquire(&self, deed: &str, outcome: std::result::Result<bool, &Error>) {
+    fn count_acquire(&self, operation: &str, outcome: std::result::Result<bool, &Error>) {
         let what = match outcome {
             Ok(true) => "granted",
             Ok(false) | Err(Error::Held { .. }) => "held by another",
@@ -166,27 +167,30 @@ impl Worker {
             Err(Error::Quarantined { .. }) => "quarantined",
             Err(Error::TooLate { .. }) => "too late",
             Err(Error::Lost { .. }) => "lost",
-            Err(error) => return self.store.odd(format!("{}: {deed}: {error}", self.name)),
+            Err(error) => {
+                return self.store.report_unexpected(format!("{}: {operation}: {error}", self.name));
+            }
         };
-        self.store.count(format!("{deed}: {what}"));
+        self.store.count(format!("{operation}: {what}"));
     }
 
     /// Works with the lock for a random time, or until it is lost.
     pub(super) async fn work(&mut self, held: &mut Held) -> Result<()> {
-        let length = self.dice.millis(WORKS.0, WORKS.1);
+        let length = self.dice.millis(WORK_MS.0, WORK_MS.1);
         self.work_for(held, length).await
     }
 
-    /// Works with the lock for this time, or until it is lost.
+    /// Visits the store repeatedly for `length`, or until the lock is lost.
     pub(super) async fn work_for(&mut self, held: &mut Held, length: Duration) -> Result<()> {
-        let pause = self.dice.millis(BETWEEN_VISITS.0, BETWEEN_VISITS.1);
-        let Held { guard, pass, entry, by_hand } = held;
-        let (guard, by_hand) = (&*guard, *by_hand);
-        let visits = Stay { worker: self, guard, pass, by_hand }.visits(length, pause);
+        let pause = self.dice.millis(VISIT_INTERVAL_MS.0, VISIT_INTERVAL_MS.1);
+        let Held { guard, info, history, renews_manually } = held;
+        let (guard, renews_manually) = (&*guard, *renews_manually);
+        let visits =
+            CriticalSection { worker: self, guard, info, renews_manually }.visits(length, pause);
         if self.plant == Some(Plant::WorksOn) {
             return visits.await;
         }
-        let mut lost = pin!(entry.until_lost(guard));
+        let mut lost = pin!(history.until_lost(guard));
         let reason = tokio::select! {
             biased;
             reason = &mut lost => reason,
@@ -199,41 +203,43 @@ impl Worker {
         Ok(())
     }
 
-    /// Releases the lock and waits for the nodes.
+    /// Releases the lock and waits for the result. For a fenced lock, this sometimes sends one more
+    /// write afterward.
     pub(super) async fn release(&mut self, mut held: Held) -> Result<()> {
-        let events = held.entry.end(&held.guard);
+        let events = held.history.end(&held.guard);
         if self.plant == Some(Plant::NeverReleases) {
             std::mem::forget(held.guard);
             return Ok(());
         }
         let released = held.guard.release().await;
         self.released(events, &released);
-        if held.pass.token.is_some() && self.dice.chance(0.3) {
-            // As a program does that was stopped after its last look at the lock: the store has to
-            // refuse this.
-            sleep(self.dice.millis(0, LATE)).await;
-            self.visit(&held.pass, false).await?;
+        if held.info.token.is_some() && self.dice.chance(0.3) {
+            // Simulate a program that was paused between checking the lock and writing. The store
+            // must reject this write if it has seen a newer token.
+            sleep(self.dice.millis(0, MAX_LATE_WRITE_MS)).await;
+            self.visit(&held.info, false).await?;
         }
         Ok(())
     }
 
-    /// Visits the store for each resource, and writes if the lock has a fencing token.
-    async fn visit(&self, pass: &Pass, valid: bool) -> Result<()> {
-        let as_reader = if pass.is_shared { " as a reader" } else { "" };
-        for (resource, event) in &pass.asked.locks {
+    /// Visits the store once for each resource. If the lock has a fencing token, each visit is also
+    /// a write.
+    async fn visit(&self, info: &LockInfo, valid: bool) -> Result<()> {
+        let as_reader = if info.is_shared { " as a reader" } else { "" };
+        for (resource, event) in &info.asked.locks {
             let begun = self.clock.now();
             let visit = Visit {
-                // A writer that goes on as a reader is another holder: it is not alone any more.
+                // After a downgrade, the lock is not exclusive, so it counts as a different holder.
                 holder: format!("{}#{}{as_reader}", self.name, event.attempt().unwrap_or_default()),
                 resource: resource.clone(),
-                shared: pass.is_shared,
-                token: pass.token,
-                asked: pass.asked.seen,
+                shared: info.is_shared,
+                token: info.token,
+                asked: info.asked.seen,
                 valid,
             };
             let verdict = self.store.visit(visit).await?;
-            if pass.token.is_some() {
-                let write = self.recorder.write(resource, pass.token, begun);
+            if info.token.is_some() {
+                let write = self.recorder.write(resource, info.token, begun);
                 self.journal.push(&write.answered(self.clock.now(), verdict));
                 self.store.count(match verdict {
                     Verdict::Refused => "write: refused",
@@ -244,33 +250,35 @@ impl Worker {
         Ok(())
     }
 
-    /// Releases the lock in the background.
+    /// Drops the guard, which releases the lock in the background.
     pub(super) fn release_by_drop(&self, mut held: Held) {
-        let events = held.entry.end(&held.guard);
+        let events = held.history.end(&held.guard);
         drop(held.guard);
         self.store.count("release: by drop");
         self.finish(events);
     }
 
-    /// Goes on with the lock as a reader, if it is not lost.
+    /// Downgrades the lock to a read lock. Returns `None` if the downgrade fails.
     pub(super) async fn downgrade(&self, held: Held) -> Option<Held> {
-        let Held { guard, pass, mut entry, by_hand } = held;
-        entry.look(&guard);
-        // Others may read as soon as a node knows it.
-        entry.shares(self.clock.now());
+        let Held { guard, info, mut history, renews_manually } = held;
+        history.record_renewal(&guard);
+        // Other readers can acquire the lock as soon as the nodes process the downgrade, so record
+        // it beforehand.
+        history.shares(self.clock.now());
         let reading = guard.downgrade().await;
         self.store.count(if reading.is_ok() { "downgrade: done" } else { "downgrade: lost" });
         let Ok(reading) = reading else {
-            self.finish(entry.close());
+            self.finish(history.close());
             return None;
         };
-        let pass = Pass { token: None, is_shared: true, ..pass };
-        Some(Held { guard: guard_of(reading), pass, entry, by_hand })
+        let info = LockInfo { token: None, is_shared: true, ..info };
+        Some(Held { guard: guard_of(reading), info, history, renews_manually })
     }
 
-    /// Ends the lock for this process, and returns its guard for another way to go on.
-    pub(super) fn part_with(&self, mut held: Held) -> Guard {
-        let events = held.entry.end(&held.guard);
+    /// Records a release in the history but returns the guard, so that the caller can hand the
+    /// lease over.
+    pub(super) fn detach(&self, mut held: Held) -> Guard {
+        let events = held.history.end(&held.guard);
         self.finish(events);
         held.guard
     }
@@ -282,7 +290,7 @@ impl Worker {
             Ok(_) => "release: pending",
             Err(Error::Lost { .. }) => "release: lost",
             Err(error) => {
-                return self.store.odd(format!("{}: release: {error}", self.name));
+                return self.store.report_unexpected(format!("{}: release: {error}", self.name));
             }
         });
     }
@@ -293,21 +301,21 @@ impl Worker {
     }
 }
 
-/// A worker that holds a lock.
-struct Stay<'a> {
+/// The work that a worker performs while it holds a lock.
+struct CriticalSection<'a> {
     worker: &'a Worker,
     guard: &'a Guard,
-    pass: &'a Pass,
-    by_hand: bool,
+    info: &'a LockInfo,
+    renews_manually: bool,
 }
 
-impl Stay<'_> {
-    /// Visits the store until the time is over.
+impl CriticalSection<'_> {
+    /// Visits the store repeatedly for `length`, sleeping for `pause` between visits.
     async fn visits(self, length: Duration, pause: Duration) -> Result<()> {
         let end = Instant::now() + length;
         loop {
             let valid = self.guard.is_valid() || self.worker.plant == Some(Plant::WorksOn);
-            self.worker.visit(self.pass, valid).await?;
+            self.worker.visit(self.info, valid).await?;
             let left = end.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Ok(());
@@ -317,9 +325,9 @@ impl Stay<'_> {
         }
     }
 
-    /// Extends a lock without a keeper, when half of its time is over.
+    /// Extends a manually renewed lock once its remaining validity is at most half of its TTL.
     async fn extend(&self) {
-        if !self.by_hand || self.guard.valid_for() > EXTENDED_BY_HAND / 2 {
+        if !self.renews_manually || self.guard.valid_for() > MANUAL_RENEWAL_TTL / 2 {
             return;
         }
         self.worker.store.count(match self.guard.extend().await {
@@ -327,68 +335,73 @@ impl Stay<'_> {
             Err(Error::NoQuorum { .. }) => "extend: no quorum",
             Err(Error::Lost { .. }) => "extend: lost",
             Err(error) => {
-                return self.worker.store.odd(format!("{}: extend: {error}", self.worker.name));
+                return self
+                    .worker
+                    .store
+                    .report_unexpected(format!("{}: extend: {error}", self.worker.name));
             }
         });
     }
 }
 
-/// How often a lock is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How often it is looked at near its deadline, to notice whether this process itself is late.
-const LOOK_CLOSELY_EVERY: Duration = Duration::from_millis(1);
-/// What is near: more than the longest notice of a loss.
-const NEAR: Duration = Duration::from_millis(50);
-/// A timer that is later than this shows that the process did not run.
-const ON_TIME: Duration = Duration::from_millis(3);
-/// How long a process that did not run may take to catch up.
+/// The interval at which a guard's deadline is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The polling interval near the deadline. It is short so that a stall of this process is detected.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long before the deadline fast polling starts. This is more than the longest time by which
+/// the library reports a loss early.
+const FAST_POLL_WINDOW: Duration = Duration::from_millis(50);
+/// A timer that fires later than this indicates that the process was stalled.
+const STALL_THRESHOLD: Duration = Duration::from_millis(3);
+/// The time that a process has to catch up after a stall.
 const CATCH_UP: Duration = Duration::from_millis(50);
 
-/// The place of one lock in the history.
+/// Records the events of one held lock in the history.
 #[derive(Clone, Debug)]
-pub(super) struct Entry {
+pub(super) struct LockRecorder {
     pub(super) recorder: Recorder,
     pub(super) journal: Journal,
     pub(super) clock: HostClock,
-    /// The acquires, one for each resource.
+    /// The attempt numbers in the history, one for each resource.
     pub(super) attempts: Vec<u64>,
-    /// The deadline as recorded so far.
+    /// The most recently recorded deadline.
     pub(super) deadline: Duration,
 }
 
-impl Entry {
-    /// Waits until the loss of the lock is reported, and records it. Meanwhile records all extends.
+impl LockRecorder {
+    /// Waits until the guard reports that the lock is lost, and records the loss. Also records
+    /// renewals while waiting.
     pub(super) async fn until_lost(&mut self, guard: &Guard) -> LostReason {
         let mut lost = guard.lost();
-        let mut lateness = Lateness::default();
+        let mut stalls = StallDetector::default();
         loop {
             let now = Instant::now();
-            let near = self.deadline.saturating_sub(self.clock.at(now)) < NEAR;
-            let planned = now + if near { LOOK_CLOSELY_EVERY } else { LOOK_EVERY };
+            let near = self.deadline.saturating_sub(self.clock.at(now)) < FAST_POLL_WINDOW;
+            let planned = now + if near { FAST_POLL_INTERVAL } else { POLL_INTERVAL };
             let reported = timeout_at(planned.into(), &mut lost).await;
-            lateness.look(planned, Instant::now());
+            stalls.observe(planned, Instant::now());
             if let Ok(reason) = reported {
                 let now = Instant::now();
-                let excused = lateness.excuses(now).map(|until| self.clock.at(until));
+                let excused = stalls.excused_until(now).map(|until| self.clock.at(until));
                 let lag = excused.unwrap_or_default().saturating_sub(self.deadline);
                 self.lost(self.clock.at(now), lag);
                 return reason;
             }
-            self.look(guard);
+            self.record_renewal(guard);
         }
     }
 
-    /// Records the end of the lock, before it is released. Returns the events, to be finished when
-    /// the release has returned.
+    /// Records the start of a release. Returns the release events, which the caller completes when
+    /// the release returns.
     pub(super) fn end(&mut self, guard: &Guard) -> Vec<Event> {
-        self.look(guard);
+        self.record_renewal(guard);
         self.close()
     }
 
-    /// The same for a lock whose guard is gone.
+    /// Like [`end`](Self::end), but for a lock whose guard has been consumed.
     pub(super) fn close(&self) -> Vec<Event> {
         let now = self.clock.now();
-        // The process was stopped after its last look at the lock.
+        // If the deadline has passed, the process was paused after it last polled the guard.
         if let Some(lag) = now.checked_sub(self.deadline) {
             self.lost(now, lag);
         }
@@ -398,17 +411,19 @@ impl Entry {
         events
     }
 
-    /// Records that others may read from then on. A reader is never alone, so for it that is the
-    /// moment at which it gets the lock.
+    /// Records that the lock is shared with other readers from `now` on. For a read lock, this is
+    /// the time of acquisition.
     pub(super) fn shares(&self, now: Duration) {
         for attempt in &self.attempts {
             self.journal.push(&self.recorder.shares(*attempt, now));
         }
     }
 
-    /// Records an extend, if there was one. The library has decided about it before the old
-    /// deadline, and that may be long ago.
-    pub(super) fn look(&mut self, guard: &Guard) {
+    /// Records a renewal if the guard's deadline has moved.
+    ///
+    /// The library accepted the renewal before the previous deadline, which may be long past by
+    /// now, so the event is backdated if necessary.
+    pub(super) fn record_renewal(&mut self, guard: &Guard) {
         let Some(until) = guard.valid_until() else { return };
         let deadline = self.clock.at(until);
         if deadline <= self.deadline {
@@ -429,23 +444,23 @@ impl Entry {
     }
 }
 
-/// Whether this process ran when it had to: a stopped process reports a loss late, and that is no
-/// fault of the library.
+/// Detects stalls of this process. A paused process reports a loss late, and that must not be
+/// blamed on the library.
 #[derive(Debug, Default)]
-struct Lateness {
-    /// When the process last woke up too late.
+struct StallDetector {
+    /// The last time at which a timer fired late.
     woke: Option<Instant>,
 }
 
-impl Lateness {
-    fn look(&mut self, planned: Instant, now: Instant) {
-        if now > planned + ON_TIME {
+impl StallDetector {
+    fn observe(&mut self, planned: Instant, now: Instant) {
+        if now > planned + STALL_THRESHOLD {
             self.woke = Some(now);
         }
     }
 
-    /// Until when a report may be late because the process did not run. `None`: it always ran.
-    fn excuses(&self, now: Instant) -> Option<Instant> {
+    /// Returns the time until which a stall excuses a late report, or `None` if there was no stall.
+    fn excused_until(&self, now: Instant) -> Option<Instant> {
         self.woke.map(|woke| now.min(woke + CATCH_UP))
     }
 }
@@ -455,14 +470,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_process_that_did_not_run_is_excused_and_not_for_long() {
+    fn only_a_stall_excuses_a_late_report_and_only_briefly() {
         let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
-        let mut lateness = Lateness::default();
-        lateness.look(at(10), at(12));
-        assert_eq!(lateness.excuses(at(500)), None);
-        lateness.look(at(10), at(400));
-        assert_eq!(lateness.excuses(at(410)), Some(at(410)));
-        assert_eq!(lateness.excuses(at(900)), Some(at(450)));
+        let mut stalls = StallDetector::default();
+        stalls.observe(at(10), at(12));
+        assert_eq!(stalls.excused_until(at(500)), None);
+        stalls.observe(at(10), at(400));
+        assert_eq!(stalls.excused_until(at(410)), Some(at(410)));
+        assert_eq!(stalls.excused_until(at(900)), Some(at(450)));
     }
 }

@@ -1,6 +1,8 @@
-//! A process of its own that stands for what the locks protect. It sees all clients in one order,
-//! and also passes leases from one process to another and counts what the clients did: so nothing
-//! of that is lost with a client that is killed.
+//! Implements the store, a separate process that simulates the resource that the locks protect.
+//!
+//! Clients access ("visit") the store while they hold a lock, and the store puts all visits into a
+//! single order. It also passes leases between clients and counts the outcomes of their operations,
+//! so that neither is lost when a client is killed.
 
 mod oracle;
 
@@ -22,40 +24,41 @@ use self::oracle::Oracle;
 pub(crate) use self::oracle::Visit;
 use crate::Result;
 
-/// How many leases wait for another process. Older ones have expired by then.
-const LEASES: usize = 16;
-/// How many strange results are reported at most.
-const MOST_ODD: usize = 20;
+/// The maximum number of leases that wait to be resumed. Older leases will have expired and are
+/// discarded.
+const MAX_LEASES: usize = 16;
+/// The maximum number of unexpected errors to report.
+const MAX_UNEXPECTED: usize = 20;
 
-/// What a client says, as one line.
+/// A request to the store, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Visit(Visit),
-    /// Something happened once more.
+    /// Increments the counter for an outcome.
     Count(String),
-    /// A call returned what it must not return.
-    Odd(String),
-    /// A lease for any other process.
-    Leave(String),
-    /// The latest of these leases.
-    Fetch,
-    /// Everything that was found and counted.
+    /// Reports that a library call returned an error that it should never return.
+    Unexpected(String),
+    /// Stores a lease for any worker to resume.
+    PutLease(String),
+    /// Removes and returns the most recently stored lease.
+    TakeLease,
+    /// Returns all violations and counts.
     Judge,
 }
 
-/// The answer, as one line.
+/// A reply from the store, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 enum Reply {
     Visited(u64, Verdict),
-    Noted,
+    Done,
     Lease(Option<String>),
-    Judged(Judgement),
+    Judged(StoreReport),
 }
 
-/// Everything that the store knows at the end.
+/// The results that the store has collected.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Judgement {
-    /// The broken promises.
+pub(crate) struct StoreReport {
+    /// The violations, including unexpected errors.
     pub(crate) found: Vec<Found>,
     /// How often each outcome occurred.
     pub(crate) counts: BTreeMap<String, u64>,
@@ -66,61 +69,62 @@ struct State {
     clock: HostClock,
     oracle: Oracle,
     counts: BTreeMap<String, u64>,
-    odd: Vec<Found>,
+    unexpected_errors: Vec<Found>,
     leases: VecDeque<String>,
 }
 
-/// What the store has to know, as one line on its standard input.
+/// The store's configuration, sent as one line of JSON on its standard input.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Opening {
-    /// When the run began, on the monotonic clock.
+pub(crate) struct StoreConfig {
+    /// The start of the run, on the monotonic clock.
     pub(crate) begin: std::time::Duration,
-    /// Whether every write is accepted, whatever its token: a planted bug.
+    /// Whether to accept every write regardless of its fencing token. This is a deliberate bug.
     pub(crate) ignores_tokens: bool,
 }
 
-/// Serves clients until the standard input ends. Prints its address first.
+/// Prints the store's address, then serves clients until standard input is closed.
 ///
 /// # Errors
 ///
-/// No loopback port is free, or the first line of the input makes no sense.
+/// Returns an error if the first line of input is not a valid [`StoreConfig`], or if no loopback
+/// port can be bound.
 pub(crate) async fn serve() -> Result<()> {
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
-    let opening: Opening = serde_json::from_str(&line)?;
+    let config: StoreConfig = serde_json::from_str(&line)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     println!("{}", listener.local_addr()?);
-    // The process that started this one ends it, also when that process is killed.
+    // Standard input is closed when the parent process exits, even if it is killed.
     std::thread::spawn(|| {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
-    let clock = HostClock::new()?.since(opening.begin);
-    let oracle = Oracle::new(opening.ignores_tokens);
-    let (counts, odd, leases) = Default::default();
-    let state = State { clock, oracle, counts, odd, leases };
+    let clock = HostClock::new()?.since(config.begin);
+    let oracle = Oracle::new(config.ignores_tokens);
+    let (counts, unexpected_errors, leases) = Default::default();
+    let state = State { clock, oracle, counts, unexpected_errors, leases };
     let state = Arc::new(Mutex::new(state));
     loop {
         let (client, _) = listener.accept().await?;
-        tokio::spawn(attend(client, Arc::clone(&state)));
+        tokio::spawn(serve_client(client, Arc::clone(&state)));
     }
 }
 
-/// Answers one client until it is gone.
-async fn attend(client: TcpStream, state: Arc<Mutex<State>>) -> Result<()> {
+/// Serves one client until it disconnects.
+async fn serve_client(client: TcpStream, state: Arc<Mutex<State>>) -> Result<()> {
     client.set_nodelay(true)?;
     let (requests, mut replies) = client.into_split();
     let mut requests = BufReader::new(requests).lines();
     while let Some(line) = requests.next_line().await? {
         let request = serde_json::from_str(&line)?;
-        let reply = state.lock().unwrap_or_else(PoisonError::into_inner).answer(request);
+        let reply = state.lock().unwrap_or_else(PoisonError::into_inner).handle(request);
         replies.write_all(format!("{}\n", serde_json::to_string(&reply)?).as_bytes()).await?;
     }
     Ok(())
 }
 
 impl State {
-    fn answer(&mut self, request: Request) -> Reply {
+    fn handle(&mut self, request: Request) -> Reply {
         match request {
             Request::Visit(visit) => {
                 let (number, verdict) = self.oracle.visit(visit, self.clock.now());
@@ -128,71 +132,72 @@ impl State {
             }
             Request::Count(what) => {
                 *self.counts.entry(what).or_default() += 1;
-                Reply::Noted
+                Reply::Done
             }
-            Request::Odd(text) => {
-                if self.odd.len() < MOST_ODD {
-                    self.odd.push(Found { text, moments: vec![self.clock.now()] });
+            Request::Unexpected(text) => {
+                if self.unexpected_errors.len() < MAX_UNEXPECTED {
+                    self.unexpected_errors.push(Found { text, moments: vec![self.clock.now()] });
                 }
-                Reply::Noted
+                Reply::Done
             }
-            Request::Leave(lease) => {
-                self.leases.truncate(LEASES - 1);
+            Request::PutLease(lease) => {
+                self.leases.truncate(MAX_LEASES - 1);
                 self.leases.push_front(lease);
-                Reply::Noted
+                Reply::Done
             }
-            Request::Fetch => Reply::Lease(self.leases.pop_front()),
+            Request::TakeLease => Reply::Lease(self.leases.pop_front()),
             Request::Judge => {
-                let found = [self.oracle.judge(), self.odd.clone()].concat();
-                Reply::Judged(Judgement { found, counts: self.counts.clone() })
+                let found = [self.oracle.judge(), self.unexpected_errors.clone()].concat();
+                Reply::Judged(StoreReport { found, counts: self.counts.clone() })
             }
         }
     }
 }
 
-/// Where a store can be reached.
+/// The address of a store.
 pub(crate) type Address = SocketAddr;
 
-/// The connection of one process to the store. Its clones share it.
+/// A process's connection to the store. Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Store {
-    letters: mpsc::UnboundedSender<Letter>,
+    outbox: mpsc::UnboundedSender<Envelope>,
     seen: Arc<AtomicU64>,
 }
 
-/// A request, and who waits for the reply.
-type Letter = (Request, oneshot::Sender<Reply>);
+/// A request and the channel for its reply.
+type Envelope = (Request, oneshot::Sender<Reply>);
 
 impl Store {
-    /// Connects.
+    /// Connects to the store at `address`.
     ///
     /// # Errors
     ///
-    /// The store is gone.
+    /// Returns an error if the store is unreachable.
     pub(crate) async fn connect(address: Address) -> Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let (letters, received) = mpsc::unbounded_channel();
+        let (outbox, received) = mpsc::unbounded_channel();
         tokio::spawn(exchange(stream, received));
-        Ok(Self { letters, seen: Arc::default() })
+        Ok(Self { outbox, seen: Arc::default() })
     }
 
-    /// The number of the latest visit that this process knows of.
+    /// Returns the number of the latest visit that this process knows of.
     pub(crate) fn seen(&self) -> u64 {
         self.seen.load(Ordering::Relaxed)
     }
 
-    /// Visits the store. Returns whether it has stored the write.
+    /// Visits the store and returns whether it accepted the write.
     ///
     /// # Errors
     ///
-    /// The store is gone.
+    /// Returns an error if the store is unreachable.
     ///
     /// # Cancel safety
     ///
-    /// The store may see the visit or not. The connection can be used further.
+    /// If the future is dropped, the store may or may not receive the visit. The connection remains
+    /// usable.
     pub(crate) async fn visit(&self, visit: Visit) -> Result<Verdict> {
-        match self.ask(Request::Visit(visit)).await? {
+        match self.request(Request::Visit(visit)).await? {
             Reply::Visited(number, verdict) => {
                 self.seen.fetch_max(number, Ordering::Relaxed);
                 Ok(verdict)
@@ -201,70 +206,70 @@ impl Store {
         }
     }
 
-    /// Counts something, in the background.
+    /// Counts an outcome without waiting for the reply.
     pub(crate) fn count(&self, what: impl Into<String>) {
-        // If the store is gone, the next visit says so.
-        drop(self.letters.send((Request::Count(what.into()), oneshot::channel().0)));
+        // If the store is unreachable, the next visit reports the error.
+        drop(self.outbox.send((Request::Count(what.into()), oneshot::channel().0)));
     }
 
-    /// Reports a result that no call may have, in the background.
-    pub(crate) fn odd(&self, what: String) {
-        drop(self.letters.send((Request::Odd(what), oneshot::channel().0)));
+    /// Reports an unexpected error from the library without waiting for the reply.
+    pub(crate) fn report_unexpected(&self, what: String) {
+        drop(self.outbox.send((Request::Unexpected(what), oneshot::channel().0)));
     }
 
-    /// Leaves a lease for another process.
+    /// Stores a lease for any worker to resume.
     ///
     /// # Errors
     ///
-    /// The store is gone.
-    pub(crate) async fn leave(&self, lease: String) -> Result<()> {
-        self.ask(Request::Leave(lease)).await.map(drop)
+    /// Returns an error if the store is unreachable.
+    pub(crate) async fn put_lease(&self, lease: String) -> Result<()> {
+        self.request(Request::PutLease(lease)).await.map(drop)
     }
 
-    /// Takes the latest lease that a process has left.
+    /// Removes and returns the most recently stored lease.
     ///
     /// # Errors
     ///
-    /// The store is gone.
-    pub(crate) async fn fetch(&self) -> Result<Option<String>> {
-        match self.ask(Request::Fetch).await? {
+    /// Returns an error if the store is unreachable.
+    pub(crate) async fn take_lease(&self) -> Result<Option<String>> {
+        match self.request(Request::TakeLease).await? {
             Reply::Lease(lease) => Ok(lease),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Returns everything that was found and counted so far.
+    /// Returns the violations and counts so far.
     ///
     /// # Errors
     ///
-    /// The store is gone.
-    pub(crate) async fn judge(&self) -> Result<Judgement> {
-        match self.ask(Request::Judge).await? {
+    /// Returns an error if the store is unreachable.
+    pub(crate) async fn judge(&self) -> Result<StoreReport> {
+        match self.request(Request::Judge).await? {
             Reply::Judged(judgement) => Ok(judgement),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn ask(&self, request: Request) -> Result<Reply> {
+    async fn request(&self, request: Request) -> Result<Reply> {
         let (sender, reply) = oneshot::channel();
-        self.letters.send((request, sender))?;
+        self.outbox.send((request, sender))?;
         Ok(reply.await?)
     }
 }
 
 fn unexpected(reply: &Reply) -> crate::Error {
-    format!("the store answered another question: {reply:?}").into()
+    format!("unexpected reply from the store: {reply:?}").into()
 }
 
-/// Sends one request after the other, each after the reply to the one before. Ends with the last
-/// handle.
-async fn exchange(stream: TcpStream, mut letters: mpsc::UnboundedReceiver<Letter>) -> Result<()> {
+/// Sends requests one at a time, waiting for each reply. Returns when the last [`Store`] clone is
+/// dropped.
+async fn exchange(stream: TcpStream, mut outbox: mpsc::UnboundedReceiver<Envelope>) -> Result<()> {
     let (replies, mut requests) = stream.into_split();
     let mut replies = BufReader::new(replies).lines();
-    while let Some((request, sender)) = letters.recv().await {
+    while let Some((request, sender)) = outbox.recv().await {
         requests.write_all(format!("{}\n", serde_json::to_string(&request)?).as_bytes()).await?;
-        let line = replies.next_line().await?.ok_or("the store has ended")?;
-        // A visit that was given up has no one who waits.
+        let line = replies.next_line().await?.ok_or("the store closed the connection")?;
+        // The receiver is gone if the caller was canceled or does not need the reply.
         drop(sender.send(serde_json::from_str(&line)?));
     }
     Ok(())

@@ -1,11 +1,10 @@
-//! Judges locks by the order of visits alone. No clock takes part: neither that of the library nor
-//! any other.
+//! Detects violations from the order of store visits alone, without relying on any clock.
 //!
-//! A client visits the store again and again while its guard says that it is valid. It sends a
-//! visit only after the reply to the one before. So the guard was valid before its first visit
-//! arrived, and also after the reply to its last but one. A guard that is lost never becomes valid
-//! again: it was valid all the time between the two. If that time overlaps with the time of another
-//! guard of the same resource, two clients held the lock.
+//! A client visits the store repeatedly while its guard is valid. Before each visit, it waits for
+//! the reply to the previous one and then checks the guard. The guard was therefore valid before
+//! the first visit arrived, and also after the store replied to the second-to-last visit. Because a
+//! lost guard never becomes valid again, it was valid for that entire interval. If the intervals of
+//! two guards for the same resource overlap, two clients held the lock simultaneously.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -15,48 +14,47 @@ use quorlock_testkit::picture::Found;
 use quorlock_testkit::simulation::FencedStore;
 use serde::{Deserialize, Serialize};
 
-/// How many broken promises of one kind and resource are reported at most.
-const MOST: usize = 20;
+/// The maximum number of violations to report for each check and resource.
+const MAX_REPORTED: usize = 20;
 
-/// A client comes to the store with a lock.
+/// One access to the store by the holder of a lock.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Visit {
-    /// The worker, and the number of its acquire: another one for every lock.
+    /// The worker's name and attempt number, which together identify one acquisition.
     pub(crate) holder: String,
-    /// What is locked.
     pub(crate) resource: String,
-    /// Whether others may hold the lock in the same way.
+    /// Whether this is a read lock.
     pub(crate) shared: bool,
     /// The fencing token, if the lock has one.
     pub(crate) token: Option<u64>,
-    /// The latest visit that the process knew of when it called for the lock.
+    /// The number of the latest visit that the process knew of when it requested the lock.
     pub(crate) asked: u64,
-    /// Whether the guard is valid, seen after the reply to the visit before.
+    /// Whether the guard was valid when checked after the reply to the previous visit.
     pub(crate) valid: bool,
 }
 
-/// All visits so far.
+/// A summary of all visits so far.
 #[derive(Debug, Default)]
 pub(crate) struct Oracle {
     visits: u64,
-    stays: BTreeMap<String, HashMap<String, Stay>>,
+    tenures: BTreeMap<String, HashMap<String, Tenure>>,
     store: FencedStore,
-    /// Accepts every write: a planted bug, which the judges have to find.
+    /// Whether to accept every write. This is a deliberate bug that the checks should detect.
     ignores_tokens: bool,
 }
 
-/// What is known of one lock of one client. Numbers are those of visits.
+/// The visits made under one acquisition of a lock, identified by their sequence numbers.
 #[derive(Clone, Debug)]
-struct Stay {
+struct Tenure {
     holder: String,
     shared: bool,
     token: Option<u64>,
     asked: u64,
     first: u64,
-    /// The last visit but one.
-    sure: Option<u64>,
+    /// The second-to-last visit, which is the latest one at which the guard was certainly valid.
+    last_proven: Option<u64>,
     last: u64,
-    /// The times of the first and the last visit: only for the reader.
+    /// The times of the first and last visits. They are only used in the report.
     seen: (Duration, Duration),
 }
 
@@ -65,7 +63,7 @@ impl Oracle {
         Self { ignores_tokens, ..Self::default() }
     }
 
-    /// Takes a visit. Returns its number, and whether its write is stored.
+    /// Records a visit. Returns its sequence number and whether its write was accepted.
     pub(crate) fn visit(&mut self, visit: Visit, now: Duration) -> (u64, Verdict) {
         self.visits += 1;
         let number = self.visits;
@@ -74,93 +72,93 @@ impl Oracle {
             _ => Verdict::Accepted,
         };
         if visit.valid {
-            let stays = self.stays.entry(visit.resource).or_default();
-            let stay = stays.entry(visit.holder.clone()).or_insert_with(|| Stay {
+            let tenures = self.tenures.entry(visit.resource).or_default();
+            let tenure = tenures.entry(visit.holder.clone()).or_insert_with(|| Tenure {
                 holder: visit.holder,
                 shared: visit.shared,
                 token: visit.token,
                 asked: visit.asked,
                 first: number,
-                sure: None,
+                last_proven: None,
                 last: number,
                 seen: (now, now),
             });
-            if stay.last < number {
-                (stay.sure, stay.last, stay.seen.1) = (Some(stay.last), number, now);
+            if tenure.last < number {
+                (tenure.last_proven, tenure.last, tenure.seen.1) = (Some(tenure.last), number, now);
             }
         }
         (number, verdict)
     }
 
-    /// Every broken promise that the order of visits proves.
+    /// Returns the violations that the order of visits proves.
     pub(crate) fn judge(&self) -> Vec<Found> {
         let mut found = Vec::new();
-        for (resource, stays) in &self.stays {
-            let mut stays: Vec<&Stay> = stays.values().collect();
-            stays.sort_by_key(|stay| stay.first);
-            found.extend(overlaps(resource, &stays).into_iter().take(MOST));
-            found.extend(tokens_out_of_order(resource, &stays).into_iter().take(MOST));
+        for (resource, tenures) in &self.tenures {
+            let mut tenures: Vec<&Tenure> = tenures.values().collect();
+            tenures.sort_by_key(|tenure| tenure.first);
+            found.extend(overlaps(resource, &tenures).into_iter().take(MAX_REPORTED));
+            found.extend(tokens_out_of_order(resource, &tenures).into_iter().take(MAX_REPORTED));
         }
         found
     }
 }
 
-/// Two guards that were valid at the same time, unless both are shared.
-fn overlaps(resource: &str, stays: &[&Stay]) -> Vec<Found> {
+/// Finds pairs of guards that were valid at the same time and were not both read guards.
+fn overlaps(resource: &str, tenures: &[&Tenure]) -> Vec<Found> {
     let mut found = Vec::new();
-    // The guards that were valid for longest so far: of all, and of those that are not shared.
-    let mut longest: [Option<(u64, &Stay)>; 2] = [None; 2];
-    for stay in stays {
-        let Some(until) = stay.sure else { continue };
-        let others = longest[usize::from(stay.shared)];
-        if let Some((_, other)) = others.filter(|(until, _)| *until >= stay.first) {
-            let (first, second) = (&other.holder, &stay.holder);
-            let text =
-                format!("{first} and {second} held {resource} at the same visit to the store");
-            found.push(stay.found(other, text));
+    // Of the guards seen so far, the one that stayed valid until the latest visit. Index 0
+    // considers all guards, and index 1 only exclusive ones.
+    let mut longest: [Option<(u64, &Tenure)>; 2] = [None; 2];
+    for tenure in tenures {
+        let Some(until) = tenure.last_proven else { continue };
+        let others = longest[usize::from(tenure.shared)];
+        if let Some((_, other)) = others.filter(|(until, _)| *until >= tenure.first) {
+            let (first, second) = (&other.holder, &tenure.holder);
+            let text = format!("{first} and {second} both held {resource} during one store visit");
+            found.push(tenure.violation_with(other, text));
         }
         for (kind, longest) in longest.iter_mut().enumerate() {
-            if (kind == 0 || !stay.shared) && longest.is_none_or(|(other, _)| other < until) {
-                *longest = Some((until, stay));
+            if (kind == 0 || !tenure.shared) && longest.is_none_or(|(other, _)| other < until) {
+                *longest = Some((until, tenure));
             }
         }
     }
     found
 }
 
-/// Tokens that were given twice, and smaller tokens of locks that were called for when the holder
-/// of a larger one had been here.
-fn tokens_out_of_order(resource: &str, stays: &[&Stay]) -> Vec<Found> {
-    let fenced: Vec<(u64, &Stay)> =
-        stays.iter().filter_map(|stay| Some((stay.token?, *stay))).collect();
-    let mut highest: Vec<(u64, &Stay)> = Vec::with_capacity(fenced.len());
-    for (token, stay) in &fenced {
+/// Finds fencing tokens that were issued twice or out of order. A token is out of order if its lock
+/// was requested after the holder of a larger token had visited the store.
+fn tokens_out_of_order(resource: &str, tenures: &[&Tenure]) -> Vec<Found> {
+    let fenced: Vec<(u64, &Tenure)> =
+        tenures.iter().filter_map(|tenure| Some((tenure.token?, *tenure))).collect();
+    let mut highest: Vec<(u64, &Tenure)> = Vec::with_capacity(fenced.len());
+    for (token, tenure) in &fenced {
         let before = highest.last().filter(|(before, _)| before > token).copied();
-        highest.push(before.unwrap_or((*token, *stay)));
+        highest.push(before.unwrap_or((*token, *tenure)));
     }
-    let mut owners: HashMap<u64, &Stay> = HashMap::new();
+    let mut owners: HashMap<u64, &Tenure> = HashMap::new();
     let mut found = Vec::new();
-    for (token, stay) in &fenced {
-        let known = fenced.partition_point(|(_, other)| other.first <= stay.asked);
+    for (token, tenure) in &fenced {
+        let known = fenced.partition_point(|(_, other)| other.first <= tenure.asked);
         let larger = known.checked_sub(1).and_then(|last| highest.get(last));
         if let Some((before, other)) = larger.filter(|(before, _)| before > token) {
-            let (first, second) = (&other.holder, &stay.holder);
-            let text =
-                format!("{resource}: token {before} for {first}, and then {token} for {second}");
-            found.push(stay.found(other, text));
+            let (first, second) = (&other.holder, &tenure.holder);
+            let text = format!("{resource}: {second} got token {token} after {first} got {before}");
+            found.push(tenure.violation_with(other, text));
         }
-        if let Some(other) = owners.insert(*token, *stay) {
-            let (first, second) = (&other.holder, &stay.holder);
-            found.push(
-                stay.found(other, format!("{resource}: {first} and {second} have token {token}")),
-            );
+        if let Some(other) = owners.insert(*token, *tenure) {
+            let (first, second) = (&other.holder, &tenure.holder);
+            found.push(tenure.violation_with(
+                other,
+                format!("{resource}: {first} and {second} both got token {token}"),
+            ));
         }
     }
     found
 }
 
-impl Stay {
-    fn found(&self, other: &Self, text: String) -> Found {
+impl Tenure {
+    fn violation_with(&self, other: &Self, text: String) -> Found {
         Found { text, moments: vec![other.seen.0, other.seen.1, self.seen.0] }
     }
 }
@@ -169,7 +167,8 @@ impl Stay {
 mod tests {
     use super::*;
 
-    /// Lets holders visit in this order; a capital letter shares the lock. Returns what is found.
+    /// Runs one visit per letter and returns the violations. Each letter is a holder, and uppercase
+    /// letters are readers.
     fn visited(order: &str) -> Vec<String> {
         let mut oracle = Oracle::default();
         for letter in order.chars() {
@@ -184,24 +183,24 @@ mod tests {
     }
 
     #[test]
-    fn guards_that_follow_one_another_are_accepted() {
-        assert_eq!(visited("aabbccaa").len(), 2, "the first one came back");
+    fn consecutive_guards_are_accepted() {
+        assert_eq!(visited("aabbccaa").len(), 2, "a overlaps both b and c");
         for order in ["aaaabbbbccc", "", "a", "AABBAABB", "aaAABBbb"] {
             assert_eq!(visited(order), Vec::<String>::new(), "{order}");
         }
     }
 
     #[test]
-    fn a_late_visit_proves_nothing_without_another_one_behind_it() {
-        // The guard of `a` may have ended between its second visit and the arrival of its third.
+    fn a_late_visit_proves_an_overlap_only_if_another_visit_follows() {
+        // `a` may have lost its lock between its second visit and the arrival of its third.
         assert_eq!(visited("aabba"), Vec::<String>::new());
-        assert_eq!(visited("aabbaa"), ["a and b held r at the same visit to the store"]);
-        assert_eq!(visited("aBBaa"), ["a and B held r at the same visit to the store"]);
-        assert_eq!(visited("AbbAA"), ["A and b held r at the same visit to the store"]);
+        assert_eq!(visited("aabbaa"), ["a and b both held r during one store visit"]);
+        assert_eq!(visited("aBBaa"), ["a and B both held r during one store visit"]);
+        assert_eq!(visited("AbbAA"), ["A and b both held r during one store visit"]);
     }
 
     #[test]
-    fn tokens_have_to_grow_if_one_lock_was_called_for_after_another_was_there() {
+    fn tokens_must_be_unique_and_increase_unless_requested_concurrently() {
         let judged = |visits: &[(char, u64, u64)]| {
             let mut oracle = Oracle::default();
             for (letter, token, asked) in visits {
@@ -210,10 +209,10 @@ mod tests {
             oracle.judge().into_iter().map(|found| found.text).collect::<Vec<_>>()
         };
         assert_eq!(judged(&[('a', 5, 0), ('b', 6, 1), ('c', 9, 2)]), Vec::<String>::new());
-        // Both were called for at the same time.
+        // The two locks were requested concurrently.
         assert_eq!(judged(&[('a', 5, 0), ('b', 4, 0)]), Vec::<String>::new());
-        assert_eq!(judged(&[('a', 5, 0), ('b', 4, 1)]), ["r: token 5 for a, and then 4 for b"]);
-        assert_eq!(judged(&[('a', 5, 0), ('b', 5, 0)]), ["r: a and b have token 5"]);
+        assert_eq!(judged(&[('a', 5, 0), ('b', 4, 1)]), ["r: b got token 4 after a got 5"]);
+        assert_eq!(judged(&[('a', 5, 0), ('b', 5, 0)]), ["r: a and b both got token 5"]);
     }
 
     #[test]
