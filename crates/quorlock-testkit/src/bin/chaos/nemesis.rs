@@ -1,7 +1,6 @@
 //! Plans and injects faults.
 //!
-//! The seed determines which faults are planned and when they start. Several faults can be active
-//! at once.
+//! The seed determines which faults are planned and when they start. Faults can overlap in time.
 //!
 //! All faults respect the assumptions behind the guarantees: a node only loses keys through a
 //! restart or a flush, both of which clients can detect, and no clock jumps forward. Any violation

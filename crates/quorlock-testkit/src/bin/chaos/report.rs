@@ -195,7 +195,7 @@ impl fmt::Display for MemoryGrowth {
         let Self { first, last, .. } = self;
         write!(
             f,
-            "first client's memory use: {first:.0} kB in the first quarter, {last:.0} kB in the last"
+            "first client's memory: {first:.0} kB in the first quarter, {last:.0} kB in the last"
         )?;
         f.write_str(match (self.is_excessive(), self.is_long_enough) {
             (true, _) => " (EXCESSIVE GROWTH)",
