@@ -26,7 +26,7 @@ type Operation = BoxFuture<'static, (Box<dyn Recipe>, Result<OpResult>)>;
 pub struct Actor {
     session: Session,
     store: Store,
-    /// The client, or `None` while the operation in `operation` owns it.
+    /// The client, or `None` while a running operation owns it.
     recipe: Option<Box<dyn Recipe>>,
     operation: Option<Operation>,
 }

@@ -121,7 +121,7 @@ pub enum Verdict {
     /// Two clients held the lock, but the store rejected the late write because its fencing token
     /// was too low.
     Fenced(String),
-    /// Two clients held the lock at once, or the store accepted a write that it should have
+    /// Two clients held the lock concurrently, or the store accepted a write that it should have
     /// rejected.
     Unsafe(String),
     /// No client can acquire the lock, even though clients keep trying.

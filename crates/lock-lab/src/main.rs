@@ -39,7 +39,7 @@ enum Task {
         #[arg(value_parser = parse_hazard)]
         hazard: &'static Hazard,
     },
-    /// Run clients that compete for one lock, and count how often two hold it at once
+    /// Run clients that compete for one lock, and count how often holders overlap
     Race {
         /// The number or name of the recipe (see `list`)
         #[arg(value_parser = parse_recipe)]

@@ -83,7 +83,8 @@ pub(crate) fn find<'a>(
     cells.iter().find(|it| it.recipe.number == recipe.number && it.hazard.name == hazard.name)
 }
 
-/// Formats the results as a text table with a row for each hazard and a column for each recipe.
+/// Formats the results as a plain-text table with a row for each hazard and a column for each
+/// recipe.
 pub fn table(cells: &[Cell]) -> String {
     const WIDTH: usize = 10;
     let mut text = format!("{:<18}", "");

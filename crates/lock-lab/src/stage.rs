@@ -268,7 +268,8 @@ impl Stage {
         self.query(self.primary(), &["PTTL", KEY]).await
     }
 
-    /// Polls `condition` until it returns `true`. `what` describes the condition in the error message.
+    /// Polls `condition` until it returns `true`. `what` describes the condition in the error
+    /// message.
     ///
     /// # Errors
     ///
@@ -337,10 +338,10 @@ impl Stage {
 
     /// Returns the verdict after `later` has tried to acquire a lock that `earlier` was holding.
     ///
-    /// If the attempt was denied, the verdict is safe, with `safe_reason` as the reason. It is also safe
-    /// if `earlier` already knows that it lost the lock. Otherwise there are two holders: `later`
-    /// writes to the store, then `earlier` does, and the verdict depends on whether the store
-    /// rejects that second write.
+    /// If the attempt was denied, the verdict is safe, with `safe_reason` as the reason. It is also
+    /// safe if `earlier` already knows that it lost the lock. Otherwise there are two holders:
+    /// `later` writes to the store, then `earlier` does, and the verdict depends on whether the
+    /// store rejects that second write.
     pub(crate) fn judge(
         &self,
         earlier: &Actor,
@@ -357,7 +358,7 @@ impl Stage {
             return Verdict::Safe(why);
         }
         later.write();
-        let two = format!("{first} and {second} hold the lock at once");
+        let two = format!("{first} and {second} hold the lock at the same time");
         if earlier.write() {
             Verdict::Unsafe(format!("{two}, and both write"))
         } else {

@@ -109,7 +109,7 @@ async fn every_scenario_has_the_expected_verdict() {
     }
     for cell in cells.iter().filter(|cell| cell.verdict.is_bad()) {
         assert!(
-            cell.story.len() > 2,
+            cell.log.len() > 2,
             "recipe {}, {}: the log of a failure is too short",
             cell.recipe.number,
             cell.hazard.name

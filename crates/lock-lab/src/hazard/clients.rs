@@ -44,8 +44,8 @@ async fn leave_expired_lock(stage: &Stage) -> Result<usize> {
 
 /// Sets the keys that a quorlock client leaves behind if it crashes during an attempt.
 ///
-/// quorlock sends its requests to all nodes at once, so only some of them may arrive before the
-/// crash. Here, two of the five do.
+/// quorlock sends its requests to all nodes concurrently, so only some of them may arrive before
+/// the crash. Here, two of the five do.
 async fn leave_partial_lock(stage: &Stage) -> Result<()> {
     for index in 0..MAJORITY - 1 {
         stage.set_key(index, "A (crashed)").await?;

@@ -41,7 +41,7 @@ pub trait Recipe: Send {
     fn unpause(&mut self) {}
 
     /// Waits up to `limit` for the lock. Only recipes that have [their own wait
-    /// loop](Waits::ByItself) use this method.
+    /// loop](WaitStrategy::BuiltIn) use this method.
     fn wait(&mut self, limit: Duration) -> BoxFuture<'_, Result<OpResult>>;
 }
 

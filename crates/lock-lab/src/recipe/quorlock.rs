@@ -156,7 +156,8 @@ async fn acquire(
     }))
 }
 
-/// Converts the result of an attempt to an [`OpResult`], and stores an acquired lock in `held_slot`.
+/// Converts the result of an attempt to an [`OpResult`], and stores an acquired lock in
+/// `held_slot`.
 ///
 /// A quarantine counts as a denial, with the library's message as the reason. Any error other than
 /// `Held` and `Quarantined` is a failure.
