@@ -26,7 +26,7 @@ impl Clients<'_> {
         self.world.memberships[usize::from(state.attempts[a].membership)]
     }
 
-    /// Starts an attempt's validity period and sends its acquire request to all nodes at once.
+    /// Starts an attempt's validity period and sends its acquire request to all nodes.
     ///
     /// Attempts are interchangeable, so they always start in index order.
     pub fn begin(&self, state: &mut State, a: usize, membership: usize, proposal: u8) -> bool {
@@ -45,8 +45,8 @@ impl Clients<'_> {
         true
     }
 
-    /// Ends the first round of a fenced attempt, provided that every node in `granted_by` has granted
-    /// it.
+    /// Ends the first round of a fenced attempt, provided that every node in `granted_by` has
+    /// granted it.
     pub fn win(&self, state: &mut State, a: usize, granted_by: NodeSet) -> bool {
         let attempt = &mut state.attempts[a];
         if attempt.phase != Phase::Acquiring || self.world.fenced.is_none() {
@@ -90,20 +90,7 @@ impl Clients<'_> {
         let exchange = node.exchanges[a];
         match what {
             Message::Acquire if exchange.acquire == Acquire::InFlight => {
-                let proposal = self.world.fenced.map(|_| attempt.proposal);
-                let who = (a, attempt.membership);
-                let Some(counter) = node.acquire(who, self.ttl(), proposal, self.rules) else {
-                    // In a world without renewals, such a key could only block other clients, so it
-                    // is not modeled.
-                    let is_set = self.world.extends > 0 && node.acquire_uncounted(a, self.ttl());
-                    node.exchanges[a].acquire =
-                        if is_set { Acquire::Idle } else { Acquire::InFlight };
-                    return is_set;
-                };
-                let is_awaited = matches!(attempt.phase, Phase::Acquiring | Phase::Certifying);
-                node.exchanges[a].acquire =
-                    if is_awaited { Acquire::Granted(counter) } else { Acquire::Idle };
-                true
+                self.acquire_at(state, a, n)
             }
             Message::LateGrant if attempt.phase == Phase::Certifying => {
                 let acquire = &mut node.exchanges[a].acquire;
@@ -149,6 +136,24 @@ impl Clients<'_> {
             }
             _ => false,
         }
+    }
+
+    /// Executes the acquire request of attempt `a` on node `n`.
+    fn acquire_at(&self, state: &mut State, a: usize, n: usize) -> bool {
+        let (attempt, node) = (state.attempts[a], &mut state.nodes[n]);
+        let proposal = self.world.fenced.map(|_| attempt.proposal);
+        let who = (a, attempt.membership);
+        let Some(counter) = node.acquire(who, self.ttl(), proposal, self.rules) else {
+            // A quarantined node may still set the key. Without renewals, such a key could only
+            // block other clients, so it is not modeled.
+            let is_set = self.world.extends > 0 && node.acquire_uncounted(a, self.ttl());
+            node.exchanges[a].acquire = if is_set { Acquire::Idle } else { Acquire::InFlight };
+            return is_set;
+        };
+        let is_awaited = matches!(attempt.phase, Phase::Acquiring | Phase::Certifying);
+        node.exchanges[a].acquire =
+            if is_awaited { Acquire::Granted(counter) } else { Acquire::Idle };
+        true
     }
 
     /// Returns the value to which renewals, repairs and releases raise a node's fencing counter.
