@@ -26,7 +26,7 @@ use crate::redis_node::{
     parse_addresses,
 };
 #[cfg(feature = "redis-1")]
-use crate::redis_node::{RedisClient, take_over};
+use crate::redis_node::{RedisClient, addresses_from_clients};
 use crate::redlock::Redlock;
 use crate::retry::Retry;
 use crate::runtime::Entropy;
@@ -103,7 +103,7 @@ impl Redlock {
     pub fn builder_from_clients<C: Borrow<RedisClient>>(
         clients: impl IntoIterator<Item = C>,
     ) -> Builder {
-        Builder::new(take_over(clients))
+        Builder::new(addresses_from_clients(clients))
     }
 }
 

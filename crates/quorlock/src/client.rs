@@ -21,11 +21,11 @@ use crate::node_status::NodeStatus;
 use crate::quorum::Nodes;
 use crate::quorum::completion::Success;
 use crate::quorum::lock_value::Label;
-use crate::quorum::node::{Acted, Mode, OnDataLoss};
+use crate::quorum::node::{ChangeOutcome, Mode, OnDataLoss};
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name, Resources};
 use crate::runtime::clock::saturating_add;
-use crate::runtime::{Closing, Entropy, lock, opaque_debug};
+use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
 use crate::wait::handle_queue::Queues;
 use crate::wait::timing::AverageRoundTrip;
@@ -52,7 +52,7 @@ pub(crate) struct Client {
     pub(crate) waiter_keys: Arc<WaiterKeys>,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
-    pub(crate) closing: Closing,
+    pub(crate) closing: CloseSignal,
 }
 
 impl Client {
@@ -78,7 +78,7 @@ impl Client {
             waiter_keys: Arc::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
-            closing: Closing::default(),
+            closing: CloseSignal::default(),
         }
     }
 
@@ -153,20 +153,20 @@ impl Client {
     pub(crate) async fn can_bootstrap(&self) -> bool {
         let mut statuses = self.nodes.list.iter().map(|node| node.status());
         let may_be_new = statuses.all(|status| matches!(status, NodeStatus::Quarantined { .. }));
-        if self.renewer.keeps_any() || !may_be_new {
+        if self.renewer.has_leases() || !may_be_new {
             return false;
         }
         let (seen, failures) = self.bootstrap_each(Mode::DryRun).await;
-        failures.is_empty() && seen.iter().all(|acted| *acted == Acted::Done)
+        failures.is_empty() && seen.iter().all(|acted| *acted == ChangeOutcome::Done)
     }
 
     async fn try_bootstrap(&self) -> Result<(), Error> {
         let (seen, mut failures) = self.bootstrap_each(Mode::DryRun).await;
-        let done_before = seen.iter().filter(|acted| **acted == Acted::Unchanged).count();
+        let done_before = seen.iter().filter(|acted| **acted == ChangeOutcome::Unchanged).count();
         if done_before >= self.nodes.quorum() {
             return Ok(());
         }
-        if self.renewer.keeps_any() {
+        if self.renewer.has_leases() {
             let in_use = || Failure::with_source(NodeErrorKind::InUse, "this handle holds a lock");
             let nodes = self.nodes.list.iter();
             failures = nodes.map(|node| NodeError::new(node.name(), in_use())).collect();
@@ -182,7 +182,7 @@ impl Client {
     }
 
     /// Runs the bootstrap step on every node, and returns the successes and failures separately.
-    async fn bootstrap_each(&self, mode: Mode) -> (Vec<Acted>, Vec<NodeError>) {
+    async fn bootstrap_each(&self, mode: Mode) -> (Vec<ChangeOutcome>, Vec<NodeError>) {
         let nodes = &self.nodes.list;
         let outcomes = join_all(nodes.iter().map(|node| node.bootstrap(mode))).await;
         let (mut acted, mut failures) = (Vec::new(), Vec::new());
@@ -209,7 +209,7 @@ impl Drop for Client {
 
 /// The settings that must match, in addition to the names, for tasks to share a read lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Common {
+pub(crate) struct SharedReadSettings {
     pub(crate) ttl: Duration,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) auto_extend: AutoExtend,
@@ -220,12 +220,12 @@ pub(crate) struct Common {
 /// An attempt that several tasks can await. It is canceled when the last of them drops it.
 pub(crate) type Attempt = Shared<AttemptFuture>;
 
-type AttemptFuture = BoxFuture<'static, Result<Arc<Won>, Failed>>;
+type AttemptFuture = BoxFuture<'static, Result<Arc<SharedGuard>, SharedFailure>>;
 
 /// Keeps the lease from a successful shared attempt alive until every waiting task has its guard.
-pub(crate) struct Won(Mutex<Option<Guard>>);
+pub(crate) struct SharedGuard(Mutex<Option<Guard>>);
 
-impl Won {
+impl SharedGuard {
     pub(crate) fn new(guard: Guard) -> Self {
         Self(Mutex::new(Some(guard)))
     }
@@ -249,7 +249,7 @@ impl Won {
 
 /// The reason that a shared attempt failed, in a form that can be cloned for each waiting task.
 #[derive(Clone, Debug)]
-pub(crate) enum Failed {
+pub(crate) enum SharedFailure {
     Denied { held_back: Option<Duration>, by: Option<usize> },
     NoQuorum(Vec<NodeError>),
     ForeignKey(Vec<NodeError>),
@@ -258,7 +258,7 @@ pub(crate) enum Failed {
 
 /// The state shared by tasks that read the same names with the same settings.
 pub(crate) struct SharedRead {
-    common: Common,
+    common: SharedReadSettings,
     /// The most recent lease, and the deadline for other tasks to join it.
     pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
     /// The attempt in progress, with its start time and the time at which it times out.
@@ -291,7 +291,7 @@ impl Reads {
     pub(crate) fn with<T>(
         &self,
         keys: &Keys,
-        common: Common,
+        common: SharedReadSettings,
         f: impl FnOnce(&mut SharedRead) -> T,
     ) -> T {
         let mut all = lock(&self.0);

@@ -31,7 +31,7 @@ pub struct Lease {
     pub(crate) until: SystemTime,
     /// The longest TTL ever set on any of the lock's keys. A release is retried for as long as a
     /// key may still exist.
-    pub(crate) lasts: Duration,
+    pub(crate) longest_key_ttl: Duration,
     /// When `max_hold` runs out.
     pub(crate) hold_until: Option<SystemTime>,
     /// When `hold_at_least` runs out. A release before then lets the keys expire instead of
@@ -135,7 +135,7 @@ mod serialized {
                 resources,
                 token: self.lock_value.text(),
                 ttl_ms: millis(self.ttl),
-                lasts_ms: millis(self.lasts),
+                lasts_ms: millis(self.longest_key_ttl),
                 until_ms: to_unix_millis(self.until),
                 hold_until_ms: self.hold_until.map(to_unix_millis),
                 free_at_ms: self.free_at.map(to_unix_millis),
@@ -157,7 +157,7 @@ mod serialized {
                 resources,
                 lock_value,
                 ttl: Duration::from_millis(serialized.ttl_ms),
-                lasts: Duration::from_millis(serialized.lasts_ms),
+                longest_key_ttl: Duration::from_millis(serialized.lasts_ms),
                 until: from_unix_millis(serialized.until_ms)?,
                 hold_until: serialized.hold_until_ms.map(from_unix_millis).transpose()?,
                 free_at: serialized.free_at_ms.map(from_unix_millis).transpose()?,
@@ -226,7 +226,7 @@ mod tests {
                 resources: ["a", "b"].into(),
                 lock_value,
                 ttl: Duration::from_secs(5),
-                lasts: Duration::from_secs(9),
+                longest_key_ttl: Duration::from_secs(9),
                 until,
                 hold_until: Some(until),
                 free_at: None,
@@ -243,7 +243,10 @@ mod tests {
             assert_eq!(read.resources(), lease.resources());
             assert_eq!((read.ttl(), read.valid_until()), (lease.ttl(), lease.valid_until()));
             assert_eq!(read.lock_value.text(), lease.lock_value.text());
-            assert_eq!((read.hold_until, read.lasts), (lease.hold_until, lease.lasts));
+            assert_eq!(
+                (read.hold_until, read.longest_key_ttl),
+                (lease.hold_until, lease.longest_key_ttl)
+            );
             assert!(!format!("{read:?}").contains("0707"), "{read:?}");
         }
 

@@ -70,7 +70,7 @@ impl NodeStatus {
 /// Only then is it safe to measure a quarantine from the start of the server process. That process
 /// may have been running for a long time at a different address. If the other nodes can still grant
 /// locks, the server that last had this address may have helped to grant one that is still held.
-pub(crate) fn nobody_can_lock(nodes: &[NodeStatus], quorum: usize) -> bool {
+pub(crate) fn quarantine_blocks_quorum(nodes: &[NodeStatus], quorum: usize) -> bool {
     let quarantined = nodes.iter().filter(|node| matches!(node, NodeStatus::Quarantined { .. }));
     quarantined.count() + quorum > nodes.len()
 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use crate::error::invalid_input::{InvalidInput, MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
 
 /// The key prefix for fencing counters.
-pub(crate) const COUNTERS: &str = "quorlock:fence:";
+pub(crate) const FENCING_COUNTER_PREFIX: &str = "quorlock:fence:";
 /// The key prefix for writer-intent keys, which block new readers while a writer is waiting.
-pub(crate) const BARS: &str = "quorlock:bar:";
+pub(crate) const WRITER_INTENT_PREFIX: &str = "quorlock:bar:";
 /// The key prefix for wait queues.
 pub(crate) const QUEUE_PREFIX: &str = "quorlock:queue:";
 /// The key prefix for completion records.
-pub(crate) const RECORDS: &str = "quorlock:done:";
+pub(crate) const COMPLETION_RECORD_PREFIX: &str = "quorlock:done:";
 /// The start of the key under which a node stores its membership record.
 ///
 /// The record lets clients verify that they agree on the list of nodes, and detect that a node has
@@ -162,7 +162,7 @@ pub(crate) struct Keys {
     resources: Resources,
     keys: Arc<[Name]>,
     /// A 64-bit Bloom filter of the keys.
-    waiter_keys: u64,
+    key_mask: u64,
 }
 
 impl Keys {
@@ -181,22 +181,18 @@ impl Keys {
         let keys = if prefix.is_empty() {
             Arc::clone(&resources.0)
         } else {
-            resources.0.iter().map(|name| name.behind(prefix)).collect()
+            resources.0.iter().map(|name| name.with_prefix(prefix)).collect()
         };
         for (name, key) in resources.0.iter().zip(keys.iter()) {
             check(name, key)?;
         }
-        let waiter_keys = keys.iter().fold(0, |waiter_keys, key| waiter_keys | key_bit(key));
-        Ok(Self { resources, keys, waiter_keys })
+        let key_mask = keys.iter().fold(0, |key_mask, key| key_mask | key_bit(key));
+        Ok(Self { resources, keys, key_mask })
     }
 
     /// Returns a set that contains only `key`, an auxiliary key that belongs to the same resources.
-    pub(crate) fn beside(&self, key: Name) -> Self {
-        Self {
-            resources: self.resources.clone(),
-            waiter_keys: key_bit(&key),
-            keys: Arc::new([key]),
-        }
+    pub(crate) fn auxiliary_key(&self, key: Name) -> Self {
+        Self { resources: self.resources.clone(), key_mask: key_bit(&key), keys: Arc::new([key]) }
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -215,7 +211,7 @@ impl Keys {
     pub(crate) fn queue(&self) -> Self {
         let names: Vec<_> = self.keys.iter().map(Name::as_bytes).collect();
         let key = Name::from_bytes(&[QUEUE_PREFIX.as_bytes(), &names.join(&b'\0'), b":"].concat());
-        self.beside(key)
+        self.auxiliary_key(key)
     }
 
     /// Returns the key of the queue entry with the given number. `self` must be the result of
@@ -227,13 +223,13 @@ impl Keys {
 
     /// Returns a mask with one hashed bit set per key. If two masks have no bit in common, the sets
     /// have no key in common.
-    pub(crate) fn waiter_keys(&self) -> u64 {
-        self.waiter_keys
+    pub(crate) fn key_mask(&self) -> u64 {
+        self.key_mask
     }
 
     /// Returns `true` if the two sets have a key in common.
-    pub(crate) fn meet(&self, others: &Self) -> bool {
-        self.waiter_keys & others.waiter_keys != 0
+    pub(crate) fn overlaps(&self, others: &Self) -> bool {
+        self.key_mask & others.key_mask != 0
             && self.keys.iter().any(|key| others.keys.contains(key))
     }
 }
@@ -314,7 +310,7 @@ impl Name {
     }
 
     /// Returns this name with `prefix` prepended.
-    pub(crate) fn behind(&self, prefix: &str) -> Self {
+    pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         self.between(prefix, "")
     }
 
@@ -396,7 +392,9 @@ pub fn key_patterns(prefix: &str) -> Vec<String> {
     if prefix.is_empty() {
         return vec!["~*".to_owned()];
     }
-    let auxiliary = [COUNTERS, BARS, QUEUE_PREFIX, RECORDS].map(|keys| format!("~{keys}{prefix}*"));
+    let auxiliary =
+        [FENCING_COUNTER_PREFIX, WRITER_INTENT_PREFIX, QUEUE_PREFIX, COMPLETION_RECORD_PREFIX]
+            .map(|keys| format!("~{keys}{prefix}*"));
     let all = [format!("~{prefix}*")].into_iter().chain(auxiliary);
     all.chain([format!("~{MEMBERSHIP_KEY_PREFIX}{prefix}")]).collect()
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::fencing::Fencing;
 use crate::quorum::lock_value::Label;
-use crate::quorum::membership::{Assertion, Durability, Eviction, Membership, marker_of};
+use crate::quorum::membership::{
+    Durability, Eviction, ExpectedMembership, Membership, membership_key,
+};
 use crate::quorum::message::Access;
 use crate::quorum::spec::{DEFAULT_DRIFT_FACTOR, LockSpec, Validity, check_drift_factor};
 use crate::quorum::verdict::quorum;
@@ -136,11 +138,11 @@ impl Settings {
     pub(crate) fn assertion(
         &self,
         names: impl IntoIterator<Item = String>,
-    ) -> Result<Option<Assertion>, InvalidInput> {
+    ) -> Result<Option<ExpectedMembership>, InvalidInput> {
         let nodes = Membership::new(names)?;
         let Self { max_ttl, durability, eviction, .. } = *self;
-        let marker = marker_of(&self.prefix);
-        let assertion = Assertion { marker, nodes, max_ttl, durability, eviction };
+        let marker = membership_key(&self.prefix);
+        let assertion = ExpectedMembership { marker, nodes, max_ttl, durability, eviction };
         Ok((self.quarantine == Quarantine::On).then_some(assertion))
     }
 
@@ -254,7 +256,7 @@ mod tests {
         let names = || ["a", "b"].map(str::to_owned);
         let on = Settings { prefix: "app/".to_owned(), ..Settings::default() };
         let assertion = on.assertion(names()).unwrap().unwrap();
-        assert_eq!(assertion.marker, marker_of("app/"));
+        assert_eq!(assertion.marker, membership_key("app/"));
         assert_eq!(assertion.max_ttl, DEFAULT_MAX_TTL);
         let off = Settings { quarantine: Quarantine::Off, ..Settings::default() };
         assert!(off.assertion(names()).unwrap().is_none());

@@ -108,7 +108,7 @@ impl Client {
     /// Waits until no lock is held and no attempt is waiting for replies, or until `end`.
     async fn until_unused(&self, end: Instant) {
         let (clock, coalescer) = (&self.nodes.clock, &self.nodes.coalescer);
-        let is_in_use = || coalescer.has_operations() || self.renewer.keeps_any();
+        let is_in_use = || coalescer.has_operations() || self.renewer.has_leases();
         let mut was_in_use = is_in_use();
         let mut keeps_waiting = was_in_use;
         while keeps_waiting && clock.now() < end {

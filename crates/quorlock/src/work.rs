@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
-use crate::quorum::completion::{Success, key_of};
+use crate::quorum::completion::{Success, completion_record_key};
 use crate::quorum::fencing::FencingToken;
 use crate::quorum::spec::LockSpec;
 use crate::redlock::Redlock;
@@ -34,7 +34,7 @@ impl Once {
     /// Validates the request and the run ID (`label`) without contacting the nodes.
     pub(crate) fn new(request: &RequestOptions, label: String) -> Result<Self, Error> {
         let (client, params) = request.clone().check()?;
-        let key = key_of(&params.spec.keys, &label)?;
+        let key = completion_record_key(&params.spec.keys, &label)?;
         Ok(Self { client, spec: params.spec, label, key })
     }
 
@@ -325,7 +325,7 @@ impl Redlock {
         let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
         async move {
             let spec = client.settings.spec(name, None)?;
-            let with_key = |label: String| Ok((key_of(&spec.keys, &label)?, label));
+            let with_key = |label: String| Ok((completion_record_key(&spec.keys, &label)?, label));
             let labels: Result<Vec<_>, InvalidInput> = labels.into_iter().map(with_key).collect();
             let labels = labels?;
             let lookups = labels.iter().map(|(key, label)| client.success(&spec, key, label));

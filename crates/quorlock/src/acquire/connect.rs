@@ -8,7 +8,7 @@ use crate::acquire::quarantine::QUARANTINE_DECISION_TIME;
 use crate::acquire::round::AcquireFailure;
 use crate::client::Client;
 use crate::guard::Guard;
-use crate::quorum::node::FIRST_CONNECTIONS;
+use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::WaitLimit;
 
@@ -60,7 +60,7 @@ impl Client {
     /// Waits until `count` nodes are connected or the first connection attempt has finished for
     /// every node, then shortens their quarantines if that is safe.
     pub(crate) async fn connect_eligible(&self, count: usize) {
-        let last = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
+        let last = saturating_add(self.nodes.clock.now(), INITIAL_CONNECT_TIMEOUT);
         self.nodes.connect(count).await;
         let end = saturating_add(self.nodes.clock.now(), QUARANTINE_DECISION_TIME).min(last);
         self.shorten_quarantines(count.min(self.nodes.quorum()), end).await;

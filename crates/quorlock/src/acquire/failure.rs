@@ -6,7 +6,7 @@ use crate::acquire::LockParams;
 use crate::acquire::round::AcquireFailure;
 use crate::acquire::split_vote::Occupancy;
 use crate::client::Client;
-use crate::error::{Error, NodeError, is_for_quarantine};
+use crate::error::{Error, NodeError, any_quarantined};
 use crate::hold::no_quorum;
 use crate::node_status::{may_vote_sooner, quarantine_left};
 use crate::observe::Event;
@@ -59,7 +59,7 @@ impl Client {
         }
         // Keep trying if an unreachable node could recover and complete the quorum before any
         // quarantine ends.
-        is_for_quarantine(failures)
+        any_quarantined(failures)
             && !may_vote_sooner(&self.statuses(), self.needed(params))
             && self
                 .quarantine_left(params)
@@ -127,7 +127,7 @@ impl Client {
         match failure {
             AcquireFailure::Denied { .. } => Error::Held { resources, waited, holders: Vec::new() },
             AcquireFailure::NoQuorum(failures) => match self.quarantine_left(params) {
-                Some(ends_in) if is_for_quarantine(&failures) => {
+                Some(ends_in) if any_quarantined(&failures) => {
                     Error::Quarantined { resources, ends_in, failures }
                 }
                 _ => no_quorum(&self.nodes, &params.spec, failures),

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use crate::client::Client;
-use crate::node_status::{NodeStatus, nobody_can_lock};
+use crate::node_status::{NodeStatus, quarantine_blocks_quorum};
 use crate::runtime::clock::saturating_add;
 
 /// How long to wait for a new quarantine to be shortened.
@@ -31,7 +31,7 @@ impl Client {
     ///
     /// If the future is dropped, some quarantines may have been shortened and others not.
     pub(crate) async fn shorten_quarantines(&self, needed: usize, end: Instant) -> bool {
-        if !nobody_can_lock(&self.statuses(), self.nodes.quorum()) {
+        if !quarantine_blocks_quorum(&self.statuses(), self.nodes.quorum()) {
             return false;
         }
         let clock = &self.nodes.clock;
@@ -39,7 +39,8 @@ impl Client {
             // Wait for all nodes first, because a node that connects later would stay in
             // quarantine.
             self.nodes.connect(self.nodes.len()).await;
-            join_all(self.nodes.list.iter().map(|node| node.count_from_start())).await
+            join_all(self.nodes.list.iter().map(|node| node.count_quarantine_from_server_start()))
+                .await
         };
         let is_decided = tokio::select! {
             biased;

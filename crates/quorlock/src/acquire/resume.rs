@@ -10,7 +10,7 @@ use crate::hold::renewer::AutoExtend;
 use crate::hold::{Acquired, HeldLease};
 use crate::lease::Lease;
 use crate::observe::Event;
-use crate::quorum::node::FIRST_CONNECTIONS;
+use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
 use crate::quorum::spec::Validity;
 use crate::release_report::ReleaseReport;
 use crate::runtime::clock::saturating_add;
@@ -19,7 +19,7 @@ impl Client {
     /// Resumes a transferred lease. The guard is returned only after a quorum has renewed it.
     pub(crate) async fn resume_lease(&self, lease: &Lease) -> Result<Guard, Error> {
         let were_settled = self.nodes.are_settled();
-        let end = saturating_add(self.nodes.clock.now(), FIRST_CONNECTIONS);
+        let end = saturating_add(self.nodes.clock.now(), INITIAL_CONNECT_TIMEOUT);
         match self.try_resume(lease).await {
             // Some of the nodes that hold the lease may still have been connecting.
             Err(Error::NoQuorum { .. }) if !were_settled => {
@@ -72,14 +72,14 @@ impl Client {
         // Prefer the `hold_at_least` time that was left at the transfer to its end time. The wall
         // clock may have been adjusted since then, or may differ between the hosts.
         let free_in = lease.free_in.or_else(|| lease.free_at.map(left));
-        spec.hold_at_least = free_in.unwrap_or_default().min(lease.lasts);
+        spec.hold_at_least = free_in.unwrap_or_default().min(lease.longest_key_ttl);
         // The two hosts' wall clocks may differ, so cap the validity at what the TTL allows.
         let until = saturating_add(now, left(lease.until).min(validity.length()));
         let acquired = Acquired::continued(&lease.lock_value, now, until, nodes.all());
         let acquired = Acquired { fencing: lease.fencing, ..acquired };
         let max_hold = lease.hold_until.map(left);
         let held = HeldLease::new(nodes, spec, acquired, max_hold, &self.entropy);
-        held.note_key_ttl(lease.lasts);
+        held.note_key_ttl(lease.longest_key_ttl);
         Ok((held, validity))
     }
 }

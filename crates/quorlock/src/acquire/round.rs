@@ -22,7 +22,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Failure, NodeError, NodeErrorKind, is_for_quarantine, leave_no_quorum};
+use crate::error::{Failure, NodeError, NodeErrorKind, any_quarantined, rules_out_quorum};
 use crate::hold::Acquired;
 use crate::quorum::fencing::{Counters, Fencing, FencingToken};
 use crate::quorum::lock_value::LockValue;
@@ -236,7 +236,7 @@ impl AcquireFailure {
 
     /// Returns `true` if there was no quorum and at least one node was in quarantine.
     pub(crate) fn involves_quarantine(&self) -> bool {
-        matches!(self, Self::NoQuorum(failures) if is_for_quarantine(failures))
+        matches!(self, Self::NoQuorum(failures) if any_quarantined(failures))
     }
 
     /// Returns `true` if there was no quorum and at least one node was not connected.
@@ -257,7 +257,7 @@ impl AcquireFailure {
 
     /// Returns `true` if so many nodes failed permanently that fewer than `needed` remain.
     pub(crate) fn is_final(&self, needed: usize, nodes: &Nodes) -> bool {
-        matches!(self, Self::NoQuorum(failures) if leave_no_quorum(failures, needed, nodes.len()))
+        matches!(self, Self::NoQuorum(failures) if rules_out_quorum(failures, needed, nodes.len()))
     }
 
     /// Returns `true` if the previous failure is a better one to report than this failure, which
@@ -311,7 +311,7 @@ impl CounterRaise<'_> {
         let clock = broadcast.clock();
         let now = clock.now();
         for (index, counter) in self.counters.below(highest) {
-            ballot.take_back_grant(index);
+            ballot.withdraw_grant(index);
             broadcast.ask_one(index, self.raise(counter, highest, now));
         }
         let end = saturating_add(now, self.time_limit).min(latest);

@@ -12,7 +12,7 @@ use futures::FutureExt;
 
 use crate::acquire::LockParams;
 use crate::acquire::round::AcquireFailure;
-use crate::client::{Attempt, Client, Common, Failed, Won};
+use crate::client::{Attempt, Client, SharedFailure, SharedGuard, SharedReadSettings};
 use crate::error::{Error, NodeError, NodeErrorKind};
 use crate::guard::Guard;
 use crate::hold::{HeldLease, Joining};
@@ -115,10 +115,10 @@ impl Client {
     }
 
     /// Returns the settings that must match for tasks to share a lease.
-    fn common(&self, params: &LockParams) -> Common {
+    fn common(&self, params: &LockParams) -> SharedReadSettings {
         let LockParams { max_hold, auto_extend, .. } = *params;
         let (ttl, runtime) = (params.spec.validity.ttl(), self.nodes.spawner.runtime());
-        Common { ttl, max_hold, auto_extend, runtime }
+        SharedReadSettings { ttl, max_hold, auto_extend, runtime }
     }
 
     /// Runs the shared attempt. If it succeeds, makes the lease available for other tasks to join.
@@ -127,7 +127,7 @@ impl Client {
         params: LockParams,
         time_limit: Duration,
         start: Instant,
-    ) -> Result<Arc<Won>, Failed> {
+    ) -> Result<Arc<SharedGuard>, SharedFailure> {
         let spec = &params.spec;
         let mut failure = match self.attempt_direct(&params, time_limit, start).await {
             Ok(guard) => {
@@ -136,7 +136,7 @@ impl Client {
                 });
                 let lease = (guard.lease(), saturating_add(start, join_window));
                 self.reads.with(&spec.keys, self.common(&params), |it| it.lease = Some(lease));
-                return Ok(Arc::new(Won::new(guard)));
+                return Ok(Arc::new(SharedGuard::new(guard)));
             }
             Err(failure) => failure,
         };
@@ -144,19 +144,19 @@ impl Client {
         if let Some(Error::ForeignKey { failures, .. }) =
             self.check_foreign_key(&params, &mut failure, end).await
         {
-            return Err(Failed::ForeignKey(failures));
+            return Err(SharedFailure::ForeignKey(failures));
         }
         Err(match failure {
-            AcquireFailure::Denied { held_back, by, .. } => Failed::Denied { held_back, by },
-            AcquireFailure::NoQuorum(failures) => Failed::NoQuorum(failures),
-            AcquireFailure::ForeignKey(failures) => Failed::ForeignKey(failures),
-            AcquireFailure::TooLate { took } => Failed::TooLate { took },
+            AcquireFailure::Denied { held_back, by, .. } => SharedFailure::Denied { held_back, by },
+            AcquireFailure::NoQuorum(failures) => SharedFailure::NoQuorum(failures),
+            AcquireFailure::ForeignKey(failures) => SharedFailure::ForeignKey(failures),
+            AcquireFailure::TooLate { took } => SharedFailure::TooLate { took },
         })
     }
 
     /// Returns a guard for a task that awaited the shared attempt, or `None` if the lease has
     /// already been released.
-    fn claim_guard(&self, won: Arc<Won>, time_limit: Duration) -> Option<Guard> {
+    fn claim_guard(&self, won: Arc<SharedGuard>, time_limit: Duration) -> Option<Guard> {
         let won = match Arc::try_unwrap(won) {
             Ok(last) => return last.into_guard(),
             Err(won) => won,
@@ -204,15 +204,15 @@ impl Client {
     }
 }
 
-impl From<Failed> for AcquireFailure {
-    fn from(failed: Failed) -> Self {
+impl From<SharedFailure> for AcquireFailure {
+    fn from(failed: SharedFailure) -> Self {
         match failed {
-            Failed::Denied { held_back, by } => {
+            SharedFailure::Denied { held_back, by } => {
                 Self::Denied { took: None, undo: None, held_back, by }
             }
-            Failed::NoQuorum(failures) => Self::NoQuorum(failures),
-            Failed::ForeignKey(failures) => Self::ForeignKey(failures),
-            Failed::TooLate { took } => Self::TooLate { took },
+            SharedFailure::NoQuorum(failures) => Self::NoQuorum(failures),
+            SharedFailure::ForeignKey(failures) => Self::ForeignKey(failures),
+            SharedFailure::TooLate { took } => Self::TooLate { took },
         }
     }
 }

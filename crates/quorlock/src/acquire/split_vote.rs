@@ -300,7 +300,7 @@ impl<'a> Occupancy<'a> {
     /// Returns the errors of the nodes that have a key without an expiry, if there are so many that
     /// no client can acquire the lock.
     pub(crate) fn reject_foreign_keys(self) -> Result<Self, Vec<NodeError>> {
-        if self.ballot.tally.is_denied_for_good() {
+        if self.ballot.tally.is_definitely_denied() {
             Err(self.ballot.errors(self.nodes, self.end))
         } else {
             Ok(self)

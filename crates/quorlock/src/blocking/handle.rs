@@ -22,7 +22,7 @@ use crate::redlock::Redlock;
 use crate::release_report::ReleaseReport;
 use crate::request::{LockRequest, ReadRequest, TryLockRequest, TryReadRequest};
 use crate::resources::Resources;
-use crate::runtime::Home;
+use crate::runtime::ServingProcess;
 use crate::runtime::clock::Spawner;
 
 /// A wrapper that gives an async handle, request or guard a blocking API.
@@ -387,7 +387,7 @@ impl Fenced<BlockingRedlock> {
 pub(crate) struct RuntimeThread {
     runtime: Handle,
     /// Detects a fork. A forked child has a copy of this struct, but not the thread.
-    home: Home,
+    home: ServingProcess,
     /// Dropping this sender stops the thread.
     _end: oneshot::Sender<()>,
 }
@@ -408,7 +408,7 @@ impl RuntimeThread {
             };
         thread::Builder::new().name("quorlock".to_owned()).spawn(run)?;
         let runtime = starting.recv().map_err(io::Error::other)??;
-        let home = Home::default();
+        let home = ServingProcess::default();
         home.enter();
         Ok(Arc::new(Self { runtime, home, _end: end }))
     }

@@ -51,7 +51,7 @@ fn cause(error: &NodeError) -> Option<&'static str> {
         }
         kind => match PHRASES.iter().find(|(phrases, _)| is_match(phrases)) {
             Some((_, cause)) => Some(cause),
-            None => kind.is_for_setting().then_some("a node is misconfigured"),
+            None => kind.is_config_problem().then_some("a node is misconfigured"),
         },
     }
 }

@@ -279,7 +279,7 @@ impl Error {
         match self {
             Self::Held { .. } | Self::TooLate { .. } | Self::Quarantined { .. } => true,
             Self::NoQuorum { needed, total, failures, .. } => {
-                !leave_no_quorum(failures, *needed, *total)
+                !rules_out_quorum(failures, *needed, *total)
             }
             Self::InvalidInput(_)
             | Self::ForeignKey { .. }
@@ -298,13 +298,13 @@ impl Error {
 
 /// Returns `true` if so many nodes reject this handle permanently that fewer than `needed` of the
 /// `total` nodes remain.
-pub(crate) fn leave_no_quorum(failures: &[NodeError], needed: usize, total: usize) -> bool {
+pub(crate) fn rules_out_quorum(failures: &[NodeError], needed: usize, total: usize) -> bool {
     let refusing = failures.iter().filter(|error| error.failure().is_final()).count();
     total.saturating_sub(refusing) < needed
 }
 
 /// Returns `true` if at least one of the nodes failed because it is in quarantine.
-pub(crate) fn is_for_quarantine(failures: &[NodeError]) -> bool {
+pub(crate) fn any_quarantined(failures: &[NodeError]) -> bool {
     failures.iter().any(|error| error.kind() == NodeErrorKind::Quarantined)
 }
 
@@ -449,7 +449,7 @@ mod tests {
         assert!(kinds([Misconfigured, Misconfigured, Down]).is_worth_retrying());
         assert!(!kinds([Misconfigured, Cluster, ConfigMismatch]).is_worth_retrying());
         assert!(kinds([Misconfigured, Misconfigured, Replica]).is_worth_retrying());
-        let accepted = Failure::from(Misconfigured).once_accepted();
+        let accepted = Failure::from(Misconfigured).previously_accepted();
         assert!(no_quorum([accepted, Cluster.into(), Cluster.into()]).is_worth_retrying());
         let second = Duration::from_secs(1);
         let quarantined =

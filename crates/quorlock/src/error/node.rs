@@ -202,7 +202,7 @@ pub enum NodeErrorKind {
 impl NodeErrorKind {
     /// Returns `true` if the node rejected the request because of its configuration or this
     /// client's.
-    pub(crate) fn is_for_setting(self) -> bool {
+    pub(crate) fn is_config_problem(self) -> bool {
         use NodeErrorKind::{
             Cluster, ConfigMismatch, MayEvict, Misconfigured, Replica, SameServer,
         };
@@ -252,7 +252,7 @@ impl Failure {
     }
 
     /// Records that the step that failed has succeeded on this node before for this handle.
-    pub(crate) fn once_accepted(self) -> Self {
+    pub(crate) fn previously_accepted(self) -> Self {
         Self { was_accepted: true, ..self }
     }
 
@@ -269,7 +269,7 @@ impl Failure {
     }
 
     /// Replaces the details of the failure with `text`.
-    pub(crate) fn in_words(self, text: impl Into<String>) -> Self {
+    pub(crate) fn with_details(self, text: impl Into<String>) -> Self {
         Self { source: Some(Arc::new(Detail(text.into()))), ..self }
     }
 
@@ -283,7 +283,7 @@ impl Failure {
     ///
     /// A replica is excluded because it may be promoted at any time.
     pub(crate) fn is_final(&self) -> bool {
-        self.kind.is_for_setting() && self.kind != NodeErrorKind::Replica && !self.was_accepted
+        self.kind.is_config_problem() && self.kind != NodeErrorKind::Replica && !self.was_accepted
     }
 
     /// Returns `true` if the command certainly had no effect. In every other case there may be a
@@ -291,7 +291,7 @@ impl Failure {
     pub(crate) fn is_not_applied(&self) -> bool {
         use NodeErrorKind::{Down, Overloaded, Quarantined, Refused};
         let is_refused = matches!(self.kind, Down | Overloaded | Refused | Quarantined);
-        !self.is_partially_applied && (is_refused || self.kind.is_for_setting())
+        !self.is_partially_applied && (is_refused || self.kind.is_config_problem())
     }
 
     /// Returns `true` if the failure is a reply from the server, and the connection is still

@@ -207,7 +207,7 @@ pub(crate) async fn extend_round(
             let until = spec.validity.deadline(start);
             Ok(Extended { until, missing, late: replies, audit })
         }
-        _ if ballot.tally.is_denied_for_good() => {
+        _ if ballot.tally.is_definitely_denied() => {
             Err(ExtendFailure::MajorityGone(ballot.errors(nodes, end)))
         }
         _ => Err(ExtendFailure::NoQuorum(ballot.errors(nodes, end))),
@@ -258,7 +258,7 @@ impl Votes<'_> {
                 ControlFlow::Break(Verdict::Won)
             }
             // After a failed round, the remaining replies may still prove that the lease is lost.
-            verdict if tally.is_denied_for_good() => ControlFlow::Break(verdict),
+            verdict if tally.is_definitely_denied() => ControlFlow::Break(verdict),
             _ => ControlFlow::Continue(()),
         }
     }

@@ -18,7 +18,7 @@ use self::lifetime::Lifetime;
 use crate::error::{Error, Failure, LostReason, NodeError, NodeErrorKind};
 use crate::lease::Lease;
 use crate::observe::Event;
-use crate::quorum::completion::{key_of, record};
+use crate::quorum::completion::{completion_record_key, record};
 use crate::quorum::fencing::{Fencing, FencingToken};
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Reply, Verb};
@@ -237,7 +237,7 @@ impl HeldLease {
             resources,
             lock_value: self.lock_value.reissue(),
             ttl: self.spec.validity.ttl(),
-            lasts: lock(&self.footprint).ttl,
+            longest_key_ttl: lock(&self.footprint).ttl,
             until: until.map_or(wall, to_wall_clock),
             fencing: self.spec.fencing.token(),
             hold_until: self.life.hold_end().map(to_wall_clock),
@@ -324,7 +324,7 @@ impl HeldLease {
     /// been lost.
     pub(crate) async fn record_success(&self, label: &str, program: &str) -> Result<(), Error> {
         let (nodes, spec) = (&self.nodes, &self.spec);
-        let key = key_of(&spec.keys, label)?;
+        let key = completion_record_key(&spec.keys, label)?;
         let record = record(nodes.clock.wall(), &self.lock_value.owner(), program);
         let recorded = nodes.record(&key, record, spec.time_limit, |failures| {
             nodes.events.emit(|| Event::SuccessPending {

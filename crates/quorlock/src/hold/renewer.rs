@@ -30,7 +30,7 @@ use crate::quorum::node::OnGap;
 use crate::resources::Resources;
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
-use crate::runtime::{Closing, lock, opaque_debug};
+use crate::runtime::{CloseSignal, lock, opaque_debug};
 
 /// Whether the renewal task renews a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Renewer {
     }
 
     /// Returns `true` if this handle holds any lease.
-    pub(crate) fn keeps_any(&self) -> bool {
+    pub(crate) fn has_leases(&self) -> bool {
         lock(&self.schedules).iter().any(|schedule| !schedule.is_empty())
     }
 
@@ -146,7 +146,7 @@ pub(crate) struct Registration {
     is_forgotten: bool,
     /// For a reader, a signal that is closed when this guard leaves. Readers need it because the
     /// shared lease can outlive the guard.
-    left_signal: Option<Arc<Closing>>,
+    left_signal: Option<Arc<CloseSignal>>,
 }
 
 impl Registration {

@@ -16,8 +16,8 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::Holder;
 use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
-use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, bar_of};
-use crate::quorum::node::{Found, HolderId, Listening, Node, OnDataLoss, ReplyTo};
+use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
+use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
@@ -157,7 +157,7 @@ impl Store {
         if is_down { down() } else { reply }
     }
 
-    pub(crate) fn listen(&self, keys: &[Name], by: HandleId) -> Option<Listening> {
+    pub(crate) fn listen(&self, keys: &[Name], by: HandleId) -> Option<KeyWatch> {
         let now = self.now();
         let mut state = lock(&self.state);
         if state.is_down {
@@ -171,7 +171,7 @@ impl Store {
             let Some((client, until)) = held.or_else(intent) else { return Found::Free };
             // The key still exists in the millisecond in which it expires.
             let left = Some(left(until, now) + Duration::from_millis(1));
-            Found::Held { by: HolderId::of_value(client.as_bytes()), left }
+            Found::Held { by: HolderId::from_value(client.as_bytes()), left }
         };
         let found = keys.iter().map(found).collect();
         let listen = |key: &Name| {
@@ -180,7 +180,7 @@ impl Store {
         };
         let mut changes: FuturesUnordered<_> = keys.iter().map(listen).collect();
         let changed = async move { changes.next().await.unwrap_or_default() };
-        Some(Listening { found, changed: Box::pin(changed) })
+        Some(KeyWatch { found, changed: Box::pin(changed) })
     }
 
     pub(crate) fn holders(&self, keys: &[Name]) -> Result<Vec<Holder>, Failure> {
@@ -273,7 +273,7 @@ impl Keyspace {
                 if verb == Verb::HoldBack {
                     Reply::Granted
                 } else {
-                    changed = keys.iter().map(bar_of).collect();
+                    changed = keys.iter().map(writer_intent_key).collect();
                     Reply::Released { deleted: 0, others: 0 }
                 }
             }
@@ -304,7 +304,7 @@ impl Keyspace {
         if !keys.iter().filter_map(held).all(is_shared) {
             return Reply::Denied;
         }
-        let intents = keys.iter().filter_map(|key| self.intents.get(&bar_of(key)));
+        let intents = keys.iter().filter_map(|key| self.intents.get(&writer_intent_key(key)));
         match intents.map(|intent| intent.blocks_until - now).max() {
             Some(blocked_for @ 1..) if access == Access::Shared => {
                 return Reply::HeldBack { left: left(blocked_for, 0) };
@@ -403,7 +403,8 @@ impl Keyspace {
 
     /// Adds a writer to the intent that blocks new readers of `key`, or removes the writer.
     fn update_intent(&mut self, key: &Name, request: &NodeRequest, now: i64) {
-        let (name, lock_value, ttl) = (bar_of(key), request.lock_value(), millis(request.ttl));
+        let (name, lock_value, ttl) =
+            (writer_intent_key(key), request.lock_value(), millis(request.ttl));
         if request.verb == Verb::LetIn {
             if let Some(intent) = self.intents.get_mut(&name) {
                 intent.writers.remove(&*lock_value);
@@ -444,7 +445,7 @@ impl Keyspace {
             if self.locks.get_mut(key).is_some_and(|held| !held.expire(now)) {
                 self.locks.remove(key);
             }
-            for intent in [key, &bar_of(key)] {
+            for intent in [key, &writer_intent_key(key)] {
                 if self.intents.get(intent).is_some_and(|intent| now > intent.until) {
                     self.intents.remove(intent);
                 }
@@ -561,7 +562,7 @@ impl Node for MemoryNode {
         }
     }
 
-    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
+    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
         Box::pin(ready(self.store.listen(keys, self.handle)))
     }
 

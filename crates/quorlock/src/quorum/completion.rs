@@ -16,7 +16,7 @@ use crate::quorum::message::{Access, NodeRequest, Packed, RECORD_RETRY_PERIOD, R
 use crate::quorum::node::WakePolicy;
 use crate::quorum::verdict::{NodeSet, Verdict};
 use crate::quorum::{Ballot, Nodes};
-use crate::resources::{Keys, RECORDS};
+use crate::resources::{COMPLETION_RECORD_PREFIX, Keys};
 use crate::runtime::clock::saturating_add;
 
 /// How long the nodes keep a completion record.
@@ -78,13 +78,15 @@ pub(crate) fn record(at: SystemTime, by: &str, program: &str) -> Arc<String> {
 /// # Errors
 ///
 /// Fails if the run ID is invalid or the lock has more than one name.
-pub(crate) fn key_of(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
+pub(crate) fn completion_record_key(lock: &Keys, label: &str) -> Result<Keys, InvalidInput> {
     let is_separator = |char: char| char.is_whitespace() || char.is_control();
     if !(1..=MAX_LABEL_BYTES).contains(&label.len()) || label.contains(is_separator) {
         return Err(InvalidInput::SuccessLabel { label: label.to_owned() });
     }
     match lock.as_slice() {
-        [key] => Ok(lock.beside(key.between(RECORDS, &format!(" {label}")))),
+        [key] => {
+            Ok(lock.auxiliary_key(key.between(COMPLETION_RECORD_PREFIX, &format!(" {label}"))))
+        }
         keys => Err(InvalidInput::SeveralJobs { count: keys.len() }),
     }
 }
@@ -244,7 +246,7 @@ mod tests {
     }
 
     fn key() -> Keys {
-        key_of(&spec().keys, "2026-12").unwrap()
+        completion_record_key(&spec().keys, "2026-12").unwrap()
     }
 
     fn plan(scripted: &[Arc<Scripted>], verb: Verb, plans: impl IntoIterator<Item = Plan>) {
@@ -311,7 +313,7 @@ mod tests {
 
     fn key_for(names: &[&str], label: &str) -> Result<String, InvalidInput> {
         let lock = Keys::parse(names.into(), "lock:").unwrap();
-        key_of(&lock, label).map(|keys| keys.as_slice()[0].as_str().to_owned())
+        completion_record_key(&lock, label).map(|keys| keys.as_slice()[0].as_str().to_owned())
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use crate::resources::{COUNTERS, Name};
+use crate::resources::{FENCING_COUNTER_PREFIX, Name};
 
 /// How long a node keeps an unused counter. This is far longer than any write should be delayed.
 /// Counters must expire eventually, or a program that locks a new resource for every request would
@@ -61,8 +61,8 @@ pub(crate) fn proposal(wall: SystemTime) -> u64 {
 }
 
 /// Returns the key of the fencing counter for a lock key.
-pub(crate) fn counter_of(key: &Name) -> Name {
-    key.behind(COUNTERS)
+pub(crate) fn fencing_counter_key(key: &Name) -> Name {
+    key.with_prefix(FENCING_COUNTER_PREFIX)
 }
 
 /// The counter values that the nodes returned when they granted an attempt, with each node's index.
@@ -117,7 +117,7 @@ impl Counters {
 ///
 /// impl Store {
 ///     /// Returns whether the write was accepted. The comparison and the write must be
-///     /// atomic, so put a shared store behind a mutex or in its own task.
+///     /// atomic, so put a shared store with_prefix a mutex or in its own task.
 ///     fn write(&mut self, value: &str, token: FencingToken) -> bool {
 ///         if self.highest.is_some_and(|highest| token < highest) {
 ///             return false;

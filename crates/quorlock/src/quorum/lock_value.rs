@@ -50,7 +50,7 @@ pub(crate) struct LockValue {
     label: Option<Label>,
     retired: AtomicBool,
     /// Whether another process or handle may have set keys to this value.
-    is_from_elsewhere: bool,
+    is_transferred: bool,
     /// The bits of a [`NodeSet`] of the nodes that do not hold the keys although a quorum does.
     gaps: AtomicU64,
     /// The bits of a [`NodeSet`] of the nodes that granted the lock after the verdict.
@@ -59,9 +59,9 @@ pub(crate) struct LockValue {
 
 impl LockValue {
     pub(crate) fn new(client: Uuid, secret: [u8; 16]) -> Self {
-        let (label, retired, is_from_elsewhere, gaps, late_grants) = Default::default();
+        let (label, retired, is_transferred, gaps, late_grants) = Default::default();
         let secret = Uuid::from_bytes(secret);
-        Self { client, secret, label, retired, is_from_elsewhere, gaps, late_grants }
+        Self { client, secret, label, retired, is_transferred, gaps, late_grants }
     }
 
     pub(crate) fn labelled(self, label: Option<Label>) -> Self {
@@ -77,7 +77,7 @@ impl LockValue {
         let lock_value =
             Self::new(client.ok()?, secret.ok()?.into_bytes()).labelled(Label::parse(label).ok()?);
         // A UUID has several spellings, but nodes compare bytes, so require the exact one.
-        (lock_value.text() == value).then_some(Self { is_from_elsewhere: true, ..lock_value })
+        (lock_value.text() == value).then_some(Self { is_transferred: true, ..lock_value })
     }
 
     /// Returns a copy for the next holder of the lease. Retiring the original does not retire the
@@ -85,7 +85,7 @@ impl LockValue {
     pub(crate) fn reissue(&self) -> Self {
         let lock_value =
             Self::new(self.client, self.secret.into_bytes()).labelled(self.label.clone());
-        Self { is_from_elsewhere: true, ..lock_value }
+        Self { is_transferred: true, ..lock_value }
     }
 
     /// Returns a display name for the client: its label, or its ID if it has no label.
@@ -93,8 +93,8 @@ impl LockValue {
         self.label.as_ref().map_or_else(|| self.client.to_string(), |it| it.as_str().to_owned())
     }
 
-    pub(crate) fn is_from_elsewhere(&self) -> bool {
-        self.is_from_elsewhere
+    pub(crate) fn is_transferred(&self) -> bool {
+        self.is_transferred
     }
 
     /// Returns the value as it is stored on the nodes.
@@ -140,7 +140,7 @@ impl LockValue {
     }
 
     pub(crate) fn late_grants(&self) -> NodeSet {
-        NodeSet::of_bits(self.late_grants.load(Ordering::SeqCst))
+        NodeSet::from_bits(self.late_grants.load(Ordering::SeqCst))
     }
 
     /// Records that `node` does not hold the keys.
@@ -154,7 +154,7 @@ impl LockValue {
 
     /// Returns and clears the recorded gaps. The next renewal records any that remain.
     pub(crate) fn take_gaps(&self) -> NodeSet {
-        NodeSet::of_bits(self.gaps.swap(0, Ordering::SeqCst))
+        NodeSet::from_bits(self.gaps.swap(0, Ordering::SeqCst))
     }
 }
 

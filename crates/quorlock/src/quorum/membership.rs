@@ -71,7 +71,7 @@ impl fmt::Debug for Membership {
 /// The configuration that a client expects a node to match. The client uses it to write or check
 /// the node's membership record when it connects.
 #[derive(Clone, Debug)]
-pub(crate) struct Assertion {
+pub(crate) struct ExpectedMembership {
     /// The key of the membership record.
     pub(crate) marker: String,
     pub(crate) nodes: Membership,
@@ -82,7 +82,7 @@ pub(crate) struct Assertion {
     pub(crate) eviction: Eviction,
 }
 
-impl Assertion {
+impl ExpectedMembership {
     /// Returns the record's `max_ttl`, in milliseconds, if that is the only setting in which the
     /// record differs from this client's configuration.
     pub(crate) fn other_max_ttl<'a>(&self, marker: &'a str) -> Option<&'a str> {
@@ -162,7 +162,7 @@ pub(crate) enum Eviction {
 
 /// Returns the key of the membership record. Each key prefix has its own record, because locks with
 /// different prefixes are independent of each other.
-pub(crate) fn marker_of(prefix: &str) -> String {
+pub(crate) fn membership_key(prefix: &str) -> String {
     format!("{MEMBERSHIP_KEY_PREFIX}{prefix}")
 }
 
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn a_mismatch_reports_both_values_and_the_fix() {
-        let assertion = Assertion {
-            marker: marker_of(""),
+        let assertion = ExpectedMembership {
+            marker: membership_key(""),
             nodes: of(&["localhost:7001/0", "b:1/0"]),
             max_ttl: Duration::from_secs(60),
             durability: Durability::MayForget,
@@ -236,8 +236,8 @@ mod tests {
 
     #[test]
     fn each_prefix_has_its_own_membership_record() {
-        assert_eq!(marker_of(""), "quorlock:marker:");
-        assert_eq!(marker_of("app/"), "quorlock:marker:app/");
+        assert_eq!(membership_key(""), "quorlock:marker:");
+        assert_eq!(membership_key("app/"), "quorlock:marker:app/");
         assert_eq!(format!("{:?}", of(&["b", "a"])), "a,b");
     }
 }

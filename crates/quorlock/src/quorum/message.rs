@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::lock_value::LockValue;
-use crate::resources::{BARS, Keys, Name};
+use crate::resources::{Keys, Name, WRITER_INTENT_PREFIX};
 use crate::runtime::opaque_debug;
 
 /// How long a client keeps trying to write a completion record. This limits both the wait for a
@@ -96,8 +96,8 @@ pub enum Access {
 }
 
 /// Returns the writer-intent key for a lock key. It blocks new readers; see `hold_back.lua`.
-pub(crate) fn bar_of(key: &Name) -> Name {
-    key.behind(BARS)
+pub(crate) fn writer_intent_key(key: &Name) -> Name {
+    key.with_prefix(WRITER_INTENT_PREFIX)
 }
 
 /// How a request updates the fencing counters, which a node stores alongside the lock keys.

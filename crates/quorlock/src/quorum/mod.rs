@@ -32,7 +32,7 @@ use futures::{FutureExt, StreamExt};
 
 use self::lock_value::LockValue;
 use self::message::{NodeRequest, Reply};
-use self::node::{FIRST_CONNECTIONS, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
+use self::node::{INITIAL_CONNECT_TIMEOUT, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
 use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
 use crate::holders::Reports;
@@ -118,13 +118,13 @@ impl Nodes {
     }
 
     /// Waits until `needed` nodes are connected or all initial connection attempts have finished,
-    /// but no longer than [`FIRST_CONNECTIONS`].
+    /// but no longer than [`INITIAL_CONNECT_TIMEOUT`].
     ///
     /// Call this before starting a round, so that the time spent connecting does not use up a short
     /// TTL.
     pub(crate) async fn connect(&self, needed: usize) {
         if !self.are_settled() {
-            let end = saturating_add(self.clock.now(), FIRST_CONNECTIONS);
+            let end = saturating_add(self.clock.now(), INITIAL_CONNECT_TIMEOUT);
             let unsettled = self.list.iter().filter(|node| !node.is_settled());
             let first_attempts = join_all(unsettled.map(|node| node.connected()));
             tokio::select! {
@@ -327,8 +327,8 @@ impl Ballot {
     }
 
     /// Withdraws a node's grant so that the node can vote again.
-    pub(crate) fn take_back_grant(&mut self, index: usize) {
-        self.tally.take_back_grant();
+    pub(crate) fn withdraw_grant(&mut self, index: usize) {
+        self.tally.withdraw_grant();
         self.granted = self.granted.without(index);
         self.awaited = self.awaited.with(index);
     }

@@ -20,11 +20,11 @@ use crate::runtime::{lock, opaque_debug};
 
 /// The timeout for one connection attempt, including opening the stream, authentication and the
 /// handshake.
-pub(crate) const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The total time that a call may wait for its handle's initial connections. This limit applies
 /// even if the runtime that makes the connections is blocked, or if another client is about to end
 /// a quarantine.
-pub(crate) const FIRST_CONNECTIONS: Duration = Duration::from_millis(2500);
+pub(crate) const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// A callback that renews all held locks immediately. See [`Node::on_data_loss`].
 pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
@@ -72,7 +72,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Reads `keys` and subscribes to their next change. Returns `None` if the node does not
     /// support notifications or does not reply.
-    fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
+    fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
         Box::pin(std::future::ready(None))
     }
 
@@ -87,17 +87,17 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     ///
     /// This has an effect only if this client wrote the node's membership record and had not seen
     /// the node before. Call it only when no client could acquire a lock otherwise
-    /// (`nobody_can_lock`).
+    /// (`quarantine_blocks_quorum`).
     ///
     /// Returns whether this client wrote the record. If it did not, the client that did may still
     /// end the quarantine.
-    fn count_from_start(&self) -> BoxFuture<'static, bool> {
+    fn count_quarantine_from_server_start(&self) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 
     /// Ends the quarantine of a brand-new node immediately. The node must be connected.
-    fn bootstrap(&self, _mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
-        Box::pin(std::future::ready(Ok(Acted::Unchanged)))
+    fn bootstrap(&self, _mode: Mode) -> BoxFuture<'static, Result<ChangeOutcome, Failure>> {
+        Box::pin(std::future::ready(Ok(ChangeOutcome::Unchanged)))
     }
 
     /// Sends an arbitrary command for an operator's tool, and returns the reply as strings. The
@@ -119,7 +119,7 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 }
 
 /// The current state of a lock's keys on one node, and a subscription to their next change.
-pub(crate) struct Listening {
+pub(crate) struct KeyWatch {
     /// The state of each key, in the order in which the keys were given.
     pub found: Vec<Found>,
     /// Resolves when a key that was held has changed, or may have changed. The key may have changed
@@ -127,7 +127,7 @@ pub(crate) struct Listening {
     pub changed: BoxFuture<'static, ()>,
 }
 
-impl fmt::Debug for Listening {
+impl fmt::Debug for KeyWatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Listening").field("found", &self.found).finish_non_exhaustive()
     }
@@ -140,7 +140,7 @@ pub(crate) struct HolderId(Vec<u8>);
 impl HolderId {
     /// Extracts the client's UUID from the value of a lock key. If another library wrote the value,
     /// the same number of leading bytes serves as the ID.
-    pub(crate) fn of_value(value: &[u8]) -> Self {
+    pub(crate) fn from_value(value: &[u8]) -> Self {
         Self(value.iter().copied().take(uuid::fmt::Hyphenated::LENGTH).collect())
     }
 
@@ -201,7 +201,7 @@ pub(crate) enum Mode {
 
 /// The outcome of a requested change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Acted {
+pub(crate) enum ChangeOutcome {
     /// The change was applied or, in a dry run, would have been.
     Done,
     /// There was nothing to change.

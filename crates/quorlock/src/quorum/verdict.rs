@@ -48,7 +48,7 @@ impl Tally {
     }
 
     /// Withdraws one grant so that its node can vote again.
-    pub(crate) fn take_back_grant(&mut self) {
+    pub(crate) fn withdraw_grant(&mut self) {
         self.granted = self.granted.saturating_sub(1);
     }
 
@@ -90,7 +90,7 @@ impl Tally {
 
     /// Returns `true` if the denials alone make it impossible to get `needed` grants, even if every
     /// failed or silent node had granted the request.
-    pub(crate) fn is_denied_for_good(&self) -> bool {
+    pub(crate) fn is_definitely_denied(&self) -> bool {
         self.denied > self.nodes - self.needed
     }
 }
@@ -102,7 +102,7 @@ pub(crate) struct NodeSet(u64);
 impl NodeSet {
     pub(crate) const EMPTY: Self = Self(0);
 
-    pub(crate) const fn of_bits(bits: u64) -> Self {
+    pub(crate) const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(lost.verdict(), Verdict::Denied);
         tally.record(Vote::Granted);
         assert_eq!(tally.verdict(), Verdict::Won);
-        tally.take_back_grant();
+        tally.withdraw_grant();
         assert_eq!(tally.verdict(), Verdict::Pending, "the withdrawn vote is pending again");
     }
 
@@ -239,7 +239,7 @@ mod tests {
         tally.record(Vote::Denied);
         tally.record(Vote::Denied);
         assert_eq!(tally.verdict(), Verdict::Denied);
-        assert!(tally.is_denied_for_good());
+        assert!(tally.is_definitely_denied());
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
                 let mut tally = Tally::new(needed, nodes as usize);
                 ballot.iter().flatten().for_each(|vote| tally.record(*vote));
                 let others = nodes as usize - count(&ballot, Some(Vote::Denied));
-                assert_eq!(tally.is_denied_for_good(), others < needed, "{needed} of {ballot:?}");
+                assert_eq!(tally.is_definitely_denied(), others < needed, "{needed} of {ballot:?}");
             }
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use redis::Value;
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::quorum::node::{Acted, CONNECT_LIMIT, Mode};
+use crate::quorum::node::{CONNECT_TIMEOUT, ChangeOutcome, Mode};
 use crate::redis_node::eligibility::check_now;
 use crate::redis_node::inquiry::{OtherClients, clients_that_may_hold, number};
 use crate::redis_node::login::{Connection, Handshake, read, words};
@@ -35,7 +35,7 @@ const KEYS_HIDDEN: &str = "possibly: quorlock cannot see through this managed se
     forbids `INFO` in scripts, so the server may hold locks";
 
 /// Ends the node's quarantine if the node is brand-new, and then repeats the node check.
-pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Failure> {
+pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<ChangeOutcome, Failure> {
     let (Connection { pipeline, handshake, .. }, has_forgotten) = {
         let state = lock(&node.state);
         match &state.link {
@@ -44,11 +44,11 @@ pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Fail
             Link::Idle | Link::Connecting => return Err(NodeErrorKind::Down.into()),
         }
     };
-    let Some(checker) = &node.checker else { return Ok(Acted::Unchanged) };
+    let Some(checker) = &node.checker else { return Ok(ChangeOutcome::Unchanged) };
     let acted = async {
-        if checker.bootstrap(&pipeline, Mode::DryRun).await? == Acted::Unchanged {
+        if checker.bootstrap(&pipeline, Mode::DryRun).await? == ChangeOutcome::Unchanged {
             check_now(node, None).await;
-            return Ok(Acted::Unchanged);
+            return Ok(ChangeOutcome::Unchanged);
         }
         if has_forgotten {
             return Err(in_use(USED_BEFORE));
@@ -66,7 +66,7 @@ pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<Acted, Fail
     tokio::select! {
         biased;
         acted = acted => acted,
-        () = node.sleep(RECONNECT_WINDOW + CONNECT_LIMIT) => Err(NodeErrorKind::NoAnswer.into()),
+        () = node.sleep(RECONNECT_WINDOW + CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
     }
 }
 
@@ -94,7 +94,11 @@ async fn refuse_other_clients(pipeline: &NodePipeline, client_name: &str) -> Res
 
 impl Checker {
     /// Runs `bootstrap.lua`, which ends the quarantine if no key on the node could be a lock.
-    async fn bootstrap(&self, pipeline: &NodePipeline, mode: Mode) -> Result<Acted, Failure> {
+    async fn bootstrap(
+        &self,
+        pipeline: &NodePipeline,
+        mode: Mode,
+    ) -> Result<ChangeOutcome, Failure> {
         let reply = pipeline.ask(command::bootstrap(mode, &self.assertion, self.db)).await;
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             return Err(in_use(KEYS_HIDDEN));
@@ -102,8 +106,8 @@ impl Checker {
         let reply = reply.map_err(failure)?;
         let Value::Array(parts) = &reply else { return Err(NodeErrorKind::Unclear.into()) };
         match parts.first().and_then(text).as_deref() {
-            Some("new") => Ok(Acted::Done),
-            Some("known") => Ok(Acted::Unchanged),
+            Some("new") => Ok(ChangeOutcome::Done),
+            Some("known") => Ok(ChangeOutcome::Unchanged),
             Some("forgot") => Err(in_use(USED_BEFORE)),
             Some("used") => Err(in_use(match parts.get(1) {
                 Some(Value::Int(keys)) => format!("{keys} keys with an expiry, which may be locks"),

@@ -18,14 +18,14 @@ use tokio::sync::watch;
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::message::Reply;
-use crate::quorum::node::{CONNECT_LIMIT, ReplyTo};
+use crate::quorum::node::{CONNECT_TIMEOUT, ReplyTo};
 use crate::redis_node::eligibility::{
     CheckReason, Step, keep_checked, report_eligibility, report_eviction,
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
 use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, words};
 use crate::redis_node::pipeline::{
-    ANSWERS_PER_POLL, Driver, InFlight, NodeDriver, NodePipeline, Origin,
+    Driver, InFlight, NodeDriver, NodePipeline, Origin, REPLIES_PER_POLL,
 };
 use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::command::NativeDelete;
@@ -160,8 +160,8 @@ async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -
     poll_fn(|cx| {
         loop {
             let mut receive = |request: InFlight, reply| arrived.push(request.read(reply));
-            let result = ready!(driver.poll_answers(cx, &mut receive));
-            let may_be_more = arrived.len() >= ANSWERS_PER_POLL;
+            let result = ready!(driver.poll_replies(cx, &mut receive));
+            let may_be_more = arrived.len() >= REPLIES_PER_POLL;
             node.receive(origin, &mut arrived);
             if result.is_err() {
                 return Poll::Ready(NodeErrorKind::Disconnected);
@@ -174,13 +174,13 @@ async fn drive(node: &Arc<NodeCore>, origin: &Origin, driver: &mut NodeDriver) -
     .await
 }
 
-/// Makes one connection attempt, which fails if it takes longer than [`CONNECT_LIMIT`].
+/// Makes one connection attempt, which fails if it takes longer than [`CONNECT_TIMEOUT`].
 async fn open(node: &NodeCore, abort: Abort) -> Result<Opened, Failure> {
     let previous = lock(&node.state).identity.clone();
     tokio::select! {
         biased;
         opened = Box::pin(handshake(node, previous.as_ref(), abort.clone())) => opened,
-        () = node.sleep(CONNECT_LIMIT) => {
+        () = node.sleep(CONNECT_TIMEOUT) => {
             abort.set();
             let why = "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
             Err(if abort.awaits_tls() { Failure::with_source(NodeErrorKind::NoAnswer, why) } else { NodeErrorKind::NoAnswer.into() })
@@ -284,7 +284,7 @@ fn mark_up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
 /// and the `NodeDown` event is emitted only if that attempt fails.
 fn mark_down(node: &NodeCore, why: &Failure, reconnects: bool) {
     // Configuration problems keep their kind. Callers see every other failure as `Down`.
-    let kind = if why.kind().is_for_setting() { why.kind() } else { NodeErrorKind::Down };
+    let kind = if why.kind().is_config_problem() { why.kind() } else { NodeErrorKind::Down };
     if let Some(checker) = &node.checker {
         checker.servers.forget(checker.index);
     }
@@ -391,14 +391,14 @@ async fn connect_and_log_in(
         // Poll the handshake first, so that its commands are queued before anything is read. A
         // server with too many clients sends an error unprompted and then hangs up.
         result = &mut handshake => result?,
-        end = poll_fn(|cx| driver.poll_answers(cx, &mut |_, _| ())) => {
+        end = poll_fn(|cx| driver.poll_replies(cx, &mut |_, _| ())) => {
             // The connection has closed, so all of the handshake's commands have their results.
             let result: Result<_, Failure> = handshake.await;
             let end = || end.map_or_else(failure, |()| NodeErrorKind::Disconnected.into());
             return Err(result.err().unwrap_or_else(end));
         }
     };
-    driver.has_joined();
+    driver.end_handshake();
     Ok(Opened { connection, driver, identity, overlaps, native, check })
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::observe::Event;
 use crate::quorum::message::Verb;
-use crate::quorum::node::CONNECT_LIMIT;
+use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::redis_node::{Link, NodeCore};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -111,7 +111,7 @@ impl Step {
     /// Returns `failure`, marked as temporary if `step` has succeeded before. `self` is the
     /// furthest step that has succeeded.
     pub(crate) fn classify(self, step: Self, failure: Failure) -> Failure {
-        if self >= step { failure.once_accepted() } else { failure }
+        if self >= step { failure.previously_accepted() } else { failure }
     }
 }
 
@@ -149,7 +149,7 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
         tokio::select! {
             biased;
             _ = check(node, None) => {}
-            () = node.sleep(CONNECT_LIMIT) => return NodeErrorKind::NoAnswer,
+            () = node.sleep(CONNECT_TIMEOUT) => return NodeErrorKind::NoAnswer,
         }
         let is_replica = |link: &Link| matches!(link, Link::Up(session) if session.check.eligibility.is_replica());
         if is_replica(&lock(&node.state).link) {
@@ -228,7 +228,7 @@ pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) -> bool
 /// Requests that the quarantine be measured from the start of the server process, if this client
 /// wrote the membership record on its first connection to the node. Returns whether this client
 /// wrote the record.
-pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
+pub(crate) async fn count_quarantine_from_server_start(node: &NodeCore) -> bool {
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
         Link::Up(session) => (session.own_record.take(), session.wrote_record),
         _ => return false,
@@ -237,7 +237,7 @@ pub(crate) async fn count_from_start(node: &NodeCore) -> bool {
         tokio::select! {
             biased;
             _ = check_now(node, Some(&own_record)) => {}
-            () = node.sleep(CONNECT_LIMIT) => {}
+            () = node.sleep(CONNECT_TIMEOUT) => {}
         }
     }
     wrote_record

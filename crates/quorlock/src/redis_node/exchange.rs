@@ -53,7 +53,7 @@ use crate::redis_node::login::{Connection, Handshake};
 use crate::redis_node::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
-use crate::redis_node::protocol::reply::{Outcome, is_for_counter};
+use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
 use crate::redis_node::quarantine::NodeCheck;
 use crate::redis_node::{Link, NodeCore, NodeState};
 use crate::retry::jittered;
@@ -280,7 +280,7 @@ impl NodeState {
         if let Reply::Failed(failure) = reply {
             // If the node has served this handle before, it may do so again, so mark the failure as
             // temporary. The exception is a fence counter that another program has overwritten.
-            if !is_for_counter(failure) {
+            if !is_invalid_fence_counter(failure) {
                 *failure = self.furthest_step.classify(Step::Request, failure.clone());
             }
             return;

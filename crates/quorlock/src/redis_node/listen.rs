@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use redis::{Cmd, RedisResult, Value};
 
-use crate::quorum::node::{Found, HolderId, Listening};
+use crate::quorum::node::{Found, HolderId, KeyWatch};
 use crate::redis_node::login::{Connection, read, words};
 use crate::redis_node::protocol::command::{self, Form};
 use crate::redis_node::tracking::{enable_tracking, track_next};
@@ -30,7 +30,7 @@ pub(crate) async fn listen(
     connection: Connection,
     keys: Vec<Name>,
     is_tracking: bool,
-) -> Option<Listening> {
+) -> Option<KeyWatch> {
     let mut commands: Vec<Cmd> = (!is_tracking).then(enable_tracking).into_iter().collect();
     let ahead = commands.len();
     commands.extend(keys.iter().flat_map(|key| {
@@ -50,7 +50,7 @@ pub(crate) async fn listen(
         _ => None,
     });
     let (keys, holders) = expiring.unzip();
-    Some(Listening { found, changed: Box::pin(changed(connection, keys, holders)) })
+    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders)) })
 }
 
 /// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`.
@@ -80,7 +80,7 @@ async fn changed(connection: Connection, keys: Vec<Name>, holders: Vec<HolderId>
 
 fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {
     values.iter().zip(holders).all(|(value, holder)| {
-        matches!(value, Value::BulkString(value) if HolderId::of_value(value) == *holder)
+        matches!(value, Value::BulkString(value) if HolderId::from_value(value) == *holder)
     })
 }
 
@@ -104,7 +104,7 @@ fn found(replies: &[RedisResult<Value>]) -> Option<Found> {
         // A key without an expiry has a negative TTL.
         millis => u64::try_from(millis).ok().map(|millis| Duration::from_millis(millis + 1)),
     };
-    Some(Found::Held { by: HolderId::of_value(value), left })
+    Some(Found::Held { by: HolderId::from_value(value), left })
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
     fn a_key_is_free_or_held_for_a_time_or_forever() {
         let read = |by: &str, left: i64| found(&[Ok(value(by)), Ok(Value::Int(left))]);
         assert_eq!(read("", -2), Some(Found::Free));
-        let by = HolderId::of_value(b"a");
+        let by = HolderId::from_value(b"a");
         let held = |left| Some(Found::Held { by: by.clone(), left });
         assert_eq!(read("a", 5), held(Some(Duration::from_millis(6))));
         assert_eq!(read("a", -1), held(None));
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_release_or_a_new_holder_before_tracking_starts_counts_as_a_change() {
-        let holders = [HolderId::of_value(b"a"), HolderId::of_value(b"b")];
+        let holders = [HolderId::from_value(b"a"), HolderId::from_value(b"b")];
         assert!(are_held_by(&[value("a"), value("b")], &holders));
         assert!(!are_held_by(&[value("a"), value("")], &holders));
         assert!(!are_held_by(&[value("c"), value("b")], &holders));

@@ -166,7 +166,7 @@ fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Failure {
     let failure = Failure::with_source(NodeErrorKind::Disconnected, error);
     let tls = if may_need_tls { ", or it may require TLS (`rediss://`)" } else { "" };
     let reason = failure.reason();
-    failure.in_words(format!("{reason} at the first command: {DOWN_BEHIND_PROXY}{tls}"))
+    failure.with_details(format!("{reason} at the first command: {DOWN_BEHIND_PROXY}{tls}"))
 }
 
 /// Returns the failure for a server that sent the error `refusal` and then hung up.

@@ -66,7 +66,7 @@ use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, Semaphore, watch};
 
 use self::bootstrap::bootstrap;
-use self::eligibility::{Eligibility, Step, count_from_start, has_kept_its_data};
+use self::eligibility::{Eligibility, Step, count_quarantine_from_server_start, has_kept_its_data};
 use self::exchange::{Identity, Session, Submission};
 use self::inquiry::holders;
 use self::listen::listen;
@@ -75,7 +75,7 @@ use self::outbox::{MAX_IN_FLIGHT, Outbox};
 use self::peers::Takeover;
 pub use self::protocol::address::{Address, Server, connections, parse_addresses};
 #[cfg(feature = "redis-1")]
-pub(crate) use self::protocol::address::{RedisClient, take_over};
+pub(crate) use self::protocol::address::{RedisClient, addresses_from_clients};
 pub(crate) use self::quarantine::{Checker, Servers};
 use self::quarantine::{LastServer, NodeCheck, names_other_data};
 pub(crate) use self::transport::Sockets;
@@ -87,7 +87,7 @@ use crate::holders::Holder;
 use crate::node_status::NodeStatus;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
-use crate::quorum::node::{Acted, Listening, Mode, Node, OnDataLoss, ReplyTo, Urgency};
+use crate::quorum::node::{ChangeOutcome, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -232,7 +232,7 @@ impl Node for RedisNode {
         self.core.urge(urgency);
     }
 
-    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<Listening>> {
+    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
         let is_tracking = self.core.checker.is_some();
         match &lock(&self.core.state).link {
             Link::Up(session) if session.reports_changes() => {
@@ -247,12 +247,12 @@ impl Node for RedisNode {
         Box::pin(async move { holders(&core, keys).await })
     }
 
-    fn count_from_start(&self) -> BoxFuture<'static, bool> {
+    fn count_quarantine_from_server_start(&self) -> BoxFuture<'static, bool> {
         let core = Arc::clone(&self.core);
-        Box::pin(async move { count_from_start(&core).await })
+        Box::pin(async move { count_quarantine_from_server_start(&core).await })
     }
 
-    fn bootstrap(&self, mode: Mode) -> BoxFuture<'static, Result<Acted, Failure>> {
+    fn bootstrap(&self, mode: Mode) -> BoxFuture<'static, Result<ChangeOutcome, Failure>> {
         let core = Arc::clone(&self.core);
         Box::pin(async move { bootstrap(&core, mode).await })
     }
@@ -464,9 +464,7 @@ impl NodeState {
     /// Returns whether `request` releases keys that cannot exist on the node, because only this
     /// handle could have set them and it has never sent the node a lock request.
     pub(crate) fn is_needless_release(&self, request: &NodeRequest) -> bool {
-        request.is_release()
-            && !self.has_requested_lock()
-            && !request.lock_value.is_from_elsewhere()
+        request.is_release() && !self.has_requested_lock() && !request.lock_value.is_transferred()
     }
 
     /// Replaces the link and returns the old one.

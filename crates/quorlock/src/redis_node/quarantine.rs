@@ -55,7 +55,7 @@ use std::time::{Duration, Instant};
 use redis::{RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::quorum::membership::{Assertion, Durability, Eviction};
+use crate::quorum::membership::{Durability, Eviction, ExpectedMembership};
 use crate::redis_node::NodeCore;
 use crate::redis_node::eligibility::{CheckReason, Eligibility};
 use crate::redis_node::inquiry::OtherClients;
@@ -64,7 +64,7 @@ use crate::redis_node::peers::Takeover;
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
-use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, names_process};
+use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::takeover::{note_takeover, users_of_record};
 use crate::redis_node::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::saturating_add;
@@ -81,7 +81,7 @@ const FORGOT_PREFIX: &str = "forgot ";
 #[derive(Debug)]
 pub(crate) struct Checker {
     /// The settings that the node must match, including the node list and `max_ttl`.
-    pub(crate) assertion: Assertion,
+    pub(crate) assertion: ExpectedMembership,
     pub(crate) servers: Arc<Servers>,
     /// The node's position in the node list.
     pub(crate) index: usize,
@@ -287,7 +287,7 @@ impl Checker {
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
         let infos: Vec<_> = replies.map(Result::unwrap_or_default).collect();
         match JoinReply::read(&reply) {
-            Ok(joined) if joined.is_accepted() && !names_process(&joined.record, &infos) => {
+            Ok(joined) if joined.is_accepted() && !matches_process(&joined.record, &infos) => {
                 Err(std::io::Error::other("the server restarted during the node check").into())
             }
             _ => Ok(reply),

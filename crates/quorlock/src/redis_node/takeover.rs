@@ -3,7 +3,7 @@
 //! The client checks whether any other client still uses the old value, and shows its own progress
 //! in its connection name. `join.lua` performs the replacement.
 
-use crate::quorum::membership::Assertion;
+use crate::quorum::membership::ExpectedMembership;
 use crate::redis_node::NodeCore;
 use crate::redis_node::inquiry::{OtherClients, other_clients};
 use crate::redis_node::login::{Connection, Handshake};
@@ -16,7 +16,7 @@ use crate::runtime::lock;
 pub(crate) async fn users_of_record(
     connection: &Connection,
     node: &NodeCore,
-    assertion: &Assertion,
+    assertion: &ExpectedMembership,
     record: &str,
 ) -> OtherClients {
     let from = assertion.other_max_ttl(record);

@@ -11,8 +11,8 @@ fn two_sets_overlap_if_and_only_if_they_share_a_key() {
         names.windows(2).map(|two| Keys::parse(two.into(), "").unwrap()).collect();
     for (i, one) in sets.iter().enumerate() {
         for (j, other) in sets.iter().enumerate() {
-            assert_eq!(one.meet(other), i.abs_diff(j) <= 1, "{one:?} {other:?}");
-            assert!(!one.meet(other) || one.waiter_keys() & other.waiter_keys() != 0);
+            assert_eq!(one.overlaps(other), i.abs_diff(j) <= 1, "{one:?} {other:?}");
+            assert!(!one.overlaps(other) || one.key_mask() & other.key_mask() != 0);
         }
     }
 }
@@ -81,9 +81,9 @@ fn binary_names_are_escaped_and_differ_from_their_escaped_form() {
 
 #[test]
 fn a_prefix_is_prepended_to_binary_and_utf8_names() {
-    let key = Name::from_bytes(b"\xff").behind("Öl:");
+    let key = Name::from_bytes(b"\xff").with_prefix("Öl:");
     assert_eq!((key.as_bytes(), key.as_str()), (&b"\xc3\x96l:\xff"[..], r"Öl:\xff"));
-    assert_eq!(Name::from("a".to_owned()).behind("b:").as_bytes(), b"b:a");
+    assert_eq!(Name::from("a".to_owned()).with_prefix("b:").as_bytes(), b"b:a");
 }
 
 #[test]
@@ -93,7 +93,13 @@ fn a_name_is_the_size_of_a_string() {
 
 #[test]
 fn internal_keys_use_the_reserved_prefix() {
-    for keys in [COUNTERS, BARS, QUEUE_PREFIX, RECORDS, MEMBERSHIP_KEY_PREFIX] {
+    for keys in [
+        FENCING_COUNTER_PREFIX,
+        WRITER_INTENT_PREFIX,
+        QUEUE_PREFIX,
+        COMPLETION_RECORD_PREFIX,
+        MEMBERSHIP_KEY_PREFIX,
+    ] {
         assert!(keys.starts_with(RESERVED_PREFIX));
     }
 }

@@ -28,7 +28,7 @@ use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 
 use crate::runtime::clock::Spawner;
-use crate::runtime::{Home, lock, opaque_debug};
+use crate::runtime::{ServingProcess, lock, opaque_debug};
 
 type Service = BoxFuture<'static, ()>;
 
@@ -193,7 +193,7 @@ impl Future for Task {
             drop(self.woken.task.take());
             self.coalescer.begin_write_phase();
         } else {
-            self.coalescer.begin_turn();
+            self.coalescer.begin_iteration();
         }
         self.woken.task.register(cx.waker());
         if self.take_arrivals(cx).is_ready() {
@@ -241,7 +241,7 @@ pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
 
 #[derive(Debug, Default)]
 struct CoalescerState {
-    home: Home,
+    home: ServingProcess,
     /// The number of operations that are waiting for a verdict. Counting outstanding replies
     /// instead would not work: the late replies to an acquire would delay its release by one
     /// iteration.
@@ -260,7 +260,7 @@ struct Iteration {
 
 impl WriteCoalescer {
     /// Returns the process that serves the connections.
-    pub(crate) fn home(&self) -> &Home {
+    pub(crate) fn home(&self) -> &ServingProcess {
         &self.0.home
     }
 
@@ -281,7 +281,7 @@ impl WriteCoalescer {
 
     /// Starts an iteration. It has separate read and write phases only if several operations are
     /// waiting.
-    pub(crate) fn begin_turn(&self) {
+    pub(crate) fn begin_iteration(&self) {
         let is_read_phase = self.0.operations.load(Ordering::Relaxed) > 1;
         *lock(&self.0.iteration) = Iteration { is_read_phase, ..Iteration::default() };
     }

@@ -36,12 +36,12 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Signals that a handle has been closed. A closed handle never reopens.
 #[derive(Debug, Default)]
-pub(crate) struct Closing {
+pub(crate) struct CloseSignal {
     is_closed: AtomicBool,
     waiting: Notify,
 }
 
-impl Closing {
+impl CloseSignal {
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
         self.waiting.notify_waiters();
@@ -70,9 +70,9 @@ impl Closing {
 /// The ID of the process that serves a handle's connections, or `NO_PROCESS`. It is used to detect
 /// forks.
 #[derive(Debug, Default)]
-pub(crate) struct Home(AtomicU32);
+pub(crate) struct ServingProcess(AtomicU32);
 
-impl Home {
+impl ServingProcess {
     /// Records that the current process is serving the connections.
     pub(crate) fn enter(&self) {
         self.0.store(process::id(), Ordering::Relaxed);
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_fork_is_detected_only_while_another_process_serves_the_connections() {
-        let home = Home::default();
+        let home = ServingProcess::default();
         assert!(!home.is_forked_child() && !home.owner().is_forked_child());
         home.enter();
         assert!(!home.is_forked_child() && !home.owner().is_forked_child());

@@ -277,7 +277,7 @@ mod tests {
         for index in 0..2 * TIDY_FROM {
             let place = queues.join(&keys(&index.to_string()), now);
             place.contention(|contention| {
-                contention.note_held(Some(HolderId::of_value(b"another")), Notified::NotYet);
+                contention.note_held(Some(HolderId::from_value(b"another")), Notified::NotYet);
                 contention.note_acquired(now);
             });
         }

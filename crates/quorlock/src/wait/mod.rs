@@ -43,11 +43,11 @@ use self::timing::{Contention, Notified, Timing};
 use self::waiter_keys::WaiterKeys;
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::node::{Found, HolderId, Listening};
+use crate::quorum::node::{Found, HolderId, KeyWatch};
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
-use crate::runtime::{Closing, Entropy};
+use crate::runtime::{CloseSignal, Entropy};
 
 /// A handle that has waited for less takes no place in the queue of a node: few wait then, and they
 /// are faster without it.
@@ -104,7 +104,7 @@ enum After {
 pub(crate) struct Waiter<'a> {
     pub(crate) nodes: &'a Arc<Nodes>,
     pub(crate) entropy: &'a Entropy,
-    pub(crate) closing: &'a Closing,
+    pub(crate) closing: &'a CloseSignal,
     pub(crate) spec: &'a LockSpec,
     /// The locks of which one will do, if the call has a choice.
     pub(crate) choice: &'a [Keys],
@@ -329,7 +329,7 @@ impl<'a> Waiter<'a> {
 
     /// Another client, or another task of this one, holds the lock.
     fn note_holder(&mut self, by: HolderId, after: After, timing: &Timing) {
-        let own = HolderId::of_value(self.client.hyphenated().to_string().as_bytes());
+        let own = HolderId::from_value(self.client.hyphenated().to_string().as_bytes());
         let rival = (by != own).then_some(by.clone());
         if rival.is_some() {
             self.join_node_queue(timing);
@@ -355,7 +355,7 @@ impl<'a> Waiter<'a> {
         let listening =
             listen(self.nodes, self.spec.keys.as_slice(), &mut nearest, end, slot).await;
         self.place.set_nearest(nearest);
-        let Listening { found, changed } = listening?;
+        let KeyWatch { found, changed } = listening?;
         if self.choice.is_empty() {
             return Some((Found::longest(found), changed));
         }
@@ -431,7 +431,7 @@ mod tests {
     }
 
     fn held(secs: Option<u64>) -> Found {
-        Found::Held { by: HolderId::of_value(b"another"), left: secs.map(Duration::from_secs) }
+        Found::Held { by: HolderId::from_value(b"another"), left: secs.map(Duration::from_secs) }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use futures::future::{BoxFuture, pending};
 
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
-use crate::quorum::node::{Found, Listening, WakePolicy};
+use crate::quorum::node::{Found, KeyWatch, WakePolicy};
 use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::NodeSet;
 use crate::quorum::{Broadcast, Nodes};
@@ -198,7 +198,7 @@ impl Ticket {
             let watched = if ahead == AT_THE_FRONT { &nearest } else { &nearest[1..] };
             let watched: Vec<_> =
                 watched.iter().map(|place| self.spec.keys.place(*place)).collect();
-            let Some(Listening { found, changed }) = host.listen(&watched).await else {
+            let Some(KeyWatch { found, changed }) = host.listen(&watched).await else {
                 return false;
             };
             if !found.contains(&Found::Free) {

@@ -14,12 +14,12 @@ use uuid::Uuid;
 
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::{NodeRequest, Verb, bar_of};
-use crate::quorum::node::{Found, Listening, WakePolicy};
+use crate::quorum::message::{NodeRequest, Verb, writer_intent_key};
+use crate::quorum::node::{Found, KeyWatch, WakePolicy};
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name};
 use crate::runtime::clock::saturating_add;
-use crate::runtime::{Closing, Entropy};
+use crate::runtime::{CloseSignal, Entropy};
 use crate::wait::timing::Timing;
 use crate::wait::waiter_keys::{WaiterKey, WaiterKeys};
 
@@ -40,7 +40,7 @@ const LISTEN_TIMEOUT_SLOTS: u32 = 8;
 /// A read lock request that is waiting because a writer holds the lock or is waiting for it.
 pub(crate) struct Reader<'a> {
     nodes: &'a Nodes,
-    closing: &'a Closing,
+    closing: &'a CloseSignal,
     /// The lock keys, followed by their writer-intent keys.
     keys: Vec<Name>,
     /// The index of the node to try first for change notifications.
@@ -48,9 +48,9 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(nodes: &'a Nodes, closing: &'a Closing, keys: &Keys) -> Self {
+    pub(crate) fn new(nodes: &'a Nodes, closing: &'a CloseSignal, keys: &Keys) -> Self {
         let keys = keys.as_slice();
-        let keys = keys.iter().cloned().chain(keys.iter().map(bar_of)).collect();
+        let keys = keys.iter().cloned().chain(keys.iter().map(writer_intent_key)).collect();
         Self { nodes, closing, keys, nearest: 0 }
     }
 
@@ -70,7 +70,7 @@ impl<'a> Reader<'a> {
         let unblocked_at = held_back.map(|left| saturating_add(now, left));
         loop {
             let listening = listen(self.nodes, &self.keys, &mut self.nearest, poll_at, timing.slot);
-            let Some(Listening { found, changed }) = listening.await else {
+            let Some(KeyWatch { found, changed }) = listening.await else {
                 // No node sends notifications, so fall back to polling. If `listen` was only cut
                 // short by `poll_at`, the next attempt is already due.
                 if self.nodes.clock.now() < poll_at {
@@ -192,7 +192,7 @@ pub(crate) async fn listen(
     nearest: &mut usize,
     end: Instant,
     slot: Duration,
-) -> Option<Listening> {
+) -> Option<KeyWatch> {
     let (clock, count, first) = (&nodes.clock, nodes.len(), *nearest);
     let mut free = None;
     for index in (0..count).map(|offset| (first + offset) % count) {
@@ -202,7 +202,7 @@ pub(crate) async fn listen(
             listening = nodes.list[index].listen(keys) => listening,
             () = clock.sleep_until(limit) => None,
         };
-        let is_free = |listening: &Listening| listening.found.iter().all(|it| *it == Found::Free);
+        let is_free = |listening: &KeyWatch| listening.found.iter().all(|it| *it == Found::Free);
         match listening {
             None => {}
             // A different node denied the last attempt, and this one may never have had the keys.
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn readers_are_blocked_by_a_holder_or_a_waiting_writer_but_not_by_readers() {
         let left = Some(Duration::from_secs(5));
-        let held = |value: &str| Found::Held { by: HolderId::of_value(value.as_bytes()), left };
+        let held = |value: &str| Found::Held { by: HolderId::from_value(value.as_bytes()), left };
         let readers = || held(&format!("{}\n9 token", Uuid::nil()));
         let (holder, intent) = (|| held(&"a".repeat(69)), || held("1700000000000"));
         let free = || Found::Free;

@@ -139,10 +139,10 @@ mod repair {
         repair(&nodes, &spec(), &lock_value(), kept);
         // The renewal no longer counts, so this is the only operation in progress.
         nodes.coalescer.begin_operation();
-        nodes.coalescer.begin_turn();
+        nodes.coalescer.begin_iteration();
         assert!(!nodes.coalescer.defers_write(|| true, std::task::Waker::noop()));
         nodes.coalescer.begin_operation();
-        nodes.coalescer.begin_turn();
+        nodes.coalescer.begin_iteration();
         assert!(
             nodes.coalescer.defers_write(|| true, std::task::Waker::noop()),
             "a write should be deferred with two operations in progress"

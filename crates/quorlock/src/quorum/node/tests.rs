@@ -12,7 +12,7 @@ use super::*;
 #[test]
 fn longest_returns_the_key_that_expires_last() {
     let held = |by: &str, secs: Option<u64>| Found::Held {
-        by: HolderId::of_value(by.as_bytes()),
+        by: HolderId::from_value(by.as_bytes()),
         left: secs.map(Duration::from_secs),
     };
     let all = [Found::Free, held("a", Some(5)), held("b", Some(9)), Found::Free];

@@ -34,7 +34,7 @@ use crate::runtime::lock;
 
 /// The number of completed requests after which a poll returns, even if more replies are available.
 /// The last reply may complete an entire batch, so the total stays within `KEPT_REPLIES`.
-pub(crate) const ANSWERS_PER_POLL: usize = KEPT_REPLIES - MAX_BATCH;
+pub(crate) const REPLIES_PER_POLL: usize = KEPT_REPLIES - MAX_BATCH;
 
 /// The sending half of a connection. `R` is the request type; each request is handed back along
 /// with its reply.
@@ -163,14 +163,14 @@ impl<R: Batchable> Driver<R> {
 
     /// Writes the queued commands, and calls `receive` for each request whose reply has arrived.
     ///
-    /// Returns `Ready` if at least one request was completed. If fewer than [`ANSWERS_PER_POLL`]
+    /// Returns `Ready` if at least one request was completed. If fewer than [`REPLIES_PER_POLL`]
     /// were, the task is woken when more data arrives. Otherwise, the caller must poll again.
     ///
     /// # Errors
     ///
     /// Fails when the connection closes, after passing the error to `receive` for every remaining
     /// request.
-    pub(crate) fn poll_answers(
+    pub(crate) fn poll_replies(
         &mut self,
         cx: &mut Context<'_>,
         receive: &mut impl FnMut(R, RedisResult<Value>),
@@ -184,7 +184,7 @@ impl<R: Batchable> Driver<R> {
         }
         let mut received = 0;
         let end = loop {
-            if received >= ANSWERS_PER_POLL {
+            if received >= REPLIES_PER_POLL {
                 self.coalescer.note_replies();
                 return Poll::Ready(Ok(()));
             }
@@ -272,7 +272,7 @@ impl<R: Batchable> Driver<R> {
     }
 
     /// Replaces the handshake's read limit with the normal one, which grows with each request.
-    pub(crate) fn has_joined(&mut self) {
+    pub(crate) fn end_handshake(&mut self) {
         self.wire.end_handshake();
     }
 
@@ -353,7 +353,7 @@ impl Batchable for InFlight {
 
     fn reply_count(&self) -> usize {
         match self.compared() {
-            Some(compared) if compared.info_follows => command::ANSWERS_WITH_INFO,
+            Some(compared) if compared.info_follows => command::REPLIES_WITH_INFO,
             _ => 1,
         }
     }
@@ -371,11 +371,11 @@ impl Batchable for InFlight {
     }
 
     fn shares_key_with(&self, other: &Self) -> bool {
-        self.to.request().keys.meet(&other.to.request().keys)
+        self.to.request().keys.overlaps(&other.to.request().keys)
     }
 
     fn key_mask(&self) -> u64 {
-        self.to.request().keys.waiter_keys()
+        self.to.request().keys.key_mask()
     }
 }
 

@@ -79,7 +79,7 @@ fn push_all(pipeline: &Pipeline<Numbered>, letters: &[u8]) {
 
 async fn receive(driver: &mut Driver<Numbered>, replies: &mut Replies) -> RedisResult<()> {
     let mut push = |request: Numbered, reply| replies.push((request.0, reply));
-    poll_fn(|cx| driver.poll_answers(cx, &mut push)).await
+    poll_fn(|cx| driver.poll_replies(cx, &mut push)).await
 }
 
 fn cmd(word: &str) -> Cmd {
@@ -147,7 +147,7 @@ async fn the_driver_is_woken_once_for_all_requests_that_it_sends_together() {
     let waker = Waker::from(Arc::clone(&woken));
     let mut cx = Context::from_waker(&waker);
     for wakeups in 1..=2 {
-        assert!(driver.poll_answers(&mut cx, &mut |_, _| ()).is_pending());
+        assert!(driver.poll_replies(&mut cx, &mut |_, _| ()).is_pending());
         push(&pipeline, b"a", 1).unwrap();
         assert_eq!(woken.0.load(Ordering::SeqCst), wakeups);
         push(&pipeline, b"b", 2).unwrap();
@@ -296,13 +296,13 @@ async fn each_request_of_a_batch_fails_when_the_connection_ends() {
 #[tokio::test]
 async fn many_replies_are_received_over_several_polls() {
     let (pipeline, mut driver, mut server, _) = connection(1 << 20);
-    let requests = 3 * ANSWERS_PER_POLL;
+    let requests = 3 * REPLIES_PER_POLL;
     (0..requests).for_each(|_| push(&pipeline, b"a", 1).unwrap());
     server.write_all(&b"+OK\r\n".repeat(requests)).await.unwrap();
     for _ in 0..3 {
         let mut replies = Replies::new();
         receive(&mut driver, &mut replies).await.unwrap();
-        assert_eq!(replies.len(), ANSWERS_PER_POLL);
+        assert_eq!(replies.len(), REPLIES_PER_POLL);
     }
     assert!(receive(&mut driver, &mut Replies::new()).now_or_never().is_none());
 }

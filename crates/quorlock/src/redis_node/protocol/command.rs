@@ -11,10 +11,10 @@ use std::thread::LocalKey;
 
 use redis::{Cmd, RedisWrite, ToRedisArgs};
 
-use crate::quorum::fencing::{counter_of, retention};
+use crate::quorum::fencing::{fencing_counter_key, retention};
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::membership::{Assertion, Durability};
-use crate::quorum::message::{Access, Fence, NodeRequest, Verb, bar_of};
+use crate::quorum::membership::{Durability, ExpectedMembership};
+use crate::quorum::message::{Access, Fence, NodeRequest, Verb, writer_intent_key};
 use crate::quorum::node::Mode;
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::scripts::{Script, loaded};
@@ -26,7 +26,7 @@ use crate::runtime::clock::millis;
 const INFO: &[u8] =
     b"*2\r\n$4\r\nINFO\r\n$6\r\nserver\r\n*2\r\n$4\r\nINFO\r\n$11\r\nreplication\r\n";
 /// The number of replies to an acquire that is followed by [`INFO`].
-pub(crate) const ANSWERS_WITH_INFO: usize = 3;
+pub(crate) const REPLIES_WITH_INFO: usize = 3;
 
 /// The maximum buffer capacity that [`PackedReleases`] retains for the next command.
 const RETAINED_BYTES: usize = 16 << 10;
@@ -155,7 +155,7 @@ pub(crate) enum Claim {
 /// read itself.
 pub(crate) fn join(
     form: Form,
-    assertion: &Assertion,
+    assertion: &ExpectedMembership,
     claim: Option<&Claim>,
     info: Option<&str>,
 ) -> Cmd {
@@ -187,7 +187,7 @@ pub(crate) fn watch(form: Form, keys: &[Name], last: &str) -> Cmd {
 
 /// Builds a call to `bootstrap.lua`, which lets a new node grant locks immediately. `db` is the
 /// node's database number.
-pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
+pub(crate) fn bootstrap(mode: Mode, assertion: &ExpectedMembership, db: i64) -> Cmd {
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::BOOTSTRAP);
     with_record(&mut eval, assertion).arg(db).arg(if mode == Mode::DryRun { "look" } else { "" });
@@ -196,7 +196,7 @@ pub(crate) fn bootstrap(mode: Mode, assertion: &Assertion, db: i64) -> Cmd {
 
 /// Writes the leading arguments that `join.lua` and `bootstrap.lua` share: the key of the
 /// membership record, the node names and `max_ttl`.
-fn with_record<'a>(eval: &'a mut Cmd, assertion: &Assertion) -> &'a mut Cmd {
+fn with_record<'a>(eval: &'a mut Cmd, assertion: &ExpectedMembership) -> &'a mut Cmd {
     let max_ttl = millis(assertion.max_ttl);
     eval.arg(1).arg(&assertion.marker).arg(assertion.nodes.to_string()).arg(max_ttl)
 }
@@ -333,9 +333,11 @@ fn write_arguments(
 ) {
     let keys = request.keys();
     let more_keys: Vec<_> = match request.verb {
-        Verb::HoldBack | Verb::LetIn => keys.iter().map(bar_of).collect(),
-        Verb::Acquire if request.access == Access::Shared => keys.iter().map(bar_of).collect(),
-        _ if request.fence.is_some() => keys.iter().map(counter_of).collect(),
+        Verb::HoldBack | Verb::LetIn => keys.iter().map(writer_intent_key).collect(),
+        Verb::Acquire if request.access == Access::Shared => {
+            keys.iter().map(writer_intent_key).collect()
+        }
+        _ if request.fence.is_some() => keys.iter().map(fencing_counter_key).collect(),
         _ => Vec::new(),
     };
     cmd.arg(keys.len() + more_keys.len() + usize::from(expected.is_some()));

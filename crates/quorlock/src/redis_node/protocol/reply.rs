@@ -7,7 +7,7 @@ use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
-use crate::redis_node::protocol::command::{ANSWERS_WITH_INFO, ExpectedRecord, Form, uses_script};
+use crate::redis_node::protocol::command::{ExpectedRecord, Form, REPLIES_WITH_INFO, uses_script};
 
 /// The result of interpreting a server's response.
 pub(crate) enum Outcome {
@@ -255,20 +255,20 @@ pub(crate) fn verify_with_info(
     responses: RedisResult<Value>,
 ) -> RedisResult<Value> {
     let mut responses = match responses {
-        Ok(Value::Array(responses)) if responses.len() == ANSWERS_WITH_INFO => {
+        Ok(Value::Array(responses)) if responses.len() == REPLIES_WITH_INFO => {
             responses.into_iter()
         }
         other => return other,
     };
     let response = responses.next().unwrap_or(Value::Nil);
     let is_error = matches!(response, Value::ServerError(_));
-    let is_valid = is_error || names_process(&expected.value, responses.as_slice());
+    let is_valid = is_error || matches_process(&expected.value, responses.as_slice());
     Ok(if is_valid { response } else { Value::Int(-2) })
 }
 
 /// Returns whether the `run_id` and `master_replid` in these `INFO` sections match the membership
 /// record.
-pub(crate) fn names_process(record: &str, infos: &[Value]) -> bool {
+pub(crate) fn matches_process(record: &str, infos: &[Value]) -> bool {
     let texts = infos.iter().map(|info| String::from_redis_value_ref(info).unwrap_or_default());
     let info = texts.collect::<Vec<_>>().join("\n");
     let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
@@ -348,7 +348,7 @@ pub(crate) fn is_unknown_command(failure: &Failure) -> bool {
 }
 
 /// Returns whether the lock's fence counter is unusable because another program has written to it.
-pub(crate) fn is_for_counter(failure: &Failure) -> bool {
+pub(crate) fn is_invalid_fence_counter(failure: &Failure) -> bool {
     failure.kind() == NodeErrorKind::Misconfigured && failure.reason().starts_with("FENCE ")
 }
 
@@ -385,7 +385,7 @@ pub(crate) fn request_failure(error: RedisError, lock_value: &str) -> Failure {
     let reason = failure.reason();
     // Redact before truncating, because a lock value that was cut in half would not be found.
     truncated(if reason.contains(lock_value) {
-        failure.in_words(reason.replace(lock_value, "..."))
+        failure.with_details(reason.replace(lock_value, "..."))
     } else {
         failure
     })
@@ -396,7 +396,8 @@ pub(crate) fn request_failure(error: RedisError, lock_value: &str) -> Failure {
 pub(crate) fn login_failure(error: RedisError, password: &str) -> Failure {
     let failure = classify(error);
     if !password.is_empty() && failure.reason().contains(password) {
-        return failure.in_words("the error message is hidden because it contains the password");
+        return failure
+            .with_details("the error message is hidden because it contains the password");
     }
     truncated(failure)
 }
@@ -404,7 +405,7 @@ pub(crate) fn login_failure(error: RedisError, password: &str) -> Failure {
 fn truncated(failure: Failure) -> Failure {
     let reason = failure.reason();
     match reason.char_indices().nth(MAX_ERROR_CHARS) {
-        Some((end, _)) => failure.in_words(&reason[..end]),
+        Some((end, _)) => failure.with_details(&reason[..end]),
         None => failure,
     }
 }

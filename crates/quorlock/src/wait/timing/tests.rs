@@ -7,7 +7,7 @@ use super::*;
 const MS: Duration = Duration::from_millis(1);
 
 fn holder(number: u8) -> HolderId {
-    HolderId::of_value(&[number; 69])
+    HolderId::from_value(&[number; 69])
 }
 
 /// A handle that acquired the lock at `now`, after it had seen `rivals` others hold it.
@@ -49,11 +49,11 @@ fn a_holder_is_counted_once_whatever_the_secret_of_its_lock() {
     let value = |secret: u8| [&[b'a'; 36][..], &[secret; 33]].concat();
     let mut contention = Contention::default();
     (0..9).for_each(|secret| {
-        contention.note_held(Some(HolderId::of_value(&value(secret))), Notified::NotYet)
+        contention.note_held(Some(HolderId::from_value(&value(secret))), Notified::NotYet)
     });
     contention.note_acquired(now);
     assert_eq!(contention.back_off(saturating_add(now, 5 * MS), MS), MS);
-    assert_eq!(HolderId::of_value(b"short"), HolderId::of_value(b"short"));
+    assert_eq!(HolderId::from_value(b"short"), HolderId::from_value(b"short"));
 }
 
 #[test]

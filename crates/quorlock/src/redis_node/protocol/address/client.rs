@@ -19,7 +19,7 @@ const TLS: &str = "its TLS settings are not supported; quorlock always verifies 
 ///
 /// Returns an error if there are no clients or too many, if a client has unsupported settings, or
 /// if two nodes are on the same server.
-pub(crate) fn take_over<C: Borrow<Client>>(
+pub(crate) fn addresses_from_clients<C: Borrow<Client>>(
     clients: impl IntoIterator<Item = C>,
 ) -> Result<Vec<Address>, InvalidInput> {
     read_each(clients.into_iter().collect(), |index, client: C| {
@@ -75,7 +75,7 @@ mod tests {
             #[cfg(unix)]
             "unix:///run/redis.sock?db=2&user=u&pass=p",
         ] {
-            let taken = take_over([Client::open(url).unwrap()]).unwrap().remove(0);
+            let taken = addresses_from_clients([Client::open(url).unwrap()]).unwrap().remove(0);
             let expected = parse_addresses(&[url.to_owned()]).unwrap().remove(0);
             assert_eq!(taken.server, expected.server, "{url}");
             assert_eq!(format!("{:?}", taken.login), format!("{:?}", expected.login), "{url}");
@@ -93,12 +93,12 @@ mod tests {
         };
         let client = Client::open(addr).unwrap();
         let expected = parse_addresses(&["rediss://a:7001".to_owned()]).unwrap().remove(0);
-        assert_eq!(take_over([client]).unwrap()[0].server, expected.server);
+        assert_eq!(addresses_from_clients([client]).unwrap()[0].server, expected.server);
     }
 
     fn refused(info: ConnectionInfo) -> String {
         let good = Client::open("redis://a").unwrap();
-        take_over([&good, &Client::open(info).unwrap()]).unwrap_err().to_string()
+        addresses_from_clients([&good, &Client::open(info).unwrap()]).unwrap_err().to_string()
     }
 
     #[test]
@@ -114,6 +114,9 @@ mod tests {
         assert!(refused(("0.0.0.0", 1).into_connection_info().unwrap()).contains("for listening"));
         let twice = refused("redis://:S3cret@A".into_connection_info().unwrap());
         assert!(twice.contains("given twice") && !twice.contains("S3c"), "{twice}");
-        assert_eq!(take_over(Vec::<Client>::new()).unwrap_err(), InvalidInput::NoNodes);
+        assert_eq!(
+            addresses_from_clients(Vec::<Client>::new()).unwrap_err(),
+            InvalidInput::NoNodes
+        );
     }
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use redis::{ConnectionAddr, RedisConnectionInfo};
 
 #[cfg(feature = "redis-1")]
-pub(crate) use self::client::{RedisClient, take_over};
+pub(crate) use self::client::{RedisClient, addresses_from_clients};
 use crate::error::invalid_input::{InvalidInput, MAX_NODES};
 
 const DEFAULT_PORT: u16 = 6379;
