@@ -217,7 +217,7 @@ fn requests_futures_and_guards_are_must_use() {
 
 /// Every call can be spawned if its arguments are `Send`. This test only has to compile.
 #[test]
-fn every_future_of_a_public_call_can_be_assert_send() {
+fn every_public_future_is_send() {
     fn assert_send<T: Send>(_: &T) {}
     fn spawned<T: Send + 'static>(_: T) {}
     #[allow(dead_code, reason = "this function only has to compile")]
@@ -278,7 +278,7 @@ fn lead_accepts_borrowing_boxed_and_generic_closures() {
 }
 
 #[test]
-fn both_answers_are_found() {
+fn the_has_macro_detects_present_and_missing_traits() {
     assert!(has!(u8: Copy + Send));
     assert!(!has!(std::rc::Rc<u8>: Send));
     assert!(!has!(String: Copy));

@@ -44,7 +44,7 @@ async fn without_keeper_disables_automatic_renewal() {
 #[tokio::test]
 async fn take_up_resumes_a_lease() {
     let redlock = Redlock::in_memory();
-    let lease: Lease = redlock.lock("a").await.unwrap().into_lease().await.unwrap();
+    let lease: Lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
 
     let resumed: Result<Guard, Error> = send(redlock.take_up(&lease)).await;
 
@@ -58,7 +58,7 @@ async fn take_up_resumes_a_fenced_lease_with_its_token() {
     let redlock: Fenced<Redlock> = Redlock::in_memory().fenced();
     let guard = redlock.lock("a").await.unwrap();
     let token = guard.fencing_token();
-    let lease: Fenced<Lease> = guard.into_lease().await.unwrap();
+    let lease: Fenced<Lease> = guard.into_lease().unwrap();
 
     let resumed: Result<Fenced<Guard>, Error> = send(redlock.take_up(&lease)).await;
 
@@ -68,7 +68,7 @@ async fn take_up_resumes_a_fenced_lease_with_its_token() {
 #[tokio::test]
 async fn give_back_releases_a_lease() {
     let redlock = Redlock::in_memory();
-    let lease: Lease = redlock.lock("a").await.unwrap().into_lease().await.unwrap();
+    let lease: Lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
 
     let report: Result<ReleaseReport, Error> = send(redlock.give_back(&lease)).await;
 
@@ -106,7 +106,7 @@ async fn standing_is_an_alias_of_node_status() {
     let connected: Vec<(String, Standing)> = redlock.connect().await.unwrap();
     let nodes: Vec<(String, Standing)> = redlock.nodes();
     assert!(matches!(connected[..], [(_, Voting)]), "{connected:?}");
-    assert!(matches!(nodes[..], [(_, Standing::Voting)]), "{nodes:?}");
+    assert!(matches!(nodes[..], [(_, Voting)]), "{nodes:?}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ fn statements() -> Vec<&'static str> {
 }
 
 #[test]
-fn the_programs_of_the_recipes_that_need_servers_are_examples_which_ci_runs() {
+fn recipes_that_need_servers_match_the_examples_that_ci_runs() {
     let examples = [
         ("serve", include_str!("../examples/payment.rs")),
         ("start", include_str!("../examples/nightly.rs")),
@@ -31,7 +31,7 @@ fn the_programs_of_the_recipes_that_need_servers_are_examples_which_ci_runs() {
 }
 
 #[test]
-fn an_old_token_changes_nothing_in_a_row_that_has_its_own() {
+fn a_fence_column_rejects_a_stale_token() {
     let store = Connection::open_in_memory().unwrap();
     store
         .execute_batch(
@@ -50,7 +50,7 @@ fn an_old_token_changes_nothing_in_a_row_that_has_its_own() {
 }
 
 #[test]
-fn an_old_token_changes_nothing_in_a_table_of_tokens() {
+fn a_fence_table_rejects_a_stale_token() {
     let store = Connection::open_in_memory().unwrap();
     store
         .execute_batch("CREATE TABLE fences (resource TEXT PRIMARY KEY, fence INTEGER NOT NULL);")

@@ -15,7 +15,7 @@ fn info_field<'a>(info: &'a str, name: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn what_other_versions_find_on_a_node_is_written_as_ever() {
+async fn stored_data_has_the_released_formats() {
     let cluster = cluster(3).await;
     // Each prefix has its own membership record, so it must be bootstrapped separately.
     cluster.bootstrap("app/", MAX_TTL).await.unwrap();
