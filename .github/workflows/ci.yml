@@ -4,7 +4,7 @@ on:
   push:
     branches: [main]
   pull_request:
-  # New advisories and new releases of Redis 8 appear without a commit here.
+  # Run weekly to catch new security advisories and new releases of Redis 8.
   schedule:
     - cron: "17 4 * * 1"
 
@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
-      - name: Install micromamba, for Redis 8
+      - name: Install micromamba, for Redis 8 and cargo-deny
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
