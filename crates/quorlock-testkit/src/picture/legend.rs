@@ -124,6 +124,7 @@ pub(super) fn for_timeline(
 pub(super) fn write_html(body: &mut String, resources: &[String]) {
     body.push_str("<p class=\"legend\">");
     for LegendEntry { marks, text } in defaults(resources) {
+        body.push_str("<span style=\"white-space:nowrap\">");
         for mark in marks {
             let (class, (width, height)) = (mark.class(resources), mark.sample_size());
             let _ = write!(
@@ -132,7 +133,7 @@ pub(super) fn write_html(body: &mut String, resources: &[String]) {
                 class.unwrap_or_default()
             );
         }
-        let _ = write!(body, "{} ", Text(text));
+        let _ = write!(body, "{}</span> ", Text(text));
     }
     body.push_str("<br>Hover over a mark for details.</p>");
 }
