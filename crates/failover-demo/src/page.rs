@@ -28,8 +28,8 @@ const TITLE: &str = "How a quorlock lock behaves when Redis nodes fail";
 
 const COMPARISON_HEADING: &str = "For comparison, without quorlock: \
     one Redis primary that fails over to a replica\n\
-    The replica is promoted while client A can still reach the old primary, \
-    so both servers grant the lock.";
+    The failover monitor cannot reach the primary and promotes the replica. \
+    Client A can still reach the primary, so both servers grant the lock.";
 
 /// The report file. It is opened before the demo starts, so that a bad path fails immediately.
 #[derive(Debug)]
@@ -219,7 +219,7 @@ impl Timeline {
             LegendEntry::new([Mark::Fault], "node fault (frozen: not replying; dead: killed)"),
             LegendEntry::new(
                 [Mark::BriefFault],
-                "node is killed and quickly restarted, losing its data",
+                "narrow bar: node is killed and restarted, losing its data",
             ),
         ])
     }

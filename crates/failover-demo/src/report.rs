@@ -93,12 +93,12 @@ impl Report {
     /// Prints the report as a table.
     pub(crate) fn print(&self) {
         println!(
-            "\n{:<30} {:<16}{:>8} {:>10}  {:>17}  {:>17}",
+            "\n{:<32} {:<16}{:>8} {:>10}  {:>17}  {:>17}",
             "step", "", "acquired", "max idle", "acquire p50/p99", "handover p50/p99"
         );
         for step in &self.summary.steps {
             println!(
-                "{:<30} {:<16}{:>8} {:>7} ms  {:>14} ms  {:>14} ms",
+                "{:<32} {:<16}{:>8} {:>7} ms  {:>14} ms  {:>14} ms",
                 step.name,
                 step.verdict,
                 step.turns,
