@@ -1,4 +1,4 @@
-//! Runs the procedures of `docs/servers.md` on a server that holds data and has a replica.
+//! Tests the procedures in `docs/servers.md` on a server that holds data and has a replica.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,9 @@ use crate::server::{APP_KEYS, Server, installed, query, quorlock, text};
 const MANUAL: &str = include_str!("../../../../docs/servers.md");
 const TLS_NODES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls-nodes");
 
-/// Follows the first code block after `heading`: runs it if it is a script, and otherwise appends
-/// it to the configuration file. Returns `None` if no command-line client is installed.
+/// Applies the first code block after `heading` to `server`. A shell script is run, and any other
+/// block is appended to the configuration file. Returns `None` if the script cannot be run because
+/// no command-line client is installed.
 fn follow(heading: &str, server: &Server) -> Option<()> {
     let (_, section) = MANUAL.split_once(&format!("\n{heading}\n")).expect("the heading exists");
     let (language, block) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
@@ -32,7 +33,7 @@ fn follow(heading: &str, server: &Server) -> Option<()> {
 
 #[test]
 fn the_first_settings_in_the_manual_keep_existing_data() {
-    // Slow snapshots make sure that the procedure has to wait for the rewrite.
+    // Slow down the rewrite of the append-only file, so that the procedure has to wait for it.
     let Some(mut server) = Server::start("rdb-key-save-delay 10000") else { return };
     server.fill(&[]);
     server.run(&["SAVE"]);
@@ -43,7 +44,7 @@ fn the_first_settings_in_the_manual_keep_existing_data() {
     };
     let before = limits(&server);
 
-    let Some(()) = follow("## Settings of the server", &server) else { return };
+    let Some(()) = follow("## Server configuration", &server) else { return };
     assert!(server.has_info("aof_rewrite_in_progress:0"), "the procedure waits for the rewrite");
     server.restart();
 
@@ -59,7 +60,7 @@ fn creating_the_user_leaves_the_application_alone_and_survives_a_restart() {
     let replica = server.replica();
     fs::write(server.path().join("quorlock.password"), "secret\n").unwrap();
 
-    let Some(()) = follow("## Rights", &server) else { return };
+    let Some(()) = follow("## ACL permissions", &server) else { return };
     server.restart();
 
     server.assert_unharmed(&replica);
@@ -74,7 +75,7 @@ fn tls_nodes(directory: &Path) -> std::process::Output {
     Command::new(TLS_NODES).arg("127.0.0.1").current_dir(directory).output().unwrap()
 }
 
-/// Redis 7.0 and Valkey 9.1 replay a transaction with the permissions of the default user.
+/// Redis 7.0 and Valkey 9.1 replay transactions with the default user's permissions.
 #[test]
 fn the_users_from_tls_nodes_let_a_server_replay_its_append_only_file() {
     let version = Command::new("openssl").arg("version").output();
