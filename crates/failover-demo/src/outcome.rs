@@ -8,6 +8,8 @@ use quorlock_testkit::checker::{Ended, Hold};
 #[derive(Clone, Debug)]
 pub(crate) struct StepResult {
     pub(crate) name: &'static str,
+    /// The step's name in the JSON report.
+    pub(crate) id: &'static str,
     pub(crate) expected: &'static str,
     pub(crate) outcome: Outcome,
     /// The start and end times of the step.

@@ -278,6 +278,7 @@ mod tests {
         let evil = "<script>alert(1)</script>".to_owned();
         let played = StepResult {
             name: "a step",
+            id: "a step",
             expected: "an expectation",
             outcome: Outcome::Unexpected(evil.clone()),
             span: (Duration::ZERO, Duration::from_secs(1)),

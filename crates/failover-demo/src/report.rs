@@ -39,7 +39,10 @@ pub(crate) struct Summary {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct StepSummary {
+    #[serde(skip)]
     pub(crate) name: &'static str,
+    #[serde(rename = "name")]
+    id: &'static str,
     pub(crate) expected: &'static str,
     pub(crate) seen: String,
     /// `null` if the step was skipped.
@@ -152,6 +155,7 @@ impl StepSummary {
         let taken = &taken[begin..end];
         Self {
             name: played.name,
+            id: played.id,
             expected: played.expected,
             seen: played.outcome.text(),
             ok: played.outcome.ok(),
@@ -183,7 +187,15 @@ mod tests {
     fn step(outcome: Outcome) -> StepResult {
         let (name, expected) = ("a step", "an expectation");
         let span = (Duration::ZERO, ms(100));
-        StepResult { name, expected, outcome, span, unavailable: ms(7), acquires: Vec::new() }
+        StepResult {
+            name,
+            id: name,
+            expected,
+            outcome,
+            span,
+            unavailable: ms(7),
+            acquires: Vec::new(),
+        }
     }
 
     fn good() -> Outcome {

@@ -19,6 +19,8 @@ const MIN_STEP_LENGTH: Duration = Duration::from_millis(500);
 struct Step {
     /// A short description of the step.
     name: &'static str,
+    /// The step's name in the JSON report. Scripts may match it, so it never changes.
+    id: &'static str,
     /// The expected result.
     expected: &'static str,
     /// The step's weight when the total duration is divided among the steps.
@@ -32,6 +34,7 @@ struct Step {
 const STEPS: [Step; 9] = [
     Step {
         name: "all nodes are healthy",
+        id: "all nodes are healthy",
         expected: "the workers take turns, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
         weight: 2,
         skip_reason: |_| None,
@@ -39,6 +42,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "freeze one node",
+        id: "freeze one node",
         expected: "the workers continue, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
         weight: 3,
         skip_reason: |nodes| {
@@ -51,6 +55,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "kill two nodes",
+        id: "kill two nodes",
         expected: "the workers continue, and the lock is never idle for more than 2.5 s (the TTL is 2 s)",
         weight: 2,
         skip_reason: Nodes::reason_not_to_kill,
@@ -58,6 +63,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "lose the majority of nodes",
+        id: "lose the majority",
         expected: "the holder is notified before its lock expires; an acquisition fails in time with \
                    a no-quorum error; no client gets the lock",
         weight: 4,
@@ -66,6 +72,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "restore all nodes",
+        id: "heal all nodes",
         expected: "the workers acquire the lock again within two TTLs (4 s), and continue",
         weight: 3,
         skip_reason: |_| None,
@@ -73,6 +80,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "restart each node in turn",
+        id: "rolling restart under one guard",
         expected: "a client keeps its lock throughout, and its key is restored on each node; the \
                    workers continue",
         weight: 6,
@@ -81,6 +89,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "restart two nodes back to back",
+        id: "restart two nodes in a row",
         expected: "a client keeps its lock, and its key is restored; the restarted nodes are \
                    quarantined, and a rival never gets the lock; the workers continue",
         weight: 4,
@@ -89,6 +98,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "disconnect the lock holder",
+        id: "cut a client off",
         expected: "the holder is notified before its lock expires, and finds no quorum; the workers \
                    continue; after reconnecting, it acquires the lock again",
         weight: 6,
@@ -97,6 +107,7 @@ const STEPS: [Step; 9] = [
     },
     Step {
         name: "stop the workers",
+        id: "end the workers",
         expected: "the demo leaves no lock keys on any node",
         weight: 0,
         skip_reason: |_| None,
@@ -135,6 +146,7 @@ impl Step {
         let until = demo.clock.now();
         StepResult {
             name: self.name,
+            id: self.id,
             expected: self.expected,
             outcome,
             span: (since, until),

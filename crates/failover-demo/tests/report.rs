@@ -39,7 +39,9 @@ fn the_page_shows_every_step_and_needs_no_other_file() {
     let steps = json["steps"].as_array().unwrap();
     assert_eq!(page.matches("<li><strong>").count(), steps.len());
     for step in steps {
-        assert!(page.contains(step["name"].as_str().unwrap()), "{step}");
+        // Only the text before an apostrophe, which the page escapes.
+        let expected = step["expected"].as_str().unwrap().split('\'').next().unwrap();
+        assert!(page.contains(&format!("Expected:</span> {expected}")), "{step}");
     }
     for node in 0..5 {
         assert!(page.contains(&format!("dead: node-{node} for ")), "node-{node}");
