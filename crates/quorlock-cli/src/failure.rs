@@ -192,11 +192,6 @@ pub(crate) fn with_login_advice<'a>(
     }
 }
 
-/// Returns `message` unchanged. New code should call [`describe`] or [`describe_status`].
-pub(crate) fn in_own_words(message: &str) -> String {
-    message.to_owned()
-}
-
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)

@@ -101,6 +101,7 @@ impl Launcher {
         // As PID 1 of a container, this process inherits orphans and must reap them.
         let mut child = signal(SignalKind::child())?;
         let (mut under_lock, mut validity) = (None, Duration::ZERO);
+        let mut consequence = "before the command started";
         loop {
             let limit = self.kill_at();
             tokio::select! {
@@ -114,16 +115,16 @@ impl Launcher {
                         signals::stop();
                         self.supervisor.send(&Notice::Resumed);
                     }
-                    Some(Report::Finished) => under_lock = None,
+                    Some(Report::Finished) => {
+                        under_lock = None;
+                        consequence = "after the command finished, so its exit status is unknown";
+                    }
                     Some(Report::Done(outcome)) => return Ok(outcome),
                     None => {
                         if let Some(tree) = under_lock {
                             return Ok(self.shut_down_without_supervisor(tree, &alarm).await);
                         }
-                        say(format_args!(
-                            "{}: failed to acquire the lock: `ql-keeper` was killed",
-                            self.names
-                        ));
+                        say(format_args!("{}: `ql-keeper` was killed {consequence}", self.names));
                         return Ok(Outcome::Exit(Code::Misuse as u8));
                     }
                 },

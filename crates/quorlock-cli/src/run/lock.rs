@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, set_some};
-use crate::failure::{Code, Failure};
+use crate::failure::{Code, Failure, with_login_advice};
 use crate::run::RunArgs;
 use crate::run::once::{done, program_of};
 use crate::unix::lock_info::DeadlinePublisher;
@@ -181,8 +181,8 @@ impl EventWatcher {
             }
             LockEvent::Failed(failures) => {
                 // Unlike `Display`, `Debug` includes the underlying cause, such as an I/O error.
-                let failures: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
-                Some(format!("node errors: {}", failures.join("; ")))
+                let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
+                Some(with_login_advice(format!("node errors: {}", list.join("; ")), failures))
             }
             _ => None,
         }

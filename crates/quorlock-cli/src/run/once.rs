@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, Zoned};
+use jiff::{SignedDuration, Timestamp, ZonedDateTime};
 use quorlock::{Error, Redlock, Success};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -132,7 +132,7 @@ pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
 /// the date if the label is another one.
 pub(crate) fn when_and_where(success: &Success) -> String {
     let at = time_of(success).map(|at| {
-        let at = at.to_zoned(TimeZone::system());
+        let at = at.to_zoned_datetime(TimeZone::system());
         let date = Some(at.date().to_string()).filter(|date| *date != success.label);
         let date = date.map(|date| format!("{date} ")).unwrap_or_default();
         format!(", at {date}{}", at.strftime("%H:%M"))
@@ -166,12 +166,12 @@ pub(crate) struct Run {
 ///
 /// What would be right, for the user.
 pub(crate) fn run_now(text: &str) -> Result<Run, String> {
-    run_at(text, &Zoned::now().with_time_zone(time_zone()?))
+    run_at(text, &ZonedDateTime::now().with_time_zone(time_zone()?))
 }
 
 /// The dates of all planned runs that the nodes may remember, the latest first.
 pub(crate) fn last_dates() -> Vec<String> {
-    let soon = Zoned::now().saturating_add(EARLY).date();
+    let soon = ZonedDateTime::now().saturating_add(EARLY).date();
     let back = std::iter::successors(Some(soon), |date| date.yesterday().ok());
     back.take(REMEMBERED).map(|date| date.to_string()).collect()
 }
@@ -190,7 +190,7 @@ fn time_zone() -> Result<TimeZone, String> {
     })
 }
 
-fn run_at(text: &str, now: &Zoned) -> Result<Run, String> {
+fn run_at(text: &str, now: &ZonedDateTime) -> Result<Run, String> {
     let wrong = || {
         format!(
             "invalid schedule {text:?}: expected a time such as 02:00, \"Mon-Fri 02:00\", \"Sun 02:00\", or \"1 02:00\" for the first of each month (days 1 to {LAST_DAY})"
@@ -207,7 +207,7 @@ fn run_at(text: &str, now: &Zoned) -> Result<Run, String> {
 
 /// The date is that of the local time a little later, less the planned time, then back to a day of
 /// the plan.
-fn plan(time: Time, is_planned: impl Fn(&Date) -> bool, now: &Zoned) -> Option<Run> {
+fn plan(time: Time, is_planned: impl Fn(&Date) -> bool, now: &ZonedDateTime) -> Option<Run> {
     let soon = now.checked_add(EARLY).ok()?.datetime();
     let since_midnight = time.duration_since(Time::midnight());
     let latest = soon.checked_sub(since_midnight).ok()?.date();
@@ -216,7 +216,7 @@ fn plan(time: Time, is_planned: impl Fn(&Date) -> bool, now: &Zoned) -> Option<R
     let mut ahead = std::iter::successors(latest.tomorrow().ok(), |date| date.tomorrow().ok());
     let next = ahead.find(is_planned)?.to_datetime(time);
     // An hour that comes twice may have begun already.
-    let next = now.time_zone().to_ambiguous_zoned(next).later().ok()?;
+    let next = now.time_zone().to_ambiguous_zoned_datetime(next).later().ok()?;
     let wait = next.duration_since(now) - EARLY;
     Some(Run { date: date.to_string(), wait: wait.try_into().unwrap_or_default() })
 }
@@ -279,7 +279,7 @@ mod tests {
         let job = redlock.lock("a").run_once("v2", async { Ok::<_, Error>(()) });
         job.await.unwrap();
         let mut success = redlock.successes("a", ["v2"]).await.unwrap().remove(0);
-        let at = time_of(&success).unwrap().to_zoned(TimeZone::system());
+        let at = time_of(&success).unwrap().to_zoned_datetime(TimeZone::system());
         let (date, time) = (at.date().to_string(), at.strftime("%H:%M").to_string());
         assert_eq!(when_and_where(&success), format!(", at {date} {time} on {}", redlock.id()));
         success.label = date;
@@ -331,7 +331,8 @@ mod tests {
                 let (hour, minute) = (time[..2].parse().unwrap(), time[3..].parse().unwrap());
                 let mut day = jiff::civil::date(2026, 1, 1);
                 while day.year() < 2028 {
-                    let planned = |day: Date| zone.to_zoned(day.at(hour, minute, 0, 0)).unwrap();
+                    let planned =
+                        |day: Date| zone.to_zoned_datetime(day.at(hour, minute, 0, 0)).unwrap();
                     let (now, next) = (planned(day), planned(day.tomorrow().unwrap()));
                     let run = run_at(time, &now).unwrap();
                     assert_eq!(run.date, day.to_string(), "{now}");

@@ -13,7 +13,7 @@ use tokio::task::yield_now;
 use tokio::time::Instant;
 
 use crate::config::{Cluster, Withheld};
-use crate::failure::{Code, Failure, in_own_words};
+use crate::failure::{Code, Failure, describe};
 use crate::nodes::{LAST_RELEASES, told};
 use crate::print::{say, set_format};
 use crate::run::command::Children;
@@ -166,7 +166,7 @@ impl Supervisor {
             Ok(Ok(exit)) => release(lock.guard, exit).await,
             Ok(Err(cause)) => {
                 let why = lock.loss_reason.filter(|_| matches!(cause, Cause::Lost(_)));
-                let why = why.map(|why| format!("; {}", in_own_words(&why))).unwrap_or_default();
+                let why = why.map(|why| format!("; {why}")).unwrap_or_default();
                 say(format_args!(
                     "{}: terminated the command because {cause}{why}",
                     self.args.quoted_names()
@@ -190,7 +190,7 @@ impl Supervisor {
             // Polled first, so that the record is sent even if a signal is already pending.
             recorded = guard.record_success(label) => match recorded {
                 Ok(()) => return,
-                Err(error) => in_own_words(&error.to_string()),
+                Err(error) => describe(&error),
             },
             _ = self.listener.cancelled() => "quorlock was interrupted".to_owned(),
         };
@@ -223,7 +223,7 @@ async fn release(guard: Guard, exit: CommandExit) -> Outcome {
     match (released, exit) {
         // The lock was lost just before the command exited.
         (Err(error), CommandExit::Exited(_)) => {
-            say(in_own_words(&error.to_string()));
+            say(describe(&error));
             Outcome::Exit(Code::Lost as u8)
         }
         _ => exit.into(),

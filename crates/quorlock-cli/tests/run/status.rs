@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use jiff::{ToSpan, Zoned};
+use jiff::{ToSpan, ZonedDateTime};
 use serde_json::Value;
 
 use crate::support::{Nodes, Started, text};
@@ -19,7 +19,7 @@ fn status_shows_the_latest_success_as_text_and_all_successes_as_json() {
     let status =
         |args: &[&str]| exit_code_and_output(&mut nodes.quorlock([&["status"], args].concat()));
     assert_eq!(status(&["report"]), (Some(0), "`report`: held by nobody\n".to_owned()));
-    let [first, last] = [5, 2].map(|days| (&Zoned::now() - days.days()).date().to_string());
+    let [first, last] = [5, 2].map(|days| (&ZonedDateTime::now() - days.days()).date().to_string());
     for date in [&last, &first] {
         let options = format!("--once {date} report");
         assert_eq!(exit_code_and_output(&mut nodes.script(&options, "true")).0, Some(0));
@@ -54,7 +54,8 @@ fn status_exits_with_1_and_a_message_if_the_run_has_not_succeeded() {
     let working = Started::new(working.env("QUORLOCK_LABEL", "web-1"));
     assert_eq!(working.line(), "works");
     let printed = exit_code_and_output(&mut nodes.quorlock(["status", "--once", "v8", "busy"])).1;
-    assert!(printed.contains("has not succeeded for `v8` yet: `web-1` works on it"), "{printed}");
+    let expected = "has not succeeded for `v8` yet: `web-1` is working on it";
+    assert!(printed.contains(expected), "{printed}");
     for args in [&["--once", "1"][..], &["--once", "$X", "a"], &["--watch", "--once", "1", "a"]] {
         assert_eq!(
             exit_code_and_output(&mut nodes.quorlock([&["status"], args].concat())).0,
