@@ -30,7 +30,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 const VARIABLE: &str = "QUORLOCK_TLS";
 /// The manual is the only source of the ACL rules, so the tests use exactly the rules that an
 /// operator would copy.
-const SERVERS: &str = include_str!("servers.md");
+const SERVERS: &str = include_str!("servers.txt");
 const BEFORE_RIGHTS: &str = "\nrights='";
 
 /// The name of the restricted ACL user that clients under test log in as.

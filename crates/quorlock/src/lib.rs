@@ -198,6 +198,17 @@
 //! `quorlock` CLI.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
+// The library never panics. The workspace's lints already cover `unwrap`.
+#![cfg_attr(
+    not(test),
+    warn(
+        clippy::expect_used,
+        clippy::panic,
+        clippy::todo,
+        clippy::unimplemented,
+        clippy::unreachable
+    )
+)]
 
 // This is the path of an uncontended lock through the source, from the call to the socket:
 //
@@ -275,6 +286,7 @@ pub use crate::resources::Resources;
 pub use crate::retry::Retry;
 // A re-export, because a type alias would break `use Standing::Voting`.
 #[doc(hidden)]
+#[deprecated(note = "renamed to `NodeStatus`")]
 pub use crate::node_status::NodeStatus as Standing;
 pub use crate::work::Term;
 

@@ -433,7 +433,7 @@ fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
     {
         "each node must be an independent server, without Sentinel or Cluster"
     } else if normalized.contains("prefix") {
-        "use the builder's `prefix` setting"
+        "use the `prefix` setting"
     } else {
         "remove it (the accepted parameters include `db`, `protocol`, `user`, `password` and \
          timeouts), or encode `&` as `%26` if it is part of a password"
