@@ -1,5 +1,5 @@
-//! `quorlock doctor` on servers that are misconfigured on purpose: it finds what is wrong, and what
-//! it tells to type mends it.
+//! Runs `quorlock doctor` against deliberately misconfigured servers, and checks that it finds each
+//! problem and that the commands it suggests fix it.
 
 use std::net::TcpStream;
 use std::process::{Command, Output};
@@ -9,21 +9,21 @@ use quorlock_testkit::embedded::{ClockJump, Mode};
 use quorlock_testkit::{Backend, Cluster, Node, rights};
 use serde_json::Value;
 
-/// The nodes have names of their own, so that they stay the same nodes behind other URLs.
+/// Explicit node names, so that a node keeps its identity when a test changes its URL.
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// The default of `max_ttl`.
+/// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// Three nodes that grant locks.
-struct Machine(Cluster);
+/// Three bootstrapped nodes.
+struct Fixture(Cluster);
 
-/// The exit code, and what was printed with `--json`.
+/// The exit status and output of `quorlock doctor --json`.
 struct Diagnosis(i32, Value);
 
 impl Diagnosis {
     fn findings(&self) -> &[Value] {
-        self.1["findings"].as_array().expect("there is a list")
+        self.1["findings"].as_array().expect("`findings` should be an array")
     }
 
     fn rules(&self) -> Vec<&str> {
@@ -31,8 +31,8 @@ impl Diagnosis {
     }
 }
 
-impl Machine {
-    /// `None` where no server is installed.
+impl Fixture {
+    /// Starts real server processes. Returns `None` if no server is installed.
     async fn with_servers() -> Option<Self> {
         match Backend::Processes.check().await {
             Ok(()) => Some(Self::start(Backend::Processes).await),
@@ -45,15 +45,17 @@ impl Machine {
 
     async fn start(backend: Backend) -> Self {
         let cluster = Cluster::builder(NAMES.len()).backend(backend).unpooled().start().await;
-        let machine = Self(cluster.expect("the nodes start"));
+        let fixture = Self(cluster.expect("the nodes should start"));
         let names = NAMES.map(str::to_owned);
-        machine.0.bootstrap_named(&names, "", MAX_TTL).await.expect("they are new");
-        machine
+        fixture.0.bootstrap_named(&names, "", MAX_TTL).await.expect("the nodes should be new");
+        fixture
     }
 
-    /// By their sockets, since nodes on one address are reported.
+    /// Returns the nodes' Unix socket URLs. Their TCP addresses would trigger the `one-host` rule.
     fn sockets(&self) -> Vec<String> {
-        let socket = |node: &Node| node.socket().expect("it is a process").display().to_string();
+        let socket = |node: &Node| {
+            node.socket().expect("the node should have a socket").display().to_string()
+        };
         self.0.nodes().iter().map(|node| format!("unix://{}", socket(node))).collect()
     }
 
@@ -67,42 +69,44 @@ impl Machine {
         command.env("QUORLOCK_NODE_NAMES", NAMES.join(",")).envs(settings.iter().copied());
         command.arg("doctor").args(args);
         let run = tokio::task::spawn_blocking(move || command.output());
-        run.await.expect("it does not panic").expect("the program was built")
+        run.await.expect("the task should not panic").expect("quorlock should start")
     }
 
-    async fn examine(&self, urls: &[String], settings: Settings) -> Diagnosis {
+    async fn diagnose(&self, urls: &[String], settings: Settings) -> Diagnosis {
         let Output { status, stdout, stderr } = self.doctor(urls, settings, &["--json"]).await;
         let json = serde_json::from_slice(&stdout);
         let json = json.unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&stderr)));
-        Diagnosis(status.code().expect("no signal has ended it"), json)
+        Diagnosis(status.code().expect("quorlock should not be killed by a signal"), json)
     }
 
-    /// Types what mends a finding into each node that it concerns. Returns whether it is something
-    /// to type.
-    fn mend(&self, finding: &Value) -> bool {
-        let fix = finding["fix"].as_str().expect("each finding has one");
+    /// Runs a finding's fix on each affected node. Returns `false` and does nothing if the fix does
+    /// not consist of Redis commands.
+    fn apply_fix(&self, finding: &Value) -> bool {
+        let fix = finding["fix"].as_str().expect("every finding should have a fix");
         let is_command = ["CONFIG ", "ACL "].iter().any(|command| fix.starts_with(command));
-        for concerned in finding["nodes"].as_array().into_iter().flatten().filter(|_| is_command) {
-            let node = NAMES.iter().position(|name| concerned["node"] == *name);
-            Cli::of(self.0.node(node.expect("it has a name"))).run(fix);
+        for affected in finding["nodes"].as_array().into_iter().flatten().filter(|_| is_command) {
+            let node = NAMES.iter().position(|name| affected["node"] == *name);
+            Console::of(self.0.node(node.expect("the node's name should be known"))).run(fix);
         }
         is_command
     }
 }
 
-/// Types into a node what an operator would, also while it refuses even a `PING`.
-struct Cli(redis::Connection);
+/// A connection for sending commands as an operator would with `redis-cli`. It works even while the
+/// node rejects `PING`.
+struct Console(redis::Connection);
 
-impl Cli {
+impl Console {
     fn of(node: &Node) -> Self {
-        let client = redis::Client::open(node.url()).expect("the URL is right");
-        Self(client.get_connection().expect("the node runs"))
+        let client = redis::Client::open(node.url()).expect("the URL should be valid");
+        Self(client.get_connection().expect("the node should be running"))
     }
 
-    /// Runs the command on each line. Words with blanks stand in quotes. Returns the last answer.
-    fn run(&mut self, line: &str) -> redis::Value {
-        let mut answer = redis::Value::Nil;
-        for text in line.lines() {
+    /// Runs one command per line, and returns the last reply. Put an argument in single quotes if
+    /// it is empty or contains spaces.
+    fn run(&mut self, commands: &str) -> redis::Value {
+        let mut reply = redis::Value::Nil;
+        for text in commands.lines() {
             let mut command = redis::Cmd::new();
             for (index, part) in text.split('\'').enumerate() {
                 match index % 2 {
@@ -110,13 +114,13 @@ impl Cli {
                     _ => command.arg(part),
                 };
             }
-            answer = command.query(&mut self.0).unwrap_or_else(|error| panic!("{text}: {error}"));
+            reply = command.query(&mut self.0).unwrap_or_else(|error| panic!("{text}: {error}"));
         }
-        answer
+        reply
     }
 
     fn info(&mut self) -> String {
-        redis::from_redis_value(self.run("INFO")).expect("it is a text")
+        redis::from_redis_value(self.run("INFO")).expect("INFO should return a string")
     }
 
     fn wait_for(&mut self, line: &str) {
@@ -125,128 +129,133 @@ impl Cli {
         }
     }
 
-    /// The memory that the server uses, and a bit more.
-    fn slightly_more(&mut self) -> String {
+    /// Returns a memory limit slightly above the server's current usage.
+    fn tight_memory_limit(&mut self) -> String {
         let info = self.info();
         let used = info.lines().find_map(|line| line.strip_prefix("used_memory:"));
-        let used: u64 = used.and_then(|used| used.parse().ok()).expect("it says so");
+        let used: u64 =
+            used.and_then(|used| used.parse().ok()).expect("INFO should report used_memory");
         (used + used / 16).to_string()
     }
 }
 
 type Settings = &'static [(&'static str, &'static str)];
 
-/// Something that is wrong: on the node `a`, or in the settings of the clients.
-struct Planted {
-    /// Typed into the node.
-    plant: &'static str,
-    /// What the node says of itself from then on.
-    until: &'static str,
-    urls: fn(&Machine) -> Vec<String>,
+/// A misconfiguration of node `a` or of the clients, and the expected result.
+struct Scenario {
+    /// The commands to run on node `a` first.
+    setup: &'static str,
+    /// The text to wait for in the node's `INFO` output after `setup`.
+    ready_when: &'static str,
+    urls: fn(&Fixture) -> Vec<String>,
     settings: Settings,
-    found: (i32, &'static [&'static str]),
-    /// Typed into the node where the doctor has found no command that mends it.
-    undo: &'static str,
-    /// Whether only `CONFIG GET` shows it, which the doctor does not ask Redis 6.
-    is_setting: bool,
+    /// The expected exit status and rules.
+    expected: (i32, &'static [&'static str]),
+    /// The commands that undo `setup` if `doctor` does not suggest any.
+    cleanup: &'static str,
+    /// Whether the problem is visible only through `CONFIG GET`, which `doctor` skips on Redis 6.
+    needs_config_get: bool,
 }
 
-const PLANTED: Planted = Planted {
-    plant: "TIME",
-    until: "",
-    urls: Machine::sockets,
+/// The default scenario, in which nothing is wrong. `TIME` serves as a no-op.
+const HEALTHY: Scenario = Scenario {
+    setup: "TIME",
+    ready_when: "",
+    urls: Fixture::sockets,
     settings: &[],
-    found: (0, &[]),
-    undo: "TIME",
-    is_setting: false,
+    expected: (0, &[]),
+    cleanup: "TIME",
+    needs_config_get: false,
 };
 
-/// The URLs with a login for the first node.
-fn as_user(machine: &Machine, login: &str) -> Vec<String> {
-    let mut urls = machine.sockets();
+/// Returns the socket URLs, with `login` appended to the first one.
+fn as_user(fixture: &Fixture, login: &str) -> Vec<String> {
+    let mut urls = fixture.sockets();
     urls[0].push_str(login);
     urls
 }
 
-fn as_app(machine: &Machine) -> Vec<String> {
-    as_user(machine, "?user=app&pass=pw")
+fn as_app(fixture: &Fixture) -> Vec<String> {
+    as_user(fixture, "?user=app&pass=pw")
 }
 
-/// Found on the server by what it says or does.
-fn of_the_server() -> Vec<Planted> {
-    let typed = |plant, code, rule| Planted { plant, found: (code, rule), ..PLANTED };
+/// Returns the scenarios in which the server's configuration or state is wrong.
+fn server_scenarios() -> Vec<Scenario> {
+    let with_setup = |setup, code, rule| Scenario { setup, expected: (code, rule), ..HEALTHY };
     vec![
-        typed(
+        with_setup(
             "CONFIG SET maxmemory 100mb\nCONFIG SET maxmemory-policy allkeys-lru",
             2,
             &["eviction"],
         ),
-        typed("CONFIG SET maxmemory {slightly more}", 1, &["memory"]),
-        typed("CONFIG SET maxmemory 10mb", 1, &["full"]),
-        Planted {
-            undo: "CONFIG SET min-replicas-to-write 0",
-            ..typed("CONFIG SET min-replicas-to-write 1", 1, &["needs-replicas"])
+        with_setup("CONFIG SET maxmemory {tight limit}", 1, &["memory"]),
+        with_setup("CONFIG SET maxmemory 10mb", 1, &["full"]),
+        Scenario {
+            cleanup: "CONFIG SET min-replicas-to-write 0",
+            ..with_setup("CONFIG SET min-replicas-to-write 1", 1, &["needs-replicas"])
         },
-        Planted {
-            until: "rdb_last_bgsave_status:err",
-            undo: "CONFIG SET save ''",
-            ..typed("CONFIG SET save '3600 1'\nBGSAVE", 1, &["cannot-save"])
+        Scenario {
+            ready_when: "rdb_last_bgsave_status:err",
+            cleanup: "CONFIG SET save ''",
+            ..with_setup("CONFIG SET save '3600 1'\nBGSAVE", 1, &["cannot-save"])
         },
-        typed("CONFIG SET maxclients 100", 1, &["clients"]),
-        Planted { is_setting: true, ..typed("CONFIG SET timeout 60", 0, &["timeout"]) },
-        Planted {
-            plant: "EVAL 'for i = 1, 200 do redis.call(\"SET\", \"other\" .. i, \"\") end' 0",
-            found: (0, &["other-data"]),
-            undo: "EVAL 'for i = 1, 200 do redis.call(\"DEL\", \"other\" .. i) end' 0",
-            ..PLANTED
+        with_setup("CONFIG SET maxclients 100", 1, &["clients"]),
+        Scenario { needs_config_get: true, ..with_setup("CONFIG SET timeout 60", 0, &["timeout"]) },
+        Scenario {
+            setup: "EVAL 'for i = 1, 200 do redis.call(\"SET\", \"other\" .. i, \"\") end' 0",
+            expected: (0, &["other-data"]),
+            cleanup: "EVAL 'for i = 1, 200 do redis.call(\"DEL\", \"other\" .. i) end' 0",
+            ..HEALTHY
         },
     ]
 }
 
-/// Found in what the clients' user may do.
-fn of_the_user() -> Vec<Planted> {
-    let typed = |plant, code, rule| Planted { plant, urls: as_app, found: (code, rule), ..PLANTED };
+/// Returns the scenarios that involve the clients' credentials or ACL permissions.
+fn user_scenarios() -> Vec<Scenario> {
+    let with_setup =
+        |setup, code, rule| Scenario { setup, urls: as_app, expected: (code, rule), ..HEALTHY };
     vec![
-        // As docs/servers.md has it: the doctor must not need more than the clients.
-        typed("ACL SETUSER app reset on >pw {rights}", 0, &[]),
-        typed("ACL SETUSER app reset on >pw ~* &* +@all -get", 1, &["rights"]),
-        typed("ACL SETUSER app reset on >pw ~* &* +@all -pexpire -del", 2, &["rights"]),
-        typed("ACL SETUSER app reset on >pw ~other:* &* +@all", 1, &["rights"]),
-        // Enough for a lock, and not for readers or jobs that succeed once.
-        Planted {
+        // `doctor` must work with only the permissions that docs/servers.md gives to clients.
+        with_setup("ACL SETUSER app reset on >pw {permissions}", 0, &[]),
+        with_setup("ACL SETUSER app reset on >pw ~* &* +@all -get", 1, &["rights"]),
+        with_setup("ACL SETUSER app reset on >pw ~* &* +@all -pexpire -del", 2, &["rights"]),
+        with_setup("ACL SETUSER app reset on >pw ~other:* &* +@all", 1, &["rights"]),
+        // These keys are enough for a plain lock, but not for read locks or run-once jobs.
+        Scenario {
             settings: &[("QUORLOCK_PREFIX", "keys:")],
-            ..typed(
+            ..with_setup(
                 "ACL SETUSER app reset on >pw ~keys:* ~quorlock:marker:keys: &* +@all",
                 2,
                 &["quarantine", "rights"],
             )
         },
-        Planted {
-            urls: |machine| as_user(machine, "?user=app&pass=wrong"),
-            found: (1, &["password"]),
-            ..PLANTED
+        Scenario {
+            urls: |fixture| as_user(fixture, "?user=app&pass=wrong"),
+            expected: (1, &["password"]),
+            ..HEALTHY
         },
     ]
 }
 
-/// Found by comparing the settings of the clients with the servers.
-fn of_the_settings() -> Vec<Planted> {
-    let set = |settings, code, rules| Planted { settings, found: (code, rules), ..PLANTED };
+/// Returns the scenarios in which the clients' settings do not match the servers.
+fn settings_scenarios() -> Vec<Scenario> {
+    let with_settings =
+        |settings, code, rules| Scenario { settings, expected: (code, rules), ..HEALTHY };
     let durable: Settings = &[("QUORLOCK_DURABLE_NODES", "true")];
     vec![
-        // Nobody else is connected, so the new value is taken when the locks of the old one are
-        // over.
-        set(&[("QUORLOCK_MAX_TTL", "30s")], 2, &["quarantine"]),
-        set(&[("QUORLOCK_PREFIX", "new:")], 2, &["quarantine"]),
-        Planted { is_setting: true, ..set(durable, 1, &["durability"]) },
-        Planted {
-            plant: "CONFIG SET appendfsync everysec",
-            is_setting: true,
-            ..set(durable, 2, &["durability"])
+        // No other client is connected, so the nodes accept the new `max_ttl` after a quarantine
+        // that lets any old locks expire.
+        with_settings(&[("QUORLOCK_MAX_TTL", "30s")], 2, &["quarantine"]),
+        with_settings(&[("QUORLOCK_PREFIX", "new:")], 2, &["quarantine"]),
+        Scenario { needs_config_get: true, ..with_settings(durable, 1, &["durability"]) },
+        Scenario {
+            setup: "CONFIG SET appendfsync everysec",
+            needs_config_get: true,
+            ..with_settings(durable, 2, &["durability"])
         },
-        Planted {
-            urls: |machine| machine.sockets().split_off(1),
-            ..set(
+        Scenario {
+            urls: |fixture| fixture.sockets().split_off(1),
+            ..with_settings(
                 &[("QUORLOCK_NODE_NAMES", "b,c"), ("QUORLOCK_PREFIX", "two:")],
                 2,
                 &["quarantine", "number"],
@@ -255,21 +264,25 @@ fn of_the_settings() -> Vec<Planted> {
     ]
 }
 
-/// Found in the URLs of the nodes.
-fn of_the_urls() -> Vec<Planted> {
-    /// The usual URLs, but for the second one.
-    fn with_second(machine: &Machine, url: String) -> Vec<String> {
-        let mut urls = machine.sockets();
+/// Returns the scenarios in which the nodes' URLs are wrong.
+fn url_scenarios() -> Vec<Scenario> {
+    /// Returns the socket URLs, with the second one replaced by `url`.
+    fn with_second(fixture: &Fixture, url: String) -> Vec<String> {
+        let mut urls = fixture.sockets();
         urls[1] = url;
         urls
     }
-    let given = |urls, code, rule| Planted { urls, found: (code, rule), ..PLANTED };
+    let with_urls = |urls, code, rule| Scenario { urls, expected: (code, rule), ..HEALTHY };
     vec![
-        given(Machine::addresses, 0, &["one-host"]),
-        given(|machine| with_second(machine, machine.0.node(0).url()), 1, &["same-server"]),
-        given(|machine| with_second(machine, "unix:///missing".to_owned()), 1, &["unreachable"]),
-        given(
-            |machine| with_second(machine, machine.0.node(1).url().replace("redis:", "rediss:")),
+        with_urls(Fixture::addresses, 0, &["one-host"]),
+        with_urls(|fixture| with_second(fixture, fixture.0.node(0).url()), 1, &["same-server"]),
+        with_urls(
+            |fixture| with_second(fixture, "unix:///missing".to_owned()),
+            1,
+            &["unreachable"],
+        ),
+        with_urls(
+            |fixture| with_second(fixture, fixture.0.node(1).url().replace("redis:", "rediss:")),
             1,
             &["unreachable"],
         ),
@@ -277,64 +290,71 @@ fn of_the_urls() -> Vec<Planted> {
 }
 
 #[tokio::test]
-async fn each_misconfiguration_is_found_and_mended_by_what_the_doctor_says() {
-    let Some(machine) = Machine::with_servers().await else { return };
-    let (node, usual) = (machine.0.node(0), machine.sockets());
-    // A snapshot cannot take the place of a folder.
-    let folder = node.socket().and_then(|socket| Some(socket.parent()?.join("dump.rdb/x")));
-    std::fs::create_dir_all(folder.expect("it has a folder")).expect("there is a disk");
+async fn each_misconfiguration_is_found_and_the_suggested_commands_fix_it() {
+    let Some(fixture) = Fixture::with_servers().await else { return };
+    let (node, default_urls) = (fixture.0.node(0), fixture.sockets());
+    // Put a directory in place of the snapshot file, so that `BGSAVE` fails.
+    let directory = node.socket().and_then(|socket| Some(socket.parent()?.join("dump.rdb/x")));
+    let directory = directory.expect("the socket should be in the data directory");
+    std::fs::create_dir_all(directory).expect("the data directory should be writable");
     let _clients: Vec<_> = (0..93).map(|_| TcpStream::connect(node.addr()).unwrap()).collect();
-    let mut cli = Cli::of(node);
-    // In quorlock's namespace, so that the server still counts as dedicated.
-    cli.run("SETRANGE quorlock:pad 20000000 x");
-    let limit = cli.slightly_more();
-    let is_old = cli.info().contains("redis_version:6.");
-    let all = [of_the_server(), of_the_user(), of_the_settings(), of_the_urls()];
-    for planted in all.into_iter().flatten() {
-        let Planted { plant, until: state, urls, settings, found, undo, is_setting } = planted;
-        if is_setting && is_old {
-            eprintln!("skipped on Redis 6: {plant} {settings:?}");
+    let mut console = Console::of(node);
+    // Use up some memory. The key is in quorlock's namespace, so that the server still counts as
+    // dedicated.
+    console.run("SETRANGE quorlock:pad 20000000 x");
+    let limit = console.tight_memory_limit();
+    let is_redis_6 = console.info().contains("redis_version:6.");
+    let all = [server_scenarios(), user_scenarios(), settings_scenarios(), url_scenarios()];
+    for scenario in all.into_iter().flatten() {
+        let Scenario { setup, ready_when, urls, settings, expected, cleanup, needs_config_get } =
+            scenario;
+        if needs_config_get && is_redis_6 {
+            eprintln!("skipped on Redis 6: {setup} {settings:?}");
             continue;
         }
-        cli.run(&plant.replace("{slightly more}", &limit).replace("{rights}", rights()));
-        cli.wait_for(state);
-        let urls = urls(&machine);
-        let diagnosis = machine.examine(&urls, settings).await;
-        let context = format!("{plant} {settings:?}: {}", diagnosis.1);
-        assert_eq!((diagnosis.0, &*diagnosis.rules()), found, "{context}");
-        if diagnosis.findings().first().is_some_and(|finding| machine.mend(finding)) {
-            let diagnosis = machine.examine(&urls, settings).await;
-            assert_eq!((diagnosis.0, &*diagnosis.rules()), (0, &[][..]), "mended: {context}");
+        console.run(&setup.replace("{tight limit}", &limit).replace("{permissions}", rights()));
+        console.wait_for(ready_when);
+        let urls = urls(&fixture);
+        let diagnosis = fixture.diagnose(&urls, settings).await;
+        let context = format!("{setup} {settings:?}: {}", diagnosis.1);
+        assert_eq!((diagnosis.0, &*diagnosis.rules()), expected, "{context}");
+        if diagnosis.findings().first().is_some_and(|finding| fixture.apply_fix(finding)) {
+            let diagnosis = fixture.diagnose(&urls, settings).await;
+            assert_eq!(
+                (diagnosis.0, &*diagnosis.rules()),
+                (0, &[][..]),
+                "after the fix: {context}"
+            );
         }
-        cli.run(undo);
+        console.run(cleanup);
     }
-    let Output { status, stdout, .. } = machine.doctor(&usual, &[], &[]).await;
+    let Output { status, stdout, .. } = fixture.doctor(&default_urls, &[], &[]).await;
     let printed = String::from_utf8_lossy(&stdout);
-    let expected = "All 3 nodes grant locks.\nSettings: `nodes` from QUORLOCK_NODES, ";
+    let expected = "All 3 nodes can grant locks.\nSettings: `nodes` from QUORLOCK_NODES, ";
     assert!(status.code() == Some(0) && printed.starts_with(expected), "{printed}");
 }
 
 #[tokio::test]
-async fn several_troubles_at_once_are_all_found() {
-    let Some(machine) = Machine::with_servers().await else { return };
-    let [a, b, c] = machine.0.nodes() else { panic!("there are three") };
-    Cli::of(a).run(&format!("REPLICAOF 127.0.0.1 {}", b.addr().port()));
-    Cli::of(b).wait_for("connected_slaves:1");
+async fn multiple_problems_are_reported_together() {
+    let Some(fixture) = Fixture::with_servers().await else { return };
+    let [a, b, c] = fixture.0.nodes() else { panic!("expected three nodes") };
+    Console::of(a).run(&format!("REPLICAOF 127.0.0.1 {}", b.addr().port()));
+    Console::of(b).wait_for("connected_slaves:1");
     c.crash().await.unwrap();
-    let diagnosis = machine.examine(&machine.sockets(), &[]).await;
-    let found = ["replica", "quarantine", "unreachable", "replicas"];
-    assert_eq!((diagnosis.0, &*diagnosis.rules()), (2, &found[..]), "{}", diagnosis.1);
+    let diagnosis = fixture.diagnose(&fixture.sockets(), &[]).await;
+    let expected = ["replica", "quarantine", "unreachable", "replicas"];
+    assert_eq!((diagnosis.0, &*diagnosis.rules()), (2, &expected[..]), "{}", diagnosis.1);
 }
 
 #[tokio::test]
 async fn a_cluster_a_wrong_clock_and_a_slow_server_are_found() {
-    let machine = Machine::start(Backend::Embedded).await;
-    let [a, b, c] = machine.0.nodes() else { panic!("there are three") };
+    let fixture = Fixture::start(Backend::Embedded).await;
+    let [a, b, c] = fixture.0.nodes() else { panic!("expected three nodes") };
     a.embedded().unwrap().set_mode(Mode::Cluster);
     b.embedded().unwrap().jump_clock(Duration::from_secs(5), ClockJump::Forward);
     c.embedded().unwrap().slow(Duration::from_millis(300));
-    let diagnosis = machine.examine(&machine.addresses(), &[]).await;
-    // Embedded nodes have no `CONFIG`, like many managed services.
-    let found = ["cluster", "slow", "clock", "one-host", "hidden"];
-    assert_eq!((diagnosis.0, &*diagnosis.rules()), (1, &found[..]), "{}", diagnosis.1);
+    let diagnosis = fixture.diagnose(&fixture.addresses(), &[]).await;
+    // Like many managed services, embedded nodes do not support `CONFIG`.
+    let expected = ["cluster", "slow", "clock", "one-host", "hidden"];
+    assert_eq!((diagnosis.0, &*diagnosis.rules()), (1, &expected[..]), "{}", diagnosis.1);
 }

@@ -1,5 +1,5 @@
-//! What is known of the nodes: how their clients reach them, and what the servers say when they are
-//! asked.
+//! Collects the facts that the rules check: the clients' settings, and each server's status,
+//! configuration and clock.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -10,23 +10,23 @@ use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
-use crate::failure::{Failure, in_own_words, without_node};
+use crate::failure::{Failure, without_node};
 
-/// Everything that the rules look at.
+/// The input to the rules.
 #[derive(Clone, Debug)]
 pub(crate) struct Facts {
     pub(crate) nodes: Vec<Node>,
-    /// Whether they can be bootstrapped.
-    pub(crate) are_new: bool,
-    /// The text in front of each name.
+    /// Whether all nodes appear to be new, so that `quorlock bootstrap` would end their quarantine.
+    pub(crate) can_bootstrap: bool,
+    /// The key prefix, which is empty if none is configured.
     pub(crate) prefix: String,
     pub(crate) has_durable_nodes: bool,
-    /// How long an acquire waits for answers.
-    pub(crate) time_limit: Duration,
+    /// How long an acquisition waits for the nodes to reply.
+    pub(crate) request_timeout: Duration,
 }
 
 impl Facts {
-    /// How many nodes grant new locks.
+    /// Returns the number of nodes that can grant new locks.
     pub(crate) fn granting(&self) -> usize {
         self.nodes.iter().filter(|node| node.grants()).count()
     }
@@ -40,50 +40,52 @@ impl Facts {
     }
 }
 
-/// One node.
+/// The facts about a single node.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) name: String,
     pub(crate) access: Access,
     pub(crate) status: Status,
-    /// `None` if the server could not be asked.
+    /// The server's details, or `None` if the server could not be queried.
     pub(crate) server: Option<Server>,
 }
 
 impl Node {
-    /// Whether the node grants new locks. A server may refuse writes although the library has found
-    /// nothing against it.
+    /// Returns `true` if the node can grant new locks. A server can pass the library's node check
+    /// and still reject writes.
     pub(crate) fn grants(&self) -> bool {
-        matches!(self.status, Status::Grants) && self.refusal().is_none()
+        matches!(self.status, Status::Grants) && self.write_error().is_none()
     }
 
-    /// Whether the node is unreachable, or cannot be used as it is configured.
-    pub(crate) fn is_refused(&self) -> bool {
-        matches!(self.status, Status::Refused { .. })
+    /// Returns `true` if the node is unreachable or cannot be used with its current configuration.
+    pub(crate) fn is_unusable(&self) -> bool {
+        matches!(self.status, Status::Unusable { .. })
     }
 
-    /// What the server says to a write, if it refuses all of them.
-    pub(crate) fn refusal(&self) -> Option<&str> {
-        self.server.as_ref()?.refusal.as_deref()
+    /// Returns the error with which the server rejects writes, if it does.
+    pub(crate) fn write_error(&self) -> Option<&str> {
+        self.server.as_ref()?.write_error.as_deref()
     }
 }
 
-/// The status of a node, as the library has found it.
+/// A simplified [`NodeStatus`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
     Grants,
     Quarantined {
         ends_in: Duration,
     },
-    /// It cannot be reached, or cannot be a node as it is.
-    Refused {
+    /// The node is unreachable or cannot be used with its current configuration.
+    Unusable {
         kind: NodeErrorKind,
-        said: String,
+        /// The error message, including its cause but not the node's name.
+        message: String,
     },
 }
 
 impl Status {
-    /// For how many seconds the node is still in quarantine, if it is.
+    /// Returns the remaining quarantine time in seconds, rounded up, or `None` if the node is not
+    /// in quarantine.
     pub(crate) fn quarantine_secs(&self) -> Option<u64> {
         match self {
             Self::Quarantined { ends_in } => Some(ends_in.as_secs() + 1),
@@ -93,56 +95,59 @@ impl Status {
 }
 
 impl From<&NodeStatus> for Status {
-    fn from(standing: &NodeStatus) -> Self {
-        let refused = |kind| Self::Refused { kind, said: in_own_words(&standing.to_string()) };
-        match standing {
+    fn from(status: &NodeStatus) -> Self {
+        let unusable = |kind| Self::Unusable { kind, message: status.to_string() };
+        match status {
             NodeStatus::Voting => Self::Grants,
             NodeStatus::Quarantined { ends_in, .. } => Self::Quarantined { ends_in: *ends_in },
-            NodeStatus::Down(error) | NodeStatus::Refused(error) => refused(error.kind()),
-            _ => refused(NodeErrorKind::NoAnswer),
+            NodeStatus::Down(error) | NodeStatus::Refused(error) => unusable(error.kind()),
+            _ => unusable(NodeErrorKind::NoAnswer),
         }
     }
 }
 
-/// What a server says of itself.
+/// The results of querying a server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Server {
     /// The fields of `INFO`.
     pub(crate) info: BTreeMap<String, String>,
-    /// Some settings of the server; empty if it does not show them to this user.
+    /// The values of [`SETTINGS`], or an empty map if they could not be read.
     pub(crate) config: BTreeMap<String, String>,
-    /// How long it takes to answer.
+    /// The median round-trip time.
     pub(crate) latency: Duration,
     pub(crate) clock: Option<ClockReading>,
-    /// The rights that its user lacks, as `ACL SETUSER` takes them.
-    pub(crate) missing_rights: Vec<String>,
-    /// What it says to a write, if it refuses all of them.
-    pub(crate) refusal: Option<String>,
+    /// The ACL permissions that the clients' user lacks, in the syntax of `ACL SETUSER`.
+    pub(crate) missing_permissions: Vec<String>,
+    /// The error with which the server rejects writes, if it does.
+    pub(crate) write_error: Option<String>,
     pub(crate) sample: KeySample,
-    /// The commands that a proxy or a managed service did not pass on to the server.
-    pub(crate) hidden: Vec<&'static str>,
+    /// The commands that are disabled, or that a proxy or managed service did not forward.
+    pub(crate) unavailable_commands: Vec<&'static str>,
 }
 
-/// Who owns a sample of the keys in the node's database. Both counts are zero if that is unknown.
+/// A sample of the keys in the node's database, counted by owner. Both counts are zero if no sample
+/// could be taken.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct KeySample {
-    /// Keys in quorlock's namespace.
+    /// The number of keys in quorlock's namespace.
     pub(crate) own: u64,
-    /// Keys that are neither in that namespace nor locks.
+    /// The number of keys that are outside that namespace and cannot be locks.
     pub(crate) foreign: u64,
 }
 
 impl Server {
+    /// Returns an `INFO` field, or an empty string if it is missing.
     pub(crate) fn text(&self, field: &str) -> &str {
         self.info.get(field).map(String::as_str).unwrap_or_default()
     }
 
-    /// Zero if there is no such field.
+    /// Returns a numeric `INFO` field, or zero if it is missing.
     pub(crate) fn number(&self, field: &str) -> u64 {
         self.text(field).parse().unwrap_or_default()
     }
 
-    /// Sums `keys` or `expires` over the lines of `INFO` such as `db0:keys=5,expires=3,avg_ttl=0`.
+    /// Sums the `keys` or `expires` counts of all databases. `INFO` reports them in lines such as
+    /// `db0:keys=5,expires=3,avg_ttl=0`.
     pub(crate) fn count(&self, name: &str) -> u64 {
         let databases = self.info.iter().filter(|(field, _)| field.starts_with("db"));
         let parts = databases.flat_map(|(_, line)| line.split(','));
@@ -154,79 +159,83 @@ impl Server {
         self.text("cluster_enabled") == "1"
     }
 
-    /// A setting of the server; `None` if the server does not show it.
+    /// Returns the value of a server setting, or `None` if it could not be read.
     pub(crate) fn setting(&self, name: &str) -> Option<&str> {
         self.config.get(name).map(String::as_str)
     }
 
-    /// The major and the minor version. Valkey counts on from Redis 7.2.
+    /// Returns the major and minor Redis version. Valkey reports itself as Redis 7.2.
     pub(crate) fn version(&self) -> Option<(u32, u32)> {
         let mut parts = self.text("redis_version").split('.').map(str::parse);
         Some((parts.next()?.ok()?, parts.next()?.ok()?))
     }
 }
 
-/// The clock of a server, compared with that of this machine.
+/// The offset of a server's clock from the local clock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct ClockReading {
-    /// In seconds; negative if the server is behind.
+    /// How far the server's clock is ahead, in seconds. This is negative if the clock is behind.
     pub(crate) ahead: f64,
-    /// By how much that may be wrong, in seconds: the answer was on its way for a time.
+    /// The maximum error of the measurement in seconds, which is half of the round-trip time.
     pub(crate) uncertainty: f64,
 }
 
-/// How long a server may take to answer one group of questions.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The round trips that are measured, at most, and for how long.
-const ROUND_TRIPS: usize = 5;
-const MEASURE_FOR: Duration = Duration::from_secs(1);
+/// How long to wait for a server to reply to one group of commands.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of round trips to measure.
+const MAX_ROUND_TRIPS: usize = 5;
+/// The time after which the measurement starts no more round trips.
+const MAX_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
-/// The settings that only `CONFIG GET` shows.
+/// The settings that must be read with `CONFIG GET`, because `INFO` does not report them.
 const SETTINGS: [&str; 5] =
     ["timeout", "save", "appendonly", "appendfsync", "no-appendfsync-on-rewrite"];
 
-/// Connects to the nodes, and looks at each of them.
+/// Connects to the nodes and queries each server.
 ///
 /// # Errors
 ///
-/// The handle cannot be used. A node that does not answer is a fact, not an error.
-pub(crate) async fn examine(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
+/// Fails only if the handle is unusable. An unresponsive node is recorded in the result instead.
+pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
     let prefix = cluster.key("");
-    let standings = redlock.connect().await?;
+    let statuses = redlock.connect().await?;
     let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let probe = |node| Probe { redlock, node, record: &record };
-    let asked = standings.iter().map(|(node, _)| timeout(PATIENCE, ask(probe(node), &prefix)));
-    let servers = join_all(asked).await;
-    let nodes = standings.iter().zip(cluster.access()).zip(servers);
-    let nodes = nodes.map(|(((name, standing), access), server)| {
-        // A node may have gone silent since it was connected.
-        let refused = |said| Status::Refused { kind: NodeErrorKind::NoAnswer, said };
-        let (status, server) = match (Status::from(standing), server) {
-            (status @ Status::Refused { .. }, server) => (status, server.ok().and_then(Result::ok)),
+    let probes = statuses
+        .iter()
+        .map(|(node, _)| timeout(PROBE_TIMEOUT, probe_with_keys(probe(node), &prefix)));
+    let servers = join_all(probes).await;
+    let nodes = statuses.iter().zip(cluster.access()).zip(servers);
+    let nodes = nodes.map(|(((name, node_status), access), server)| {
+        // A node may have stopped responding since it was connected.
+        let unreachable = |message| Status::Unusable { kind: NodeErrorKind::NoAnswer, message };
+        let (status, server) = match (Status::from(node_status), server) {
+            (status @ Status::Unusable { .. }, server) => {
+                (status, server.ok().and_then(Result::ok))
+            }
             (status, Ok(Ok(server))) => (status, Some(server)),
-            (_, Ok(Err(error))) => (refused(without_node(&error)), None),
-            (_, Err(_)) => (refused(format!("no answer within {PATIENCE:?}")), None),
+            (_, Ok(Err(error))) => (unreachable(without_node(&error)), None),
+            (_, Err(_)) => (unreachable(format!("no reply within {PROBE_TIMEOUT:?}")), None),
         };
         Node { name: name.clone(), access, status, server }
     });
     let mut nodes: Vec<_> = nodes.collect();
-    let are_new = redlock.can_bootstrap().await;
-    // These questions come last, because a proxy may close the connection in response.
-    let servers = standings
-        .iter()
-        .zip(&mut nodes)
-        .filter_map(|((name, _), node)| Some(ask_without_keys(probe(name), node.server.as_mut()?)));
+    let can_bootstrap = redlock.can_bootstrap().await;
+    // Send the commands without keys last, because a proxy may respond by closing the connection.
+    let servers = statuses.iter().zip(&mut nodes).filter_map(|((name, _), node)| {
+        Some(probe_without_keys(probe(name), node.server.as_mut()?))
+    });
     join_all(servers).await;
-    for node in nodes.iter_mut().filter(|node| node.is_refused()) {
-        // A server that rejects the login, for example, has revealed nothing.
+    for node in nodes.iter_mut().filter(|node| node.is_unusable()) {
+        // Discard the result if the server revealed nothing, for example because the login failed.
         node.server.take_if(|server| server.info.is_empty());
     }
     Ok(Facts {
         nodes,
-        are_new,
+        can_bootstrap,
         prefix,
         has_durable_nodes: cluster.has_durable_nodes,
-        time_limit: redlock.time_limit(),
+        request_timeout: redlock.time_limit(),
     })
 }
 
@@ -246,55 +255,55 @@ impl Probe<'_> {
         self.redlock.raw_command(self.node, &["EVAL", script, "1", self.record]).await
     }
 
-    /// Sends a command that has no key. Returns `None` if it fails, and adds it to `hidden` unless
-    /// the user merely lacks the permission.
+    /// Sends a command that has no key. If it fails, returns `None` and adds the command's name to
+    /// `unavailable`, unless the cause is a missing ACL permission.
     async fn keyless(
         self,
         command: &[&'static str],
-        hidden: &mut Vec<&'static str>,
+        unavailable: &mut Vec<&'static str>,
     ) -> Option<Vec<String>> {
-        match timeout(PATIENCE, self.redlock.raw_command(self.node, command)).await {
+        match timeout(PROBE_TIMEOUT, self.redlock.raw_command(self.node, command)).await {
             Ok(Ok(reply)) => return Some(reply),
-            Ok(Err(error)) if error.to_string().contains("NOPERM") => {}
-            _ => hidden.extend(command.first()),
+            Ok(Err(error)) if without_node(&error).contains("NOPERM") => {}
+            _ => unavailable.extend(command.first()),
         }
         None
     }
 }
 
-/// Collects the facts that commands with a key can reveal. Changes nothing on the server.
+/// Collects the facts that are available through commands with a key, without changing any data.
 ///
 /// # Errors
 ///
-/// The node does not answer even the command that acquires a lock.
-async fn ask(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeError> {
+/// Fails if the node is disconnected, so that even `SET` gets no reply.
+async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeError> {
     let Probe { redlock, node, .. } = probe;
     let mut server = Server::default();
-    for (right, error) in refusals(redlock, node, prefix).await {
-        let said = without_node(&error);
+    for (permission, error) in refusals(redlock, node, prefix).await {
+        let message = without_node(&error);
         match error.kind() {
-            NodeErrorKind::Down | NodeErrorKind::Disconnected if right == "+set" => {
+            NodeErrorKind::Down | NodeErrorKind::Disconnected if permission == "+set" => {
                 return Err(error);
             }
-            NodeErrorKind::Misconfigured if said.contains("to run the '") => {
-                server.missing_rights.push(right.to_owned());
+            NodeErrorKind::Misconfigured if message.contains("to run the '") => {
+                server.missing_permissions.push(permission.to_owned());
             }
-            // Without the right to the key, or with no command that writes.
-            NodeErrorKind::Misconfigured | NodeErrorKind::Refused if right == "+set" => {
-                server.refusal = Some(said);
+            // Either the user may not access the key, or the server rejects all writes.
+            NodeErrorKind::Misconfigured | NodeErrorKind::Refused if permission == "+set" => {
+                server.write_error = Some(message);
             }
             _ => {}
         }
     }
-    if server.refusal.is_none() {
-        let look = async |pattern: String| {
+    if server.write_error.is_none() {
+        let check_access = async |pattern: String| {
             let key = pattern.trim_matches(['~', '*']);
-            let answer = redlock.raw_command(node, &["EXISTS", key]).await;
-            answer.is_err_and(|error| is_for_keys(&error.to_string())).then_some(pattern)
+            let reply = redlock.raw_command(node, &["EXISTS", key]).await;
+            reply.is_err_and(|error| is_key_denied(&without_node(&error))).then_some(pattern)
         };
-        // The first pattern is that of the locks themselves.
-        let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(look)).await;
-        server.missing_rights.extend(missing.into_iter().flatten());
+        // Skip the first pattern. It covers the lock keys, which `SET` has already tested.
+        let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(check_access)).await;
+        server.missing_permissions.extend(missing.into_iter().flatten());
     }
     server.info = fields(&probe.script("return redis.call('INFO')").await.unwrap_or_default());
     server.measure(async || probe.script("return redis.call('TIME')").await.ok()).await;
@@ -307,37 +316,41 @@ async fn ask(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeError> {
 }
 
 /// Adds the facts that scripts could not read. A failure here does not make the node unusable.
-async fn ask_without_keys(probe: Probe<'_>, server: &mut Server) {
-    let mut hidden = Vec::new();
+async fn probe_without_keys(probe: Probe<'_>, server: &mut Server) {
+    let mut unavailable = Vec::new();
     if server.info.is_empty() {
-        server.info = fields(&probe.keyless(&["INFO"], &mut hidden).await.unwrap_or_default());
+        server.info = fields(&probe.keyless(&["INFO"], &mut unavailable).await.unwrap_or_default());
     }
     if server.clock.is_none() {
-        server.measure(async || probe.keyless(&["TIME"], &mut hidden).await).await;
+        server.measure(async || probe.keyless(&["TIME"], &mut unavailable).await).await;
     }
-    // Redis 6 counts every `CONFIG` as one that may hide a loss of data: after it, a quarantine
-    // could take longer.
+    // Skip `CONFIG GET` on Redis 6, whose statistics do not distinguish it from `CONFIG RESETSTAT`.
+    // The node check would have to assume that a data loss was hidden, which can lengthen a
+    // quarantine.
     if server.version().is_some_and(|version| version >= (7, 0)) {
         let command = [&["CONFIG", "GET"], &SETTINGS[..]].concat();
-        server.config = pairs(probe.keyless(&command, &mut hidden).await.unwrap_or_default());
+        server.config = pairs(probe.keyless(&command, &mut unavailable).await.unwrap_or_default());
     }
-    server.hidden = hidden;
+    server.unavailable_commands = unavailable;
 }
 
-/// Whether a server refuses a command because of its keys.
-pub(crate) fn is_for_keys(said: &str) -> bool {
-    ["access a key", "access one of the keys"].iter().any(|part| said.contains(part))
+/// Returns `true` if `message` reports that the user's ACL denies access to a key.
+pub(crate) fn is_key_denied(message: &str) -> bool {
+    ["access a key", "access one of the keys"].iter().any(|part| message.contains(part))
 }
 
-/// What a node refuses of that which every client needs, each with the right to it. The commands do
-/// nothing, since their key does not exist. Each has a key, so that a proxy can route it.
+/// Tries the commands that every client needs. For each command that fails, returns the ACL
+/// permission for that command and the error.
+///
+/// The commands have no effect, because their key does not exist. Each one has a key so that a
+/// proxy can route it.
 pub(crate) async fn refusals(
     redlock: &Redlock,
     node: &str,
     prefix: &str,
 ) -> Vec<(&'static str, NodeError)> {
     let key = &*format!("{prefix}{}", redlock.id());
-    let tries: [(_, &[&str]); 6] = [
+    let commands: [(_, &[&str]); 6] = [
         ("+set", &["SET", key, "", "XX", "PX", "1"]),
         ("+pexpire", &["PEXPIRE", key, "1"]),
         ("+pttl", &["PTTL", key]),
@@ -345,28 +358,28 @@ pub(crate) async fn refusals(
         ("+exists", &["EXISTS", key]),
         ("+eval", &["EVAL", "return 1", "1", key]),
     ];
-    let answers =
-        join_all(tries.iter().map(|(_, command)| redlock.raw_command(node, command))).await;
-    let answers = tries.iter().zip(answers);
-    answers.filter_map(|((right, _), answer)| Some((*right, answer.err()?))).collect()
+    let replies =
+        join_all(commands.iter().map(|(_, command)| redlock.raw_command(node, command))).await;
+    let replies = commands.iter().zip(replies);
+    replies.filter_map(|((permission, _), reply)| Some((*permission, reply.err()?))).collect()
 }
 
 impl Server {
-    /// Measures the server's latency, and its clock's offset from the local clock. `time` returns
-    /// the reply to `TIME`; the measurement stops at its first failure.
+    /// Measures the server's latency and the offset of its clock. `time` must send `TIME` and
+    /// return the reply. The measurement stops as soon as it returns `None`.
     async fn measure(&mut self, mut time: impl AsyncFnMut() -> Option<Vec<String>>) {
-        let begin = Instant::now();
+        let started = Instant::now();
         let mut round_trips = Vec::new();
-        while round_trips.len() < ROUND_TRIPS && begin.elapsed() < MEASURE_FOR {
-            let (here, sent) = (SystemTime::now(), Instant::now());
+        while round_trips.len() < MAX_ROUND_TRIPS && started.elapsed() < MAX_MEASUREMENT_TIME {
+            let (local, sent) = (SystemTime::now(), Instant::now());
             let Some(time) = time().await else { break };
             let round_trip = sent.elapsed();
             round_trips.push(round_trip);
             let uncertainty = round_trip.as_secs_f64() / 2.0;
             let is_better = self.clock.is_none_or(|best| uncertainty < best.uncertainty);
-            if let (Some(there), true) = (seconds(&time), is_better) {
-                let here = here.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-                let ahead = there - (here.as_secs_f64() + uncertainty);
+            if let (Some(remote), true) = (seconds(&time), is_better) {
+                let local = local.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                let ahead = remote - (local.as_secs_f64() + uncertainty);
                 self.clock = Some(ClockReading { ahead, uncertainty });
             }
         }
@@ -375,19 +388,20 @@ impl Server {
     }
 }
 
-/// The answer of `TIME`: seconds and microseconds.
+/// Converts the reply to `TIME`, which consists of seconds and microseconds, to seconds.
 fn seconds(time: &[String]) -> Option<f64> {
     let [seconds, micros] = time else { return None };
     Some(seconds.parse::<f64>().ok()? + micros.parse::<f64>().ok()? / 1e6)
 }
 
-/// The fields of `INFO`.
+/// Parses the output of `INFO` into its fields.
 fn fields(info: &[String]) -> BTreeMap<String, String> {
     let fields = info.iter().flat_map(|text| text.lines()).filter_map(|line| line.split_once(':'));
     fields.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect()
 }
 
-fn pairs(texts: Vec<String>) -> BTreeMap<String, String> {
-    let mut texts = texts.into_iter();
-    std::iter::from_fn(|| texts.next().zip(texts.next())).collect()
+/// Converts a list of alternating names and values into a map.
+fn pairs(strings: Vec<String>) -> BTreeMap<String, String> {
+    let mut strings = strings.into_iter();
+    std::iter::from_fn(|| strings.next().zip(strings.next())).collect()
 }

@@ -1,4 +1,4 @@
-//! What is wrong with the nodes, as the doctor shows it to people and to programs.
+//! Groups problems into findings, and prints them as text or JSON.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,45 +14,47 @@ use crate::print::{plain, print_json};
 
 type Text = Cow<'static, str>;
 
-/// How bad a finding is. The worst comes first.
+/// The severity of a finding. More severe values sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Weight {
-    /// Locks cannot be acquired, or two clients could hold the same one.
+pub(crate) enum Severity {
+    /// Locks cannot be acquired, or two clients could hold the same lock.
     Error,
-    /// Locks work today, and will not if nothing is done.
+    /// Locks work now, but may stop working unless the problem is fixed.
     Warning,
-    /// Good to know.
+    /// The finding is informational.
     Note,
 }
 
-/// What is wrong with one node.
+/// A problem that a rule has found on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Problem {
-    /// The name of the rule, for programs that read the findings.
+    /// The rule's identifier, which scripts may match in the JSON output.
     pub(crate) rule: &'static str,
-    pub(crate) weight: Weight,
-    /// What is wrong, in the words that follow the name of a node.
+    #[serde(rename = "weight")]
+    pub(crate) severity: Severity,
+    /// A summary that is printed after the node's name, such as "is a replica".
     pub(crate) what: Text,
-    /// What is special about this node. May be empty.
+    /// Details that are specific to this node. This may be empty.
     #[serde(skip)]
     pub(crate) detail: Text,
-    /// Why it matters to a lock.
+    /// An explanation of how the problem affects locks.
     pub(crate) why: Text,
-    /// What mends it. A command for the server has a line of its own, so that it can be copied.
+    /// How to fix the problem. Put each Redis command on a separate line so that it can be copied.
+    /// These lines are not wrapped, so other text should fit in 73 columns.
     pub(crate) fix: Text,
 }
 
 impl Problem {
     pub(crate) fn new(
         rule: &'static str,
-        weight: Weight,
+        severity: Severity,
         what: impl Into<Text>,
         why: impl Into<Text>,
         fix: impl Into<Text>,
     ) -> Self {
         let (what, why, fix) = (what.into(), why.into(), fix.into());
-        Self { rule, weight, what, detail: "".into(), why, fix }
+        Self { rule, severity, what, detail: "".into(), why, fix }
     }
 
     pub(crate) fn with_detail(self, detail: impl Into<Text>) -> Self {
@@ -60,112 +62,113 @@ impl Problem {
     }
 }
 
-/// A node that has the problem.
+/// A node that a finding applies to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct Concerned {
+pub(crate) struct AffectedNode {
     pub(crate) node: String,
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) detail: Text,
 }
 
-/// One problem, and the nodes that have it.
+/// A problem and the nodes that it affects.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Finding {
     #[serde(flatten)]
     pub(crate) problem: Problem,
-    pub(crate) nodes: Vec<Concerned>,
+    pub(crate) nodes: Vec<AffectedNode>,
 }
 
-/// Makes one finding of what several nodes have in common, and puts the worst first.
+/// Merges problems that differ only in their node and details, and sorts the most severe first.
 pub(crate) fn findings(problems: impl IntoIterator<Item = (String, Problem)>) -> Vec<Finding> {
     let mut findings: Vec<Finding> = Vec::new();
     for (node, mut problem) in problems {
-        let concerned = Concerned { node, detail: take(&mut problem.detail) };
+        let affected = AffectedNode { node, detail: take(&mut problem.detail) };
         match findings.iter_mut().find(|finding| finding.problem == problem) {
-            Some(finding) => finding.nodes.push(concerned),
-            None => findings.push(Finding { problem, nodes: vec![concerned] }),
+            Some(finding) => finding.nodes.push(affected),
+            None => findings.push(Finding { problem, nodes: vec![affected] }),
         }
     }
-    findings.sort_by_key(|finding| finding.problem.weight);
+    findings.sort_by_key(|finding| finding.problem.severity);
     findings
 }
 
 const WIDTH: usize = 80;
 const MARGIN: &str = "  ";
 
-/// Prints what is wrong, the worst first, and whether locks can be acquired. All is well in one
-/// line.
+/// Prints the findings, a summary of whether locks can be acquired, and the source of each setting.
 ///
 /// # Errors
 ///
-/// Standard output is closed, or the disk is full.
-pub(crate) fn show_text(facts: &Facts, findings: &[Finding], places: &Places) -> Result<()> {
-    let refuses_colours = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let has_colours = stdout().is_terminal() && !refuses_colours;
-    let settings = wrapped(&plain(&settings(places)), "").join("\n");
-    let report = report(facts, findings, has_colours);
+/// Fails if writing to standard output fails.
+pub(crate) fn show_text(facts: &Facts, findings: &[Finding], sources: &Sources) -> Result<()> {
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let use_color = stdout().is_terminal() && !no_color;
+    let settings = wrap(&plain(&settings(sources)), "").join("\n");
+    let report = report(facts, findings, use_color);
     stdout().write_all(format!("{report}{settings}\n").as_bytes())
 }
 
-/// The settings that are no defaults, each with its place.
-type Places = [(&'static str, String)];
+/// The name and source of each setting that is defined.
+type Sources = [(&'static str, String)];
 
-/// Says where each setting comes from.
-fn settings(places: &Places) -> String {
-    let each = places.iter().map(|(name, place)| format!("`{name}` from {place}"));
-    format!("Settings: {}; all others are defaults.", each.collect::<Vec<_>>().join(", "))
+/// Formats the list of settings and their sources.
+fn settings(sources: &Sources) -> String {
+    let each = sources.iter().map(|(name, source)| format!("`{name}` from {source}"));
+    format!("Settings: {}; all others use their defaults.", each.collect::<Vec<_>>().join(", "))
 }
 
-fn report(facts: &Facts, findings: &[Finding], has_colours: bool) -> String {
+fn report(facts: &Facts, findings: &[Finding], use_color: bool) -> String {
     let mut lines = Vec::new();
     for finding in findings {
-        lines.extend(paragraph(finding, facts.nodes.len(), has_colours));
+        lines.extend(format_finding(finding, facts.nodes.len(), use_color));
         lines.push(String::new());
     }
     if findings.iter().any(|finding| finding.problem.fix.contains(" SET")) {
-        lines.extend(wrapped(LASTS, ""));
+        lines.extend(wrap(PERSISTENCE_REMINDER, ""));
         lines.push(String::new());
     }
     lines.push(summary(facts) + "\n");
     lines.join("\n")
 }
 
-const LASTS: &str =
-    "A restart undoes CONFIG SET and ACL SETUSER, unless CONFIG REWRITE or ACL SAVE follows.";
+/// The reminder that follows the findings if any fix changes a setting or an ACL user.
+const PERSISTENCE_REMINDER: &str = "Changes made with CONFIG SET or ACL SETUSER are lost when the \
+     server restarts, unless you save them with CONFIG REWRITE or ACL SAVE.";
 
-/// A line for each node, why it matters, and what mends it.
-fn paragraph(finding: &Finding, of: usize, has_colours: bool) -> Vec<String> {
-    let Finding { problem: Problem { weight, what, why, fix, .. }, nodes } = finding;
-    let (label, colour) = match weight {
-        Weight::Error => ("error", AnsiColor::Red),
-        Weight::Warning => ("warning", AnsiColor::Yellow),
-        Weight::Note => ("note", AnsiColor::Cyan),
+/// Formats a finding as a headline for each affected node, followed by the explanation and the fix.
+/// If all `total_nodes` nodes are affected in the same way, they share one headline.
+fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec<String> {
+    let Finding { problem: Problem { severity, what, why, fix, .. }, nodes } = finding;
+    let (label, color) = match severity {
+        Severity::Error => ("error", AnsiColor::Red),
+        Severity::Warning => ("warning", AnsiColor::Yellow),
+        Severity::Note => ("note", AnsiColor::Cyan),
     };
-    let style = if has_colours { colour.on_default().bold() } else { Style::new() };
+    let style = if use_color { color.on_default().bold() } else { Style::new() };
     let mut lines = Vec::new();
     let mut add = |node: &str, detail: &str| {
-        let head = plain(&format!("{node} {what}"));
+        let headline = plain(&format!("{node} {what}"));
         let detail = plain(detail);
-        let is_short = label.len() + head.len() + detail.len() + ": ()".len() < WIDTH;
-        match (detail.is_empty(), is_short) {
-            (true, _) => lines.push(format!("{style}{label}{style:#}: {head}")),
-            (_, true) => lines.push(format!("{style}{label}{style:#}: {head} ({detail})")),
+        let fits = label.len() + headline.len() + detail.len() + ": ()".len() < WIDTH;
+        match (detail.is_empty(), fits) {
+            (true, _) => lines.push(format!("{style}{label}{style:#}: {headline}")),
+            (_, true) => lines.push(format!("{style}{label}{style:#}: {headline} ({detail})")),
             _ => {
-                lines.push(format!("{style}{label}{style:#}: {head}:"));
-                lines.extend(wrapped(&detail, MARGIN));
+                lines.push(format!("{style}{label}{style:#}: {headline}:"));
+                lines.extend(wrap(&detail, MARGIN));
             }
         }
     };
-    let is_common = nodes.iter().all(|node| node.detail == nodes[0].detail);
-    if is_common && nodes.len() == of && of > 1 {
+    let has_same_detail = nodes.iter().all(|node| node.detail == nodes[0].detail);
+    if has_same_detail && nodes.len() == total_nodes && total_nodes > 1 {
         add("each node", &nodes[0].detail);
     } else {
         nodes.iter().for_each(|node| add(&node.node, &node.detail));
     }
-    lines.extend(wrapped(&plain(why), MARGIN));
-    // Not wrapped: commands are copied.
+    lines.extend(wrap(&plain(why), MARGIN));
+    // Do not wrap the fix, because it may contain commands for the user to copy.
     for (index, line) in fix.lines().enumerate() {
-        let label = match (index, is_for_redis(fix)) {
+        let label = match (index, is_redis_commands(fix)) {
             (0, true) => "fix, in redis-cli:",
             (0, false) => "fix:",
             (_, true) => "                  ",
@@ -176,19 +179,20 @@ fn paragraph(finding: &Finding, of: usize, has_colours: bool) -> Vec<String> {
     lines
 }
 
-/// Whether a fix consists of commands for the server: these begin with a word in capitals.
-fn is_for_redis(fix: &str) -> bool {
+/// Returns `true` if `fix` consists of Redis commands, which is assumed if its first word is in
+/// upper case.
+fn is_redis_commands(fix: &str) -> bool {
     fix.split(' ')
         .next()
         .is_some_and(|word| word.len() > 1 && word.chars().all(|it| it.is_ascii_uppercase()))
 }
 
-/// Breaks a text into lines between its words.
-fn wrapped(text: &str, margin: &str) -> Vec<String> {
+/// Wraps `text` at spaces to fit [`WIDTH`], and starts each line with `margin`.
+fn wrap(text: &str, margin: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
-        let is_short = |line: &&mut String| line.chars().count() + word.chars().count() < WIDTH;
-        match lines.last_mut().filter(is_short) {
+        let fits = |line: &&mut String| line.chars().count() + word.chars().count() < WIDTH;
+        match lines.last_mut().filter(fits) {
             Some(line) => line.extend([" ", word]),
             None => lines.push(format!("{margin}{word}")),
         }
@@ -196,37 +200,44 @@ fn wrapped(text: &str, margin: &str) -> Vec<String> {
     lines
 }
 
-/// Whether locks can be acquired.
+/// Returns a line that states whether locks can be acquired and how many more nodes can fail.
 fn summary(facts: &Facts) -> String {
     let (granting, all, quorum) = (facts.granting(), facts.nodes.len(), facts.quorum());
     match granting {
         _ if granting < quorum => {
             format!(
-                "No client gets a lock: it would need {quorum} of the {all} nodes, and gets {granting}."
+                "Locks cannot be acquired: {granting} of {all} nodes can grant them, and the \
+                 quorum is {quorum}."
             )
         }
-        1 if all == 1 => "The node grants locks.".to_owned(),
-        _ if granting == all => format!("All {all} nodes grant locks."),
+        1 if all == 1 => "The node can grant locks.".to_owned(),
+        _ if granting == all => format!("All {all} nodes can grant locks."),
         _ => match granting - quorum {
-            0 => format!("{granting} of {all} nodes grant locks: no other one may fail."),
-            spare => format!("{granting} of {all} nodes grant locks: {spare} more may fail."),
+            0 => format!(
+                "{granting} of {all} nodes can grant locks. One more failure would prevent new \
+                 locks."
+            ),
+            spare => format!(
+                "{granting} of {all} nodes can grant locks, so {spare} more can fail without \
+                 losing the quorum."
+            ),
         },
     }
 }
 
-/// Prints one object with everything that is known.
+/// Prints the nodes, the findings and the source of each setting as a single JSON object.
 ///
 /// # Errors
 ///
-/// Standard output is closed, or the disk is full.
-pub(crate) fn show_json(facts: &Facts, findings: &[Finding], places: &Places) -> Result<()> {
-    let places: BTreeMap<_, _> = places.iter().map(|(name, place)| (name, place)).collect();
+/// Fails if writing to standard output fails.
+pub(crate) fn show_json(facts: &Facts, findings: &[Finding], sources: &Sources) -> Result<()> {
+    let sources: BTreeMap<_, _> = sources.iter().map(|(name, source)| (name, source)).collect();
     let object = json!({
         "granting": facts.granting(),
         "quorum": facts.quorum(),
         "nodes": facts.nodes.iter().map(node).collect::<Vec<_>>(),
         "findings": findings,
-        "settings": places,
+        "settings": sources,
     });
     print_json(&object)
 }
@@ -254,9 +265,10 @@ mod tests {
     use super::*;
     use crate::config::Access;
     use crate::doctor::facts::{Server, Status};
-    use crate::doctor::rules::judge;
+    use crate::doctor::rules::evaluate;
 
-    fn report_of(detail: &str) -> String {
+    /// Returns the report for three nodes, two of which have the eviction policy `policy`.
+    fn report_of(policy: &str) -> String {
         let node = |name: &str| Node {
             name: name.to_owned(),
             access: Access {
@@ -269,43 +281,43 @@ mod tests {
         };
         let mut nodes = ["a", "b", "c"].map(node);
         for node in &mut nodes[..2] {
-            let info = [("maxmemory", "1"), ("maxmemory_policy", detail)];
+            let info = [("maxmemory", "1"), ("maxmemory_policy", policy)];
             let info = info.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             node.server = Some(Server { info, ..Server::default() });
         }
-        let (prefix, time_limit) = (String::new(), Duration::from_secs(1));
+        let (prefix, request_timeout) = (String::new(), Duration::from_secs(1));
         let facts = Facts {
             nodes: nodes.into(),
-            are_new: false,
+            can_bootstrap: false,
             prefix,
             has_durable_nodes: false,
-            time_limit,
+            request_timeout,
         };
-        report(&facts, &judge(&facts), false)
+        report(&facts, &evaluate(&facts), false)
     }
 
     #[test]
-    fn a_finding_names_each_node_and_says_once_why_and_what_to_do() {
+    fn a_finding_lists_each_node_but_explains_the_problem_once() {
         let expected = "\
 error: a may evict locks (lru)
 error: b may evict locks (lru)
-  It deletes locks to make room, and another client gets them. Other
-  applications may use this server. With `noeviction`, a full cache rejects all
-  writes.
+  When the server runs out of memory, it can evict a lock, which another client
+  can then acquire. Other applications may use this server. With `noeviction`, a
+  full cache rejects all writes.
   fix: only on a dedicated lock server:
        - CONFIG SET maxmemory-policy noeviction
        otherwise, move the locks to dedicated servers (docs/maintenance.md)
 
-A restart undoes CONFIG SET and ACL SETUSER, unless CONFIG REWRITE or ACL SAVE
-follows.
+Changes made with CONFIG SET or ACL SETUSER are lost when the server restarts,
+unless you save them with CONFIG REWRITE or ACL SAVE.
 
-All 3 nodes grant locks.
+All 3 nodes can grant locks.
 ";
         assert_eq!(report_of("lru"), expected);
     }
 
     #[test]
-    fn what_servers_say_is_harmless_and_fits_a_terminal() {
+    fn text_from_a_server_is_escaped_and_wrapped() {
         let report = report_of(&"\x1b[2J long ".repeat(20));
         assert!(report.contains(r"\u{1b}[2J") && !report.contains('\x1b'), "{report}");
         assert!(report.lines().all(|line| line.chars().count() <= WIDTH), "{report}");

@@ -1,10 +1,11 @@
--- Samples the keys of the database to find out whether another application uses the server.
--- Changes nothing, and returns no names or values.
+-- Samples the keys in the database to find out whether another application uses the server. The
+-- script is read-only, and does not return any key names or values.
 --
 -- KEYS[1]  the key of the membership record
 --
--- Returns { own, foreign }: how many sampled keys belong to quorlock, and how many cannot. A key
--- that expires within `max_ttl` could be either a lock or application data, so it is not counted.
+-- Reply: { own, foreign }, the number of sampled keys that belong to quorlock and the number that
+-- cannot belong to it. Any other key expires within `max_ttl`, so it could be either a lock or
+-- application data, and is not counted.
 
 local record = redis.call('GET', KEYS[1])
 local max_ttl = tonumber(string.match(record or '', '^1 %S+ %d+ (%d+) ')) or math.huge

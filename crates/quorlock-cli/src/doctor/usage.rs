@@ -1,21 +1,22 @@
-//! Whether other applications depend on a server, and which fixes are therefore safe to suggest.
+//! Determines whether other applications use a server, and therefore which fixes are safe for it.
 
 use crate::doctor::facts::{Node, Server};
 use crate::doctor::findings::Problem;
 
-/// The fix for a server whose settings must stay as they are. Clients that switch servers without
-/// following that page do not exclude each other.
+/// The fix for a server whose settings must not be changed. It refers to the manual because mutual
+/// exclusion is lost if clients switch servers without following the procedure there.
 pub(crate) const MOVE_LOCKS: &str = "move the locks to dedicated servers (docs/maintenance.md)";
 
-/// quorlock keeps one key without expiry per prefix, so more than this is application data.
+/// The number of keys without an expiry above which a server is assumed to hold application data.
+/// quorlock stores only one such key per prefix.
 const MAX_OWN_PERSISTENT_KEYS: u64 = 100;
 
-/// What a server is used for, as far as quorlock's user can see.
+/// What a server is used for, as far as the clients' ACL user can tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Usage {
     /// Every key belongs to quorlock, and there are no replicas.
     Dedicated,
-    /// The server has replicas or keys that could not be identified, or it did not answer.
+    /// The server has replicas, has keys that could not be identified, or could not be queried.
     Unknown,
     /// The server holds application data, is a replica, or is a member of a cluster.
     Shared,
@@ -37,18 +38,18 @@ impl Usage {
     }
 }
 
-/// The number of keys without expiry, if there are too many to be quorlock's.
+/// Returns the number of keys without an expiry if there are too many to belong to quorlock.
 pub(crate) fn persistent_data(server: &Server) -> Option<u64> {
     let keys = server.count("keys").saturating_sub(server.count("expires"));
     (keys > MAX_OWN_PERSISTENT_KEYS).then_some(keys)
 }
 
 impl Problem {
-    /// Marks the fix as one that can harm other users of the server. `risk` is a sentence that says
-    /// how, and `otherwise` is a fix that is safe on any server.
+    /// Marks the fix as one that can harm other users of the server. `risk` is a sentence that
+    /// describes the harm, and `otherwise` is an alternative that is safe on any server.
     ///
-    /// The original fix is withheld from a shared server, and made conditional if the usage is
-    /// unknown. `risk` is always shown, because an empty cache looks like a dedicated server.
+    /// For a shared server, the alternative replaces the fix. If the usage is unknown, both are
+    /// shown. `risk` is always shown, because an empty cache looks like a dedicated server.
     pub(crate) fn if_dedicated(self, usage: Usage, risk: &str, otherwise: &str) -> Self {
         let (context, fix) = match usage {
             Usage::Dedicated => ("This fix is only for a dedicated lock server.", self.fix),

@@ -1,4 +1,5 @@
-//! Runs every command in the fixes of `quorlock doctor` on servers that an application also uses.
+//! Runs the commands that `quorlock doctor` suggests on servers that hold application data, and
+//! checks that they do no harm.
 
 use std::fs;
 
@@ -6,7 +7,7 @@ use serde_json::Value;
 
 use crate::server::{Server, finding, quorlock, report, wait_until};
 
-/// The Redis commands in a fix, including conditional ones.
+/// Returns the Redis commands in a finding's fix, including conditional ones.
 fn commands(finding: &Value) -> Vec<Vec<&str>> {
     let fix = finding["fix"].as_str().unwrap();
     let from_first_command = |line| {
@@ -17,7 +18,8 @@ fn commands(finding: &Value) -> Vec<Vec<&str>> {
     fix.lines().filter_map(|line: &str| from_first_command(line)).collect()
 }
 
-/// Checks that `rule` is among the findings, and applies all fixes to the server they are meant for.
+/// Asserts that the report has a finding for `rule`, and runs the commands of every fix on the
+/// server that they are meant for.
 #[track_caller]
 fn apply(report: &Value, rule: &str, node: &Server, replica: &Server) {
     assert!(finding(report, rule).is_some(), "{rule} is missing: {report}");
@@ -33,7 +35,7 @@ fn doctor(server: &Server) -> Value {
     report(&mut quorlock(&server.url(), &[]))
 }
 
-/// A primary with application data, and its replica.
+/// Starts a primary with application data, and a replica of it.
 fn shared(config: &str, set_options: &[&str]) -> Option<(Server, Server)> {
     let server = Server::start(config)?;
     server.fill(set_options);
@@ -41,7 +43,8 @@ fn shared(config: &str, set_options: &[&str]) -> Option<(Server, Server)> {
     Some((server, replica))
 }
 
-/// Waits until the server's quarantine has ended, so that `doctor` reports why it refuses writes.
+/// Returns a closure that runs `doctor` with a short `max_ttl`. First waits for the quarantine to
+/// end, because `doctor` would otherwise report that instead of the reason why writes are rejected.
 fn short_quarantine(server: &Server) -> impl Fn() -> Value + use<> {
     let url = server.url();
     let ttls = [("QUORLOCK_MAX_TTL", "1s"), ("QUORLOCK_TTL", "1s")];
@@ -100,7 +103,9 @@ fn members_of_a_cluster_are_left_alone() {
     primary.run(&add.collect::<Vec<_>>());
     replica.run(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string()]);
     let id: String = primary.query(&["CLUSTER", "MYID"]).unwrap();
-    wait_until("they have met", || replica.query::<()>(&["CLUSTER", "REPLICATE", &id]).is_ok());
+    wait_until("the members know each other", || {
+        replica.query::<()>(&["CLUSTER", "REPLICATE", &id]).is_ok()
+    });
     wait_until("the replica is in sync", || replica.has_info("master_link_status:up"));
     for member in [&primary, &replica] {
         let report = doctor(member);
@@ -116,7 +121,7 @@ fn a_server_that_could_not_save_keeps_its_data_across_a_restart() {
     let replica = server.replica();
     let doctor = short_quarantine(&server);
     server.fill(&[]);
-    // A snapshot cannot replace a directory.
+    // Put a directory in place of the snapshot file, so that `BGSAVE` fails.
     let snapshot = server.path().join("dump.rdb");
     let _ = fs::remove_file(&snapshot);
     fs::create_dir_all(snapshot.join("obstacle")).unwrap();

@@ -1,5 +1,5 @@
-//! Follows the advice of the manual and of `quorlock doctor` on real servers that an application
-//! also uses, and runs the CLI behind proxies that hide some commands.
+//! Checks that the advice in the manual and from `quorlock doctor` is safe on real servers that
+//! hold application data. Also runs the CLI behind proxies that block some commands.
 
 #![cfg(unix)]
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]

@@ -1,5 +1,5 @@
-//! `status`, `bootstrap` and `doctor` behind a mock proxy that rejects some commands, or closes the
-//! connection when it receives one.
+//! Runs `status`, `bootstrap` and `doctor` behind a mock proxy that blocks some commands, either by
+//! rejecting them or by closing the connection.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,13 +10,13 @@ use quorlock_testkit::{Backend, Cluster};
 
 use crate::server::{finding, quorlock, report, text, wait_until};
 
-/// The default of `max_ttl`.
+/// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
-/// Selects the commands that the proxy does not forward.
+/// A predicate that selects the commands that the proxy does not forward.
 type Blocked = fn(&[String]) -> bool;
 
-/// What the proxy does with a blocked command.
+/// How the proxy responds to a blocked command.
 #[derive(Clone, Copy, Debug)]
 enum Reaction {
     Reject,
@@ -59,7 +59,7 @@ fn forward(
     }
 }
 
-/// Reads one RESP2 value. Returns its bytes, and the bulk strings in it.
+/// Reads one RESP2 value, and returns its raw bytes and the bulk strings that it contains.
 fn read_value(reader: &mut BufReader<TcpStream>) -> io::Result<(Vec<u8>, Vec<String>)> {
     let (mut bytes, mut words, mut pending) = (Vec::new(), Vec::new(), 1);
     while pending > 0 {
@@ -87,13 +87,14 @@ fn is_keyless_script(words: &[String]) -> bool {
     words[0].starts_with("EVAL") && words[2] == "0"
 }
 
-/// Everything that twemproxy cannot route.
+/// Returns `true` for the commands that twemproxy cannot route because they have no key.
 fn has_no_key(words: &[String]) -> bool {
     let keyless = ["HELLO", "INFO", "TIME", "CONFIG", "CLIENT", "COMMAND", "SCRIPT"];
     keyless.contains(&&*words[0]) || is_keyless_script(words)
 }
 
-/// Runs the three commands against a new node behind each kind of proxy that blocks these commands.
+/// Runs `status`, `bootstrap` and `doctor` behind a proxy that blocks the selected commands.
+/// Repeats this with a new node for each [`Reaction`].
 fn check(blocked: Blocked) {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -118,8 +119,8 @@ fn check(blocked: Blocked) {
         let settings = [("QUORLOCK_PREFIX", "a:"), ("QUORLOCK_NODE_NAMES", "a")];
         wait_until("status reports that the node votes", || {
             let output = quorlock(&url, &["status"]).envs(settings).output().unwrap();
-            // On an overloaded machine, the node may miss the request timeout.
-            let is_slow = text(&output).contains("no answer");
+            // On an overloaded machine, the reply may arrive after the request timeout.
+            let is_slow = text(&output).contains("no reply");
             assert!(output.status.success() || is_slow, "{reaction:?}: {}", text(&output));
             output.status.success()
         });

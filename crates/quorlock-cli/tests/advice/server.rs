@@ -1,7 +1,8 @@
-//! A real server with its own configuration file and data directory, and the CLI that talks to it.
+//! Helpers that run a real server with its own configuration file and data directory, and run the
+//! CLI against it.
 //!
-//! The test kit's nodes rewrite their configuration at every start, so they cannot show what a
-//! saved setting does at the next restart.
+//! The test kit's nodes are not suitable here. They rewrite their configuration at every start, so
+//! they cannot show the effect of a saved setting after a restart.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -13,10 +14,10 @@ use redis::{FromRedisValue, RedisResult};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// The number of keys that the application has.
+/// The number of keys that the simulated application stores.
 pub(crate) const APP_KEYS: usize = 50;
 
-/// Returns the server program, or prints that the test is skipped.
+/// Returns the path of the server executable. If there is none, prints that the test is skipped.
 fn program() -> Option<PathBuf> {
     let named = std::env::var_os("QUORLOCK_REDIS_SERVER").filter(|name| !name.is_empty());
     let found = named.map(PathBuf::from).or_else(|| installed(["redis-server", "valkey-server"]));
@@ -41,12 +42,13 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts a server with default settings plus `config`. Returns `None` if none is installed.
+    /// Starts a server with the default settings plus `config`. Returns `None` if no server is
+    /// installed.
     pub(crate) fn start(config: &str) -> Option<Self> {
         let directory = tempfile::tempdir().unwrap();
         let mut server = Self { program: program()?, directory, port: 0, child: None };
-        // Another process may take a port before the server binds it. A cluster member also needs
-        // the port that is 10,000 higher.
+        // Retry, because another process may take the port before the server binds it. A cluster
+        // member also needs its bus port, which is 10,000 higher.
         for _ in 0..20 {
             server.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
             let (port, directory) = (server.port, server.path().display());
@@ -60,7 +62,7 @@ impl Server {
         panic!("the server did not start: {}", server.log());
     }
 
-    /// Returns whether the server came up.
+    /// Starts the process, and returns `true` if it becomes ready to accept connections.
     fn launch(&mut self) -> bool {
         let log = File::create(self.path().join("log")).unwrap();
         let mut command = Command::new(&self.program);
@@ -75,7 +77,8 @@ impl Server {
         is_ready
     }
 
-    /// Restarts the server as a service manager would: with SIGTERM, and with the same file.
+    /// Restarts the server as a service manager would, by sending SIGTERM and reusing the
+    /// configuration file.
     pub(crate) fn restart(&mut self) {
         let mut child = self.child.take().unwrap();
         let pid = rustix::process::Pid::from_child(&child);
@@ -110,7 +113,8 @@ impl Server {
         self.query::<String>(&["INFO"]).is_ok_and(|info| info.contains(line))
     }
 
-    /// Writes the application's keys. `options` are those of `SET`, such as an expiry.
+    /// Writes the application's keys. `options` are appended to each `SET`, for example to add an
+    /// expiry.
     pub(crate) fn fill(&self, options: &[&str]) {
         for number in 0..APP_KEYS {
             self.run(&[&["SET", &format!("app:{number}"), "data"], options].concat());
@@ -128,8 +132,8 @@ impl Server {
         replica
     }
 
-    /// Asserts that the application can still write, that its data is there, and that `replica`
-    /// can reconnect and has the data too.
+    /// Asserts that the application can still write, that its data is intact, and that `replica`
+    /// can reconnect and also has the data.
     #[track_caller]
     pub(crate) fn assert_unharmed(&self, replica: &Self) {
         self.run(&["CLIENT", "KILL", "TYPE", "replica"]);
@@ -164,7 +168,7 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// `quorlock ARGS` with `url` as its only node.
+/// Returns a command that runs `quorlock` with `args`, and with `url` as its only node.
 pub(crate) fn quorlock(url: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
     command.env_clear().env("QUORLOCK_NODES", url).args(args).stdin(Stdio::null());
@@ -181,7 +185,7 @@ pub(crate) fn report(command: &mut Command) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)))
 }
 
-/// Returns the finding of this rule.
+/// Returns the finding for `rule`, if the report has one.
 pub(crate) fn finding<'a>(report: &'a Value, rule: &str) -> Option<&'a Value> {
     report["findings"].as_array().unwrap().iter().find(|finding| finding["rule"] == rule)
 }

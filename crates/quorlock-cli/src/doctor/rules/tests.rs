@@ -1,18 +1,21 @@
-//! Each rule on facts that it must report, and on those of a good cluster.
+//! Tests that each rule reports its problem, and that healthy nodes produce no findings.
 
 use std::time::Duration;
 
-use quorlock::NodeErrorKind;
+use quorlock::NodeErrorKind::{
+    self, Cluster, ConfigMismatch, Disconnected, Down, Misconfigured, NoAnswer, Refused, Replica,
+    SameServer, Unclear,
+};
 use quorlock::tools::{Address, parse_addresses};
 
 use crate::config::Access;
 use crate::doctor::facts::{ClockReading, Facts, KeySample, Node, Server, Status};
-use crate::doctor::findings::Weight::{Error, Note, Warning};
-use crate::doctor::findings::{Finding, Weight};
-use crate::doctor::rules::judge;
+use crate::doctor::findings::Severity::{Error, Note, Warning};
+use crate::doctor::findings::{Finding, Severity};
+use crate::doctor::rules::evaluate;
 
 fn address(url: String) -> Address {
-    parse_addresses(&[url]).expect("the URL is right").remove(0)
+    parse_addresses(&[url]).expect("the URL should be valid").remove(0)
 }
 
 fn node(number: usize) -> Node {
@@ -26,30 +29,31 @@ fn node(number: usize) -> Node {
     }
 }
 
-/// A good cluster.
+/// Returns the facts for the given number of healthy nodes.
 fn cluster(nodes: usize) -> Facts {
     Facts {
         nodes: (1..=nodes).map(node).collect(),
-        are_new: false,
+        can_bootstrap: false,
         prefix: "app:".to_owned(),
         has_durable_nodes: false,
-        time_limit: Duration::from_millis(500),
+        request_timeout: Duration::from_millis(500),
     }
 }
 
-/// The findings after a change of the first of three good nodes.
-fn found(change: impl FnOnce(&mut Node)) -> Vec<Finding> {
+/// Applies `change` to the first of three healthy nodes and returns the findings. Also asserts that
+/// the fixes fit in a terminal.
+fn findings_after(change: impl FnOnce(&mut Node)) -> Vec<Finding> {
     let mut facts = cluster(3);
     change(&mut facts.nodes[0]);
-    let findings = judge(&facts);
+    let findings = evaluate(&facts);
     for line in findings.iter().flat_map(|finding| finding.problem.fix.lines()) {
         assert!(line.len() <= 73 || line.starts_with("ACL"), "too long for a terminal: {line}");
     }
     findings
 }
 
-fn names(findings: &[Finding]) -> Vec<(Weight, &str)> {
-    findings.iter().map(|finding| (finding.problem.weight, finding.problem.rule)).collect()
+fn summarize(findings: &[Finding]) -> Vec<(Severity, &str)> {
+    findings.iter().map(|finding| (finding.problem.severity, finding.problem.rule)).collect()
 }
 
 fn info(fields: &[(&str, &str)]) -> impl FnOnce(&mut Node) {
@@ -58,34 +62,35 @@ fn info(fields: &[(&str, &str)]) -> impl FnOnce(&mut Node) {
     move |node| node.server = Some(Server { info, ..Server::default() })
 }
 
-/// A server whose only key is the membership record, with these additional fields in `INFO`.
+/// Returns a server whose only key is the membership record, with additional `fields` in its
+/// `INFO`.
 fn dedicated(fields: &[(&str, &str)]) -> Server {
     let all = [("db0", "keys=1,expires=0"), ("connected_slaves", "0")].iter().chain(fields);
     let info = all.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     Server { info, sample: KeySample { own: 1, foreign: 0 }, ..Server::default() }
 }
 
-fn refused(kind: NodeErrorKind, said: &str) -> impl FnOnce(&mut Node) {
-    let said = said.to_owned();
-    move |node| node.status = Status::Refused { kind, said }
+fn unusable(kind: NodeErrorKind, message: &str) -> impl FnOnce(&mut Node) {
+    let message = message.to_owned();
+    move |node| node.status = Status::Unusable { kind, message }
 }
 
 #[test]
-fn a_good_cluster_has_no_findings() {
+fn healthy_nodes_have_no_findings() {
     for nodes in [3, 5, 7] {
-        assert_eq!(names(&judge(&cluster(nodes))), []);
+        assert_eq!(summarize(&evaluate(&cluster(nodes))), []);
     }
 }
 
 #[test]
-fn the_number_of_nodes_matters() {
-    for (nodes, weight) in [(1, Note), (2, Warning), (4, Note)] {
-        assert_eq!(names(&judge(&cluster(nodes))), [(weight, "number")]);
+fn a_single_node_or_an_even_number_of_nodes_is_reported() {
+    for (nodes, severity) in [(1, Note), (2, Warning), (4, Note)] {
+        assert_eq!(summarize(&evaluate(&cluster(nodes))), [(severity, "number")]);
     }
 }
 
 #[test]
-fn what_a_server_says_of_itself_is_judged() {
+fn problems_in_the_output_of_info_are_reported() {
     for (fields, expected) in [
         (&[("redis_version", "6.0.16")][..], Some((Warning, "version"))),
         (&[("redis_version", "6.2.0")], None),
@@ -102,184 +107,253 @@ fn what_a_server_says_of_itself_is_judged() {
         (&[("db0", "keys=900,expires=890,avg_ttl=1"), ("db1", "keys=9,expires=0")], None),
         (&[("db0", "keys=900,expires=0,avg_ttl=1")], Some((Note, "other-data"))),
     ] {
-        assert_eq!(names(&found(info(fields))), Vec::from_iter(expected), "{fields:?}");
+        assert_eq!(
+            summarize(&findings_after(info(fields))),
+            Vec::from_iter(expected),
+            "{fields:?}"
+        );
     }
 }
 
 #[test]
-fn a_clock_is_compared_with_those_of_the_others() {
+fn a_clock_is_compared_with_the_other_nodes() {
     let clocks = |ahead: &[f64], uncertainty| {
         let mut facts = cluster(ahead.len());
         for (node, &ahead) in facts.nodes.iter_mut().zip(ahead) {
             let clock = Some(ClockReading { ahead, uncertainty });
             node.server = Some(Server { clock, ..Server::default() });
         }
-        let findings = judge(&facts);
+        let findings = evaluate(&facts);
         let nodes = findings.into_iter().flat_map(|finding| finding.nodes);
         nodes.map(|node| format!("{}: {}", node.node, node.detail)).collect::<Vec<_>>()
     };
-    // That of this machine may be the wrong one.
+    // The nodes agree with each other, so it may be the local clock that is wrong.
     assert_eq!(clocks(&[60.0, 60.1, 60.9], 0.001), [""; 0]);
     assert_eq!(clocks(&[0.0, 0.1, -3.0], 0.001), ["10.0.0.3:6379/0: 3.0s behind, ±2ms"]);
-    assert_eq!(clocks(&[0.0, 0.1, -3.0], 1.0), [""; 0], "the answers took too long to tell");
+    assert_eq!(clocks(&[0.0, 0.1, -3.0], 1.0), [""; 0], "the offset is within the uncertainty");
 }
 
 #[test]
-fn a_slow_answer_is_one_that_may_come_too_late_for_an_acquire() {
+fn latency_above_half_the_request_timeout_is_a_warning() {
     let with = |latency| {
         let latency = Duration::from_millis(latency);
-        found(move |node| node.server = Some(Server { latency, ..Server::default() }))
+        findings_after(move |node| node.server = Some(Server { latency, ..Server::default() }))
     };
-    assert_eq!(names(&with(250)), []);
-    assert_eq!(names(&with(251)), [(Warning, "slow")]);
+    assert_eq!(summarize(&with(250)), []);
+    assert_eq!(summarize(&with(251)), [(Warning, "slow")]);
 }
 
 #[test]
-fn durable_nodes_need_a_server_that_writes_before_it_answers() {
-    let judged = |config: &[(&str, &str)], aof: &str| {
+fn durable_nodes_requires_an_fsync_before_each_reply() {
+    let fixes = |config: &[(&str, &str)], aof: &str| {
         let mut facts = cluster(3);
         facts.has_durable_nodes = true;
         let config = config.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let server = dedicated(&[("aof_enabled", aof)]);
         facts.nodes[0].server = Some(Server { config: config.collect(), ..server });
-        judge(&facts)
+        evaluate(&facts)
             .into_iter()
-            .map(|it| (it.problem.weight, it.problem.fix.into_owned()))
+            .map(|it| (it.problem.severity, it.problem.fix.into_owned()))
             .collect::<Vec<_>>()
     };
     let always = ("appendfsync", "always");
-    assert_eq!(judged(&[("appendonly", "yes"), always], "1"), []);
+    assert_eq!(fixes(&[("appendonly", "yes"), always], "1"), []);
     let fix = |text: &str| text.to_owned();
     assert_eq!(
-        judged(&[("appendonly", "yes"), ("appendfsync", "everysec")], "1"),
+        fixes(&[("appendonly", "yes"), ("appendfsync", "everysec")], "1"),
         [(Error, fix("CONFIG SET appendfsync always"))]
     );
     assert_eq!(
-        judged(&[("appendonly", "no"), always, ("save", "3600 1")], "0"),
+        fixes(&[("appendonly", "no"), always, ("save", "3600 1")], "0"),
         [(Error, fix("CONFIG SET appendonly yes"))]
     );
     assert_eq!(
-        judged(&[("appendonly", "no"), always, ("save", "")], "0"),
+        fixes(&[("appendonly", "no"), always, ("save", "")], "0"),
         [(Warning, fix("CONFIG SET appendonly yes"))]
     );
-    assert_eq!(judged(&[], "0"), [(Error, fix("CONFIG SET appendonly yes"))]);
-    assert_eq!(judged(&[], "1")[0].0, Note, "it does not show more to this user");
+    assert_eq!(fixes(&[], "0"), [(Error, fix("CONFIG SET appendonly yes"))]);
+    assert_eq!(fixes(&[], "1")[0].0, Note, "the user cannot read `appendfsync`");
 }
 
 #[test]
-fn a_node_that_grants_no_locks_is_an_error_once_no_quorum_is_left() {
+fn an_unusable_node_is_an_error_only_without_a_quorum() {
     let mut facts = cluster(3);
-    for weight in [Warning, Error] {
-        let away = facts.nodes.iter_mut().find(|node| node.grants()).unwrap();
-        refused(NodeErrorKind::Down, "not connected (Connection refused (os error 111))")(away);
-        let findings = judge(&facts);
-        assert_eq!(names(&findings), [(weight, "unreachable")]);
+    for severity in [Warning, Error] {
+        let failing = facts.nodes.iter_mut().find(|node| node.grants()).unwrap();
+        unusable(Down, "not connected (Connection refused (os error 111))")(failing);
+        let findings = evaluate(&facts);
+        assert_eq!(summarize(&findings), [(severity, "unreachable")]);
         assert_eq!(findings[0].nodes[0].detail, "Connection refused");
     }
 }
 
+/// The message for a node whose membership record has a different `max_ttl`.
+const MISMATCH: &str = "its other clients use a different node list or `max_ttl` (`max_ttl` is \
+     30000 ms here and 60000 ms in its membership record: give all clients the same value; or stop \
+     the other clients and wait for their locks to expire)";
+
+/// Errors as `NodeStatus` displays them, each with the expected rule and a part of its fix.
+const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
+    (
+        Replica,
+        "a replica: each node must be an independent server",
+        "replica",
+        "an independent server",
+    ),
+    (
+        Cluster,
+        "part of a cluster: each node must be an independent server",
+        "cluster",
+        "an independent server",
+    ),
+    (
+        SameServer,
+        "the same server as another node: each node must be an independent server",
+        "same-server",
+        "a different server",
+    ),
+    (ConfigMismatch, MISMATCH, "mismatch", "DEL 'quorlock:marker:app:'"),
+    (
+        Misconfigured,
+        "misconfigured (NOAUTH Authentication required.): set a username and password in the \
+         node's URL or in the client's settings",
+        "password",
+        "`password_file`",
+    ),
+    (
+        Misconfigured,
+        "misconfigured (NOPERM User app has no permissions to run the 'info' command): run `ACL \
+         LOG` on this node to see which command or key was rejected, and allow it for quorlock's \
+         own user",
+        "rights",
+        "ACL SETUSER app +info",
+    ),
+    (
+        Misconfigured,
+        "misconfigured (ERR The user executing the script can't run this command or subcommand): \
+         run `ACL LOG` on this node to see which command or key was rejected, and allow it for \
+         quorlock's own user",
+        "rights",
+        "ACL LOG",
+    ),
+    (
+        Misconfigured,
+        "misconfigured (NOPERM No permissions to access a key): run `ACL LOG` on this node to see \
+         which command or key was rejected, and allow it for quorlock's own user",
+        "rights",
+        "ACL SETUSER app ~app:* ~quorlock:fence:app:* ~quorlock:bar:app:* ~quorlock:queue:app:* \
+         ~quorlock:done:app:* ~quorlock:marker:app:",
+    ),
+    (
+        Down,
+        "not connected (ERR max number of clients reached)",
+        "too-many-clients",
+        "raise `maxclients`",
+    ),
+    (
+        Misconfigured,
+        "misconfigured (DENIED Redis is running in protected mode because protected mode is \
+         enabled and no password is set for the default user.)",
+        "protected",
+        "Require a password",
+    ),
+    (
+        Refused,
+        "refused (MISCONF Errors writing to the AOF file: No space left on device)",
+        "cannot-write",
+        "disk",
+    ),
+    (Refused, "refused (LOADING Redis is loading the dataset in memory)", "loading", "wait"),
+    (
+        Refused,
+        "refused (BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN \
+         NOSAVE.)",
+        "busy",
+        "ask its owner",
+    ),
+    (Refused, OUT_OF_MEMORY, "full", "raise `maxmemory`"),
+    (NoAnswer, "no reply within 5s", "unreachable", "start the server"),
+    (Disconnected, "disconnected before it replied", "unreachable", "start the server"),
+    (Unclear, "unexpected reply", "refused", "docs/errors.md"),
+];
+
+const OUT_OF_MEMORY: &str = "refused (OOM command not allowed when used memory > 'maxmemory'.)";
+
 #[test]
-fn every_node_that_grants_no_locks_has_a_finding_that_says_what_to_do() {
-    use NodeErrorKind::{
-        Cluster, ConfigMismatch, Disconnected, Down, Misconfigured, NoAnswer, Refused, Replica,
-        SameServer, Unclear,
-    };
-    for (kind, said, rule, fix) in [
-        (Replica, "a replica", "replica", "an independent server"),
-        (Cluster, "part of a cluster", "cluster", "an independent server"),
-        (SameServer, "the same server", "same-server", "another server"),
-        (ConfigMismatch, "its other clients (x)", "mismatch", "DEL 'quorlock:marker:app:'"),
-        (Down, "not connected (NOAUTH Authentication required.)", "password", "`password_file`"),
-        (
-            Misconfigured,
-            "misconfigured (NOPERM User app has no permissions to run the 'info' command)",
-            "rights",
-            "ACL SETUSER app +info",
-        ),
-        (
-            Misconfigured,
-            "misconfigured (ERR The user executing the script can't run this command)",
-            "rights",
-            "ACL LOG",
-        ),
-        (
-            Misconfigured,
-            "misconfigured (NOPERM No permissions to access a key)",
-            "rights",
-            "ACL SETUSER app ~app:* ~quorlock:fence:app:* ~quorlock:bar:app:* ~quorlock:queue:app:* ~quorlock:done:app:* \
-             ~quorlock:marker:app:",
-        ),
-        (
-            Down,
-            "not connected (ERR max number of clients reached)",
-            "too-many-clients",
-            "raise `maxclients`",
-        ),
-        (
-            Down,
-            "not connected (DENIED Redis is running in protected mode)",
-            "protected",
-            "Require a password",
-        ),
-        (
-            Refused,
-            "refused (MISCONF Errors writing to the AOF file: No space)",
-            "cannot-write",
-            "disk",
-        ),
-        (Refused, "refused (LOADING Redis is loading)", "loading", "wait"),
-        (Refused, "refused (BUSY Redis is busy)", "busy", "ask its owner"),
-        (Refused, "refused (OOM command not allowed)", "full", "raise `maxmemory`"),
-        (NoAnswer, "no answer within 5s", "unreachable", "start the server"),
-        (Disconnected, "disconnected before it answered", "unreachable", "start the server"),
-        (Unclear, "an unexpected answer", "refused", "docs/errors.md"),
-    ] {
-        let findings = found(refused(kind, said));
-        assert_eq!(names(&findings), [(Warning, rule)], "{said}");
-        assert!(findings[0].problem.fix.contains(fix), "{said}: {}", findings[0].problem.fix);
+fn each_node_error_has_a_finding_with_a_fix() {
+    for (kind, message, rule, fix) in NODE_ERRORS {
+        // The message for `NoAnswer` comes from `doctor` itself, and the others from the library.
+        let is_current = kind == NoAnswer || message.starts_with(&kind.to_string());
+        assert!(is_current, "the library's wording has changed: {message}");
+        let findings = findings_after(unusable(kind, message));
+        assert_eq!(summarize(&findings), [(Warning, rule)], "{message}");
+        assert!(findings[0].problem.fix.contains(fix), "{message}: {}", findings[0].problem.fix);
     }
 }
 
 #[test]
-fn a_fault_of_tls_names_the_setting_that_mends_it() {
-    for (said, setting) in [
-        ("invalid peer certificate: UnknownIssuer", "`tls_roots`"),
-        ("the system trusts no certificate that can be read", "`tls_roots`"),
+fn a_mismatch_shows_the_difference_without_the_advice_from_the_library() {
+    let findings = findings_after(unusable(ConfigMismatch, MISMATCH));
+    let expected = "`max_ttl` is 30000 ms here and 60000 ms in its membership record";
+    assert_eq!(findings[0].nodes[0].detail, expected);
+}
+
+#[test]
+fn the_fix_for_a_tls_error_names_the_relevant_setting() {
+    let (roots, file) = ("set `tls_roots`", "`tls_roots`, `tls_certificate` or `tls_key`");
+    for (message, setting) in [
+        ("invalid peer certificate: UnknownIssuer", roots),
+        ("the system trusts no certificates: its trust store is empty or unreadable", roots),
         ("received fatal alert: CertificateRequired", "`tls_certificate` and `tls_key`"),
-        ("invalid peer certificate: certificate expired: verification time 9", "renew"),
-        ("/ca.crt: there is no certificate in it", "`tls_roots`, `tls_certificate` or `tls_key`"),
-        ("Connection refused", "start the server"),
+        (
+            "invalid peer certificate: certificate expired: verification time 9 (UNIX), but \
+             certificate is not valid after 5 (4 seconds ago)",
+            "renew",
+        ),
+        (
+            "invalid peer certificate: NotValidForName: if this is the right server, add \
+             `?tls_server_name=` and the name in its certificate to its URL",
+            "`?tls_server_name=`",
+        ),
+        ("cannot load TLS file /ca.crt: the file contains no certificates", file),
+        ("cannot load TLS file expired/ca.crt: No such file or directory (os error 2)", file),
+        ("Connection refused (os error 111)", "start the server"),
     ] {
-        let findings = found(refused(NodeErrorKind::Down, &format!("not connected ({said})")));
-        assert_eq!(names(&findings), [(Warning, "unreachable")], "{said}");
-        assert!(findings[0].problem.fix.contains(setting), "{said}: {}", findings[0].problem.fix);
+        let findings = findings_after(unusable(Down, &format!("not connected ({message})")));
+        assert_eq!(summarize(&findings), [(Warning, "unreachable")], "{message}");
+        assert!(
+            findings[0].problem.fix.contains(setting),
+            "{message}: {}",
+            findings[0].problem.fix
+        );
     }
 }
 
 #[test]
-fn a_quarantine_ends_by_itself_and_new_servers_need_not_wait() {
+fn the_fix_for_a_quarantine_is_to_wait_or_to_bootstrap_new_servers() {
     let mut facts = cluster(3);
-    let all = [(Note, "restart no other"), (Error, "wait"), (Error, "quorlock bootstrap")];
-    for (index, (weight, fix)) in all.into_iter().enumerate() {
+    let all =
+        [(Note, "before you restart any other"), (Error, "wait"), (Error, "quorlock bootstrap")];
+    for (index, (severity, fix)) in all.into_iter().enumerate() {
         facts.nodes[index].status = Status::Quarantined { ends_in: Duration::from_secs(59) };
-        facts.are_new = index == 2;
-        let findings = judge(&facts);
-        assert_eq!(names(&findings), [(weight, "quarantine")]);
+        facts.can_bootstrap = index == 2;
+        let findings = evaluate(&facts);
+        assert_eq!(summarize(&findings), [(severity, "quarantine")]);
         assert!(findings[0].problem.fix.contains(fix), "{}", findings[0].problem.fix);
     }
 }
 
 #[test]
-fn nodes_on_one_machine_matter_if_no_quorum_is_left_without_it() {
+fn a_shared_host_is_reported_if_its_failure_would_leave_no_quorum() {
     let on = |hosts: [&str; 5], password| {
         let mut facts = cluster(5);
         for (node, host) in facts.nodes.iter_mut().zip(hosts) {
             node.access.address = address(format!("redis://{host}"));
             node.access.has_password = password;
         }
-        judge(&facts)
+        evaluate(&facts)
             .into_iter()
-            .map(|it| (it.problem.weight, it.problem.rule, it.nodes.len()))
+            .map(|it| (it.problem.severity, it.problem.rule, it.nodes.len()))
             .collect::<Vec<_>>()
     };
     let local = ["localhost", "127.0.0.1", "[::1]", "127.0.0.2", "127.0.0.3"];
@@ -290,22 +364,23 @@ fn nodes_on_one_machine_matter_if_no_quorum_is_left_without_it() {
 }
 
 #[test]
-fn a_missing_right_weighs_as_much_as_what_fails_without_it() {
-    for (missing, weight, fix) in [
+fn the_severity_of_a_missing_permission_depends_on_what_it_breaks() {
+    for (missing, severity, fix) in [
         (vec!["+pexpire", "+del"], Error, "ACL SETUSER app +pexpire +del"),
         (vec!["+del"], Warning, "ACL SETUSER app +del"),
         (vec!["+eval"], Warning, "ACL SETUSER app +eval"),
         (vec!["~quorlock:bar:app:*"], Warning, "ACL SETUSER app ~quorlock:bar:app:*"),
     ] {
-        let missing_rights = missing.into_iter().map(str::to_owned).collect();
-        let server = Server { missing_rights, ..Server::default() };
-        let findings = found(|node| node.server = Some(server));
-        assert_eq!(names(&findings), [(weight, "rights")]);
+        let missing_permissions = missing.into_iter().map(str::to_owned).collect();
+        let server = Server { missing_permissions, ..Server::default() };
+        let findings = findings_after(|node| node.server = Some(server));
+        assert_eq!(summarize(&findings), [(severity, "rights")]);
         assert_eq!(findings[0].problem.fix, fix);
     }
 }
 
-/// The fixes for a server with `fields` in its `INFO` and every problem that a setting could fix.
+/// Gives a server every problem whose fix depends on whether the server is dedicated, adds `fields`
+/// to its `INFO`, and returns the fixes.
 fn fixes_with(fields: &[(&str, &str)], sample: KeySample) -> Vec<(&'static str, String)> {
     let mut facts = cluster(3);
     facts.has_durable_nodes = true;
@@ -318,11 +393,11 @@ fn fixes_with(fields: &[(&str, &str)], sample: KeySample) -> Vec<(&'static str, 
         facts.nodes[0].server = Some(Server {
             config: [("timeout".to_owned(), "60".to_owned())].into(),
             clock: Some(ClockReading { ahead: 9.0, uncertainty: 0.001 }),
-            missing_rights: vec!["+del".to_owned()],
+            missing_permissions: vec!["+del".to_owned()],
             sample,
             ..dedicated(&[&memory[..], &problems, fields].concat())
         });
-        all.extend(judge(&facts).into_iter().map(|it| (it.problem.rule, it.problem.fix.into())));
+        all.extend(evaluate(&facts).into_iter().map(|it| (it.problem.rule, it.problem.fix.into())));
     }
     all.retain(|(rule, _)| !["other-data", "replicas"].contains(rule));
     all.sort();
@@ -380,32 +455,33 @@ fn a_new_memory_limit_exceeds_the_current_usage_and_fits_the_machine() {
         let [limit, used, machine] = [limit, used, machine].map(|mb| (mb << 20).to_string());
         let memory =
             [("maxmemory", &*limit), ("used_memory", &used), ("total_system_memory", &machine)];
-        let server = Server { refusal: Some("OOM command".to_owned()), ..dedicated(&memory) };
-        found(|node| node.server = Some(server)).remove(0).problem.fix
+        let server = Server { write_error: Some(OUT_OF_MEMORY.to_owned()), ..dedicated(&memory) };
+        findings_after(|node| node.server = Some(server)).remove(0).problem.fix
     };
     assert_eq!(fix(256, 256, 4096), "CONFIG SET maxmemory 512mb");
     assert_eq!(fix(10, 900, 4096), "CONFIG SET maxmemory 1800mb");
     assert!(!changes_the_server(&fix(3000, 3000, 4096)));
-    assert!(!changes_the_server(&fix(0, 0, 0)), "the current limit is unknown");
+    assert!(!changes_the_server(&fix(0, 0, 0)), "the memory figures are unknown");
 }
 
 #[test]
 fn a_cluster_member_is_reported_as_one_whatever_it_replies() {
-    for (kind, said) in
-        [(NodeErrorKind::Replica, "a replica"), (NodeErrorKind::Misconfigured, "MOVED 7 a:1")]
-    {
-        let findings = found(|node| {
-            refused(kind, said)(node);
+    for (kind, message) in [
+        (Replica, "a replica: each node must be an independent server"),
+        (Misconfigured, "misconfigured (MOVED 7 a:1)"),
+    ] {
+        let findings = findings_after(|node| {
+            unusable(kind, message)(node);
             node.server = Some(dedicated(&[("cluster_enabled", "1"), ("connected_slaves", "1")]));
         });
-        assert_eq!(names(&findings), [(Warning, "cluster")], "{said}");
+        assert_eq!(summarize(&findings), [(Warning, "cluster")], "{message}");
     }
 }
 
 #[test]
 fn commands_that_a_proxy_hides_are_a_note() {
-    let server = Server { hidden: vec!["INFO", "CONFIG"], ..Server::default() };
-    let findings = found(|node| node.server = Some(server));
-    assert_eq!(names(&findings), [(Note, "hidden")]);
+    let server = Server { unavailable_commands: vec!["INFO", "CONFIG"], ..Server::default() };
+    let findings = findings_after(|node| node.server = Some(server));
+    assert_eq!(summarize(&findings), [(Note, "hidden")]);
     assert_eq!(findings[0].nodes[0].detail, "INFO, CONFIG unavailable");
 }
