@@ -1,5 +1,5 @@
-//! Giving locks back, one or many at once: what each node made of it, what is left alone, and that
-//! nothing stays.
+//! Tests single and batched releases: the report for each node, that other clients' keys are left
+//! alone, and that none of the lock's keys remain.
 
 use crate::acquire::command_counts::{count, native, runs};
 use crate::support::{
@@ -14,15 +14,18 @@ use quorlock_testkit::{Backend, Cluster};
 use std::future::IntoFuture;
 
 #[tokio::test]
-async fn g8_the_report_names_every_node_and_what_it_did() {
+async fn g8_the_release_report_lists_every_node_and_its_outcome() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock("invoice:42").await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     let report = guard.release().await.unwrap();
     let names: Vec<_> = report.nodes().map(|(name, _)| name.to_owned()).collect();
     assert_eq!(names, (0..5).map(|index| node_name(&cluster, index)).collect::<Vec<_>>());
-    // It returns when a quorum has answered: the rest is on its way.
+    // `release` returns once a quorum has replied, so the other nodes may still be pending.
     assert!(report.deleted() >= 3, "{report}");
     let rest = report.nodes().filter(|(_, release)| matches!(release, NodeRelease::Pending));
     assert_eq!(rest.count() + report.deleted(), 5, "{report}");
@@ -30,16 +33,19 @@ async fn g8_the_report_names_every_node_and_what_it_did() {
 }
 
 #[tokio::test]
-async fn g6_a_release_touches_no_key_of_another_on_any_set_of_nodes() {
+async fn g6_a_release_never_deletes_another_clients_key_on_any_set_of_nodes() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     for taken in gray_code(5) {
         let key = format!("taken:{taken:05b}");
         let guard = redlock.lock(&key).without_auto_renew().await.unwrap();
-        eventually("all hold it", async || owners(&cluster, &key, 0).await == "ooooo").await;
+        eventually("every node holds the lock", async || {
+            owners(&cluster, &key, 0).await == "ooooo"
+        })
+        .await;
         occupy(&cluster, taken, &key).await;
         let report = guard.release().await.unwrap();
-        let mut answers = 0;
+        let mut replies = 0;
         for (index, (_, release)) in report.nodes().enumerate() {
             match release {
                 NodeRelease::Deleted => assert!(!has(taken, index), "{key}: {report}"),
@@ -47,23 +53,30 @@ async fn g6_a_release_touches_no_key_of_another_on_any_set_of_nodes() {
                 NodeRelease::Pending => continue,
                 _ => panic!("{key}: {report}"),
             }
-            answers += 1;
+            replies += 1;
         }
-        assert!(answers >= 3, "{key}: {report}");
+        assert!(replies >= 3, "{key}: {report}");
     }
     redlock.close(BOUND).await.unwrap();
     for taken in gray_code(5) {
         let key = format!("taken:{taken:05b}");
-        assert_eq!(owners(&cluster, &key, 0).await, pattern(5, taken, 's', '-'), "{SOMEBODY}'s");
+        assert_eq!(
+            owners(&cluster, &key, 0).await,
+            pattern(5, taken, 's', '-'),
+            "only the keys of {SOMEBODY} should remain"
+        );
     }
 }
 
 #[tokio::test]
-async fn g8_keys_that_were_gone_already_are_told_from_deleted_ones() {
+async fn g8_the_release_report_distinguishes_missing_keys_from_deleted_keys() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     delete(&cluster, 0b1_1111, "invoice:42").await;
     let report = guard.release().await.unwrap();
     assert_eq!(report.deleted(), 0, "{report}");
@@ -72,12 +85,15 @@ async fn g8_keys_that_were_gone_already_are_told_from_deleted_ones() {
 }
 
 #[tokio::test]
-async fn g4_the_release_of_an_expired_lock_says_so_and_deletes_its_keys() {
+async fn g4_releasing_an_expired_lock_reports_the_loss_and_deletes_its_keys() {
     let cluster = cluster(5).await;
-    // Nine tenths are taken off for drift: the lock is over long before its keys are.
+    // With 90% of the TTL deducted for drift, the validity ends long before the keys expire.
     let redlock = patient(&cluster).ttl(5 * TTL).drift_factor(0.9).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "ooooo");
     let released = guard.release().await;
@@ -89,11 +105,14 @@ async fn g4_the_release_of_an_expired_lock_says_so_and_deletes_its_keys() {
 }
 
 #[tokio::test]
-async fn g4_the_release_of_a_lost_lock_says_so_and_deletes_what_is_left() {
+async fn g4_releasing_a_lost_lock_reports_the_loss_and_deletes_the_remaining_keys() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     delete(&cluster, 0b0_0111, "invoice:42").await;
     assert!(guard.extend().await.is_err());
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "---oo");
@@ -103,28 +122,36 @@ async fn g4_the_release_of_a_lost_lock_says_so_and_deletes_what_is_left() {
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Locks, loses the nodes of `dead`, and returns what the release says.
-async fn release_without(dead: usize, reached: &str) -> ReleaseReport {
+/// Acquires a lock, crashes the nodes in the bit set `dead`, and returns the report of the release.
+async fn release_without(dead: usize, expected_owners: &str) -> ReleaseReport {
     let (cluster, events) = (cluster(5).await, Events::default());
     let redlock =
-        patient(&cluster).observer(events.clone()).build().expect("the settings are good");
-    let guard = redlock.lock("invoice:42").without_auto_renew().await.expect("it is free");
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+        patient(&cluster).observer(events.clone()).build().expect("the settings should be valid");
+    let guard =
+        redlock.lock("invoice:42").without_auto_renew().await.expect("the lock should be free");
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     for index in (0..5).filter(|index| has(dead, *index)) {
-        cluster.node(index).crash().await.expect("it can be killed");
+        cluster.node(index).crash().await.expect("the node should stop");
     }
     events.until_only_gone(&cluster, dead).await;
-    let released = tokio::time::timeout(BOUND, guard.release()).await.expect("it is bounded");
-    eventually(reached, async || owners(&cluster, "invoice:42", dead).await == reached).await;
+    let released =
+        tokio::time::timeout(BOUND, guard.release()).await.expect("the release should return");
+    eventually(expected_owners, async || {
+        owners(&cluster, "invoice:42", dead).await == expected_owners
+    })
+    .await;
     for index in (0..5).filter(|index| has(dead, *index)) {
-        cluster.node(index).restart().await.expect("it can be started");
+        cluster.node(index).restart().await.expect("the node should restart");
     }
     assert_no_residue(&redlock, &cluster).await;
-    released.expect("it was valid")
+    released.expect("the lock should have been valid")
 }
 
-/// Which nodes were not known to be down.
-fn reached(report: &ReleaseReport) -> Vec<bool> {
+/// Returns `false` for each node that the report lists as down, and `true` for the others.
+fn reached_nodes(report: &ReleaseReport) -> Vec<bool> {
     let is_down = |release: &NodeRelease| match release {
         NodeRelease::Unreachable(error) => error.kind() == NodeErrorKind::Down,
         _ => false,
@@ -133,22 +160,22 @@ fn reached(report: &ReleaseReport) -> Vec<bool> {
 }
 
 #[tokio::test]
-async fn g8_a_release_with_a_dead_minority_names_what_it_could_not_reach() {
+async fn g8_a_release_with_a_minority_down_reports_the_unreachable_nodes() {
     let report = release_without(0b0_0101, "!-!--").await;
     assert!(report.is_confirmed(), "{report}");
-    assert_eq!(reached(&report), [false, true, false, true, true], "{report}");
+    assert_eq!(reached_nodes(&report), [false, true, false, true, true], "{report}");
     assert_eq!(report.deleted(), 3, "{report}");
 }
 
 #[tokio::test]
-async fn g7_a_release_with_a_dead_majority_ends_and_says_that_it_is_not_confirmed() {
+async fn g7_a_release_with_a_majority_down_returns_an_unconfirmed_report() {
     let report = release_without(0b0_0111, "!!!--").await;
     assert!(!report.is_confirmed(), "{report}");
-    assert_eq!(reached(&report)[..3], [false; 3], "{report}");
+    assert_eq!(reached_nodes(&report)[..3], [false; 3], "{report}");
 }
 
 #[tokio::test]
-async fn g4_a_release_dropped_after_one_poll_or_before_it_leaves_no_key() {
+async fn g4_a_release_dropped_before_or_after_its_first_poll_leaves_no_key() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     for polls in [0, 1] {
@@ -156,23 +183,26 @@ async fn g4_a_release_dropped_after_one_poll_or_before_it_leaves_no_key() {
             let guard = redlock.lock("invoice:42").await.unwrap();
             let mut releasing = Box::pin(guard.release());
             if polls == 1 {
-                assert!(releasing.as_mut().now_or_never().is_none(), "no node answers at once");
+                assert!(
+                    releasing.as_mut().now_or_never().is_none(),
+                    "the first poll should not complete"
+                );
             }
             drop(releasing);
             let free = redlock.try_lock("invoice:42").await.unwrap();
-            drop(free.expect("the release is in front of the next acquire"));
+            drop(free.expect("the release should arrive before the next acquire"));
         }
     }
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn g4_a_dropped_guard_is_free_for_the_next_try_of_the_same_task() {
+async fn g4_a_task_can_lock_again_immediately_after_dropping_its_guard() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     for round in 0..100 {
         let guard = redlock.try_lock(["a", "b"]).await.unwrap();
-        drop(guard.unwrap_or_else(|| panic!("round {round}: the last one is still there")));
+        drop(guard.unwrap_or_else(|| panic!("round {round}: the previous lock is still held")));
     }
     assert_no_residue(&redlock, &cluster).await;
 }
@@ -194,105 +224,120 @@ async fn g4_closing_waits_until_the_releases_of_dropped_guards_are_confirmed() {
 }
 
 #[tokio::test]
-async fn g8_closing_names_the_node_that_has_not_confirmed_and_leaves_held_guards_alone() {
+async fn g8_close_reports_the_node_with_a_pending_release_and_does_not_affect_held_guards() {
     let cluster = proxied(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let held = redlock.lock("held").ttl(TTL).await.unwrap();
     let dropped = redlock.lock("dropped").await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "dropped", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "dropped", 0).await == "ooooo"
+    })
+    .await;
     cluster.proxy(3).hold();
     drop(dropped);
     let named = async || match redlock.close(TTL / 20).await {
         Err(Error::Undrained { nodes, .. }) => nodes == [node_name(&cluster, 3)],
-        closed => panic!("the node has not confirmed: {closed:?}"),
+        closed => panic!("the release should still be pending: {closed:?}"),
     };
-    eventually("it is named, and it alone", named).await;
+    eventually("`close` reports only the blocked node", named).await;
     cluster.proxy(3).release();
     redlock.close(BOUND).await.unwrap();
     assert_eq!(owners(&cluster, "dropped", 0).await, "-----");
     let deadline = held.valid_until().unwrap();
     let extended = async || held.valid_until().is_some_and(|until| until > deadline);
-    eventually("what is held is kept", extended).await;
+    eventually("the held lock is renewed", extended).await;
     held.release().await.unwrap();
     assert_no_residue(&redlock, &cluster).await;
 }
 
 const LOCKS: usize = 16;
 
-/// Locks `lock-0` and so on; returns when every node holds all of them.
-async fn hold(redlock: &Redlock, nodes: &[EmbeddedNode]) -> Vec<Guard> {
+/// Acquires [`LOCKS`] locks named `lock-0`, `lock-1` and so on, and waits until every node has all
+/// of their keys.
+async fn hold_many(redlock: &Redlock, nodes: &[EmbeddedNode]) -> Vec<Guard> {
     let names = (0..LOCKS).map(|number| format!("lock-{number}"));
     let guards =
         join_all(names.map(|name| redlock.lock(name).without_auto_renew().into_future())).await;
-    eventually("all hold all", async || nodes.iter().all(|node| node.keys().len() == LOCKS)).await;
-    guards.into_iter().map(|guard| guard.expect("all is well")).collect()
+    eventually("every node holds every lock", async || {
+        nodes.iter().all(|node| node.keys().len() == LOCKS)
+    })
+    .await;
+    guards.into_iter().map(|guard| guard.expect("the lock should be acquired")).collect()
 }
 
 async fn release(guards: Vec<Guard>) -> Vec<ReleaseReport> {
     let reports = join_all(guards.into_iter().map(Guard::release)).await;
-    reports.into_iter().map(|report| report.expect("a quorum answers")).collect()
+    reports.into_iter().map(|report| report.expect("a quorum should reply")).collect()
 }
 
-/// How often each node has got `word` since its log was so long.
-fn taken(nodes: &[EmbeddedNode], before: &[usize], word: &str) -> Vec<usize> {
+/// Counts how often each node has received `command_name`. `before` holds the log lengths from
+/// which to start counting.
+fn count_since(nodes: &[EmbeddedNode], before: &[usize], command_name: &str) -> Vec<usize> {
     let logs = nodes.iter().map(EmbeddedNode::log).zip(before);
-    logs.map(|(log, before)| count(&log[*before..], word) as usize).collect()
+    logs.map(|(log, before)| count(&log[*before..], command_name) as usize).collect()
 }
 
-fn lengths(nodes: &[EmbeddedNode]) -> Vec<usize> {
+fn log_lengths(nodes: &[EmbeddedNode]) -> Vec<usize> {
     nodes.iter().map(|node| node.log().len()).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_that_are_given_back_at_once_cost_one_command_a_node() {
+async fn simultaneous_releases_cost_one_command_per_node() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
     for is_dropped in [false, true] {
-        let guards = hold(&redlock, &nodes).await;
-        let before = lengths(&nodes);
+        let guards = hold_many(&redlock, &nodes).await;
+        let before = log_lengths(&nodes);
         if is_dropped {
             drop(guards);
         } else {
             for report in release(guards).await {
-                assert!(said(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{report}");
+                assert!(
+                    count_nodes(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3,
+                    "{report}"
+                );
             }
         }
-        eventually("all are free", async || nodes.iter().all(|node| node.keys().is_empty())).await;
-        assert_eq!(taken(&nodes, &before, "EVALSHA"), [1; 5], "dropped: {is_dropped}");
+        eventually("every lock is released", async || {
+            nodes.iter().all(|node| node.keys().is_empty())
+        })
+        .await;
+        assert_eq!(count_since(&nodes, &before, "EVALSHA"), [1; 5], "dropped: {is_dropped}");
     }
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 
-/// A loop that gives back and takes again must not stand in its own way.
+/// A loop that releases a lock and acquires it again must not be blocked by its own key.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_taken_again_in_the_same_turn_is_behind_its_release() {
+async fn an_acquire_does_not_overtake_a_batched_release_of_the_same_lock() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
-    let guards = hold(&redlock, &nodes).await;
-    let before = lengths(&nodes);
-    // Both are asked before anything is sent: nothing else runs between the two.
+    let guards = hold_many(&redlock, &nodes).await;
+    let before = log_lengths(&nodes);
+    // No other task runs between these two requests, so both are queued before anything is sent.
     let again = redlock.try_lock("lock-3").without_auto_renew().into_future();
     let (released, again) = tokio::join!(release(guards), again);
     assert_eq!(released.len(), LOCKS);
-    let again = again.expect("all nodes answer").expect("nobody holds it");
+    let again = again.expect("all nodes should reply").expect("the lock should be free");
     drop(again);
-    eventually("all are free", async || nodes.iter().all(|node| node.keys().is_empty())).await;
-    assert_eq!(taken(&nodes, &before, "SET"), [1; 5]);
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    eventually("every lock is released", async || nodes.iter().all(|node| node.keys().is_empty()))
+        .await;
+    assert_eq!(count_since(&nodes, &before, "SET"), [1; 5]);
+    redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 
-/// How many nodes said what.
-fn said(report: &ReleaseReport, what: impl Fn(&NodeRelease) -> bool) -> usize {
-    report.nodes().filter(|(_, answer)| what(answer)).count()
+/// Counts the nodes whose outcome matches `predicate`.
+fn count_nodes(report: &ReleaseReport, predicate: impl Fn(&NodeRelease) -> bool) -> usize {
+    report.nodes().filter(|(_, outcome)| predicate(outcome)).count()
 }
 
-/// How many keys are on each node.
-async fn held(cluster: &Cluster) -> Vec<usize> {
+/// Returns the number of keys on each node.
+async fn key_counts(cluster: &Cluster) -> Vec<usize> {
     let keys = join_all(cluster.nodes().iter().map(|node| node.keys())).await;
-    keys.into_iter().map(|keys| keys.expect("the node answers").len()).collect()
+    keys.into_iter().map(|keys| keys.expect("the node should reply").len()).collect()
 }
 
-/// The same as [`hold`], on nodes of whichever kind.
+/// Like [`hold_many`], but takes the lock names and works with any backend.
 async fn hold_all<const N: usize>(
     cluster: &Cluster,
     redlock: &Redlock,
@@ -300,23 +345,27 @@ async fn hold_all<const N: usize>(
 ) -> Vec<Guard> {
     let guards =
         join_all(names.map(|name| redlock.lock(name).without_auto_renew().into_future())).await;
-    eventually("all hold all", async || held(cluster).await == [N; 5]).await;
-    guards.into_iter().map(|guard| guard.expect("all is well")).collect()
+    eventually("every node holds every lock", async || key_counts(cluster).await == [N; 5]).await;
+    guards.into_iter().map(|guard| guard.expect("the lock should be acquired")).collect()
 }
 
 #[tokio::test]
-async fn of_locks_that_are_given_back_at_once_each_is_told_what_has_become_of_it() {
+async fn each_release_in_a_batch_gets_its_own_report() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).without_quarantine().build().unwrap();
     let names = ["gone", "kept", "list", "taken"];
     let before = runs(&cluster, "evalsha").await;
     let guards = hold_all(&cluster, &redlock, names).await;
     for report in release(guards).await {
-        assert!(said(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{report}");
+        assert!(count_nodes(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{report}");
     }
-    eventually("all are free", async || held(&cluster).await == [0; 5]).await;
+    eventually("every lock is released", async || key_counts(&cluster).await == [0; 5]).await;
     if native(&cluster).await.is_none() {
-        assert_eq!(runs(&cluster, "evalsha").await - before, 5, "one for each node");
+        assert_eq!(
+            runs(&cluster, "evalsha").await - before,
+            5,
+            "there should be one script call per node"
+        );
     }
     let guards = hold_all(&cluster, &redlock, names).await;
     delete(&cluster, 0b1_1111, "gone").await;
@@ -327,44 +376,53 @@ async fn of_locks_that_are_given_back_at_once_each_is_told_what_has_become_of_it
     occupy(&cluster, 0b1_1111, "taken").await;
     let reports = release(guards).await;
     let [gone, kept, list, taken] = &reports[..] else { panic!("{reports:?}") };
-    assert!(said(gone, |it| matches!(it, NodeRelease::AlreadyGone)) >= 3, "{gone}");
-    assert!(said(kept, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{kept}");
+    assert!(count_nodes(gone, |it| matches!(it, NodeRelease::AlreadyGone)) >= 3, "{gone}");
+    assert!(count_nodes(kept, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{kept}");
     for foreign in [list, taken] {
-        assert!(said(foreign, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3, "{foreign}");
+        assert!(
+            count_nodes(foreign, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3,
+            "{foreign}"
+        );
     }
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     for node in cluster.nodes() {
         let mut keys = node.keys().await.unwrap();
         keys.sort();
-        assert_eq!(keys, ["list", "taken"], "what is somebody else's stays");
+        assert_eq!(keys, ["list", "taken"], "other clients' keys should remain");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_has_not_the_script_is_asked_for_each_alone_from_then_on() {
+async fn releases_are_sent_individually_once_a_node_lacks_the_batch_script() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
-    // Together (fails), each by its hash (fails), each by its text; then each by its hash.
+    // The first time, the batch fails, each individual `EVALSHA` fails, and each `EVAL` succeeds.
+    // The second time, each release is sent as an individual `EVALSHA`.
     for expected in [(1 + LOCKS, LOCKS), (LOCKS, 0)] {
-        let guards = hold(&redlock, &nodes).await;
+        let guards = hold_many(&redlock, &nodes).await;
         if expected.1 > 0 {
             nodes.iter().for_each(|node| drop(node.run(&["SCRIPT", "FLUSH"])));
         }
-        let before = lengths(&nodes);
+        let before = log_lengths(&nodes);
         drop(guards);
-        eventually("all are free", async || nodes.iter().all(|node| node.keys().is_empty())).await;
-        let by = |word| taken(&nodes, &before, word);
+        eventually("every lock is released", async || {
+            nodes.iter().all(|node| node.keys().is_empty())
+        })
+        .await;
+        let by = |command_name| count_since(&nodes, &before, command_name);
         assert_eq!((by("EVALSHA"), by("EVAL")), ([expected.0; 5].into(), [expected.1; 5].into()));
     }
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 
-/// Where one of several keys is not allowed, a server refuses the whole command.
+/// A server rejects the whole command if the user lacks permission for any one of its keys.
 #[tokio::test]
-async fn a_lock_that_a_node_refuses_does_not_stand_in_the_way_of_the_others() {
+async fn a_release_that_a_node_rejects_does_not_block_the_rest_of_its_batch() {
     let cluster = cluster_in_plain(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes know no users, see the test before");
+        return eprintln!(
+            "skipped: embedded nodes do not support ACL users (the previous test covers failed batches)"
+        );
     }
     let allow = async |keys| set_user(&cluster, "some", &["resetkeys", keys, "+@all"]).await;
     allow("~*").await;
@@ -372,12 +430,12 @@ async fn a_lock_that_a_node_refuses_does_not_stand_in_the_way_of_the_others() {
     let names = ["a-1", "a-2", "a-3", "b"];
     let mut guards = hold_all(&cluster, &redlock, names).await;
     allow("~a-*").await;
-    let b = guards.pop().expect("there are four");
+    let b = guards.pop().expect("there should be four guards");
     let (refused, released) = tokio::join!(b.release(), release(guards));
-    let refused = refused.expect("it was held");
-    assert!(!refused.is_confirmed(), "nobody may touch it: {refused}");
+    let refused = refused.expect("the lock should have been valid");
+    assert!(!refused.is_confirmed(), "the nodes should reject the release: {refused}");
     for report in released {
-        assert!(said(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{report}");
+        assert!(count_nodes(&report, |it| matches!(it, NodeRelease::Deleted)) >= 3, "{report}");
     }
     allow("~*").await;
     assert_no_residue(&redlock, &cluster).await;

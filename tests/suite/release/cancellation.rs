@@ -1,6 +1,7 @@
-//! Whatever does not end in a guard leaves no key, and neither does a guard that is gone (promise
-//! G4): futures dropped at any await, tasks aborted, panics, lost rounds. Keys live for an hour
-//! here, so that none goes by itself.
+//! Tests that canceled and failed operations leave no keys behind (guarantee G4).
+//!
+//! The cases include futures dropped at any await point, dropped guards, aborted tasks, panics and
+//! denied attempts. Most tests use a TTL of one hour, so that expiry cannot hide a missing release.
 
 use std::time::Duration;
 
@@ -20,18 +21,18 @@ use crate::support::{
 const HOUR: Duration = Duration::from_secs(3600);
 const LIMIT: Duration = Duration::from_secs(1);
 
-fn lasting(builder: Builder) -> Builder {
+fn with_long_ttl(builder: Builder) -> Builder {
     builder.ttl(HOUR).time_limit(LIMIT)
 }
 
-/// A handle on a cluster, with keys that last, connected with every node.
+/// Returns a handle that uses a long TTL and is connected to every node.
 async fn handle(cluster: &Cluster) -> Redlock {
-    connected(lasting(support::builder(cluster)), cluster.len()).await.0
+    connected(with_long_ttl(support::builder(cluster)), cluster.len()).await.0
 }
 
-/// What is begun, and dropped half way.
+/// An operation that a test starts and then cancels.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Deed {
+enum Operation {
     TryLock,
     Lock,
     LockTwo,
@@ -41,24 +42,24 @@ enum Deed {
     LockAndRun,
 }
 
-const DEEDS: [Deed; 7] = [
-    Deed::TryLock,
-    Deed::Lock,
-    Deed::LockTwo,
-    Deed::Extend,
-    Deed::Release,
-    Deed::Run,
-    Deed::LockAndRun,
+const OPERATIONS: [Operation; 7] = [
+    Operation::TryLock,
+    Operation::Lock,
+    Operation::LockTwo,
+    Operation::Extend,
+    Operation::Release,
+    Operation::Run,
+    Operation::LockAndRun,
 ];
 
-impl Deed {
+impl Operation {
     fn needs_guard(self) -> bool {
         matches!(self, Self::Extend | Self::Release | Self::Run)
     }
 
     fn begin(self, redlock: &Redlock, guard: Option<Guard>) -> BoxFuture<'static, ()> {
         let redlock = redlock.clone();
-        let guard = move || guard.expect("it was locked");
+        let guard = move || guard.expect("the lock should have been acquired");
         match self {
             Self::TryLock => Box::pin(async move { drop(redlock.try_lock("a").await) }),
             Self::Lock => Box::pin(async move { drop(redlock.lock("a").await) }),
@@ -73,8 +74,8 @@ impl Deed {
     }
 }
 
-/// Polls that many times with progress of everything else in between, and drops the future. Says
-/// whether it was done before.
+/// Polls `future` up to `polls` times, letting other tasks run in between, and then drops it.
+/// Returns `true` if it completed first.
 async fn drop_after(polls: usize, mut future: BoxFuture<'static, ()>) -> bool {
     for _ in 0..polls {
         if (&mut future).now_or_never().is_some() {
@@ -85,9 +86,9 @@ async fn drop_after(polls: usize, mut future: BoxFuture<'static, ()>) -> bool {
     false
 }
 
-/// How the nodes are when it is begun.
+/// The state of the nodes when the operation starts.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Plight {
+enum Condition {
     Healthy,
     NeverConnected,
     MinorityHeldByAnother,
@@ -95,22 +96,22 @@ enum Plight {
     OneFrozen,
     TwoDown,
     OneEmpty,
-    ScriptsForgotten,
+    ScriptsFlushed,
 }
 
-const PLIGHTS: [Plight; 8] = [
-    Plight::Healthy,
-    Plight::NeverConnected,
-    Plight::MinorityHeldByAnother,
-    Plight::MajorityHeldByAnother,
-    Plight::OneFrozen,
-    Plight::TwoDown,
-    Plight::OneEmpty,
-    Plight::ScriptsForgotten,
+const CONDITIONS: [Condition; 8] = [
+    Condition::Healthy,
+    Condition::NeverConnected,
+    Condition::MinorityHeldByAnother,
+    Condition::MajorityHeldByAnother,
+    Condition::OneFrozen,
+    Condition::TwoDown,
+    Condition::OneEmpty,
+    Condition::ScriptsFlushed,
 ];
 
-impl Plight {
-    fn befall(self, nodes: &[EmbeddedNode]) {
+impl Condition {
+    fn apply(self, nodes: &[EmbeddedNode]) {
         let hold = |node: &EmbeddedNode| drop(node.run(&["SET", "a", "another's"]));
         match self {
             Self::Healthy | Self::NeverConnected => {}
@@ -119,85 +120,88 @@ impl Plight {
             Self::OneFrozen => nodes[1].pause(),
             Self::TwoDown => nodes[3..].iter().for_each(EmbeddedNode::crash_intact),
             Self::OneEmpty => nodes[0].wipe(),
-            Self::ScriptsForgotten => nodes.iter().for_each(EmbeddedNode::flush_scripts),
+            Self::ScriptsFlushed => nodes.iter().for_each(EmbeddedNode::flush_scripts),
         }
     }
 
     fn heal(nodes: &[EmbeddedNode]) {
         for node in nodes {
             node.resume();
-            node.restart().expect("pipes need no port");
+            node.restart().expect("restarting a pipe node should not fail");
         }
     }
 }
 
-/// Nothing of ours is on any node.
-fn assert_clean(nodes: &[EmbeddedNode], why: &str) {
+/// Asserts that the only keys on the nodes are those of the other client.
+fn assert_clean(nodes: &[EmbeddedNode], context: &str) {
     let theirs = Reply::Bulk(b"another's".to_vec());
     for (i, node) in nodes.iter().enumerate() {
         let ours = |key: &&String| node.run(&["GET", key.as_str()]) != theirs;
         let keys = node.keys();
-        assert_eq!(keys.iter().filter(ours).count(), 0, "node {i} has {keys:?}: {why}");
+        assert_eq!(keys.iter().filter(ours).count(), 0, "node {i} has {keys:?}: {context}");
     }
 }
 
-/// One attempt on nodes of its own; says whether the deed was done before it could be dropped.
-async fn attempt(deed: Deed, plight: Plight, polls: usize) -> bool {
+/// Runs one case on fresh nodes. Returns `true` if the operation completed before it was dropped.
+async fn run_case(operation: Operation, condition: Condition, polls: usize) -> bool {
     let (nodes, _net, builder) = pipes(5);
-    let builder = lasting(builder);
-    let redlock = match plight {
-        Plight::NeverConnected => builder.build().expect("the settings are good"),
+    let builder = with_long_ttl(builder);
+    let redlock = match condition {
+        Condition::NeverConnected => builder.build().expect("the settings should be valid"),
         _ => connected(builder, 5).await.0,
     };
-    let guard = if deed.needs_guard() {
-        Some(redlock.lock(["a", "b"]).await.expect("all is well"))
+    let guard = if operation.needs_guard() {
+        Some(redlock.lock(["a", "b"]).await.expect("the lock should be acquired"))
     } else {
         None
     };
-    plight.befall(&nodes);
-    let done = drop_after(polls, deed.begin(&redlock, guard)).await;
-    Plight::heal(&nodes);
-    let why = format!("{deed:?} was dropped after {polls} polls, {plight:?}");
-    redlock.close(BOUND).await.unwrap_or_else(|error| panic!("{error}: {why}"));
-    assert_clean(&nodes, &why);
+    condition.apply(&nodes);
+    let done = drop_after(polls, operation.begin(&redlock, guard)).await;
+    Condition::heal(&nodes);
+    let context = format!("{operation:?} was dropped after {polls} polls, {condition:?}");
+    redlock.close(BOUND).await.unwrap_or_else(|error| panic!("{error}: {context}"));
+    assert_clean(&nodes, &context);
     done
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_future_dropped_at_any_await_leaves_no_key_whatever_befalls_the_nodes() {
-    for (deed, plight) in DEEDS.iter().flat_map(|deed| PLIGHTS.map(|plight| (*deed, plight))) {
-        // Neither ends by itself, so it is not polled to its end.
-        let endless =
-            deed == Deed::Run || plight == Plight::MajorityHeldByAnother && !deed.needs_guard();
+async fn g4_a_future_dropped_at_any_await_leaves_no_key_under_any_node_condition() {
+    for (operation, condition) in
+        OPERATIONS.iter().flat_map(|operation| CONDITIONS.map(|condition| (*operation, condition)))
+    {
+        // These cases may never complete, so limit the number of polls.
+        let endless = operation == Operation::Run
+            || condition == Condition::MajorityHeldByAnother && !operation.needs_guard();
         let mut polls = 0;
         while polls < 20 || !endless {
-            if attempt(deed, plight, polls).await {
+            if run_case(operation, condition, polls).await {
                 break;
             }
             polls += 1;
         }
-        assert!(polls > 1, "{deed:?} was done at once: {plight:?}");
+        assert!(polls > 1, "{operation:?} finished too quickly to be canceled: {condition:?}");
     }
 }
 
 #[tokio::test]
 async fn g4_a_future_dropped_at_any_await_leaves_no_key() {
     let cluster = cluster(5).await;
-    for deed in DEEDS {
+    for operation in OPERATIONS {
         let mut polls = 0;
         while polls < 1_000 {
             let redlock = handle(&cluster).await;
-            let guard = if deed.needs_guard() {
+            let guard = if operation.needs_guard() {
                 Some(redlock.lock(["a", "b"]).await.unwrap())
             } else {
                 None
             };
-            let done = drop_after(polls, deed.begin(&redlock, guard)).await;
+            let done = drop_after(polls, operation.begin(&redlock, guard)).await;
             assert_no_residue(&redlock, &cluster).await;
-            if done || (deed == Deed::Run && polls > 20) {
+            if done || (operation == Operation::Run && polls > 20) {
                 break;
             }
-            // Mostly it is polled without progress, while replies are on their way.
+            // Most polls make no progress because the replies are still in flight, so take larger
+            // steps.
             polls += 1 + polls / 4;
         }
     }
@@ -218,24 +222,27 @@ async fn g4_locks_that_time_out_at_any_moment_leave_no_key() {
             guard.extend().await?;
             guard.release().await
         };
-        // Ends at any of twelve moments of a work that takes at least six milliseconds.
+        // The work takes at least 6 ms, and the timeout cycles through 0 to 11 ms.
         let limit = Duration::from_millis(round * 7 % 12);
         match tokio::time::timeout(limit, work).await {
             Ok(released) => done += usize::from(released.is_ok()),
             Err(_) => dropped += 1,
         }
     }
-    assert!(dropped >= 100, "{dropped} dropped, {done} done: this shows little");
+    assert!(
+        dropped >= 100,
+        "too few cancellations for a meaningful test: {dropped} dropped, {done} finished"
+    );
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// More of them than a connection's queue takes at once, so that some still stand before it when
-/// they are dropped.
+/// Varies the number of futures and of yields, so that in some cases requests are still queued when
+/// their futures are dropped.
 #[tokio::test(start_paused = true)]
 async fn g4_hundreds_of_futures_dropped_at_once_leave_no_key() {
     for (count, yields) in [60, 80, 99, 300].iter().flat_map(|n| (0..6).map(|y| (*n, y))) {
         let (nodes, _net, builder) = pipes(5);
-        let (redlock, _) = connected(lasting(builder), 5).await;
+        let (redlock, _) = connected(with_long_ttl(builder), 5).await;
         let lock = |i| redlock.try_lock(format!("number {i}")).into_future();
         let mut futures: Vec<_> = (0..count).map(lock).collect();
         for future in &mut futures {
@@ -266,7 +273,7 @@ async fn g4_a_guard_dropped_outside_of_the_runtime_leaves_no_key() {
     let cluster = cluster(5).await;
     let redlock = handle(&cluster).await;
     let guard = redlock.lock("a").await.unwrap();
-    std::thread::spawn(|| drop(guard)).join().expect("dropping does not panic");
+    std::thread::spawn(|| drop(guard)).join().expect("dropping should not panic");
     assert_no_residue(&redlock, &cluster).await;
 }
 
@@ -282,7 +289,7 @@ async fn g4_a_future_dropped_outside_of_the_runtime_leaves_no_key() {
             }
             yield_now().await;
         }
-        std::thread::spawn(|| drop(future)).join().expect("dropping does not panic");
+        std::thread::spawn(|| drop(future)).join().expect("dropping should not panic");
         assert_no_residue(&redlock, &cluster).await;
     }
 }
@@ -292,8 +299,8 @@ async fn g4_a_panic_inside_run_leaves_no_key() {
     let cluster = cluster(5).await;
     let redlock = handle(&cluster).await;
     let guard = redlock.lock("a").await.unwrap();
-    let work = tokio::spawn(async move { guard.run(async { panic!("as planned") }).await });
-    assert!(work.await.expect_err("it panics").is_panic());
+    let work = tokio::spawn(async move { guard.run(async { panic!("intentional panic") }).await });
+    assert!(work.await.expect_err("the task should panic").is_panic());
     assert!(redlock.try_lock("a").await.unwrap().is_some());
     assert_no_residue(&redlock, &cluster).await;
 }
@@ -312,13 +319,13 @@ async fn g4_a_task_aborted_while_it_holds_or_acquires_leaves_no_key() {
             yield_now().await;
         }
         task.abort();
-        assert!(task.await.expect_err("it was aborted").is_cancelled());
+        assert!(task.await.expect_err("the task should have been aborted").is_cancelled());
     }
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn g4_a_lost_round_leaves_nothing_of_ours() {
+async fn g4_a_denied_attempt_leaves_none_of_its_keys() {
     let cluster = cluster(5).await;
     for held in [1..4, 0..5] {
         let redlock = handle(&cluster).await;
@@ -340,10 +347,10 @@ async fn g4_a_lost_round_leaves_nothing_of_ours() {
     }
 }
 
-/// What a frozen node has taken in it runs when it thaws, and sets the key for a full TTL from then
-/// on: a release is pending for longer than the key could have lived.
+/// When a paused node resumes, it executes the commands that it has buffered and sets the key with
+/// a full TTL. The release must therefore stay pending for longer than the TTL.
 #[tokio::test(start_paused = true)]
-async fn g4_a_freeze_longer_than_the_ttl_leaves_no_key() {
+async fn g4_a_node_paused_for_longer_than_the_ttl_is_left_with_no_key() {
     let (nodes, _net, builder) = pipes(5);
     let (redlock, events) = connected(builder, 5).await;
     nodes[..2].iter().for_each(EmbeddedNode::pause);
@@ -352,9 +359,13 @@ async fn g4_a_freeze_longer_than_the_ttl_leaves_no_key() {
     drop(guard);
     tokio::time::sleep(10 * TTL).await;
     nodes[..2].iter().for_each(EmbeddedNode::resume);
-    let thawed = Instant::now();
+    let resumed_at = Instant::now();
     let back = || events.count(|event| matches!(event, Event::NodeConnected { .. })) >= 7;
-    eventually("both are connected", async || back()).await;
-    eventually("both are clean", async || nodes.iter().all(|node| node.keys().is_empty())).await;
-    assert!(thawed.elapsed() < TTL, "a key expired after {:?}", thawed.elapsed());
+    eventually("both nodes have reconnected", async || back()).await;
+    eventually("no node has a key", async || nodes.iter().all(|node| node.keys().is_empty())).await;
+    assert!(
+        resumed_at.elapsed() < TTL,
+        "the keys lasted {:?}, so they expired instead of being released",
+        resumed_at.elapsed()
+    );
 }

@@ -1,6 +1,8 @@
-//! No key is left (promise G4) where a connection is given up with commands still on their way and
-//! replaced meanwhile: what arrives late must be harmless. Keys live for an hour here, so that none
-//! goes by itself.
+//! Tests that no key remains (guarantee G4) when a connection is replaced while commands are still
+//! in flight.
+//!
+//! Commands that arrive late on the old connection must be harmless. Most tests use a TTL of one
+//! hour, so that expiry cannot hide a missing release.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,17 +26,19 @@ use crate::support::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 const LIMIT: Duration = Duration::from_millis(100);
-/// As many as repetitions are asked for: each has connections of its own, and a different moment.
+/// The number of handles in a test. Each one repeats the scenario with its own connections and
+/// timing.
 const HANDLES: usize = 10;
-/// Ten handles behind proxies do not fit within 256 open files. Six still cover every case of `act`.
+/// Ten handles behind proxies exceed a limit of 256 open files. Six still cover every case in
+/// [`Client::act`].
 const HANDLES_WITH_FEW_FILES: usize = 6;
 
-/// A handle with all that it does while two of its nodes are cut off.
+/// A handle, and the locks that it acquires before and during a fault.
 struct Client {
     redlock: Redlock,
     events: Events,
-    /// How many events there were when the fault began.
-    mark: usize,
+    /// The index of the first event that was recorded after the fault began.
+    first_fault_event: usize,
     before: Option<Guard>,
     during: Option<Guard>,
 }
@@ -42,43 +46,46 @@ struct Client {
 impl Client {
     async fn new(builder: quorlock::Builder) -> Self {
         let (redlock, events) = connected(builder.ttl(HOUR).time_limit(LIMIT), 5).await;
-        Self { redlock, events, mark: 0, before: None, during: None }
+        Self { redlock, events, first_fault_event: 0, before: None, during: None }
     }
 
-    /// Whether it has given up its connection with the node since the fault began.
-    fn gave_up(&self, name: &str) -> bool {
+    /// Returns `true` if the handle has abandoned its connection to the node since the fault began.
+    fn has_abandoned(&self, name: &str) -> bool {
         let down =
             |event: &Event| matches!(event, Event::NodeDown { error, .. } if error.node() == name);
-        self.events.all()[self.mark..].iter().any(down)
+        self.events.all()[self.first_fault_event..].iter().any(down)
     }
 
-    /// The lock that is held when the fault begins.
+    /// Acquires the lock that is held when the fault begins.
     async fn prepare(&mut self, number: usize) {
         let guard = self.redlock.lock(format!("before {number}")).await;
-        self.before = Some(guard.expect("all is well"));
-        self.mark = self.events.all().len();
+        self.before = Some(guard.expect("the lock should be acquired"));
+        self.first_fault_event = self.events.all().len();
     }
 
-    /// Something is sent to every node, and dropped or kept, each time in another way.
+    /// Sends a request to every node. `number` selects the operation, and whether it is canceled or
+    /// completed.
     async fn act(&mut self, number: usize) {
         let resource = format!("during {number}");
         match number % 6 {
             0 => drop(self.redlock.try_lock(resource).into_future().now_or_never()),
             1 => drop(self.redlock.try_lock([&*resource, "second"]).into_future().now_or_never()),
             2 => drop(self.redlock.lock(resource).await),
-            3 => drop(self.before.take().expect("it was locked").release().await),
+            3 => drop(
+                self.before.take().expect("the lock should have been acquired").release().await,
+            ),
             4 => {
-                let guard = self.before.take().expect("it was locked");
+                let guard = self.before.take().expect("the lock should have been acquired");
                 drop(guard.extend().now_or_never());
             }
             _ => {
                 let guard = self.redlock.lock(resource).await;
-                self.during = Some(guard.expect("three nodes are well"));
+                self.during = Some(guard.expect("the three healthy nodes should grant the lock"));
             }
         }
     }
 
-    fn let_go(&mut self) {
+    fn drop_guards(&mut self) {
         drop(self.before.take());
         drop(self.during.take());
     }
@@ -93,85 +100,86 @@ async fn clients(builder: impl Fn() -> quorlock::Builder) -> Vec<Client> {
     clients
 }
 
-/// Waits until every handle has given up its connections with these nodes.
-async fn until_given_up(clients: &[Client], names: &[String]) {
-    let given_up = |client: &Client| names.iter().all(|name| client.gave_up(name));
-    eventually("the connections are given up", async || clients.iter().all(given_up)).await;
+/// Waits until every handle has abandoned its connections to the named nodes.
+async fn until_abandoned(clients: &[Client], names: &[String]) {
+    let abandoned = |client: &Client| names.iter().all(|name| client.has_abandoned(name));
+    eventually("the connections are abandoned", async || clients.iter().all(abandoned)).await;
 }
 
-/// Waits until every handle is connected with these nodes.
-async fn until_back(clients: &[Client], names: &[String]) {
+/// Waits until every handle is connected to the named nodes.
+async fn until_reconnected(clients: &[Client], names: &[String]) {
     let back = |client: &Client| names.iter().all(|name| client.events.is_connected(name));
     eventually("the connections are replaced", async || clients.iter().all(back)).await;
 }
 
-/// Whether a client of ours is connected with a node, as the node sees it.
+/// Returns `true` if the node lists a quorlock connection.
 async fn has_clients(node: &Node) -> bool {
-    let list = node.command(&["CLIENT", "LIST"]).await.expect("the node answers");
-    let list: String = redis::from_redis_value(list).expect("it is text");
+    let list = node.command(&["CLIENT", "LIST"]).await.expect("the node should reply");
+    let list: String = redis::from_redis_value(list).expect("the reply should be a string");
     list.contains("name=quorlock:")
 }
 
-/// Closes all handles, waits until every connection is gone from the nodes, so that nothing can
-/// arrive any more, and looks for keys.
+/// Closes all handles and asserts that no key remains. It first waits until the nodes have no
+/// quorlock connections, so that no more commands can arrive.
 async fn assert_clean(clients: Vec<Client>, cluster: &Cluster) {
     for client in clients {
         let left = |event: &Event| matches!(event, Event::OldConnectionLeft { .. });
-        assert_eq!(client.events.count(left), 0, "every old connection can be closed");
-        client.redlock.close(BOUND).await.expect("every release is confirmed");
+        assert_eq!(client.events.count(left), 0, "every old connection should have been killed");
+        client.redlock.close(BOUND).await.expect("every release should be confirmed");
     }
     for node in cluster.nodes() {
-        eventually("every connection has ended", async || !has_clients(node).await).await;
-        let keys = node.keys().await.expect("the node answers");
+        eventually("every connection is closed", async || !has_clients(node).await).await;
+        let keys = node.keys().await.expect("the node should reply");
         assert!(keys.is_empty(), "{} still has {keys:?}", node.name());
     }
 }
 
-/// Two wires are cut; every handle gives the connections behind them up; then both are repaired.
-async fn outlast(cuts: [fn(&Relay); 2]) {
+/// Injects a fault on the links to two nodes, and repairs the links once every handle has abandoned
+/// those connections. Then asserts that no key remains.
+async fn run_with_faults(faults: [fn(&Relay); 2]) {
     let cluster = proxied(5).await;
     let names = [0, 1].map(|i| node_name(&cluster, i));
     let mut clients = clients(|| on(cluster.urls())).await;
-    cuts.iter().enumerate().for_each(|(i, cut)| cut(cluster.proxy(i)));
+    faults.iter().enumerate().for_each(|(i, inject)| inject(cluster.proxy(i)));
     for (number, client) in clients.iter_mut().enumerate() {
         client.act(number).await;
     }
-    until_given_up(&clients, &names).await;
-    // Half of the guards go while the nodes are away, half when they are back.
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::let_go);
+    until_abandoned(&clients, &names).await;
+    // Drop some guards while the nodes are unreachable, and the rest after they are back.
+    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
     (0..2).for_each(|i| cluster.proxy(i).repair());
-    until_back(&clients, &names).await;
-    clients.iter_mut().for_each(Client::let_go);
+    until_reconnected(&clients, &names).await;
+    clients.iter_mut().for_each(Client::drop_guards);
     assert_clean(clients, &cluster).await;
 }
 
 #[tokio::test]
-async fn g4_a_wire_that_holds_back_or_loses_everything_leaves_no_key() {
-    outlast([|wire| wire.hold(), |wire| wire.partition()]).await;
+async fn g4_a_link_that_buffers_or_drops_all_traffic_leaves_no_key() {
+    run_with_faults([|relay| relay.hold(), |relay| relay.partition()]).await;
 }
 
 #[tokio::test]
-async fn g4_a_wire_that_loses_one_direction_leaves_no_key() {
-    outlast([|wire| wire.drop_requests(), |wire| wire.drop_replies()]).await;
+async fn g4_a_link_that_drops_traffic_in_one_direction_leaves_no_key() {
+    run_with_faults([|relay| relay.drop_requests(), |relay| relay.drop_replies()]).await;
 }
 
 #[tokio::test]
-async fn g4_a_wire_that_is_reset_leaves_no_key() {
-    let refuse = |wire: &Relay| {
-        wire.refuse();
-        wire.reset();
+async fn g4_a_connection_reset_leaves_no_key() {
+    let refuse = |relay: &Relay| {
+        relay.refuse();
+        relay.reset();
     };
-    let silence = |wire: &Relay| {
-        wire.accept_then_silence();
-        wire.reset();
+    let silence = |relay: &Relay| {
+        relay.accept_then_silence();
+        relay.reset();
     };
-    outlast([refuse, silence]).await;
+    run_with_faults([refuse, silence]).await;
 }
 
-/// What a stopped process has in its sockets is executed when it goes on, also from connections
-/// that are closed.
+/// When a stopped server resumes, it executes the commands in its socket buffers, even if the
+/// client has closed those connections.
 #[tokio::test]
-async fn g4_nodes_that_freeze_for_a_second_are_left_with_no_key() {
+async fn g4_nodes_that_are_paused_for_a_second_are_left_with_no_key() {
     let cluster = cluster(5).await;
     let names = [0, 1].map(|i| node_name(&cluster, i));
     let mut clients = clients(|| on(cluster.urls())).await;
@@ -182,18 +190,18 @@ async fn g4_nodes_that_freeze_for_a_second_are_left_with_no_key() {
     for (number, client) in clients.iter_mut().enumerate() {
         client.act(number).await;
     }
-    until_given_up(&clients, &names).await;
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::let_go);
+    until_abandoned(&clients, &names).await;
+    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
     a_second.await;
     for i in 0..2 {
         cluster.node(i).resume().await.unwrap();
     }
-    until_back(&clients, &names).await;
-    clients.iter_mut().for_each(Client::let_go);
+    until_reconnected(&clients, &names).await;
+    clients.iter_mut().for_each(Client::drop_guards);
     assert_clean(clients, &cluster).await;
 }
 
-/// Leads the first connection to a node through a proxy, later ones straight to it.
+/// Routes the first connection to `node` through a proxy, and makes all other connections directly.
 #[derive(Debug)]
 struct Detour {
     proxy: SocketAddr,
@@ -207,19 +215,21 @@ impl Connector for Detour {
         server: Server,
         _abort: Abort,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
-        let Server::Tcp { host, port } = server else { unreachable!("all nodes listen on TCP") };
-        let straight = SocketAddr::new(host.parse().expect("nodes have addresses"), port);
+        let Server::Tcp { host, port } = server else {
+            unreachable!("the test uses only TCP nodes")
+        };
+        let direct = SocketAddr::new(host.parse().expect("the host should be an IP address"), port);
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_first = straight == self.node && taken.insert(straight);
-        let to = if is_first { self.proxy } else { straight };
+        let is_first = direct == self.node && taken.insert(direct);
+        let to = if is_first { self.proxy } else { direct };
         Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn Wire>) })
     }
 }
 
-/// What retransmissions after a partition do: the commands of the old connection arrive when the
-/// new one has long been in use, and the release with it.
+/// This simulates TCP retransmission after a partition. The commands on the old connection arrive
+/// long after the new connection has delivered the release.
 #[tokio::test]
-async fn g4_a_lock_that_arrives_after_its_release_on_a_newer_connection_leaves_no_key() {
+async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leaves_no_key() {
     let cluster = cluster_in_plain(5).await;
     let node = cluster.node(0).addr();
     let proxy = Proxy::start(node).await.unwrap();
@@ -230,30 +240,35 @@ async fn g4_a_lock_that_arrives_after_its_release_on_a_newer_connection_leaves_n
     for (number, client) in clients.iter_mut().enumerate() {
         client.act(number).await;
     }
-    until_given_up(&clients, &names).await;
-    clients.iter_mut().skip(HANDLES / 2).for_each(Client::let_go);
-    until_back(&clients, &names).await;
-    clients.iter_mut().for_each(Client::let_go);
+    until_abandoned(&clients, &names).await;
+    clients.iter_mut().skip(HANDLES / 2).for_each(Client::drop_guards);
+    until_reconnected(&clients, &names).await;
+    clients.iter_mut().for_each(Client::drop_guards);
     for client in &clients {
         client.redlock.close(BOUND).await.unwrap();
     }
-    assert!(proxy.unanswered() > HANDLES as u64, "nothing was held back, so this shows nothing");
+    assert!(
+        proxy.unanswered() > HANDLES as u64,
+        "the proxy buffered too few requests for a meaningful test"
+    );
     proxy.release();
     assert_clean(clients, &cluster).await;
 }
 
-/// Where the old connection cannot be killed, the release is sent once more when what came late has
-/// had its time: before the key would expire by itself.
+/// If the old connection cannot be killed, the release is sent again after delayed commands have
+/// had time to arrive, and before their key would expire.
 #[tokio::test]
-async fn g4_without_the_right_to_kill_a_lock_that_arrives_late_is_released_again() {
+async fn g4_without_client_kill_permission_a_late_acquire_is_released_again() {
     let cluster = cluster_in_plain(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes know no users, so all have every right");
+        return eprintln!("skipped: embedded nodes do not support ACL users");
     }
     for node in cluster.nodes() {
-        // Redis 6.2 takes away whole commands only, and gives parts of them.
-        let rights = ["+@all", "-client", "+client|setname", "+client|id"];
-        let user = [&["ACL", "SETUSER", "limited", "on", ">secret", "~*"], &rights[..]].concat();
+        // Redis 6.2 cannot deny a subcommand, so deny `CLIENT` and allow the subcommands that are
+        // needed.
+        let permissions = ["+@all", "-client", "+client|setname", "+client|id"];
+        let user =
+            [&["ACL", "SETUSER", "limited", "on", ">secret", "~*"], &permissions[..]].concat();
         node.command(&user).await.unwrap();
         node.command(&["CONFIG", "RESETSTAT"]).await.unwrap();
     }
@@ -271,23 +286,28 @@ async fn g4_without_the_right_to_kill_a_lock_that_arrives_late_is_released_again
     tokio::time::sleep(TTL / 2).await;
     proxy.release();
     let node = cluster.node(0);
-    eventually("it arrives", async || node.get("a").await.unwrap().is_some()).await;
-    eventually("it goes", async || node.get("a").await.unwrap().is_none()).await;
+    eventually("the delayed request sets the key", async || node.get("a").await.unwrap().is_some())
+        .await;
+    eventually("the key is gone", async || node.get("a").await.unwrap().is_none()).await;
     let expired = node.command(&["INFO", "stats"]).await.unwrap();
     let expired: String = redis::from_redis_value(expired).unwrap();
-    assert!(expired.contains("expired_keys:0\r"), "it was not released: {expired}");
+    assert!(
+        expired.contains("expired_keys:0\r"),
+        "the key expired instead of being released: {expired}"
+    );
     redlock.close(BOUND).await.unwrap();
 }
 
-/// Hangs up after the first connection, as a proxy does whose server is away for a moment.
+/// Closes the `hang_ups` connections that follow the first one, like a proxy whose server is
+/// briefly unavailable.
 #[derive(Debug)]
-struct Hiccup {
+struct FlakyConnector {
     proxy: SocketAddr,
     hang_ups: usize,
     connections: AtomicUsize,
 }
 
-impl Connector for Hiccup {
+impl Connector for FlakyConnector {
     fn connect(&self, _: Server, _: Abort) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
         let hangs_up =
             (1..=self.hang_ups).contains(&self.connections.fetch_add(1, Ordering::SeqCst));
@@ -302,30 +322,33 @@ impl Connector for Hiccup {
     }
 }
 
-/// After a shorter greeting, a node reports no changes, or leaves the old connection open.
+/// With a simpler handshake, the client would get no change notifications, or could not kill the
+/// old connection.
 #[tokio::test]
-async fn a_node_that_hangs_up_for_a_moment_is_greeted_as_before() {
+async fn a_brief_hang_up_does_not_downgrade_the_handshake() {
     for hang_ups in [1, 2] {
         let cluster = cluster_in_plain(1).await;
         let proxy = Proxy::start(cluster.node(0).addr()).await.unwrap();
         let connections = AtomicUsize::new(0);
-        let hiccup = Arc::new(Hiccup { proxy: proxy.addr(), hang_ups, connections });
-        let builder = on(cluster.urls()).connector(Arc::<Hiccup>::clone(&hiccup)).ttl(HOUR);
+        let connector = Arc::new(FlakyConnector { proxy: proxy.addr(), hang_ups, connections });
+        let builder =
+            on(cluster.urls()).connector(Arc::<FlakyConnector>::clone(&connector)).ttl(HOUR);
         let (redlock, events) = connected(builder, 1).await;
         let guard = redlock.lock("a").await.unwrap();
         proxy.reset();
         let is_up = |event: &Event| matches!(event, Event::NodeConnected { .. });
         eventually("the connection is replaced", async || events.count(is_up) == 2).await;
-        // The first, one with a shorter greeting, and one with that of the first.
-        assert_eq!(hiccup.connections.load(Ordering::SeqCst), hang_ups + 3);
+        // Three connections succeed: the first, one with a simpler handshake, and one that retries
+        // the original handshake.
+        assert_eq!(connector.connections.load(Ordering::SeqCst), hang_ups + 3);
         let left = |event: &Event| matches!(event, Event::OldConnectionLeft { .. });
         assert_eq!(events.count(left), 0);
         guard.release().await.unwrap();
-        redlock.close(BOUND).await.expect("every release is confirmed");
+        redlock.close(BOUND).await.expect("every release should be confirmed");
     }
 }
 
-const CUTS: [fn(&Relay); 7] = [
+const FAULTS: [fn(&Relay); 7] = [
     Relay::hold,
     Relay::partition,
     Relay::drop_requests,
@@ -335,7 +358,7 @@ const CUTS: [fn(&Relay); 7] = [
     Relay::accept_then_silence,
 ];
 
-/// Locks, extends and releases, and drops what it began whenever its time is over.
+/// Acquires, extends and releases a lock, and cancels that sequence after a random timeout.
 async fn work(redlock: &Redlock, number: usize, dice: &Mutex<Dice>) {
     let work = async {
         let guard = redlock.lock(format!("of worker {number}")).await?;
@@ -347,21 +370,21 @@ async fn work(redlock: &Redlock, number: usize, dice: &Mutex<Dice>) {
 }
 
 #[tokio::test]
-async fn g4_no_series_of_cuts_leaves_a_key() {
+async fn g4_a_random_series_of_network_faults_leaves_no_key() {
     let cluster = proxied(5).await;
     let seed = u64::from(std::process::id());
     eprintln!("seed {seed}");
     let dice = Mutex::new(Dice::new(seed));
     let draw = |end| dice.lock().unwrap_or_else(PoisonError::into_inner).up_to(end);
     let client = Client::new(on(cluster.urls())).await;
-    let cutting = async {
+    let inject_faults = async {
         for _ in 0..12 {
-            let cut = [draw(5), draw(5)];
-            for i in cut {
-                CUTS[draw(CUTS.len())](cluster.proxy(i));
+            let targets = [draw(5), draw(5)];
+            for i in targets {
+                FAULTS[draw(FAULTS.len())](cluster.proxy(i));
             }
             tokio::time::sleep(Duration::from_millis(50 + draw(300) as u64)).await;
-            cut.iter().for_each(|i| cluster.proxy(*i).repair());
+            targets.iter().for_each(|i| cluster.proxy(*i).repair());
         }
     };
     let workers = join_all((0..4).map(async |number| {
@@ -370,7 +393,7 @@ async fn g4_no_series_of_cuts_leaves_a_key() {
         }
     }));
     tokio::select! {
-        () = cutting => {}
+        () = inject_faults => {}
         _ = workers => {}
     }
     assert_clean(vec![client], &cluster).await;

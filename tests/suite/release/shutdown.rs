@@ -1,4 +1,5 @@
-//! Aborting a task and then closing the handle releases the task's lock before the runtime ends.
+//! Tests that aborting a task and then closing the handle releases the task's lock before the
+//! runtime shuts down.
 
 use std::future::pending;
 use std::time::Duration;
@@ -23,7 +24,7 @@ impl Drop for SlowDrop {
 
 async fn work(started: UnboundedSender<()>) -> Result<(), Error> {
     let _state = SlowDrop;
-    started.send(()).expect("the test is waiting");
+    started.send(()).expect("the test should be waiting");
     pending().await
 }
 
@@ -42,21 +43,21 @@ fn hold(
         "run_once" => request.run_once("1", work(started)).map(drop).boxed(),
         "read" => redlock.read(way).run(work(started)).map(drop).boxed(),
         _ => Box::pin(async move {
-            let _guard = request.await.expect("the lock is free");
+            let _guard = request.await.expect("the lock should be free");
             drop(work(started).await);
         }),
     }
 }
 
-/// Runs a service from its start to the end of its runtime.
+/// Simulates a service that starts a runtime, holds a lock in a task, and then shuts down.
 fn serve(mut runtime: Runtime, builder: Builder, way: &'static str) {
-    runtime.enable_all().build().expect("a runtime can be built").block_on(async {
-        let redlock = builder.build().expect("the settings are valid");
+    runtime.enable_all().build().expect("the runtime should start").block_on(async {
+        let redlock = builder.build().expect("the settings should be valid");
         let (started, mut has_started) = unbounded_channel();
         let task = tokio::spawn(hold(way, redlock.clone(), started));
-        has_started.recv().await.expect("the task gets the lock");
+        has_started.recv().await.expect("the task should acquire the lock");
         task.abort();
-        redlock.close(BOUND).await.expect("every release is confirmed");
+        redlock.close(BOUND).await.expect("every release should be confirmed");
     });
 }
 
@@ -73,7 +74,7 @@ async fn g4_abort_and_close_release_the_lock_on_both_kinds_of_runtime() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_abort_and_close_undo_an_attempt_whose_replies_are_still_on_their_way() {
+async fn g4_abort_and_close_roll_back_an_attempt_whose_replies_are_still_in_flight() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.ttl(MINUTE).build().unwrap();
     redlock.connect().await.unwrap();
@@ -87,7 +88,7 @@ async fn g4_abort_and_close_undo_an_attempt_whose_replies_are_still_on_their_way
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_succeeds_soon_if_the_caller_keeps_a_guard() {
+async fn close_returns_promptly_while_the_caller_still_holds_a_guard() {
     let second = Duration::from_secs(1);
     for (limit, most) in [(Duration::MAX, second), (100 * MS, 100 * MS), (Duration::ZERO, MS)] {
         let (_nodes, _net, builder) = pipes(3);

@@ -1,5 +1,7 @@
-//! Nodes whose clocks run off: an extend finds too little left of a key, so that node's vote is
-//! void, and it is named. In paused time, on nodes with clocks of their own.
+//! Tests renewals on nodes whose clocks drift or jump.
+//!
+//! If a renewal finds that a key has less time left than expected, the node's vote does not count
+//! and the node is reported. The tests run in paused time, and each node has its own clock.
 
 use std::time::Duration;
 
@@ -9,20 +11,20 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::{BOUND, Events, TTL, margin, pipes};
 
-/// For what is on its way.
-const LATER: Duration = Duration::from_millis(10);
+/// Long enough for all replies in flight to arrive.
+const SETTLE_TIME: Duration = Duration::from_millis(10);
 
-/// Five nodes that hold a lock, and have said so: by an extend, since an acquire waits for three of
-/// them only.
-async fn held(keeper: bool) -> (Vec<EmbeddedNode>, Redlock, Events, Guard) {
+/// Acquires a lock on five nodes. It also extends the lock so that all five confirm it, because an
+/// acquisition waits for only three.
+async fn held_lock(auto_renew: bool) -> (Vec<EmbeddedNode>, Redlock, Events, Guard) {
     let (nodes, _, builder) = pipes(5);
     let events = Events::default();
-    let redlock = builder.observer(events.clone()).build().expect("the settings are good");
+    let redlock = builder.observer(events.clone()).build().expect("the settings should be valid");
     let request = redlock.lock("invoice:42");
-    let guard = if keeper { request.await } else { request.without_auto_renew().await };
-    let guard = guard.expect("it is free");
-    guard.extend().await.expect("all nodes are well");
-    sleep(LATER).await;
+    let guard = if auto_renew { request.await } else { request.without_auto_renew().await };
+    let guard = guard.expect("the lock should be free");
+    guard.extend().await.expect("all nodes should be healthy");
+    sleep(SETTLE_TIME).await;
     (nodes, redlock, events, guard)
 }
 
@@ -30,8 +32,8 @@ fn jump(nodes: &[EmbeddedNode], by: Duration, direction: ClockJump) {
     nodes.iter().for_each(|node| node.jump_clock(by, direction));
 }
 
-/// Whose clocks were said to have run ahead.
-fn accused(events: &Events) -> Vec<String> {
+/// Returns the sorted names of the nodes whose clocks were reported as having run ahead.
+fn reported_nodes(events: &Events) -> Vec<String> {
     let node = |event| match event {
         Event::ClockAnomaly { node, missing, .. } => {
             assert!(missing > TTL / 4 && missing < TTL, "{missing:?}");
@@ -49,28 +51,28 @@ fn names(nodes: std::ops::Range<usize>) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_minority_whose_clocks_jump_ahead_is_named_and_the_lock_goes_on() {
+async fn a_minority_whose_clocks_jump_ahead_is_reported_and_the_lock_survives() {
     for count in 1..=2 {
-        let (nodes, redlock, events, guard) = held(false).await;
+        let (nodes, redlock, events, guard) = held_lock(false).await;
         jump(&nodes[..count], TTL / 2, ClockJump::Forward);
-        guard.extend().await.expect("the others are a quorum");
+        guard.extend().await.expect("the other nodes should be a quorum");
         let until = guard.valid_until();
-        sleep(LATER).await;
-        assert_eq!(accused(&events), names(0..count));
-        // What they set then is what they are measured by now.
-        guard.extend().await.expect("all nodes are well");
-        sleep(LATER).await;
+        sleep(SETTLE_TIME).await;
+        assert_eq!(reported_nodes(&events), names(0..count));
+        // The expiry that those nodes just set is the baseline for the next extension.
+        guard.extend().await.expect("all nodes should be healthy");
+        sleep(SETTLE_TIME).await;
         assert!(guard.valid_until() > until);
-        assert_eq!(accused(&events), names(0..count));
-        guard.release().await.expect("a quorum is well");
-        redlock.close(BOUND).await.expect("all nodes are well");
+        assert_eq!(reported_nodes(&events), names(0..count));
+        guard.release().await.expect("a quorum should be healthy");
+        redlock.close(BOUND).await.expect("all nodes should be healthy");
         assert!(nodes.iter().all(|node| node.keys().is_empty()));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_a_majority_whose_clocks_jump_ahead_does_not_extend_and_the_old_deadline_stands() {
-    let (nodes, _, events, guard) = held(false).await;
+async fn g5_an_extension_fails_and_the_deadline_is_unchanged_if_a_majority_of_clocks_jump_ahead() {
+    let (nodes, _, events, guard) = held_lock(false).await;
     let (until, left) = (guard.valid_until(), guard.valid_for());
     jump(&nodes[..3], TTL / 2, ClockJump::Forward);
     let extended = guard.extend().await;
@@ -79,16 +81,20 @@ async fn g5_a_majority_whose_clocks_jump_ahead_does_not_extend_and_the_old_deadl
     };
     let ran_ahead = failures.iter().filter(|error| error.kind() == NodeErrorKind::ClockRanAhead);
     assert_eq!(ran_ahead.count(), 3, "{failures:?}");
-    assert_eq!(accused(&events), names(0..3));
-    assert_eq!((guard.is_valid(), guard.valid_until()), (true, until), "nothing has changed");
+    assert_eq!(reported_nodes(&events), names(0..3));
+    assert_eq!(
+        (guard.is_valid(), guard.valid_until()),
+        (true, until),
+        "the guard should be unchanged"
+    );
     let begun = Instant::now();
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert_eq!(begun.elapsed(), left - margin(TTL));
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_a_majority_whose_clocks_run_too_fast_costs_the_lock_by_its_old_deadline() {
-    let (nodes, _, events, guard) = held(true).await;
+async fn g5_the_lock_is_lost_by_its_old_deadline_if_a_majority_of_clocks_run_too_fast() {
+    let (nodes, _, events, guard) = held_lock(true).await;
     let left = guard.valid_for();
     nodes[..3].iter().for_each(|node| node.set_clock_rate(2.0));
     let begun = Instant::now();
@@ -96,41 +102,41 @@ async fn g5_a_majority_whose_clocks_run_too_fast_costs_the_lock_by_its_old_deadl
     assert_eq!(begun.elapsed(), left - margin(TTL));
     let failed = events.count(|event| matches!(event, Event::ExtendFailed { .. }));
     let extended = events.count(|event| matches!(event, Event::Extended { .. }));
-    assert!(failed > 5 && extended == 1, "{failed} extends failed, {extended} did not");
+    assert!(failed > 5 && extended == 1, "{failed} renewals failed, {extended} succeeded");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_whose_keys_outlive_one_jump_of_a_majority_is_kept() {
-    let (nodes, _, events, guard) = held(true).await;
+async fn a_lock_survives_one_clock_jump_on_a_majority_if_its_keys_do_not_expire() {
+    let (nodes, _, events, guard) = held_lock(true).await;
     jump(&nodes[2..], TTL / 2, ClockJump::Forward);
     sleep(5 * TTL).await;
     assert!(guard.is_valid());
-    assert_eq!(accused(&events), names(2..5));
+    assert_eq!(reported_nodes(&events), names(2..5));
     assert_eq!(events.count(|event| matches!(event, Event::ExtendFailed { .. })), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn clocks_that_jump_back_or_run_within_the_drift_are_not_accused() {
-    let (nodes, _, events, guard) = held(true).await;
+async fn clocks_that_jump_back_or_stay_within_the_drift_allowance_are_not_reported() {
+    let (nodes, _, events, guard) = held_lock(true).await;
     nodes.iter().zip([0.5, 0.9, 0.999, 1.001, 1.01]).for_each(|(n, rate)| n.set_clock_rate(rate));
     for _ in 0..20 {
         sleep(TTL / 2).await;
         jump(&nodes[1..3], TTL / 2, ClockJump::Backward);
     }
     assert!(guard.is_valid());
-    assert_eq!(accused(&events), Vec::<String>::new());
+    assert_eq!(reported_nodes(&events), Vec::<String>::new());
     assert_eq!(events.count(|event| matches!(event, Event::ExtendFailed { .. })), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_was_taken_up_has_nothing_to_measure_its_first_extend_by() {
-    let (nodes, redlock, events, guard) = held(false).await;
-    let lease = guard.into_lease().expect("it is held");
+async fn a_resumed_lease_has_no_baseline_for_checking_clocks_until_its_first_renewal() {
+    let (nodes, redlock, events, guard) = held_lock(false).await;
+    let lease = guard.into_lease().expect("the lock should still be held");
     jump(&nodes, TTL / 2, ClockJump::Forward);
-    let guard = redlock.resume_lease(&lease).await.expect("all nodes hold it");
-    assert_eq!(accused(&events), Vec::<String>::new());
+    let guard = redlock.resume_lease(&lease).await.expect("every node should still hold the lock");
+    assert_eq!(reported_nodes(&events), Vec::<String>::new());
     jump(&nodes, TTL / 2, ClockJump::Forward);
     let extended = guard.extend().await;
     assert!(matches!(extended, Err(Error::NoQuorum { .. })), "{extended:?}");
-    assert!(accused(&events).len() >= 3);
+    assert!(reported_nodes(&events).len() >= 3);
 }

@@ -1,5 +1,7 @@
-//! What comes too late: answers after the round or the deadline, and requests that arrive when a
-//! node has lost its data. None makes a second holder, revives a guard or leaves a key.
+//! Tests replies that arrive after the round or the deadline, and requests that arrive after a node
+//! has lost its data.
+//!
+//! Neither may create a second holder, revive a guard or leave a key behind.
 
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, MS, SOMEBODY, TTL, assert_no_residue, builder, cluster,
@@ -14,9 +16,11 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Sends what the work sends at its first poll, stops this thread past the deadline, as a debugger
-/// or an overbooked machine does, and only then looks at the answers, which other threads have
-/// brought. Work that is done at its first poll was never stalled: it is begun anew.
+/// Polls a future once so that it sends its requests, and then blocks this thread past the
+/// deadline, as a debugger or an overloaded host would.
+///
+/// Other threads receive the replies in the meantime. If the future completes on its first poll, it
+/// was never stalled, so `begin` is called again.
 async fn stalled<T, F: Future<Output = T>>(begin: impl Fn() -> F) -> T {
     loop {
         let mut work = Box::pin(begin());
@@ -38,7 +42,7 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_gets_no_guard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g6_a_client_stalled_past_its_deadline_while_extending_revives_nothing() {
+async fn g6_a_client_stalled_past_its_deadline_while_extending_does_not_revive_the_lock() {
     let cluster = cluster(5).await;
     let redlock = builder(&cluster).ttl(TTL / 2).time_limit(BOUND).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
@@ -51,7 +55,7 @@ async fn g6_a_client_stalled_past_its_deadline_while_extending_revives_nothing()
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_answers_kept_back_for_a_third_of_the_ttl_make_no_guard() {
+async fn g1_replies_delayed_for_a_third_of_the_ttl_produce_no_guard() {
     let (nodes, net, builder) = pipes(5);
     let redlock = builder.time_limit(5 * TTL).build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
@@ -60,14 +64,17 @@ async fn g1_answers_kept_back_for_a_third_of_the_ttl_make_no_guard() {
     let tried = redlock.try_lock("invoice:42").await;
     assert!(matches!(tried, Err(Error::NoQuorum { .. })), "{tried:?}");
     let took = start.elapsed();
-    assert!(took >= TTL / 3 && took < TTL / 2, "it is not waited for longer: {took:?}");
+    assert!(
+        took >= TTL / 3 && took < TTL / 2,
+        "the attempt should end after a third of the TTL: {took:?}"
+    );
     nodes.iter().for_each(|node| net.release(&node.name()));
     redlock.close(BOUND).await.unwrap();
     assert!(nodes.iter().all(|node| node.keys().is_empty()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn g6_an_extend_answered_after_the_old_deadline_revives_nothing() {
+async fn g6_an_extension_confirmed_after_the_old_deadline_does_not_revive_the_lock() {
     let (nodes, net, builder) = pipes(5);
     let redlock = builder.time_limit(5 * TTL).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
@@ -77,12 +84,12 @@ async fn g6_an_extend_answered_after_the_old_deadline_revives_nothing() {
     let extended = guard.extend().await;
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
     assert!(Instant::now().into_std() >= deadline);
-    // The keys are still there: now the nodes extend them, and say so.
+    // The keys have not expired yet, so the nodes extend them and reply with success.
     nodes.iter().for_each(|node| net.release(&node.name()));
     sleep(TTL / 2).await;
     assert!(
         nodes.iter().all(|node| node.keys() == ["invoice:42"]),
-        "it came in time for the nodes"
+        "the nodes should have extended the keys"
     );
     assert!(!guard.is_valid() && guard.valid_for().is_zero());
     assert_eq!(guard.lost().await, LostReason::Expired);
@@ -93,7 +100,7 @@ async fn g6_an_extend_answered_after_the_old_deadline_revives_nothing() {
 }
 
 #[tokio::test]
-async fn g4_commands_held_on_the_wire_and_delivered_after_the_round_leave_no_key() {
+async fn g4_commands_delivered_after_their_round_has_ended_leave_no_key() {
     let cluster = proxied(5).await;
     let redlock = builder(&cluster).time_limit(TTL / 4).ttl(MINUTE).build().unwrap();
     drop(redlock.lock("first").await.unwrap().release().await);
@@ -110,33 +117,38 @@ async fn g4_commands_held_on_the_wire_and_delivered_after_the_round_leave_no_key
 }
 
 #[tokio::test]
-async fn g4_commands_delivered_after_their_connection_was_given_up_leave_no_key() {
+async fn g4_commands_delivered_after_their_connection_was_abandoned_leave_no_key() {
     let (cluster, events) = (proxied(5).await, Events::default());
     let redlock = builder(&cluster).time_limit(TTL / 4).ttl(MINUTE).observer(events.clone());
     let redlock = redlock.build().unwrap();
-    // A lock waits for a quorum only, and a node that was never asked needs no release.
+    // Connect to every node first. `lock` waits only for a quorum, and a node that was never sent
+    // the request needs no release.
     redlock.connect().await.unwrap();
     (0..5).for_each(|index| cluster.proxy(index).hold());
     assert!(redlock.try_lock("invoice:42").await.is_err());
     events.until_only_gone(&cluster, 0b1_1111).await;
     (0..5).for_each(|index| cluster.proxy(index).release());
     assert_no_residue(&redlock, &cluster).await;
-    let owed = |index| {
+    let with_pending_releases = |index| {
         let name = node_name(&cluster, index);
         events.count(|event| {
             matches!(event, Event::NodeConnected { node, owed: 1.., .. } if **node == *name)
         })
     };
-    assert!((0..5).all(|index| owed(index) == 1), "it was pending on each: {:?}", events.all());
+    assert!(
+        (0..5).all(|index| with_pending_releases(index) == 1),
+        "a release should have been pending on each node: {:?}",
+        events.all()
+    );
 }
 
 #[tokio::test]
-async fn a_grant_that_comes_after_the_lock_was_won_is_one_more_node_that_holds_it() {
+async fn a_node_that_grants_after_the_quorum_also_holds_the_lock() {
     let (cluster, events) = (proxied(5).await, Events::default());
     let redlock = patient(&cluster).observer(events.clone());
     let redlock = redlock.build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
-    eventually("all are connected", async || {
+    eventually("every node is connected", async || {
         (0..5).all(|index| events.is_connected(&node_name(&cluster, index)))
     })
     .await;
@@ -144,21 +156,24 @@ async fn a_grant_that_comes_after_the_lock_was_won_is_one_more_node_that_holds_i
     let guard = redlock.lock("invoice:42").await.unwrap();
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "--ooo");
     (0..2).for_each(|index| cluster.proxy(index).release());
-    eventually("all hold it", async || owners(&cluster, "invoice:42", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || {
+        owners(&cluster, "invoice:42", 0).await == "ooooo"
+    })
+    .await;
     guard.release().await.unwrap();
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Three nodes, and two clients that reach them over networks of their own.
-struct Scene {
+/// Three nodes, and two clients that reach them over separate networks.
+struct Fixture {
     nodes: Vec<EmbeddedNode>,
     nets: [PipeNet; 2],
     clients: [Redlock; 2],
     begun: Instant,
 }
 
-impl Scene {
-    /// `time_limit` is that of the second client.
+impl Fixture {
+    /// Creates the fixture. Only the second client uses `time_limit` as its request timeout.
     async fn new(ttl: Duration, time_limit: Duration) -> Self {
         let (nodes, net, _) = pipes(3);
         let nets = [net, PipeNet::new(nodes.iter().cloned())];
@@ -167,12 +182,12 @@ impl Scene {
             let builder = Redlock::builder(urls).ttl(ttl).max_ttl(MAX_TTL);
             set(builder.connector(Arc::new(net.clone())), time_limit)
                 .build()
-                .expect("the settings are good")
+                .expect("the settings should be valid")
         };
         let clients = [client(&nets[0], |it, _| it), client(&nets[1], Builder::time_limit)];
         for client in &clients {
-            client.connect().await.expect("all nodes are well");
-            drop(client.lock("warm-up").await.expect("it is free"));
+            client.connect().await.expect("all nodes should be healthy");
+            drop(client.lock("warm-up").await.expect("the lock should be free"));
         }
         sleep(10 * MS).await;
         Self { nodes, nets, clients, begun: Instant::now() }
@@ -182,14 +197,17 @@ impl Scene {
         sleep_until(self.begun + moment).await;
     }
 
-    /// The second client asks for the lock: node 2 grants it and is flushed. The request to node 1
-    /// arrives when the key of the first client has expired there.
+    /// Starts an attempt by the second client. Node 2 grants the lock and is then flushed. The
+    /// request to node 1 is delayed until the first client's key has expired there.
     async fn compete(&self) -> JoinHandle<Result<Option<Guard>, Error>> {
         let [_, net] = &self.nets;
         net.hold("node-1");
         let trying = tokio::spawn(self.clients[1].try_lock("a").into_future());
         sleep(5 * MS).await;
-        assert!(self.nodes[2].keys().contains(&"a".to_owned()), "it has granted the lock");
+        assert!(
+            self.nodes[2].keys().contains(&"a".to_owned()),
+            "node 2 should have granted the lock"
+        );
         net.partition("node-2");
         self.nodes[2].wipe();
         let (net, node) = (net.clone(), self.nodes[1].clone());
@@ -202,59 +220,62 @@ impl Scene {
         trying
     }
 
-    async fn assert_alone(&self, first: &Guard, second: JoinHandle<Result<Option<Guard>, Error>>) {
-        let second = second.await.expect("no panic");
+    async fn assert_single_holder(
+        &self,
+        first: &Guard,
+        second: JoinHandle<Result<Option<Guard>, Error>>,
+    ) {
+        let second = second.await.expect("the task should not panic");
         let is_held = matches!(&second, Ok(Some(second)) if second.is_valid());
         assert!(!is_held || !first.is_valid(), "two holders after {:?}", self.begun.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_an_attempt_that_takes_nearly_a_ttl_wins_nothing_beside_a_holder() {
-    let scene = Scene::new(TTL, TTL * 19 / 20).await;
-    scene.nets[0].hold("node-2");
-    let first = scene.clients[0].lock("a").await.unwrap();
-    scene.until(TTL / 10).await;
-    let second = scene.compete().await;
-    scene.nets[0].release("node-2");
-    scene.nets[0].partition("node-1");
-    scene.assert_alone(&first, second).await;
+async fn g1_an_attempt_that_takes_nearly_a_ttl_does_not_create_a_second_holder() {
+    let fixture = Fixture::new(TTL, TTL * 19 / 20).await;
+    fixture.nets[0].hold("node-2");
+    let first = fixture.clients[0].lock("a").await.unwrap();
+    fixture.until(TTL / 10).await;
+    let second = fixture.compete().await;
+    fixture.nets[0].release("node-2");
+    fixture.nets[0].partition("node-1");
+    fixture.assert_single_holder(&first, second).await;
 }
 
-/// The acquire of the first client reaches node 2 after two thirds of the TTL, when that has
-/// granted the lock to another one and forgotten it.
+/// The first client's acquire request reaches node 2 after two thirds of the TTL. By then, that
+/// node has granted the lock to the second client and lost its data.
 #[tokio::test(start_paused = true)]
-async fn g1_a_key_that_was_set_late_extends_no_lock_beside_another_holder() {
-    let scene = Scene::new(TTL, TTL / 3).await;
-    scene.nets[0].hold("node-2");
-    let first = scene.clients[0].lock("a").await.unwrap();
-    scene.nets[0].partition("node-1");
-    scene.until(TTL * 7 / 10).await;
-    let second = scene.compete().await;
-    scene.nets[0].release("node-2");
-    scene.assert_alone(&first, second).await;
+async fn g1_a_key_that_was_set_late_does_not_renew_a_lock_that_another_client_holds() {
+    let fixture = Fixture::new(TTL, TTL / 3).await;
+    fixture.nets[0].hold("node-2");
+    let first = fixture.clients[0].lock("a").await.unwrap();
+    fixture.nets[0].partition("node-1");
+    fixture.until(TTL * 7 / 10).await;
+    let second = fixture.compete().await;
+    fixture.nets[0].release("node-2");
+    fixture.assert_single_holder(&first, second).await;
 }
 
-/// The keeper looks for missing keys after 5 ms, and then each time after twice as long: 5,115 ms
-/// after the start for the tenth time.
+/// The renewal task tries to repair the missing key after 5 ms and doubles the delay each time, so
+/// the tenth try happens 5,115 ms after the start.
 #[tokio::test(start_paused = true)]
-async fn g1_a_lock_without_keeper_that_is_repaired_at_its_end_is_not_extended_beside_another_holder()
- {
+async fn g1_a_late_repair_without_auto_renew_does_not_create_a_second_holder() {
     let ttl = 7_500 * MS;
-    let scene = Scene::new(ttl, ttl / 3).await;
-    scene.nodes[2].run(&["SET", "a", SOMEBODY, "PX", "5040"]);
-    let first = scene.clients[0].lock("a").without_auto_renew().await.unwrap();
-    scene.until(5_060 * MS).await;
-    let second = scene.compete().await;
-    scene.until(5_200 * MS).await;
-    scene.nets[0].partition("node-1");
-    scene.until(7_300 * MS).await;
+    let fixture = Fixture::new(ttl, ttl / 3).await;
+    fixture.nodes[2].run(&["SET", "a", SOMEBODY, "PX", "5040"]);
+    let first = fixture.clients[0].lock("a").without_auto_renew().await.unwrap();
+    fixture.until(5_060 * MS).await;
+    let second = fixture.compete().await;
+    fixture.until(5_200 * MS).await;
+    fixture.nets[0].partition("node-1");
+    fixture.until(7_300 * MS).await;
     drop(first.extend().await);
-    scene.assert_alone(&first, second).await;
+    fixture.assert_single_holder(&first, second).await;
 }
 
-/// Sends what `work` sends, and looks at the replies only after a while, as a process that was
-/// stopped.
+/// Polls `work` once so that it sends its requests, and does not poll it again for `span`, as if
+/// the process had been paused.
 async fn stalled_for<T>(work: impl Future<Output = T>, span: Duration) -> T {
     let mut work = pin!(work);
     assert!(work.as_mut().now_or_never().is_none());
@@ -263,7 +284,7 @@ async fn stalled_for<T>(work: impl Future<Output = T>, span: Duration) -> T {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_a_verdict_counts_within_a_third_of_the_ttl_whatever_was_requested() {
+async fn g1_a_verdict_counts_only_within_a_third_of_the_ttl_regardless_of_the_request_timeout() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.time_limit(5 * TTL).build().unwrap();
     drop(redlock.lock("warm-up").await.unwrap());
@@ -280,11 +301,11 @@ async fn g1_a_verdict_counts_within_a_third_of_the_ttl_whatever_was_requested() 
     }
     sleep(10 * MS).await;
     let is_held = |key: &String| ["a", "b", "c"].contains(&key.as_str());
-    assert!(!nodes.iter().any(|node| node.keys().iter().any(is_held)), "nothing is left");
+    assert!(!nodes.iter().any(|node| node.keys().iter().any(is_held)), "no key should remain");
 }
 
 #[tokio::test(start_paused = true)]
-async fn g6_an_extend_that_takes_more_than_a_third_of_the_ttl_moves_nothing_and_repairs_nothing() {
+async fn g6_an_extension_slower_than_a_third_of_the_ttl_neither_moves_the_deadline_nor_repairs() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -304,5 +325,8 @@ async fn g6_an_extend_that_takes_more_than_a_third_of_the_ttl_moves_nothing_and_
     let lease = guard.into_lease().unwrap();
     let late = stalled_for(redlock.resume_lease(&lease), TTL * 4 / 10).await.unwrap_err();
     assert!(matches!(late, Error::TooLate { .. }), "{late}");
-    assert!(redlock.resume_lease(&lease).await.unwrap().is_valid(), "it can still be resumed");
+    assert!(
+        redlock.resume_lease(&lease).await.unwrap().is_valid(),
+        "the lease should still be resumable"
+    );
 }

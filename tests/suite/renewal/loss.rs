@@ -1,5 +1,6 @@
-//! Loss is reported in time (promise G5): to the millisecond in paused time, and on real nodes by a
-//! real clock.
+//! Tests that the loss of a lock is reported in time (guarantee G5).
+//!
+//! Most tests check this to the millisecond in paused time. The last test uses the real clock.
 
 use crate::support::{
     BOUND, Dice, Events, MS, TTL, assert_no_residue, cluster, eventually, margin, pipes, redlock,
@@ -17,66 +18,67 @@ use std::time;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Whatever never comes is not waited for.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Limits each wait, so that a missing report fails the test instead of hanging it.
+const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(start_paused = true)]
-async fn g5_loss_is_told_exactly_at_its_notice_for_100_seeds_of_moments_and_faults() {
+async fn g5_loss_is_reported_exactly_at_the_notice_time_for_100_random_fault_schedules() {
     for seed in 0..100 {
         let mut dice = Dice::new(seed);
-        let (stage, guard) = Stage::set(&mut dice).await;
+        let (fixture, guard) = Fixture::new(&mut dice).await;
         let until = dice.below(3 * TTL);
         let watch = Watch::on(&guard);
-        let work = timeout(PATIENCE, guard.run(watch.work()));
-        let fate = async {
+        let work = timeout(WAIT_LIMIT, guard.run(watch.work()));
+        let inject_faults = async {
             sleep(until).await;
             let count = 3 + dice.up_to(3);
-            stage.break_some(&mut dice, count);
+            fixture.break_some(&mut dice, count);
             last_deadline(&guard).await
         };
-        let (ran, reason, deadline) = tokio::join!(work, watch.reported(&guard), fate);
+        let (ran, reason, deadline) = tokio::join!(work, watch.reported(&guard), inject_faults);
         let notice = deadline - margin(TTL);
-        let what = format!("seed {seed}, {until:?} after the acquire: {:?}", stage.log());
-        assert_eq!(reason, LostReason::Expired, "{what}");
-        assert_eq!(watch.lost_at(), Some(notice), "{what}");
-        assert_eq!(watch.dropped_at(), Some(notice), "{what}");
-        let ran = ran.expect("the work is dropped");
-        assert!(matches!(ran, Err(Error::Lost { reason: LostReason::Expired, .. })), "{what}");
-        assert_stays_lost(&guard, &stage).await;
+        let context = format!("seed {seed}, {until:?} after the acquire: {:?}", fixture.log());
+        assert_eq!(reason, LostReason::Expired, "{context}");
+        assert_eq!(watch.lost_at(), Some(notice), "{context}");
+        assert_eq!(watch.dropped_at(), Some(notice), "{context}");
+        let ran = ran.expect("`run` should cancel the work");
+        assert!(matches!(ran, Err(Error::Lost { reason: LostReason::Expired, .. })), "{context}");
+        assert_stays_lost(&guard, &fixture).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_nothing_is_told_while_a_majority_is_healthy() {
+async fn g5_no_loss_is_reported_while_a_majority_is_healthy() {
     for seed in 0..50 {
         let mut dice = Dice::new(seed);
-        let (stage, guard) = Stage::set(&mut dice).await;
+        let (fixture, guard) = Fixture::new(&mut dice).await;
         let watch = Watch::on(&guard);
-        let fate = async {
+        let inject_faults = async {
             sleep(dice.below(TTL)).await;
             let count = dice.up_to(3);
-            stage.break_some(&mut dice, count);
+            fixture.break_some(&mut dice, count);
             sleep(4 * TTL).await;
         };
         tokio::select! {
             biased;
-            reason = guard.lost() => panic!("seed {seed}: {reason}, with {:?}", stage.log()),
-            ran = guard.run(watch.work()) => panic!("seed {seed}: {ran:?}, with {:?}", stage.log()),
-            () = fate => {}
+            reason = guard.lost() => panic!("seed {seed}: {reason}, with {:?}", fixture.log()),
+            ran = guard.run(watch.work()) => panic!("seed {seed}: {ran:?}, with {:?}", fixture.log()),
+            () = inject_faults => {}
         }
         assert!(guard.is_valid(), "seed {seed}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_loss_is_told_in_time_while_an_extend_is_in_flight_and_unanswered() {
+async fn g5_loss_is_reported_in_time_while_an_extension_is_waiting_for_replies() {
     let (nodes, net, builder) = pipes(5);
     let redlock = builder.time_limit(5 * TTL).build().unwrap();
     let guard = redlock.lock("r").without_auto_renew().await.unwrap();
     let deadline = guard.valid_until().unwrap();
     nodes[..3].iter().for_each(|node| net.hold(&node.name()));
-    let own = async {
-        // A request has a third of the TTL at most: this one until after the deadline.
+    let extension = async {
+        // A request times out after at most a third of the TTL, so this one is still in flight at
+        // the deadline.
         sleep(TTL * 7 / 10).await;
         guard.extend().await
     };
@@ -84,14 +86,14 @@ async fn g5_loss_is_told_in_time_while_an_extend_is_in_flight_and_unanswered() {
         let reason = lost(&guard).await;
         (reason, Instant::now())
     };
-    let (extended, (reason, at)) = tokio::join!(own, reported);
+    let (extended, (reason, at)) = tokio::join!(extension, reported);
     assert!(nodes[..3].iter().all(|node| net.relay(&node.name()).unanswered() > 0));
     assert_eq!((reason, at), (LostReason::Expired, Instant::from(deadline) - margin(TTL)));
     assert!(matches!(extended, Err(Error::Lost { .. })), "{extended:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_a_majority_that_is_proven_gone_is_told_at_the_next_extend() {
+async fn g5_a_lost_majority_is_reported_by_the_next_renewal() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
@@ -99,7 +101,7 @@ async fn g5_a_majority_that_is_proven_gone_is_told_at_the_next_extend() {
     nodes[..3].iter().for_each(EmbeddedNode::wipe);
     let deadline = guard.valid_until().unwrap();
     assert_eq!(lost(&guard).await, LostReason::MajorityGone);
-    // A third of the TTL is when the keeper asks; it does not wait for the deadline.
+    // The renewal task checks the keys within a third of the TTL, long before the deadline.
     assert!(Instant::now() < Instant::from(deadline) - TTL / 2);
     assert!(!guard.is_valid());
 }
@@ -113,9 +115,10 @@ async fn g5_the_maximum_hold_time_ends_a_healthy_lock_in_time() {
     let guard = redlock.lock("r").max_hold(3 * TTL).await.unwrap();
     let watch = Watch::on(&guard);
     let (ran, reason) =
-        tokio::join!(timeout(PATIENCE, guard.run(watch.work())), watch.reported(&guard));
+        tokio::join!(timeout(WAIT_LIMIT, guard.run(watch.work())), watch.reported(&guard));
     assert_eq!(reason, LostReason::MaxHold);
-    let (end, reported_at) = (begun + 3 * TTL, watch.lost_at().expect("reported"));
+    let (end, reported_at) =
+        (begun + 3 * TTL, watch.lost_at().expect("the loss should have been reported"));
     assert!(
         (end - margin(TTL)..=end - 5 * MS).contains(&reported_at),
         "{:?} too early",
@@ -128,17 +131,17 @@ async fn g5_the_maximum_hold_time_ends_a_healthy_lock_in_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g5_without_a_keeper_and_with_a_tiny_ttl_loss_is_told_before_the_end() {
+async fn g5_loss_is_reported_before_the_deadline_without_auto_renew_even_with_a_tiny_ttl() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
-    // Below 4 ms the validity ends before a timer of whole milliseconds can fire.
+    // With a TTL below 4 ms, the validity ends before a timer with millisecond resolution can fire.
     for ttl in [4, 5, 8, 20, 100, 499, 500, 501, 10_000].map(|ms| ms * MS) {
         let guard = redlock.lock("r").ttl(ttl).without_auto_renew().await.unwrap();
         let deadline = Instant::from(guard.valid_until().unwrap());
         assert_eq!(lost(&guard).await, LostReason::Expired);
         assert!(Instant::now() < deadline, "TTL {ttl:?}");
-        // Where the validity leaves room for it, by the promised margin; the timer counts whole
-        // milliseconds.
+        // If the validity is long enough, the report comes early by the guaranteed margin. Allow 1
+        // ms for timer rounding.
         if ttl >= 20 * MS {
             assert!(deadline - Instant::now() > margin(ttl) - MS, "TTL {ttl:?}");
         }
@@ -147,7 +150,7 @@ async fn g5_without_a_keeper_and_with_a_tiny_ttl_loss_is_told_before_the_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_waiter_is_told_and_the_event_is_told_once() {
+async fn a_loss_wakes_every_lost_future_and_emits_one_event() {
     let (nodes, _net, builder) = pipes(5);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -156,14 +159,18 @@ async fn every_waiter_is_told_and_the_event_is_told_once() {
     nodes[..3].iter().for_each(EmbeddedNode::pause);
     let reported = waiters.await;
     assert!(reported.into_iter().all(|reason| reason.unwrap() == LostReason::Expired));
-    assert_eq!(guard.lost().now_or_never(), Some(LostReason::Expired), "also who asks late");
+    assert_eq!(
+        guard.lost().now_or_never(),
+        Some(LostReason::Expired),
+        "a future created after the loss should resolve immediately"
+    );
     drop(guard);
     sleep(2 * TTL).await;
     assert_eq!(losses(&events), [LostReason::Expired]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_for_the_loss_ends_with_the_release_and_with_the_drop_of_the_guard() {
+async fn the_lost_future_resolves_when_the_guard_is_released_or_dropped() {
     let (_nodes, _net, builder) = pipes(5);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -178,13 +185,13 @@ async fn waiting_for_the_loss_ends_with_the_release_and_with_the_drop_of_the_gua
     assert_eq!(
         lost.await,
         LostReason::Released,
-        "it outlives its guard, and was never polled before"
+        "a future that is first polled after the drop should resolve"
     );
-    assert_eq!(losses(&events), [], "a release is no loss");
+    assert_eq!(losses(&events), [], "a release should not emit a loss event");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_stays_a_loss_for_a_waiter_that_hears_of_it_after_the_guard_is_gone() {
+async fn the_lost_future_keeps_the_original_reason_after_the_guard_is_dropped() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("r").await.unwrap();
@@ -196,7 +203,7 @@ async fn a_loss_stays_a_loss_for_a_waiter_that_hears_of_it_after_the_guard_is_go
 }
 
 async fn lost(guard: &Guard) -> LostReason {
-    timeout(PATIENCE, guard.lost()).await.expect("the loss is reported")
+    timeout(WAIT_LIMIT, guard.lost()).await.expect("the loss should be reported")
 }
 
 fn losses(events: &Events) -> Vec<LostReason> {
@@ -207,10 +214,11 @@ fn losses(events: &Events) -> Vec<LostReason> {
     events.all().into_iter().filter_map(reason).collect()
 }
 
-/// The deadline that no extend has moved any more, a moment before its notice.
+/// Waits until just before the loss must be reported, and returns the deadline that no renewal has
+/// moved by then.
 async fn last_deadline(guard: &Guard) -> Instant {
     loop {
-        let until = guard.valid_until().expect("not lost before its notice");
+        let until = guard.valid_until().expect("the lock should be valid until its notice time");
         sleep_until(Instant::from(until) - margin(TTL) - MS).await;
         if guard.valid_until() == Some(until) {
             return until.into();
@@ -218,10 +226,11 @@ async fn last_deadline(guard: &Guard) -> Instant {
     }
 }
 
-/// Lost is final, also when all nodes are back, the key with them.
-async fn assert_stays_lost(guard: &Guard, stage: &Stage) {
+/// Asserts that the lock stays lost, even after all nodes have recovered and may still have its
+/// key.
+async fn assert_stays_lost(guard: &Guard, fixture: &Fixture) {
     assert!(!guard.is_valid());
-    stage.heal();
+    fixture.heal();
     sleep(TTL / 4).await;
     assert!(matches!(guard.extend().await, Err(Error::Lost { .. })));
     assert!(matches!(guard.run(async {}).await, Err(Error::Lost { .. })));
@@ -229,39 +238,38 @@ async fn assert_stays_lost(guard: &Guard, stage: &Stage) {
     assert_eq!((guard.valid_for(), guard.valid_until()), (Duration::ZERO, None));
 }
 
-/// Five nodes behind wires of different lengths, so that a fault can strike while an extend is in
-/// flight.
-struct Stage {
+/// Five nodes with different latencies, so that a fault can occur while a renewal is in flight.
+struct Fixture {
     nodes: Vec<EmbeddedNode>,
     net: PipeNet,
     _redlock: Redlock,
     faults: RefCell<Vec<String>>,
 }
 
-impl Stage {
-    async fn set(dice: &mut Dice) -> (Self, Guard) {
+impl Fixture {
+    async fn new(dice: &mut Dice) -> (Self, Guard) {
         let (nodes, net, builder) = pipes(5);
         for node in &nodes {
             net.relay(&node.name()).slow(dice.below(30 * MS));
         }
-        let redlock = builder.seed(dice.draw()).build().expect("the settings are good");
-        let guard = redlock.lock("r").await.expect("nothing is broken yet");
+        let redlock = builder.seed(dice.draw()).build().expect("the settings should be valid");
+        let guard = redlock.lock("r").await.expect("the lock should be acquired");
         (Self { nodes, net, _redlock: redlock, faults: RefCell::default() }, guard)
     }
 
-    /// Breaks this many nodes, each in a way of its own.
+    /// Injects a random fault on each of `count` nodes.
     fn break_some(&self, dice: &mut Dice, count: usize) {
         let first = dice.up_to(self.nodes.len());
         for i in 0..count {
             let node = &self.nodes[(first + i) % self.nodes.len()];
-            let wire = self.net.relay(&node.name());
+            let relay = self.net.relay(&node.name());
             let name = match dice.up_to(6) {
                 0 => (node.pause(), "pause").1,
                 1 => (node.crash(), "crash").1,
-                2 => (wire.partition(), "partition").1,
-                3 => (wire.partition_oneway(Direction::Requests), "requests lost").1,
-                4 => (wire.partition_oneway(Direction::Replies), "replies lost").1,
-                _ => (wire.hold(), "hold").1,
+                2 => (relay.partition(), "partition").1,
+                3 => (relay.partition_oneway(Direction::Requests), "requests lost").1,
+                4 => (relay.partition_oneway(Direction::Replies), "replies lost").1,
+                _ => (relay.hold(), "hold").1,
             };
             self.faults.borrow_mut().push(format!("{name} {}", node.name()));
         }
@@ -270,7 +278,7 @@ impl Stage {
     fn heal(&self) {
         for node in &self.nodes {
             node.resume();
-            node.restart().expect("a pipe needs no port");
+            node.restart().expect("restarting a pipe node should not fail");
             self.net.repair(&node.name());
         }
     }
@@ -280,7 +288,7 @@ impl Stage {
     }
 }
 
-/// When a holder heard of the loss, and when its work was dropped.
+/// Records when the loss was reported, and when the holder's work was dropped.
 #[derive(Default)]
 struct Watch {
     lost_at: Cell<Option<Instant>>,
@@ -299,7 +307,7 @@ impl Watch {
         reason
     }
 
-    /// Work without an end.
+    /// Returns a future that never completes, and records when it is dropped.
     fn work(&self) -> impl Future<Output = ()> + use<> {
         let flag = DropFlag(Rc::clone(&self.dropped_at));
         async move {
@@ -325,98 +333,114 @@ impl Drop for DropFlag {
     }
 }
 
-/// How many guards hear of one frozen majority.
+/// The number of guards that are held each time a majority is paused.
 const GUARDS: u32 = 50;
-/// How often a majority is frozen: a hundred tries in all.
+/// How many times a majority is paused in one measurement, for a total of 100 trials.
 const FREEZES: u32 = 2;
-/// How many of the hundred may not count because the machine was late itself.
-const DISCARDED: usize = 5;
-/// How often a machine that was late more often is asked again.
+/// How many of the 100 trials may be discarded because the host's own timers were late.
+const MAX_DISCARDED: usize = 5;
+/// How many measurements to try before concluding that the host is too busy.
 const MEASUREMENTS: usize = 8;
 
 #[tokio::test]
-async fn g5_loss_is_told_before_the_validity_ends_in_100_tries_with_a_frozen_majority() {
+async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_paused_majority() {
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
     let mut dice = Dice::new(5);
     for measurement in 1..=MEASUREMENTS {
-        let mut tries = Vec::new();
+        let mut trials = Vec::new();
         for _ in 0..FREEZES {
-            tries.extend(freeze_once(&cluster, &redlock, &mut dice).await);
+            trials.extend(freeze_once(&cluster, &redlock, &mut dice).await);
         }
-        assert_eq!(tries.len(), 100);
-        let (counted, discarded): (Vec<Try>, Vec<Try>) = tries.into_iter().partition(Try::counts);
-        for each in &counted {
-            assert!(each.reported_at < each.deadline, "{each:?}");
-            assert_eq!(each.reason, LostReason::Expired);
+        assert_eq!(trials.len(), 100);
+        let (counted, discarded): (Vec<Trial>, Vec<Trial>) =
+            trials.into_iter().partition(Trial::counts);
+        for trial in &counted {
+            assert!(trial.reported_at < trial.deadline, "{trial:?}");
+            assert_eq!(trial.reason, LostReason::Expired);
         }
-        if discarded.len() <= DISCARDED {
+        if discarded.len() <= MAX_DISCARDED {
             return assert_no_residue(&redlock, &cluster).await;
         }
-        eprintln!("measurement {measurement}: the machine was late {} times", discarded.len());
+        eprintln!(
+            "measurement {measurement}: the control timers were late {} times",
+            discarded.len()
+        );
     }
-    panic!("the machine is too busy: its own timers were late in every measurement");
+    panic!("the host is too busy: the control timers were late too often in every measurement");
 }
 
-/// What became of one guard.
+/// The outcome for one guard.
 #[derive(Debug)]
-struct Try {
-    /// The end of the validity that no extend moved any more.
+struct Trial {
+    /// The end of the validity after the last successful renewal.
     deadline: time::Instant,
     reason: LostReason,
     reported_at: time::Instant,
-    /// When timers of its own for the same moment had fired.
+    /// When the later of the two control timers fired. Both were set for the notice time.
     control_at: time::Instant,
 }
 
-impl Try {
-    /// Whether this machine was able to be in time at all.
+impl Trial {
+    /// Returns `true` if the control timers fired before the deadline, which shows that the host
+    /// was able to report the loss in time.
     fn counts(&self) -> bool {
         self.control_at < self.deadline
     }
 }
 
-/// Many guards taken at staggered moments of the keeper's interval; then a majority freezes, and
-/// each guard hears of it.
-async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> Vec<Try> {
+/// Acquires many locks at staggered points in the renewal interval, pauses a majority of the nodes,
+/// and returns the outcome for each guard.
+async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> Vec<Trial> {
     let mut watches = Vec::new();
     for number in 0..GUARDS {
-        let guard = redlock.lock(format!("r:{number}")).wait_for(BOUND).await.expect("it is free");
+        let guard = redlock
+            .lock(format!("r:{number}"))
+            .wait_for(BOUND)
+            .await
+            .expect("the lock should be free");
         watches.push(tokio::spawn(watch(guard)));
         sleep(dice.below(2 * TTL / 3 / GUARDS)).await;
     }
     let first = dice.up_to(cluster.len());
     let majority = (0..3).map(|i| cluster.node((first + i) % cluster.len()));
     let majority: Vec<_> = majority.collect();
-    join_all(majority.iter().map(|node| async { node.pause().await.expect("it freezes") })).await;
-    let tries = join_all(watches).await;
-    join_all(majority.iter().map(|node| async { node.resume().await.expect("it thaws") })).await;
+    join_all(
+        majority.iter().map(|node| async { node.pause().await.expect("the node should pause") }),
+    )
+    .await;
+    let trials = join_all(watches).await;
+    join_all(
+        majority.iter().map(|node| async { node.resume().await.expect("the node should resume") }),
+    )
+    .await;
     eventually("a majority is back", async || {
         matches!(redlock.try_lock("back").await, Ok(Some(_)))
     })
     .await;
-    tries.into_iter().map(|watch| watch.expect("no watch panics")).collect()
+    trials.into_iter().map(|watch| watch.expect("the watcher task should not panic")).collect()
 }
 
-/// Waits for the loss, between two timers that control whether this machine was in time.
-async fn watch(guard: Guard) -> Try {
+/// Waits for the loss, and uses two control timers to check whether the host was running on time.
+async fn watch(guard: Guard) -> Trial {
     let guard = Arc::new(guard);
     let before = tokio::spawn(control(Arc::clone(&guard)));
     let lost = guard.lost();
     let reported = tokio::spawn(async move { (lost.await, time::Instant::now()) });
-    // Who is held up between the first of three that are woken together and the last has been late
-    // as well.
+    // The three tasks are woken together. With a control timer on each side, a stall between the
+    // first and the last also counts as the host being late.
     let after = tokio::spawn(control(Arc::clone(&guard)));
-    let [before, after] = [before.await, after.await].map(|control| control.expect("it ends"));
-    let (reason, reported_at) = reported.await.expect("waiting does not panic");
+    let [before, after] = [before.await, after.await]
+        .map(|control| control.expect("the control task should not panic"));
+    let (reason, reported_at) = reported.await.expect("the waiting task should not panic");
     assert!(!guard.is_valid());
-    Try { deadline: after.0, reason, reported_at, control_at: before.1.max(after.1) }
+    Trial { deadline: after.0, reason, reported_at, control_at: before.1.max(after.1) }
 }
 
-/// The end of the validity that no extend moved any more, and when a timer fired that was set for
-/// when that has to be reported.
+/// Runs a timer for the moment when the loss must be reported. Returns the final deadline and the
+/// time at which the timer fired.
 async fn control(guard: Arc<Guard>) -> (time::Instant, time::Instant) {
-    let mut deadline = guard.valid_until().expect("just taken");
+    let mut deadline = guard.valid_until().expect("a new lock should be valid");
     loop {
         sleep_until((deadline - margin(TTL)).into()).await;
         let now = time::Instant::now();

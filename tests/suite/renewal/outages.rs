@@ -1,4 +1,5 @@
-//! A held lock survives the outage that the reference promises: about six seconds with a TTL of ten.
+//! Tests that a held lock survives an outage of a majority for as long as `docs/reference.md`
+//! states: six seconds with a TTL of ten seconds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -25,7 +26,8 @@ enum Fault {
     Loading,
 }
 
-/// A clock whose wall time follows paused time too, so that a transferred lease gets older.
+/// A clock whose wall-clock time also follows tokio's paused time, so that a transferred lease
+/// ages.
 #[derive(Debug)]
 pub(crate) struct PausedClock(pub(crate) tokio::time::Instant, pub(crate) SystemTime);
 
@@ -44,23 +46,27 @@ impl Clock for PausedClock {
 }
 
 /// Three nodes and a connected handle.
-struct Scene {
+struct Fixture {
     nodes: Vec<EmbeddedNode>,
     net: PipeNet,
     redlock: Redlock,
     events: Events,
 }
 
-impl Scene {
+impl Fixture {
     async fn new(can_track: bool) -> Self {
         let ((nodes, net, builder), events) = (pipes(3), Events::default());
         if !can_track {
             nodes.iter().for_each(EmbeddedNode::refuse_tracking);
         }
         let clock = Arc::new(PausedClock(tokio::time::Instant::now(), SystemTime::now()));
-        let redlock =
-            builder.clock(clock).ttl(TTL).observer(events.clone()).build().expect("it is valid");
-        redlock.connect().await.expect("all nodes are healthy");
+        let redlock = builder
+            .clock(clock)
+            .ttl(TTL)
+            .observer(events.clone())
+            .build()
+            .expect("the settings should be valid");
+        redlock.connect().await.expect("all nodes should be healthy");
         Self { nodes, net, redlock, events }
     }
 
@@ -78,7 +84,7 @@ impl Scene {
     fn end(&self, index: usize) {
         let node = &self.nodes[index];
         node.resume();
-        node.restart().expect("it needs no port");
+        node.restart().expect("restarting a pipe node should not fail");
         node.fail_with(None);
         self.net.repair(&node.name());
     }
@@ -101,82 +107,82 @@ async fn a_lock_survives_six_seconds_of_every_fault_at_every_phase() {
     for fault in [Frozen, Partitioned, RepliesLost, Restarted, Loading] {
         // The first renewal is due between 3,000 and 3,333 ms.
         for phase in [10, 1_500, 2_900, 3_000, 3_100, 3_200, 3_300, 3_400, 5_000, 6_200] {
-            let scene = Scene::new(true).await;
-            let guard = scene.redlock.lock("a").await.unwrap();
+            let fixture = Fixture::new(true).await;
+            let guard = fixture.redlock.lock("a").await.unwrap();
             sleep(phase * MS).await;
-            scene.outage(fault, OUTAGE).await;
-            assert!(survives(&guard).await, "{fault:?} from {phase} ms on");
+            fixture.outage(fault, OUTAGE).await;
+            assert!(survives(&guard).await, "the lock was lost: {fault:?} starting at {phase} ms");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_node_that_granted_after_the_verdict_keeps_the_lock_alive_after_a_restart() {
-    let scene = Scene::new(true).await;
-    scene.net.relay("node-0").slow(5 * MS);
-    let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+    let fixture = Fixture::new(true).await;
+    fixture.net.relay("node-0").slow(5 * MS);
+    let guard = fixture.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
     sleep(2_900 * MS).await;
-    scene.nodes[2].crash();
-    scene.outage(Fault::Restarted, 5_000 * MS).await;
+    fixture.nodes[2].crash();
+    fixture.outage(Fault::Restarted, 5_000 * MS).await;
     assert!(survives(&guard).await);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_with_hold_at_least_can_be_resumed_in_its_last_third() {
     for can_track in [true, false] {
-        let scene = Scene::new(can_track).await;
-        let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+        let fixture = Fixture::new(can_track).await;
+        let guard = fixture.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
         let lease = guard.into_lease().unwrap();
         sleep(TTL * 9 / 10).await;
-        assert!(survives(&scene.redlock.resume_lease(&lease).await.unwrap()).await);
+        assert!(survives(&fixture.redlock.resume_lease(&lease).await.unwrap()).await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_can_be_resumed_after_an_earlier_attempt_ran_late() {
+async fn a_lease_can_be_resumed_after_an_earlier_attempt_timed_out() {
     for can_track in [true, false] {
-        let scene = Scene::new(can_track).await;
-        let lease = scene.redlock.lock("a").await.unwrap().into_lease().unwrap();
+        let fixture = Fixture::new(can_track).await;
+        let lease = fixture.redlock.lock("a").await.unwrap().into_lease().unwrap();
         sleep(TTL / 2).await;
-        let outage = scene.outage(Fault::RepliesLost, TTL / 3);
-        let ((), failed) = tokio::join!(biased; outage, scene.redlock.resume_lease(&lease));
+        let outage = fixture.outage(Fault::RepliesLost, TTL / 3);
+        let ((), failed) = tokio::join!(biased; outage, fixture.redlock.resume_lease(&lease));
         assert!(matches!(failed, Err(Error::NoQuorum { .. })), "{failed:?}");
         sleep(200 * MS).await;
-        assert!(survives(&scene.redlock.resume_lease(&lease).await.unwrap()).await);
+        assert!(survives(&fixture.redlock.resume_lease(&lease).await.unwrap()).await);
     }
 }
 
-/// The test plays the delayed request that sets the key again after a flush.
+/// The test's own `SET` simulates a delayed request that recreates the key after a flush.
 #[tokio::test(start_paused = true)]
-async fn g1_a_lease_is_not_resumed_by_a_late_key_on_a_node_that_has_lost_its_data() {
+async fn g1_a_late_key_on_a_node_that_lost_its_data_does_not_count_toward_resuming_a_lease() {
     for can_track in [true, false] {
-        let scene = Scene::new(can_track).await;
-        let lease = scene.redlock.lock("a").await.unwrap().into_lease().unwrap();
+        let fixture = Fixture::new(can_track).await;
+        let lease = fixture.redlock.lock("a").await.unwrap().into_lease().unwrap();
         sleep(TTL * 8 / 10).await;
-        let value = scene.nodes[0].run(&["GET", "a"]).text().unwrap().to_owned();
-        scene.nodes[0].wipe();
-        scene.nodes[0].run(&["SET", "a", &value, "PX", "10000"]);
-        scene.begin(1, Fault::Partitioned);
-        let error = scene.redlock.resume_lease(&lease).await.unwrap_err();
+        let value = fixture.nodes[0].run(&["GET", "a"]).text().unwrap().to_owned();
+        fixture.nodes[0].wipe();
+        fixture.nodes[0].run(&["SET", "a", &value, "PX", "10000"]);
+        fixture.begin(1, Fault::Partitioned);
+        let error = fixture.redlock.resume_lease(&lease).await.unwrap_err();
         assert!(error.to_string().contains("set too late"), "{error}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_downgraded_lock_survives_a_restart_of_a_majority() {
-    let scene = Scene::new(true).await;
-    let guard = scene.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
+    let fixture = Fixture::new(true).await;
+    let guard = fixture.redlock.lock("a").hold_at_least(3 * TTL).await.unwrap();
     sleep(2_900 * MS).await;
-    let outage = scene.outage(Fault::Restarted, 5_000 * MS);
+    let outage = fixture.outage(Fault::Restarted, 5_000 * MS);
     let ((), reading) = tokio::join!(biased; outage, guard.downgrade());
     assert!(timeout(TTL, reading.unwrap().lost()).await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn g7_connection_attempts_are_frequent_only_while_a_renewal_fails() {
-    let scene = Scene::new(true).await;
-    let relay = scene.net.relay("node-0");
-    let guard = scene.redlock.lock("a").await.unwrap();
+    let fixture = Fixture::new(true).await;
+    let relay = fixture.net.relay("node-0");
+    let guard = fixture.redlock.lock("a").await.unwrap();
     let most_attempts = async |seconds: u32| {
         let mut most = 0;
         for _ in 0..seconds * 20 {
@@ -185,25 +191,25 @@ async fn g7_connection_attempts_are_frequent_only_while_a_renewal_fails() {
         }
         most
     };
-    scene.begin(0, Fault::Frozen);
-    assert_eq!(most_attempts(20).await, 1, "the other nodes are a quorum");
-    scene.begin(1, Fault::Frozen);
+    fixture.begin(0, Fault::Frozen);
+    assert_eq!(most_attempts(20).await, 1, "attempts should not overlap while a quorum is healthy");
+    fixture.begin(1, Fault::Frozen);
     assert_eq!(most_attempts(13).await, 8);
     assert!(!guard.is_valid());
-    assert_eq!(most_attempts(10).await, 1, "the lock is lost");
-    assert_eq!(scene.events.count(|event| matches!(event, Event::NodeDown { .. })), 2);
+    assert_eq!(most_attempts(10).await, 1, "attempts should not overlap once the lock is lost");
+    assert_eq!(fixture.events.count(|event| matches!(event, Event::NodeDown { .. })), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn frequent_attempts_do_not_starve_a_slow_handshake() {
-    let scene = Scene::new(true).await;
-    let guard = scene.redlock.lock("a").await.unwrap();
+async fn frequent_connection_attempts_do_not_starve_a_slow_handshake() {
+    let fixture = Fixture::new(true).await;
+    let guard = fixture.redlock.lock("a").await.unwrap();
     sleep(2_900 * MS).await;
-    (0..2).for_each(|index| scene.begin(index, Fault::Restarted));
+    (0..2).for_each(|index| fixture.begin(index, Fault::Restarted));
     sleep(2_000 * MS).await;
-    for node in &scene.nodes[..2] {
+    for node in &fixture.nodes[..2] {
         // A round trip takes 300 ms, and a handshake needs several.
-        scene.net.relay(&node.name()).slow(150 * MS);
+        fixture.net.relay(&node.name()).slow(150 * MS);
         node.restart().unwrap();
     }
     assert!(survives(&guard).await);

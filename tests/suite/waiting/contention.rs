@@ -1,4 +1,5 @@
-//! Many who want the same lock at once: one has it at a time (promise G1), and all get it in turn.
+//! Tests that competing clients hold a lock one at a time (guarantee G1), and that each of them
+//! eventually acquires it.
 
 use crate::support::{
     BOUND, Dice, MAX_TTL, MS, cluster, eventually, holders, pipes, proxied, redlock,
@@ -30,26 +31,27 @@ async fn g1_three_clients_race_for_300_rounds_and_exactly_one_wins_each() {
         let race = Arc::clone(&race);
         tokio::spawn(async move { race.run(client).await })
     });
-    let racers = timeout(3 * BOUND, try_join_all(racers)).await.expect("every race has a winner");
+    let racers =
+        timeout(3 * BOUND, try_join_all(racers)).await.expect("every round should have a winner");
     let wins: Vec<_> = race.wins.iter().map(|wins| wins.load(Ordering::SeqCst)).collect();
     assert_eq!(wins, [1; ROUNDS]);
-    let history = judged(racers.unwrap(), &cluster).await;
+    let history = checked_history(racers.unwrap(), &cluster).await;
     assert_eq!(holds(&history).len(), ROUNDS);
 }
 
 #[tokio::test]
-async fn g1_three_clients_that_wait_all_get_it_in_turn() {
+async fn g1_three_waiting_clients_all_acquire_the_lock_in_turn() {
     const TURNS: usize = 30;
     let cluster = cluster(5).await;
     let clients = clients(3, || redlock(&cluster)).into_iter();
     let turns = clients.map(|client| take_turns(client, TURNS));
-    let history = judged(join_all(turns).await, &cluster).await;
+    let history = checked_history(join_all(turns).await, &cluster).await;
     assert_eq!(holds(&history).len(), 3 * TURNS);
 }
 
 async fn take_turns(mut client: Client, turns: usize) -> Client {
     for _ in 0..turns {
-        let guard = client.lock().await.expect("it comes back in time");
+        let guard = client.lock().await.expect("the lock should be acquired before the timeout");
         sleep(MS).await;
         client.release(guard).await;
     }
@@ -57,14 +59,14 @@ async fn take_turns(mut client: Client, turns: usize) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g1_eight_clients_hold_at_random_while_one_node_after_the_other_is_faulty() {
+async fn g1_eight_clients_exclude_each_other_while_random_nodes_fail_one_at_a_time() {
     const FAULTS: usize = 12;
     let cluster = proxied(5).await;
-    let over = Arc::new(AtomicBool::new(false));
+    let stop = Arc::new(AtomicBool::new(false));
     let contenders = clients(8, || redlock(&cluster));
     let contenders: Vec<_> = (1..)
         .zip(contenders)
-        .map(|(seed, client)| tokio::spawn(contend(client, Dice::new(seed), Arc::clone(&over))))
+        .map(|(seed, client)| tokio::spawn(contend(client, Dice::new(seed), Arc::clone(&stop))))
         .collect();
     let mut dice = Dice::new(8);
     for _ in 0..FAULTS {
@@ -80,21 +82,22 @@ async fn g1_eight_clients_hold_at_random_while_one_node_after_the_other_is_fault
         fault.heal(&cluster).await.unwrap();
         sleep(dice.below(50 * MS)).await;
     }
-    over.store(true, Ordering::SeqCst);
-    let history = judged(try_join_all(contenders).await.unwrap(), &cluster).await;
-    assert!(holds(&history).len() >= 8, "each of them had it");
+    stop.store(true, Ordering::SeqCst);
+    let history = checked_history(try_join_all(contenders).await.unwrap(), &cluster).await;
+    assert!(holds(&history).len() >= 8, "every client should have held the lock");
 }
 
-/// Locks, holds for a moment, and releases or drops, until it is over; each client once at least.
-async fn contend(mut client: Client, mut dice: Dice, over: Arc<AtomicBool>) -> Client {
+/// Repeatedly acquires the lock, holds it briefly, and releases or drops the guard, until `stop` is
+/// set. It always acquires the lock at least once.
+async fn contend(mut client: Client, mut dice: Dice, stop: Arc<AtomicBool>) -> Client {
     loop {
-        let guard = client.lock().await.expect("a majority is healthy all the time");
+        let guard = client.lock().await.expect("a majority should always be healthy");
         sleep(dice.below(15 * MS)).await;
         match dice.up_to(4) {
             0 => client.drop(guard),
             _ => client.release(guard).await,
         }
-        if over.load(Ordering::SeqCst) {
+        if stop.load(Ordering::SeqCst) {
             return client;
         }
         sleep(dice.below(10 * MS)).await;
@@ -102,36 +105,44 @@ async fn contend(mut client: Client, mut dice: Dice, over: Arc<AtomicBool>) -> C
 }
 
 #[tokio::test]
-async fn g1_a_plain_client_that_knows_nothing_of_us_and_we_exclude_each_other() {
+async fn g1_quorlock_and_a_plain_set_nx_client_exclude_each_other() {
     const ROUNDS: usize = 200;
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
-    let plain = Plain::connect(&cluster).await;
+    let plain = PlainClient::connect(&cluster).await;
     let (mut ours, mut theirs) = (0, 0);
     for round in 0..ROUNDS {
-        let (guard, granted) = at_once(&redlock, &plain, round % 2 == 0).await;
-        assert!(guard.is_none() || granted < 3, "round {round}: we hold it, and so do they");
+        let (guard, granted) = race_once(&redlock, &plain, round % 2 == 0).await;
+        assert!(guard.is_none() || granted < 3, "round {round}: both clients hold the lock");
         ours += usize::from(guard.is_some());
         theirs += usize::from(granted >= 3);
-        // Who holds it keeps the other one out for as long as it does.
+        // The winner must exclude the other client for as long as it holds the lock.
         if guard.is_some() {
-            assert!(plain.set().await < 3, "round {round}: taken from us");
+            assert!(plain.set().await < 3, "round {round}: the plain client took quorlock's lock");
         } else if granted >= 3 {
-            let asked = redlock.try_lock(RESOURCE).await;
-            assert!(matches!(asked, Ok(None)), "round {round}: taken from them: {asked:?}");
+            let attempt = redlock.try_lock(RESOURCE).await;
+            assert!(
+                matches!(attempt, Ok(None)),
+                "round {round}: quorlock took the plain client's lock: {attempt:?}"
+            );
         }
         plain.delete().await;
         if let Some(guard) = guard {
             guard.release().await.unwrap();
         }
-        eventually("all is given back", async || holders(&cluster, RESOURCE).await == "00000")
+        eventually("every key is deleted", async || holders(&cluster, RESOURCE).await == "00000")
             .await;
     }
     assert!(ours > 0 && theirs > 0, "{ours} rounds were ours, {theirs} theirs");
 }
 
-/// Both ask in the same moment; the first to be polled mostly gets to the nodes first.
-async fn at_once(redlock: &Redlock, plain: &Plain, we_first: bool) -> (Option<Guard>, usize) {
+/// Makes both clients request the lock concurrently. The one that is polled first usually reaches
+/// the nodes first.
+async fn race_once(
+    redlock: &Redlock,
+    plain: &PlainClient,
+    we_first: bool,
+) -> (Option<Guard>, usize) {
     let ours = async { redlock.try_lock(RESOURCE).await.unwrap_or(None) };
     let theirs = plain.set();
     if we_first {
@@ -142,33 +153,36 @@ async fn at_once(redlock: &Redlock, plain: &Plain, we_first: bool) -> (Option<Gu
     }
 }
 
-/// What many programs do: `SET key value NX PX ttl`, and `DEL` where it was granted.
-struct Plain {
+/// A minimal lock client of the kind that many programs use. It sends `SET key value NX PX ttl` to
+/// every node, and `DEL` to the nodes that granted the lock.
+struct PlainClient {
     nodes: Vec<MultiplexedConnection>,
-    /// Where a key is its own.
+    /// Whether this client has set the key on each node.
     granted: RefCell<Vec<bool>>,
 }
 
-impl Plain {
+impl PlainClient {
     async fn connect(cluster: &Cluster) -> Self {
         let connect = cluster.nodes().iter().map(|node| async move {
-            let client = redis::Client::open(node.url()).expect("a good URL");
-            client.get_multiplexed_async_connection().await.expect("the node is up")
+            let client = redis::Client::open(node.url()).expect("the URL should be valid");
+            client.get_multiplexed_async_connection().await.expect("the node should be up")
         });
         let nodes = join_all(connect).await;
         let granted = RefCell::new(vec![false; nodes.len()]);
         Self { nodes, granted }
     }
 
-    /// On how many nodes it holds the key now.
+    /// Tries to set the key on every node, and returns the number of nodes on which this client
+    /// holds it.
     async fn set(&self) -> usize {
         let mut set = redis::cmd("SET");
         set.arg(RESOURCE).arg("plain").arg("NX").arg("PX").arg(10_000);
         let sets = self.nodes.iter().map(|node| {
             let (mut node, set) = (node.clone(), set.clone());
             async move {
-                let answer: Option<String> = set.query_async(&mut node).await.expect("an answer");
-                answer.is_some()
+                let reply: Option<String> =
+                    set.query_async(&mut node).await.expect("the node should reply");
+                reply.is_some()
             }
         });
         let fresh = join_all(sets).await;
@@ -189,7 +203,8 @@ impl Plain {
     }
 }
 
-/// Rounds that all racers begin at once, each repeated until somebody wins it.
+/// A series of rounds that all clients start together. Each round is repeated until a client wins
+/// it.
 struct Race {
     start: Barrier,
     end: Barrier,
@@ -211,7 +226,7 @@ impl Race {
                 }
                 let guard = client.try_lock().await;
                 wins.fetch_add(usize::from(guard.is_some()), Ordering::SeqCst);
-                // Nobody gives it back before all have asked.
+                // Do not release the lock until every client has made its attempt.
                 self.end.wait().await;
                 if let Some(guard) = guard {
                     client.release(guard).await;
@@ -227,11 +242,12 @@ fn clients(count: usize, redlock: impl Fn() -> Redlock) -> Vec<Client> {
     (0..count).map(|number| Client::new(number, redlock(), start)).collect()
 }
 
-/// Everybody's history as one, without a violation, and no key left on any node.
-async fn judged(clients: Vec<Client>, cluster: &Cluster) -> History {
+/// Closes the clients and returns their combined history. Asserts that it has no violations and
+/// that no node still has the key.
+async fn checked_history(clients: Vec<Client>, cluster: &Cluster) -> History {
     let mut history = History::new();
     for client in clients {
-        client.redlock.close(BOUND).await.expect("every release is confirmed");
+        client.redlock.close(BOUND).await.expect("every release should be confirmed");
         history.extend(client.events);
     }
     assert_eq!(holders(cluster, RESOURCE).await, "00000");
@@ -239,7 +255,7 @@ async fn judged(clients: Vec<Client>, cluster: &Cluster) -> History {
     history
 }
 
-/// A handle of its own, and the history of what was done with it.
+/// A separate handle, and the history of its operations.
 struct Client {
     number: usize,
     redlock: Redlock,
@@ -255,29 +271,30 @@ impl Client {
     }
 
     async fn lock(&mut self) -> Result<Guard, Error> {
-        let asked = self.recorder.acquire(RESOURCE, self.start.elapsed());
+        let attempt = self.recorder.acquire(RESOURCE, self.start.elapsed());
         let taken = self.redlock.lock(RESOURCE).wait_for(BOUND).await;
-        self.note(asked, taken.as_ref().ok());
+        self.record(attempt, taken.as_ref().ok());
         taken
     }
 
-    /// A node that is too busy to answer is no winner either.
+    /// Makes one attempt. An error, such as a timeout on a busy node, counts as not acquiring the
+    /// lock.
     async fn try_lock(&mut self) -> Option<Guard> {
-        let asked = self.recorder.acquire(RESOURCE, self.start.elapsed());
+        let attempt = self.recorder.acquire(RESOURCE, self.start.elapsed());
         let taken = self.redlock.try_lock(RESOURCE).await.unwrap_or(None);
-        self.note(asked, taken.as_ref());
+        self.record(attempt, taken.as_ref());
         taken
     }
 
-    fn note(&mut self, asked: Event, taken: Option<&Guard>) {
+    fn record(&mut self, attempt: Event, taken: Option<&Guard>) {
         let now = self.start.elapsed();
         self.events.push(match taken.and_then(Guard::valid_until) {
-            Some(until) => asked.granted(now, until - self.start.into_std(), None),
-            None => asked.refused(now),
+            Some(until) => attempt.granted(now, until - self.start.into_std(), None),
+            None => attempt.refused(now),
         });
     }
 
-    /// Its begin ends the hold, whatever the nodes answer.
+    /// Releases the lock. The hold ends when the release starts, whatever the nodes reply.
     async fn release(&mut self, guard: Guard) {
         let released = self.recorder.release(self.recorder.attempt(), self.start.elapsed());
         guard.release().await.ok();
@@ -291,26 +308,27 @@ impl Client {
     }
 }
 
-/// Longer than any spread of the starts, and than what it takes the others to hear of the winner: a
-/// few round trips.
+/// How long the winner holds the lock. This exceeds the spread of the start times plus the few
+/// round trips that the other clients need to see the winner.
 const WORK: Duration = Duration::from_millis(400);
 
-/// How often the clients start, in each case.
-const NIGHTS: usize = 60;
+/// How many times the clients are started in each case.
+const TRIALS: usize = 60;
 
-/// A handle whose round trips to the nodes take this long.
+/// Creates a handle with the given round-trip time to each node.
 async fn client(nodes: &[EmbeddedNode], round_trips: &[Duration]) -> Redlock {
     let net = PipeNet::new(nodes.iter().cloned());
     for (node, round_trip) in nodes.iter().zip(round_trips) {
         net.relay(&node.name()).slow(*round_trip / 2);
     }
     let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).max_ttl(MAX_TTL);
-    let redlock = builder.connector(Arc::new(net)).build().expect("the settings are good");
-    redlock.connect().await.expect("it is open");
+    let redlock = builder.connector(Arc::new(net)).build().expect("the settings should be valid");
+    redlock.connect().await.expect("the handle should be open");
     redlock
 }
 
-/// One client beside each node in turn: `near` to its own and `far` from the others.
+/// Creates clients that are spread across the nodes' regions. Each has a round-trip time of `near`
+/// to its local node and `far` to the others.
 async fn regions(
     clients: usize,
     nodes: &[EmbeddedNode],
@@ -323,60 +341,66 @@ async fn regions(
     join_all((0..clients).map(async |own| client(nodes, &round_trips(own)).await)).await
 }
 
-/// Starts the clients again and again, up to 100 ms apart: the numbers of those that ran, each
-/// time.
-async fn nights(clients: &[Redlock], start: impl AsyncFn(&Redlock, String) -> bool) -> Vec<usize> {
+/// Starts all clients up to 100 ms apart, [`TRIALS`] times. Returns how many of them ran the job in
+/// each trial.
+async fn run_trials(
+    clients: &[Redlock],
+    start: impl AsyncFn(&Redlock, String) -> bool,
+) -> Vec<usize> {
     let (mut dice, mut ran) = (Dice::new(7), Vec::new());
-    for night in 0..NIGHTS {
-        let spread = [MS, 10 * MS, 50 * MS, 101 * MS][night % 4];
+    for trial in 0..TRIALS {
+        let spread = [MS, 10 * MS, 50 * MS, 101 * MS][trial % 4];
         let starts = clients.iter().map(|client| (client, dice.below(spread)));
         let runs = starts.map(async |(client, delay)| {
             sleep(delay).await;
-            start(client, format!("night {night}")).await
+            start(client, format!("trial {trial}")).await
         });
         ran.push(join_all(runs).await.into_iter().filter(|ran| *ran).count());
     }
     ran
 }
 
-async fn tries(redlock: &Redlock, name: String) -> bool {
+async fn run_with_try_lock(redlock: &Redlock, name: String) -> bool {
     redlock
         .try_lock(name)
         .run(async { sleep(WORK).await })
         .await
-        .expect("all nodes are well")
+        .expect("all nodes should be healthy")
         .is_some()
 }
 
-/// What a `lock` does whose limit is shorter than a round trip.
-async fn waits_for_a_moment(redlock: &Redlock, name: String) -> bool {
+/// Runs the job with a wait timeout that is shorter than a round trip to the distant nodes.
+async fn run_with_short_wait(redlock: &Redlock, name: String) -> bool {
     match redlock.lock(name).wait_for(10 * MS).run(async { sleep(WORK).await }).await {
         Ok(()) => true,
         Err(Error::Held { .. }) => false,
-        Err(error) => panic!("all nodes are well: {error}"),
+        Err(error) => panic!("all nodes should be healthy: {error}"),
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn exactly_one_of_those_that_try_gets_it_at_any_distance() {
+async fn exactly_one_simultaneous_try_lock_succeeds_at_any_latency() {
     for (count, size, near, far) in
         [(3, 3, 1, 80), (3, 3, 1, 25), (3, 3, 1, 1), (3, 3, 80, 80), (8, 5, 1, 80), (8, 5, 2, 2)]
     {
         let (nodes, ..) = pipes(size);
         let clients = regions(count, &nodes, near * MS, far * MS).await;
-        let ran = nights(&clients, tries).await;
-        assert_eq!(ran, [1; NIGHTS], "{count} clients, {size} nodes, {near} and {far} ms away");
+        let ran = run_trials(&clients, run_with_try_lock).await;
+        assert_eq!(
+            ran, [1; TRIALS],
+            "{count} clients, {size} nodes, round trips of {near} and {far} ms"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn exactly_one_of_those_that_wait_for_a_moment_gets_it_too() {
+async fn exactly_one_simultaneous_lock_with_a_short_wait_timeout_succeeds() {
     let (nodes, ..) = pipes(3);
     let clients = regions(3, &nodes, MS, 80 * MS).await;
-    assert_eq!(nights(&clients, waits_for_a_moment).await, [1; NIGHTS]);
+    assert_eq!(run_trials(&clients, run_with_short_wait).await, [1; TRIALS]);
 }
 
-/// Keys of a client each, which expire after so many milliseconds.
+/// Sets the key on each node for a different client, with an expiry of `millis` milliseconds.
 fn occupy(nodes: &[EmbeddedNode], name: &str, millis: u32) {
     for (client, node) in nodes.iter().enumerate() {
         let (client, millis) = (format!("client {client}"), millis.to_string());
@@ -385,12 +409,12 @@ fn occupy(nodes: &[EmbeddedNode], name: &str, millis: u32) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn those_that_give_up_leave_the_lock_to_the_one_that_tries() {
+async fn try_lock_outlasts_a_brief_split_vote_but_gives_up_on_a_lasting_one() {
     let (nodes, ..) = pipes(3);
     let redlock = client(&nodes, &[MS; 3]).await;
     occupy(&nodes[1..], "given up", 90);
     assert!(redlock.try_lock("given up").await.unwrap().is_some());
-    // Nobody can have it before one of them expires.
+    // No client can reach a quorum until one of these keys expires.
     occupy(&nodes[1..], "dead", 60_000);
     let begun = Instant::now();
     assert!(redlock.try_lock("dead").await.unwrap().is_none());
@@ -398,7 +422,7 @@ async fn those_that_give_up_leave_the_lock_to_the_one_that_tries() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_is_held_is_refused_after_two_round_trips() {
+async fn try_lock_on_a_held_lock_returns_within_two_round_trips() {
     let (nodes, ..) = pipes(5);
     let holder = client(&nodes, &[MS; 5]).await;
     let _held = holder.lock("a").await.unwrap();

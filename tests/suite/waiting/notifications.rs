@@ -1,5 +1,8 @@
-//! When a waiter asks the nodes: as soon as a release is announced, and otherwise seldom. In paused
-//! time, so that what takes no time was announced.
+//! Tests that a waiter sends a request as soon as it is notified of a release, and rarely
+//! otherwise.
+//!
+//! Most tests run in paused time. If a handover takes no time there, it was caused by a
+//! notification and not by polling.
 
 use crate::support::{BOUND, Dice, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
 use futures::future::join_all;
@@ -9,78 +12,87 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Whoever waits asks once in a while even without a notification: not sooner, and not later.
-pub(crate) const ANYWAY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
+/// The shortest and longest interval at which a waiter polls in case a notification was lost.
+pub(crate) const FALLBACK_POLL: [Duration; 2] =
+    [Duration::from_millis(500), Duration::from_secs(1)];
 
-/// One more handle on the nodes. Polling, and asking without a notification, would take it a
-/// minute.
+/// Creates another handle for the same nodes. Its retry delay is one minute, so a test would notice
+/// if it relied on retries instead of notifications.
 pub(crate) fn handle(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     waiting_as(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
 }
 
+/// Creates another handle for the same nodes, with the given retry policy.
 pub(crate) fn waiting_as(retry: Retry, nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
     let builder = Redlock::builder(urls).max_ttl(MAX_TTL).ttl(TTL).connector(Arc::new(net.clone()));
-    builder.retry(retry).build().expect("the settings are fine")
+    builder.retry(retry).build().expect("the settings should be valid")
 }
 
+/// Returns the total number of commands that the nodes have received.
 pub(crate) fn commands(nodes: &[EmbeddedNode]) -> u64 {
     nodes.iter().map(EmbeddedNode::commands).sum()
 }
 
-/// Nodes, the lock held on them, and a handle that wants it.
-pub(crate) async fn held() -> (Vec<EmbeddedNode>, quorlock::Guard, Redlock) {
+/// Returns five nodes, a guard for the lock `r`, and a second handle that can wait for that lock.
+pub(crate) async fn contended_lock() -> (Vec<EmbeddedNode>, quorlock::Guard, Redlock) {
     let (nodes, net, _) = pipes(5);
-    let guard = handle(&nodes, &net).lock("r").await.expect("it is free");
+    let guard = handle(&nodes, &net).lock("r").await.expect("the lock should be free");
     let other = handle(&nodes, &net);
     (nodes, guard, other)
 }
 
-/// How often the nodes were asked for the lock, by the one that was asked the most.
+/// Returns the highest number of attempts to acquire `r` that any one node has received.
 pub(crate) fn rounds(nodes: &[EmbeddedNode]) -> usize {
-    let asked = |line: &&String| line.starts_with("SET r ");
-    nodes.iter().map(|node| node.log().iter().filter(asked).count()).max().unwrap_or_default()
+    let is_attempt = |line: &&String| line.starts_with("SET r ");
+    nodes.iter().map(|node| node.log().iter().filter(is_attempt).count()).max().unwrap_or_default()
 }
 
-/// Waits for the lock in a task of its own; says when it had it, and keeps it.
-pub(crate) fn wait(redlock: &Redlock) -> tokio::task::JoinHandle<(Instant, quorlock::Guard)> {
+/// Spawns a task that waits for the lock `r`, and returns the time of acquisition and the guard.
+pub(crate) fn spawn_waiter(
+    redlock: &Redlock,
+) -> tokio::task::JoinHandle<(Instant, quorlock::Guard)> {
     let redlock = redlock.clone();
     tokio::spawn(async move {
-        let guard = redlock.lock("r").await.expect("its turn comes");
+        let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
         (Instant::now(), guard)
     })
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_asks_nothing_until_it_is_told_and_then_has_it_at_once() {
-    let (nodes, guard, other) = held().await;
-    let waiting = wait(&other);
-    // By then it has its place among others that wait.
+async fn a_waiter_sends_nothing_until_it_is_notified_and_then_acquires_immediately() {
+    let (nodes, guard, other) = contended_lock().await;
+    let waiting = spawn_waiter(&other);
+    // Give the waiter time to join the wait queue.
     sleep(150 * MS).await;
     let before = commands(&nodes);
-    sleep(ANYWAY[0] - 160 * MS).await;
-    assert_eq!(commands(&nodes), before, "nothing has changed");
+    sleep(FALLBACK_POLL[0] - 160 * MS).await;
+    assert_eq!(
+        commands(&nodes),
+        before,
+        "the waiter should send nothing while the lock is unchanged"
+    );
     let released = Instant::now();
     guard.release().await.unwrap();
-    let (had, guard) = waiting.await.unwrap();
-    assert_eq!(had - released, Duration::ZERO);
+    let (acquired_at, guard) = waiting.await.unwrap();
+    assert_eq!(acquired_at - released, Duration::ZERO);
     assert!(guard.is_valid());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_whose_holder_is_gone_has_it_when_it_expires() {
+async fn a_waiter_acquires_the_lock_of_a_dead_holder_when_it_expires() {
     let (nodes, net, _) = pipes(5);
     nodes
         .iter()
         .for_each(|node| drop(node.run(&["SET", "r", "somebody who is gone", "PX", "300"])));
     let begun = Instant::now();
-    let (had, _guard) = wait(&handle(&nodes, &net)).await.unwrap();
-    let took = had - begun;
+    let (acquired_at, _guard) = spawn_waiter(&handle(&nodes, &net)).await.unwrap();
+    let took = acquired_at - begun;
     assert!((300 * MS..310 * MS).contains(&took), "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_on_several_resources_are_told_of_each() {
+async fn a_waiter_for_several_resources_is_notified_about_each() {
     for order in [["a", "b"], ["b", "a"]] {
         let (nodes, net, _) = pipes(5);
         let (holder, other) = (handle(&nodes, &net), handle(&nodes, &net));
@@ -92,53 +104,58 @@ async fn waiters_on_several_resources_are_told_of_each() {
         first.release().await.unwrap();
         sleep(50 * MS).await;
         assert!(!waiting.is_finished());
-        let sets = |line: &&String| line.starts_with("EVALSHA");
-        let asked = nodes[0].log().iter().filter(sets).count();
+        let is_script = |line: &&String| line.starts_with("EVALSHA");
+        let scripts = nodes[0].log().iter().filter(is_script).count();
         let released = Instant::now();
         last.release().await.unwrap();
         drop(waiting.await.unwrap());
         assert!(released.elapsed() < 10 * MS, "{order:?}: {:?}", released.elapsed());
-        // Two for joining, two for each failed round, two releases, and what took it.
-        assert!(asked < 20, "{order:?}: {asked} scripts");
+        // Expect two scripts for joining, two for each failed round, two for the releases, and
+        // those that acquired the locks.
+        assert!(scripts < 20, "{order:?}: {scripts} scripts");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_hears_the_end_of_the_node_that_was_to_tell_it_and_listens_to_another() {
+async fn a_waiter_watches_another_node_if_the_notifying_node_crashes() {
     for down in 0..5 {
-        let (nodes, guard, other) = held().await;
-        let waiting = wait(&other);
+        let (nodes, guard, other) = contended_lock().await;
+        let waiting = spawn_waiter(&other);
         sleep(MS).await;
         nodes[down].crash();
         sleep(100 * MS).await;
         let released = Instant::now();
         guard.release().await.unwrap();
-        let (had, _guard) = waiting.await.unwrap();
-        // It was denied when that node fell, and may hold back for that.
-        assert!(had - released <= 10 * MS, "node {down}: {:?}", had - released);
+        let (acquired_at, _guard) = waiting.await.unwrap();
+        // The waiter's attempt after the crash was denied, so it may back off briefly.
+        assert!(acquired_at - released <= 10 * MS, "node {down}: {:?}", acquired_at - released);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_waiter_does_not_depend_on_the_node_that_was_to_tell_it() {
+async fn g7_a_waiter_falls_back_to_polling_if_the_notifying_node_is_paused() {
     for frozen in 0..5 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
         let other = waiting_as(Retry::DEFAULT, &nodes, &net);
         let guard = holder.lock("r").await.unwrap();
-        let waiting = wait(&other);
+        let waiting = spawn_waiter(&other);
         sleep(MS).await;
         nodes[frozen].pause();
         let released = Instant::now();
         guard.release().await.unwrap();
-        let (had, _guard) = waiting.await.unwrap();
-        assert!(had - released <= ANYWAY[1] + 10 * MS, "node {frozen}: {:?}", had - released);
+        let (acquired_at, _guard) = waiting.await.unwrap();
+        assert!(
+            acquired_at - released <= FALLBACK_POLL[1] + 10 * MS,
+            "node {frozen}: {:?}",
+            acquired_at - released
+        );
         nodes[frozen].resume();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_changes_hands_voids_no_vote_and_a_marker_that_changes_does() {
+async fn a_change_of_holder_invalidates_no_vote_but_a_lost_membership_record_does() {
     for quarantine in [true, false] {
         let (nodes, _net, builder) = pipes(5);
         let events = Events::default();
@@ -147,7 +164,7 @@ async fn a_lock_that_changes_hands_voids_no_vote_and_a_marker_that_changes_does(
         let redlock = redlock.build().unwrap();
         for _ in 0..10 {
             let guard = redlock.lock("r").await.unwrap();
-            let waiting = wait(&redlock);
+            let waiting = spawn_waiter(&redlock);
             sleep(5 * MS).await;
             guard.release().await.unwrap();
             drop(waiting.await.unwrap());
@@ -157,7 +174,7 @@ async fn a_lock_that_changes_hands_voids_no_vote_and_a_marker_that_changes_does(
         nodes.iter().for_each(|node| node.wipe());
         let failed = |event: &Event| matches!(event, Event::AcquireFailed { .. });
         assert_eq!(events.count(failed), 0);
-        // Where nobody remembers anything, nothing is forgotten.
+        // Without quarantine, the client does not track data loss, so the votes still count.
         match waiting.await {
             Err(Error::Quarantined { .. }) => assert!(quarantine),
             Ok(_) => assert!(!quarantine),
@@ -168,14 +185,14 @@ async fn a_lock_that_changes_hands_voids_no_vote_and_a_marker_that_changes_does(
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_node_that_falls_silent_before_it_can_say_that_it_will_tell_delays_nobody() {
+async fn g7_a_node_that_is_paused_before_it_confirms_a_watch_delays_no_waiter() {
     for frozen in 0..5 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
         let other = waiting_as(Retry::DEFAULT, &nodes, &net);
         drop(other.lock("warm-up").await.unwrap());
         let guard = holder.lock("r").await.unwrap();
-        let first = wait(&other);
+        let first = spawn_waiter(&other);
         sleep(MS).await;
         let begun = Instant::now();
         let limit = 100 * MS;
@@ -183,9 +200,9 @@ async fn g7_a_node_that_falls_silent_before_it_can_say_that_it_will_tell_delays_
             let other = other.clone();
             async move { other.lock("r").wait_for(limit).await }
         });
-        let third = wait(&other);
+        let third = spawn_waiter(&other);
         sleep(MS).await;
-        // The second is to listen now, where the first did.
+        // Once the first waiter is aborted, the second starts to watch the same node.
         nodes[frozen].pause();
         first.abort();
         let held = second.await.unwrap();
@@ -194,26 +211,26 @@ async fn g7_a_node_that_falls_silent_before_it_can_say_that_it_will_tell_delays_
         sleep(100 * MS).await;
         let released = Instant::now();
         guard.release().await.unwrap();
-        let (had, _guard) = third.await.unwrap();
-        assert!(had - released <= 10 * MS, "node {frozen}: {:?}", had - released);
+        let (acquired_at, _guard) = third.await.unwrap();
+        assert!(acquired_at - released <= 10 * MS, "node {frozen}: {:?}", acquired_at - released);
         nodes[frozen].resume();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_has_waited_long_is_not_late_for_it() {
-    let (_nodes, guard, other) = held().await;
-    let waiting = wait(&other);
-    // Extended again and again, and asked for again and again.
+async fn a_waiter_still_acquires_promptly_after_a_long_wait() {
+    let (_nodes, guard, other) = contended_lock().await;
+    let waiting = spawn_waiter(&other);
+    // The holder renews the lock many times during this wait, and the waiter polls many times.
     sleep(60_000 * MS).await;
     let released = Instant::now();
     guard.release().await.unwrap();
-    let (had, _guard) = waiting.await.unwrap();
-    assert!(had - released <= 2 * MS, "{:?}", had - released);
+    let (acquired_at, _guard) = waiting.await.unwrap();
+    assert!(acquired_at - released <= 2 * MS, "{:?}", acquired_at - released);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_big_value_under_the_name_of_a_lock_is_not_read() {
+async fn a_waiter_does_not_read_a_large_value_stored_under_the_lock_name() {
     let (nodes, net, _) = pipes(5);
     let events = Events::default();
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
@@ -228,44 +245,44 @@ async fn a_big_value_under_the_name_of_a_lock_is_not_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_changes_all_the_time_is_not_asked_for_all_the_time() {
+async fn a_key_that_changes_constantly_does_not_cause_constant_attempts() {
     let (nodes, net, _) = pipes(5);
     let (holder, other) = (handle(&nodes, &net), waiting_as(Retry::DEFAULT, &nodes, &net));
     let guard = holder.lock("a").await.unwrap();
     let waiting = tokio::spawn(async move { other.lock(["a", "b"]).await.unwrap() });
     sleep(MS).await;
-    let asked =
+    let count_scripts =
         |node: &EmbeddedNode| node.log().iter().filter(|line| line.starts_with("EVALSHA")).count();
-    let before = asked(&nodes[0]);
-    assert!(before > 0, "it has asked for several, which is a script");
+    let before = count_scripts(&nodes[0]);
+    assert!(before > 0, "a request for several resources should use a script");
     for _ in 0..200 {
         nodes.iter().for_each(|node| drop(node.run(&["SET", "b", "somebody", "PX", "60000"])));
         sleep(MS).await;
         nodes.iter().for_each(|node| drop(node.run(&["DEL", "b"])));
         sleep(MS).await;
     }
-    let rounds = asked(&nodes[0]) - before;
-    assert!(rounds < 10, "{rounds} questions");
+    let rounds = count_scripts(&nodes[0]) - before;
+    assert!(rounds < 10, "{rounds} attempts");
     guard.release().await.unwrap();
     drop(waiting.await.unwrap());
 }
 
-/// On whatever nodes the suite runs on, with no more than the rights that are documented.
+/// Runs on the suite's configured backend, with only the documented ACL permissions.
 #[tokio::test]
-async fn real_nodes_tell_of_a_release_too() {
+async fn real_nodes_also_notify_waiters_of_a_release() {
     let cluster = cluster(3).await;
     let events = Events::default();
     let never = Retry::between(60 * BOUND, 60 * BOUND);
     let [holder, other] = [0, 1].map(|_| {
         let builder = builder(&cluster).observer(events.clone()).retry(never);
-        builder.build().expect("the settings are fine")
+        builder.build().expect("the settings should be valid")
     });
     let guard = holder.lock("r").await.unwrap();
-    let waiting = wait(&other);
+    let waiting = spawn_waiter(&other);
     let denied = |event: &Event| matches!(event, Event::Denied { .. });
-    eventually("it was denied", async || events.count(denied) > 0).await;
+    eventually("the waiter is denied", async || events.count(denied) > 0).await;
     guard.release().await.unwrap();
-    let (_, guard) = timeout(BOUND, waiting).await.expect("it is reported").unwrap();
+    let (_, guard) = timeout(BOUND, waiting).await.expect("the waiter should be notified").unwrap();
     guard.release().await.unwrap();
 }
 
@@ -273,9 +290,10 @@ const SHORTEST: Duration = Duration::from_millis(20);
 const LONGEST: Duration = Duration::from_millis(100);
 
 #[tokio::test(start_paused = true)]
-async fn where_no_node_tells_a_waiter_sends_no_more_and_no_fewer_commands_than_its_retry_says() {
+async fn without_notifications_the_retry_policy_determines_the_number_of_commands() {
     const WAIT: Duration = Duration::from_secs(10);
-    // Handles, and waiters of each: the first of each asks, and any other once in a while.
+    // Each case gives the number of handles and of waiters per handle. The first waiter of each
+    // handle retries, and the others poll only occasionally.
     for (handles, waiters) in [(1, 1), (3, 1), (1, 3)] {
         let (nodes, net, _) = pipes(5);
         nodes.iter().for_each(EmbeddedNode::refuse_tracking);
@@ -286,21 +304,25 @@ async fn where_no_node_tells_a_waiter_sends_no_more_and_no_fewer_commands_than_i
             drop(redlock.try_lock("warm-up").await.unwrap());
         }
         sleep(TTL).await;
-        take_by_hand(&nodes, 60_000);
+        occupy_all(&nodes, 60_000);
         let before: Vec<_> = nodes.iter().map(EmbeddedNode::commands).collect();
         let waits = all.iter().flat_map(|redlock| {
             (0..waiters).map(|_| redlock.lock("r").wait_for(WAIT).into_future())
         });
         assert!(join_all(waits).await.iter().all(Result::is_err));
-        // An attempt is a script, since nobody tells of the marker either, and a release where it
-        // was sent.
-        let attempts = |rest: Duration| u64::try_from(WAIT.as_millis() / rest.as_millis()).unwrap();
-        let others = handles * (waiters - 1) * (attempts(ANYWAY[0]) + 2);
+        // An attempt costs up to two commands: the request and its rollback. The request is a
+        // script, because these nodes cannot report changes to the membership record either.
+        let attempts =
+            |delay: Duration| u64::try_from(WAIT.as_millis() / delay.as_millis()).unwrap();
+        let others = handles * (waiters - 1) * (attempts(FALLBACK_POLL[0]) + 2);
         let most = 2 * (handles * (attempts(SHORTEST) + 2) + others);
         let fewest = handles * attempts(LONGEST);
         for (node, before) in nodes.iter().zip(before) {
             let sent = node.commands() - before;
-            assert!((fewest..=most).contains(&sent), "{sent} commands, not {fewest} to {most}");
+            assert!(
+                (fewest..=most).contains(&sent),
+                "{sent} commands, expected {fewest} to {most}"
+            );
         }
     }
 }
@@ -312,15 +334,18 @@ async fn a_waiter_backs_off_from_the_shortest_delay_to_the_longest() {
     let redlock = builder.retry(Retry::between(MS, 64 * MS)).build().unwrap();
     drop(redlock.try_lock("warm-up").await.unwrap());
     sleep(TTL).await;
-    take_by_hand(&nodes, 60_000);
-    let asked = async |wait: Duration| {
+    occupy_all(&nodes, 60_000);
+    let commands_sent = async |wait: Duration| {
         let before = nodes[0].commands();
         redlock.lock("r").wait_for(wait).await.unwrap_err();
         nodes[0].commands() - before
     };
-    let (soon, later) = (asked(64 * MS).await, asked(64 * 20 * MS).await);
-    // Twenty times as long, and by far not twenty times as many questions.
-    assert!(later < 10 * soon, "{soon} commands at first, {later} in 20 times that time");
+    let (soon, later) = (commands_sent(64 * MS).await, commands_sent(64 * 20 * MS).await);
+    // A wait that is 20 times as long must send far fewer than 20 times as many commands.
+    assert!(
+        later < 10 * soon,
+        "{soon} commands in the short wait, {later} in a wait 20 times as long"
+    );
     assert!(later > soon);
 }
 
@@ -335,12 +360,16 @@ async fn a_waiting_lock_is_not_starved_by_clients_that_never_wait() {
         });
         let bound = Duration::from_secs(20);
         let got = timeout(bound, waiter.lock("r").into_future()).await;
-        assert!(got.is_ok_and(|got| got.is_ok()), "seed {seed}: not within {bound:?}");
+        assert!(
+            got.is_ok_and(|got| got.is_ok()),
+            "seed {seed}: the lock was not acquired within {bound:?}"
+        );
         greedy.iter().for_each(tokio::task::JoinHandle::abort);
     }
 }
 
-/// Takes the lock whenever it can be had, holds it for most of the time, and never waits.
+/// Calls `try_lock` in a loop, so that the lock is held most of the time by clients that never
+/// wait.
 async fn grab(redlock: Redlock, mut dice: Dice) {
     loop {
         if let Ok(Some(guard)) = redlock.try_lock("r").await {
@@ -352,7 +381,7 @@ async fn grab(redlock: Redlock, mut dice: Dice) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_a_kept_lock_keeps_others_out_for_twenty_ttls() {
+async fn g1_a_renewed_lock_excludes_other_clients_for_twenty_ttls() {
     let (nodes, net, builder) = pipes(5);
     let holder = builder.build().unwrap();
     let others: Vec<_> = (0..2).map(|_| client(&nodes, &net).build().unwrap()).collect();
@@ -370,10 +399,10 @@ async fn g1_a_kept_lock_keeps_others_out_for_twenty_ttls() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_clients_whose_first_votes_are_split_all_get_it_in_turn() {
+async fn three_clients_all_acquire_the_lock_in_turn_after_a_split_vote() {
     for seed in 0..30 {
         let (nodes, _net, _) = pipes(5);
-        // Each is nearest to nodes of its own: two, two, and one.
+        // Each client is closest to different nodes, which splits the vote 2:2:1.
         let near = [[0, 1], [2, 3], [4, 4]];
         let clients = near.map(|near| {
             let net = PipeNet::new(nodes.iter().cloned());
@@ -389,26 +418,28 @@ async fn three_clients_whose_first_votes_are_split_all_get_it_in_turn() {
         sleep(TTL).await;
         let begun = Instant::now();
         let took = join_all(clients.iter().map(|client| take_turn(client, begun))).await;
-        // The first round of each was split, or somebody would have it without a second question.
+        // Confirm that the first round was split. Otherwise, one client would have acquired the
+        // lock in a single round trip.
         assert!(took.iter().all(|took| *took > 10 * MS), "seed {seed}: {took:?}");
         assert!(nodes.iter().all(|node| node.keys().is_empty()), "seed {seed}");
     }
 }
 
-/// Takes the lock, gives it back, and says when it had it.
+/// Acquires and releases the lock, and returns the time from `begun` until it was acquired.
 async fn take_turn(client: &Redlock, begun: Instant) -> Duration {
-    let guard = client.lock("r").wait_for(5 * TTL).await.expect("its turn comes");
+    let guard =
+        client.lock("r").wait_for(5 * TTL).await.expect("the waiter should acquire the lock");
     let took = begun.elapsed();
     sleep(MS).await;
-    guard.release().await.expect("all nodes are well");
+    guard.release().await.expect("all nodes should be healthy");
     took
 }
 
 #[tokio::test(start_paused = true)]
-async fn votes_that_others_have_split_among_them_are_waited_for_until_they_expire() {
+async fn a_split_vote_among_other_clients_is_waited_out_until_their_keys_expire() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
-    // Two, two, and one: none of the three has it, and none will give it back.
+    // The vote is split 2:2:1, so no client holds the lock, and none of them will delete its keys.
     for (owner, node) in ["a", "a", "b", "b", "c"].iter().zip(&nodes) {
         node.run(&["SET", "r", owner, "PX", "1500"]);
     }
@@ -418,14 +449,14 @@ async fn votes_that_others_have_split_among_them_are_waited_for_until_they_expir
     assert!(ended.iter().all(|ended| *ended < 1500 * MS + TTL), "{ended:?}");
 }
 
-/// Somebody who never gives it back has the key on every node.
-fn take_by_hand(nodes: &[EmbeddedNode], millis: u32) {
+/// Sets the lock's key on every node, as another client that never releases it would.
+fn occupy_all(nodes: &[EmbeddedNode], millis: u32) {
     for node in nodes {
         node.run(&["SET", "r", "somebody else", "PX", &millis.to_string()]);
     }
 }
 
-/// One more client of the same nodes.
+/// Returns a builder for another client of the same nodes.
 fn client(nodes: &[EmbeddedNode], net: &PipeNet) -> Builder {
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
     Redlock::builder(urls).max_ttl(MAX_TTL).ttl(TTL).connector(Arc::new(net.clone()))

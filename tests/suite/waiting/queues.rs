@@ -1,8 +1,10 @@
-//! The order in which those who wait for one lock get it, and what a hand-over costs a crowd of
-//! them.
+//! Tests the order in which waiters acquire a lock, and the cost of a handover when many are
+//! waiting.
 
 use crate::support::{BOUND, MS, TTL, cluster, patient, pipes};
-use crate::waiting::notifications::{ANYWAY, commands, handle, held, rounds, wait, waiting_as};
+use crate::waiting::notifications::{
+    FALLBACK_POLL, commands, contended_lock, handle, rounds, spawn_waiter, waiting_as,
+};
 use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Error, Redlock, Retry};
@@ -13,18 +15,19 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Takes the lock so often, holds it for longer than a slot, and notes each time who has it.
-async fn take_turns(redlock: Redlock, who: usize, order: Arc<Mutex<Vec<usize>>>, turns: usize) {
+/// Acquires the lock `turns` times, appending `id` to `order` each time. Each hold lasts longer
+/// than one backoff slot.
+async fn take_turns(redlock: Redlock, id: usize, order: Arc<Mutex<Vec<usize>>>, turns: usize) {
     for _ in 0..turns {
-        let guard = redlock.lock("r").await.expect("its turn comes");
-        order.lock().expect("nobody panics with it").push(who);
+        let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
+        order.lock().expect("the mutex should not be poisoned").push(id);
         sleep(5 * MS).await;
-        guard.release().await.expect("all nodes are well");
+        guard.release().await.expect("all nodes should be healthy");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_of_one_handle_get_it_in_the_order_in_which_they_came_and_one_asks_for_all() {
+async fn waiters_on_one_handle_are_served_in_order_and_only_the_first_sends_requests() {
     const WAITERS: usize = 20;
     let (nodes, net, _) = pipes(5);
     let redlock = handle(&nodes, &net);
@@ -36,14 +39,14 @@ async fn waiters_of_one_handle_get_it_in_the_order_in_which_they_came_and_one_as
         waiting.push(tokio::spawn(async move {
             let guard = redlock.lock("r").await.unwrap();
             order.lock().unwrap().push(index);
-            // All of it is longer than anybody waits without asking.
+            // Together, the holds last longer than the fallback poll interval.
             sleep(100 * MS).await;
             guard.release().await.unwrap();
         }));
         sleep(MS).await;
     }
     let before = rounds(&nodes);
-    assert!(before <= 2, "who comes to a queue does not ask: {before}");
+    assert!(before <= 2, "waiters that join a queue should make no attempt: {before}");
     guard.release().await.unwrap();
     join_all(waiting).await.into_iter().for_each(|waited| waited.unwrap());
     assert_eq!(*order.lock().unwrap(), (0..WAITERS).collect::<Vec<_>>());
@@ -51,7 +54,7 @@ async fn waiters_of_one_handle_get_it_in_the_order_in_which_they_came_and_one_as
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_asks_for_those_before_him_in_a_long_queue_that_moves() {
+async fn waiters_in_a_long_queue_do_not_poll_while_it_keeps_moving() {
     const WAITERS: usize = 200;
     let (nodes, net, _) = pipes(3);
     let redlock = waiting_as(Retry::DEFAULT, &nodes, &net);
@@ -61,7 +64,7 @@ async fn nobody_asks_for_those_before_him_in_a_long_queue_that_moves() {
         let redlock = redlock.clone();
         waiting.push(tokio::spawn(async move {
             let guard = redlock.lock("r").await.unwrap();
-            // Four seconds for all: longer than anybody stands still without asking.
+            // The holds add up to four seconds, which is longer than the fallback poll interval.
             sleep(20 * MS).await;
             guard.release().await.unwrap();
         }));
@@ -70,28 +73,28 @@ async fn nobody_asks_for_those_before_him_in_a_long_queue_that_moves() {
     let before = rounds(&nodes);
     guard.release().await.unwrap();
     join_all(waiting).await.into_iter().for_each(|waited| waited.unwrap());
-    assert_eq!(rounds(&nodes) - before, WAITERS, "one question for each lock");
+    assert_eq!(rounds(&nodes) - before, WAITERS, "each acquisition should take one attempt");
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_gives_up_hands_on_his_turn() {
-    let (_nodes, guard, other) = held().await;
-    let first = wait(&other);
+async fn a_canceled_waiter_passes_its_turn_to_the_next() {
+    let (_nodes, guard, other) = contended_lock().await;
+    let first = spawn_waiter(&other);
     sleep(MS).await;
-    let second = wait(&other);
-    let third = wait(&other);
+    let second = spawn_waiter(&other);
+    let third = spawn_waiter(&other);
     sleep(MS).await;
     second.abort();
     first.abort();
     sleep(MS).await;
     let released = Instant::now();
     guard.release().await.unwrap();
-    let (had, _guard) = third.await.unwrap();
-    assert_eq!(had - released, Duration::ZERO);
+    let (acquired_at, _guard) = third.await.unwrap();
+    assert_eq!(acquired_at - released, Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_that_are_not_polled_any_more_hold_up_nobody_for_long() {
+async fn unpolled_waiters_delay_the_others_only_briefly() {
     for stuck in 1..=3_u32 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
@@ -102,53 +105,56 @@ async fn waiters_that_are_not_polled_any_more_hold_up_nobody_for_long() {
         for waiter in &mut ahead {
             assert!(timeout(MS, waiter).await.is_err());
         }
-        let behind = wait(&other);
+        let behind = spawn_waiter(&other);
         sleep(MS).await;
         let released = Instant::now();
         guard.release().await.unwrap();
-        let (had, _guard) = behind.await.unwrap();
-        assert!(had - released <= stuck * ANYWAY[1], "{stuck}: {:?}", had - released);
+        let (acquired_at, _guard) = behind.await.unwrap();
+        assert!(
+            acquired_at - released <= stuck * FALLBACK_POLL[1],
+            "{stuck}: {:?}",
+            acquired_at - released
+        );
         assert!(ahead.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn those_who_come_to_stand_behind_waiters_that_are_not_polled_do_not_wait_for_their_old_place()
- {
+async fn the_delay_behind_unpolled_waiters_depends_on_the_current_queue_position() {
     let (nodes, net, _) = pipes(5);
     let holder = handle(&nodes, &net);
     let other = waiting_as(Retry::DEFAULT, &nodes, &net);
     let guard = holder.lock("r").await.unwrap();
-    let ahead: Vec<_> = (0..48).map(|_| wait(&other)).collect();
+    let ahead: Vec<_> = (0..48).map(|_| spawn_waiter(&other)).collect();
     sleep(MS).await;
     let mut stuck: Vec<_> = (0..2).map(|_| Box::pin(other.lock("r").into_future())).collect();
     for waiter in &mut stuck {
         assert!(timeout(MS, waiter).await.is_err());
     }
-    let behind = wait(&other);
+    let behind = spawn_waiter(&other);
     sleep(MS).await;
     guard.release().await.unwrap();
     let mut last = Instant::now();
     for waiter in ahead {
-        let (had, guard) = waiter.await.unwrap();
+        let (acquired_at, guard) = waiter.await.unwrap();
         guard.release().await.unwrap();
-        last = had;
+        last = acquired_at;
     }
-    let (had, _guard) = behind.await.unwrap();
-    assert!(had - last <= 4 * ANYWAY[1], "{:?}", had - last);
+    let (acquired_at, _guard) = behind.await.unwrap();
+    assert!(acquired_at - last <= 4 * FALLBACK_POLL[1], "{:?}", acquired_at - last);
     drop(stuck);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_asks_nothing_when_others_leave_the_queue() {
+async fn the_first_waiter_sends_nothing_when_others_leave_the_queue() {
     let (nodes, net, _) = pipes(5);
     let (holder, other) = (handle(&nodes, &net), handle(&nodes, &net));
     let _guard = holder.lock("r").await.unwrap();
-    let _first = wait(&other);
+    let _first = spawn_waiter(&other);
     sleep(MS).await;
     let before = commands(&nodes);
     for _ in 0..10 {
-        let others = [wait(&other), wait(&other)];
+        let others = [spawn_waiter(&other), spawn_waiter(&other)];
         sleep(MS).await;
         others.iter().for_each(JoinHandle::abort);
         sleep(MS).await;
@@ -157,13 +163,13 @@ async fn the_first_asks_nothing_when_others_leave_the_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_could_only_wait_behind_others_is_told_that_it_is_held() {
+async fn a_waiter_that_times_out_behind_others_reports_the_lock_as_held() {
     let (nodes, net, _) = pipes(5);
     let (holder, other) = (handle(&nodes, &net), waiting_as(Retry::DEFAULT, &nodes, &net));
     let _guard = holder.lock("r").await.unwrap();
-    let _first = wait(&other);
+    let _first = spawn_waiter(&other);
     sleep(MS).await;
-    // Its one question, at the end of its time, is not answered in it.
+    // The waiter's only request is sent just before its timeout, and the replies arrive too late.
     nodes.iter().for_each(|node| net.relay(&node.name()).slow(20 * MS));
     let (limit, begun) = (400 * MS, Instant::now());
     let held = other.lock("r").wait_for(limit).await;
@@ -172,10 +178,10 @@ async fn whoever_could_only_wait_behind_others_is_told_that_it_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_handles_that_both_want_it_take_turns() {
+async fn two_competing_handles_take_turns() {
     const TURNS: usize = 100;
     let (nodes, net, _) = pipes(5);
-    // So that both have to wait for it at first: who never does knows of nobody.
+    // Make both handles wait at first. A handle that never waits does not learn of its competitors.
     nodes.iter().for_each(|node| drop(node.run(&["SET", "r", "somebody", "PX", "20"])));
     let order = Arc::new(Mutex::new(Vec::new()));
     let all = (0..2).map(|index| {
@@ -185,19 +191,19 @@ async fn two_handles_that_both_want_it_take_turns() {
     join_all(all).await.into_iter().for_each(|all| all.unwrap());
     let order = order.lock().unwrap();
     let twice = order.windows(2).filter(|pair| pair[0] == pair[1]).count();
-    // Not before each has seen the other have it, which takes luck, and not when one has had all
-    // his turns.
-    assert!(twice <= TURNS, "{twice} times in a row of {order:?}");
+    // The handles alternate only after each has seen the other hold the lock, which depends on
+    // timing, and only until one has used all of its turns.
+    assert!(twice <= TURNS, "a handle had consecutive turns {twice} times: {order:?}");
     let idle = begun.elapsed() - 5 * MS * u32::try_from(order.len()).unwrap();
-    assert!(idle < MS * u32::try_from(TURNS).unwrap(), "nobody had it for {idle:?}");
+    assert!(idle < MS * u32::try_from(TURNS).unwrap(), "the lock was idle for {idle:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_had_it_last_gives_no_way_to_those_who_are_gone() {
+async fn the_last_holder_stops_backing_off_once_its_competitors_are_gone() {
     let (nodes, net, _) = pipes(5);
     let (one, other) = (handle(&nodes, &net), handle(&nodes, &net));
     let guard = one.lock("r").await.unwrap();
-    let waiting = wait(&other);
+    let waiting = spawn_waiter(&other);
     sleep(5 * MS).await;
     guard.release().await.unwrap();
     drop(waiting.await.unwrap());
@@ -208,13 +214,13 @@ async fn whoever_had_it_last_gives_no_way_to_those_who_are_gone() {
         drop(other.lock("r").await.unwrap());
         took.push(begun.elapsed());
     }
-    assert!(took[0] > Duration::ZERO, "he gives way at first: {took:?}");
+    assert!(took[0] > Duration::ZERO, "the handle should back off at first: {took:?}");
     assert_eq!(took[19], Duration::ZERO, "{took:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_that_is_closed_ends_every_wait_at_once() {
-    let (_nodes, guard, other) = held().await;
+async fn closing_a_handle_ends_every_wait_immediately() {
+    let (_nodes, guard, other) = contended_lock().await;
     let waits = (0..3).map(|_| {
         let other = other.clone();
         tokio::spawn(async move { other.lock("r").await })
@@ -231,11 +237,11 @@ async fn a_handle_that_is_closed_ends_every_wait_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_place_in_the_queue_of_a_node_that_is_gone_is_waited_for_no_longer_than_the_lock() {
-    let (nodes, guard, other) = held().await;
-    let waiting = wait(&other);
+async fn close_does_not_wait_indefinitely_to_remove_a_queue_entry_from_a_paused_node() {
+    let (nodes, guard, other) = contended_lock().await;
+    let waiting = spawn_waiter(&other);
     sleep(150 * MS).await;
-    assert!(!queue_keys(&nodes).is_empty(), "it has a place");
+    assert!(!queue_keys(&nodes).is_empty(), "the waiter should have a queue entry");
     nodes.iter().for_each(EmbeddedNode::pause);
     waiting.abort();
     sleep(MS).await;
@@ -245,21 +251,21 @@ async fn a_place_in_the_queue_of_a_node_that_is_gone_is_waited_for_no_longer_tha
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_may_wait_but_for_a_moment_asks_although_others_are_expected() {
-    let (_nodes, guard, other) = held().await;
-    let waiting = wait(&other);
+async fn a_call_with_a_short_wait_timeout_makes_an_attempt_although_competitors_are_expected() {
+    let (_nodes, guard, other) = contended_lock().await;
+    let waiting = spawn_waiter(&other);
     sleep(5 * MS).await;
     guard.release().await.unwrap();
     let (_, guard) = waiting.await.unwrap();
     sleep(5 * MS).await;
     guard.release().await.unwrap();
-    // Longer than all that a lock takes, and shorter than the shortest delay.
+    // The timeout is longer than an acquisition takes, but shorter than the shortest retry delay.
     let got = other.lock("r").wait_for(50 * MS).await;
-    assert!(got.is_ok(), "it is free: {got:?}");
+    assert!(got.is_ok(), "the lock should be free: {got:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_queue_whose_nodes_fail_is_none() {
+async fn queued_waiters_time_out_concurrently_if_all_nodes_fail() {
     const WAITERS: usize = 50;
     let (nodes, net, _) = pipes(5);
     let redlock = waiting_as(Retry::DEFAULT, &nodes, &net);
@@ -277,36 +283,37 @@ async fn a_queue_whose_nodes_fail_is_none() {
         let ended = ended.unwrap();
         assert!(matches!(ended, Err(Error::NoQuorum { .. })), "{ended:?}");
     }
-    // Ten seconds for each, nearly all at once.
+    // Each call gives up after ten seconds without a quorum, and those periods must overlap.
     assert!(begun.elapsed() < 11_000 * MS, "{:?}", begun.elapsed());
     drop(guard);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handle_that_many_wait_on_takes_turns_with_another() {
+async fn a_handle_with_many_waiters_takes_turns_with_another_handle() {
     const TURNS: usize = 60;
     let (nodes, net, _) = pipes(5);
     nodes.iter().for_each(|node| drop(node.run(&["SET", "r", "somebody", "PX", "20"])));
     let order = Arc::new(Mutex::new(Vec::new()));
     let handles = [handle(&nodes, &net), handle(&nodes, &net)];
-    // Four wait on the first handle, and one on the second.
+    // Four tasks wait on the first handle, and one on the second.
     let all = [0, 0, 0, 0, 1].map(|index| {
         tokio::spawn(take_turns(handles[index].clone(), index, Arc::clone(&order), TURNS))
     });
     join_all(all).await.into_iter().for_each(|all| all.unwrap());
     let order = order.lock().unwrap();
     let last = order.iter().rposition(|index| *index == 1).unwrap();
-    assert!(last < 3 * TURNS, "one of two has half of the turns: {order:?}");
+    assert!(last < 3 * TURNS, "each handle should get about half of the turns: {order:?}");
 }
 
 const HOLD: Duration = Duration::from_millis(10);
-const QUEUED: Duration = Duration::from_millis(150);
+/// Long enough for a waiting handle to join the queue on a node.
+const JOIN_TIME: Duration = Duration::from_millis(150);
 
-/// Handles that wait for the lock in the order of their numbers, each in a task of its own.
+/// Handles that start waiting for the lock in order of their index, each in a separate task.
 struct Crowd {
     handles: Vec<Redlock>,
     tasks: Vec<JoinHandle<()>>,
-    /// Who had the lock, and when.
+    /// The index of each handle that acquired the lock, and the time when it did.
     turns: Arc<Mutex<Vec<(usize, Instant)>>>,
 }
 
@@ -317,32 +324,35 @@ impl Crowd {
             let (redlock, turns) = (handle(nodes, net), Arc::clone(&crowd.turns));
             crowd.handles.push(redlock.clone());
             crowd.tasks.push(tokio::spawn(async move {
-                let guard = redlock.lock("r").await.expect("its turn comes");
-                turns.lock().expect("nobody panics with it").push((number, Instant::now()));
+                let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
+                turns
+                    .lock()
+                    .expect("the mutex should not be poisoned")
+                    .push((number, Instant::now()));
                 sleep(HOLD).await;
-                guard.release().await.expect("all nodes are well");
+                guard.release().await.expect("all nodes should be healthy");
             }));
             sleep(MS).await;
         }
-        // Whoever has just come does not stand in the queue yet.
-        sleep(QUEUED).await;
+        // A handle joins the queue only after it has waited for a while.
+        sleep(JOIN_TIME).await;
         crowd
     }
 
-    /// Waits until all had the lock. Returns their numbers in that order, and the longest time
-    /// between two of them.
-    async fn is_served(&mut self) -> (Vec<usize>, Duration) {
+    /// Waits until every handle has held the lock. Returns their indices in order of acquisition,
+    /// and the longest time between two acquisitions.
+    async fn until_served(&mut self) -> (Vec<usize>, Duration) {
         for task in join_all(self.tasks.drain(..)).await {
-            task.expect("its turn comes");
+            task.expect("the waiter should acquire the lock");
         }
-        let turns = self.turns.lock().expect("nobody panics with it");
+        let turns = self.turns.lock().expect("the mutex should not be poisoned");
         let pauses = turns.windows(2).map(|two| two[1].1 - two[0].1);
         (turns.iter().map(|(number, _)| *number).collect(), pauses.max().unwrap_or_default())
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_hand_over_costs_the_nodes_no_more_when_more_handles_wait() {
+async fn the_cost_of_a_handover_does_not_grow_with_the_number_of_waiting_handles() {
     let mut costs = Vec::new();
     for size in [5, 50, 200] {
         let (nodes, net, _) = pipes(5);
@@ -350,31 +360,34 @@ async fn a_hand_over_costs_the_nodes_no_more_when_more_handles_wait() {
         let mut crowd = Crowd::wait(size, &nodes, &net).await;
         let before = commands(&nodes);
         guard.release().await.unwrap();
-        let (order, pause) = crowd.is_served().await;
-        // The first two ask at the same moment, and one may lose several times.
+        let (order, pause) = crowd.until_served().await;
+        // The first two handles in the queue compete, and one of them may lose several times.
         let late = (0..).zip(&order).map(|(turn, number): (usize, _)| turn.abs_diff(*number));
-        assert!(late.max() <= Some(10), "nearly in the order in which they came: {order:?}");
-        assert!(pause <= HOLD + 10 * MS, "{size}: nobody had it for {pause:?}");
+        assert!(
+            late.max() <= Some(10),
+            "handles should be served roughly in order of arrival: {order:?}"
+        );
+        assert!(pause <= HOLD + 10 * MS, "{size} handles: {pause:?} between two acquisitions");
         costs.push((commands(&nodes) - before) / size as u64);
     }
     assert!(costs.iter().all(|cost| *cost <= 2 * costs[0]), "{costs:?} commands");
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_whoever_gives_up_in_a_queue_leaves_no_key_there() {
+async fn g4_a_canceled_waiter_leaves_no_queue_entry() {
     let (nodes, net, _) = pipes(5);
     let guard = handle(&nodes, &net).lock("r").await.unwrap();
     let mut crowd = Crowd::wait(20, &nodes, &net).await;
     let keys = || nodes.iter().map(|node| node.keys().len()).sum::<usize>();
-    assert!(keys() > 20, "they stand in a queue");
-    // From the middle, from the end, and from the front.
+    assert!(keys() > 20, "the handles should have queue entries");
+    // Cancel waiters in the middle, at the end and at the front of the queue.
     for number in (5..20).chain([0, 2]) {
         crowd.tasks[number].abort();
     }
     sleep(MS).await;
     crowd.tasks.retain(|task| !task.is_finished());
     guard.release().await.unwrap();
-    let (mut order, _) = crowd.is_served().await;
+    let (mut order, _) = crowd.until_served().await;
     order.sort_unstable();
     assert_eq!(order, [1, 3, 4]);
     for redlock in &crowd.handles {
@@ -384,9 +397,9 @@ async fn g4_whoever_gives_up_in_a_queue_leaves_no_key_there() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_call_that_is_dropped_on_its_way_into_a_queue_leaves_no_key_there() {
+async fn g4_a_call_dropped_while_joining_a_queue_leaves_no_entry() {
     for after in 0..40 {
-        let (nodes, guard, other) = held().await;
+        let (nodes, guard, other) = contended_lock().await;
         nodes.iter().for_each(|node| node.slow(MS / 4));
         let waiting = timeout(99 * MS + after * MS / 8, other.lock("r").into_future()).await;
         assert!(waiting.is_err());
@@ -397,40 +410,41 @@ async fn g4_a_call_that_is_dropped_on_its_way_into_a_queue_leaves_no_key_there()
     }
 }
 
-/// The keys of queues and of their places, on all nodes.
+/// Returns the keys of all wait queues and queue entries on all nodes.
 fn queue_keys(nodes: &[EmbeddedNode]) -> Vec<String> {
     let keys = nodes.iter().flat_map(EmbeddedNode::keys);
     keys.filter(|key| key.starts_with("quorlock:queue:")).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_call_that_is_dropped_before_it_hears_of_its_new_place_leaves_no_key_there() {
+async fn g4_a_call_dropped_before_it_learns_its_new_queue_position_leaves_no_entry() {
     let (nodes, net, _) = pipes(5);
     let _guard = handle(&nodes, &net).lock("r").await.unwrap();
     let crowd = Crowd::wait(2, &nodes, &net).await;
     crowd.tasks[0].abort();
     sleep(MS).await;
-    // The second place is lost, as in a restart: its handle gets the first one when it asks next.
+    // Delete the second entry, as a restart would. Its handle moves to the first position with its
+    // next request.
     for key in queue_keys(&nodes) {
         nodes.iter().for_each(|node| drop(node.run(&["DEL", &key])));
     }
     nodes.iter().for_each(|node| net.relay(&node.name()).slow(2 * MS));
-    let has_new_place = async {
+    let has_new_entry = async {
         while queue_keys(&nodes).is_empty() {
             sleep(MS).await;
         }
     };
-    timeout(BOUND, has_new_place).await.unwrap();
+    timeout(BOUND, has_new_entry).await.unwrap();
     crowd.tasks[1].abort();
     sleep(50 * MS).await;
     assert_eq!(queue_keys(&nodes), [""; 0]);
 }
 
-/// Changes the lock key more often than a slow waiter can read it, so that the waiter is in the
-/// middle of a read when its periodic request is due.
+/// Changes the lock's key more often than a slow waiter can read it, so that the waiter is in the
+/// middle of a read when its fallback poll is due.
 async fn keep_waiters_reading(nodes: &[EmbeddedNode], net: &PipeNet) {
     nodes.iter().for_each(|node| net.relay(&node.name()).slow(2 * MS));
-    let end = Instant::now() + ANYWAY[1] + 100 * MS;
+    let end = Instant::now() + FALLBACK_POLL[1] + 100 * MS;
     while Instant::now() < end {
         nodes.iter().for_each(|node| drop(node.run(&["PEXPIRE", "r", "2000"])));
         sleep(MS).await;
@@ -438,47 +452,47 @@ async fn keep_waiters_reading(nodes: &[EmbeddedNode], net: &PipeNet) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_whose_read_is_cut_short_does_not_fall_back_to_polling() {
+async fn a_writer_whose_read_is_interrupted_does_not_fall_back_to_polling() {
     let (nodes, net, _) = pipes(5);
     let reading = handle(&nodes, &net).read("r").await.unwrap();
-    let writer = wait(&handle(&nodes, &net));
+    let writer = spawn_waiter(&handle(&nodes, &net));
     sleep(MS).await;
     keep_waiters_reading(&nodes, &net).await;
     reading.release().await.unwrap();
-    drop(timeout(100 * MS, writer).await.expect("the writer is notified").unwrap());
+    drop(timeout(100 * MS, writer).await.expect("the writer should be notified").unwrap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_whose_read_is_cut_short_does_not_fall_back_to_polling() {
+async fn a_reader_whose_read_is_interrupted_does_not_fall_back_to_polling() {
     let (nodes, net, _) = pipes(5);
     let _reading = handle(&nodes, &net).read("r").await.unwrap();
-    let writer = wait(&handle(&nodes, &net));
+    let writer = spawn_waiter(&handle(&nodes, &net));
     sleep(MS).await;
     let other = handle(&nodes, &net);
     let reader = tokio::spawn(async move { other.read("r").await.map(drop) });
     sleep(MS).await;
     keep_waiters_reading(&nodes, &net).await;
-    assert!(!reader.is_finished(), "the waiting writer blocks new readers");
+    assert!(!reader.is_finished(), "the waiting writer should block new readers");
     writer.abort();
-    timeout(100 * MS, reader).await.expect("the reader is notified").unwrap().unwrap();
+    timeout(100 * MS, reader).await.expect("the reader should be notified").unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_close_leaves_no_place_of_a_call_that_still_waits() {
-    let (nodes, _guard, other) = held().await;
+async fn g4_close_removes_the_queue_entry_of_a_call_that_is_still_waiting() {
+    let (nodes, _guard, other) = contended_lock().await;
     let mut waiting = Box::pin(other.lock("r").into_future());
-    assert!(timeout(QUEUED, &mut waiting).await.is_err());
-    assert!(!queue_keys(&nodes).is_empty(), "it has a place");
-    // The process may end now, before the call is polled again.
+    assert!(timeout(JOIN_TIME, &mut waiting).await.is_err());
+    assert!(!queue_keys(&nodes).is_empty(), "the waiter should have a queue entry");
+    // The process could exit after `close`, without ever polling the call again.
     other.close(TTL).await.unwrap();
     assert_eq!(queue_keys(&nodes), [""; 0]);
     assert!(matches!(waiting.await, Err(Error::Closed)));
     sleep(MS).await;
-    assert_eq!(queue_keys(&nodes), [""; 0], "it takes no new one");
+    assert_eq!(queue_keys(&nodes), [""; 0], "the call should not create a new entry");
 }
 
 #[tokio::test(start_paused = true)]
-async fn handles_that_are_frozen_in_a_queue_hold_up_nobody_for_long() {
+async fn stalled_handles_in_a_queue_delay_the_others_only_briefly() {
     for frozen in 1..=4_u32 {
         let (nodes, net, _) = pipes(5);
         let guard = handle(&nodes, &net).lock("r").await.unwrap();
@@ -486,25 +500,29 @@ async fn handles_that_are_frozen_in_a_queue_hold_up_nobody_for_long() {
         let mut ahead: Vec<_> =
             handles.iter().map(|redlock| Box::pin(redlock.lock("r").into_future())).collect();
         for waiter in &mut ahead {
-            assert!(timeout(QUEUED, waiter).await.is_err());
+            assert!(timeout(JOIN_TIME, waiter).await.is_err());
         }
         let mut crowd = Crowd::wait(10, &nodes, &net).await;
         let released = Instant::now();
         guard.release().await.unwrap();
-        let (order, _) = crowd.is_served().await;
+        let (order, _) = crowd.until_served().await;
         assert_eq!(order.len(), 10);
         let took = released.elapsed();
-        // Whoever is behind them finds out after a poll for each.
-        assert!(took <= (frozen + 1) * ANYWAY[1] + 20 * HOLD, "{frozen} frozen: {took:?}");
+        // The handles behind them notice after one poll interval for each stalled handle.
+        assert!(took <= (frozen + 1) * FALLBACK_POLL[1] + 20 * HOLD, "{frozen} frozen: {took:?}");
         sleep(MS).await;
         let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
-        // A single one is never passed: the second in a queue asks as well.
-        assert!(frozen == 1 || keys.is_empty(), "they would hold up the next ones: {keys:?}");
+        // A single stalled handle keeps its entry. It blocks no one, because the second handle in
+        // the queue also requests the lock.
+        assert!(
+            frozen == 1 || keys.is_empty(),
+            "stale entries would delay later waiters: {keys:?}"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_crowd_does_not_depend_on_the_node_that_keeps_its_queue() {
+async fn g7_waiting_handles_do_not_depend_on_the_node_that_stores_their_queue() {
     for down in 0..5 {
         for is_frozen in [true, false] {
             let (nodes, net, _) = pipes(5);
@@ -517,20 +535,21 @@ async fn g7_a_crowd_does_not_depend_on_the_node_that_keeps_its_queue() {
             }
             let released = Instant::now();
             guard.release().await.unwrap();
-            assert_eq!(crowd.is_served().await.0.len(), 10);
+            assert_eq!(crowd.until_served().await.0.len(), 10);
             let took = released.elapsed();
-            assert!(took <= 8 * ANYWAY[1], "node {down}, frozen: {is_frozen}: {took:?}");
+            assert!(took <= 8 * FALLBACK_POLL[1], "node {down}, frozen: {is_frozen}: {took:?}");
             nodes[down].resume();
         }
     }
 }
 
-/// Whose rights on keys are those of an earlier version.
+/// The ACL rules were written for a version without wait queues, so they do not cover the queue
+/// keys.
 #[tokio::test]
-async fn without_the_right_to_the_queue_handles_get_their_turns_all_the_same() {
+async fn handles_acquire_the_lock_even_without_permission_for_the_queue_keys() {
     let cluster = cluster(3).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only processes have the user with the least rights");
+        return eprintln!("skipped: only the process backend has a least-privilege user");
     }
     let keys = ["~lock:*", "~quorlock:fence:lock:*", "~quorlock:marker:lock:"];
     for node in cluster.nodes() {

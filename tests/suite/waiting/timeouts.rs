@@ -1,4 +1,4 @@
-//! Waiting for a lock: while it is held, while there is no quorum, and for how long.
+//! Tests how long a call waits while the lock is held or no quorum is available.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::support::{
     BOUND, Events, MINUTE, assert_no_residue, cluster, eventually, owners, patient, pipes,
 };
 
-/// The time that an await takes by tokio's clock, and what comes of it.
+/// Awaits `work`, and returns the elapsed time on tokio's clock along with the output.
 async fn timed<T>(work: impl IntoFuture<Output = T>) -> (Duration, T) {
     let start = tokio::time::Instant::now();
     let output = work.await;
@@ -21,7 +21,7 @@ fn denials(events: &Events) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_wait_ends_when_its_caller_said() {
+async fn g7_a_wait_ends_at_the_wait_timeout() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("invoice:42").await.unwrap();
@@ -29,7 +29,7 @@ async fn g7_a_wait_ends_when_its_caller_said() {
         let (took, waited) = timed(redlock.lock("invoice:42").wait_for(limit)).await;
         let Err(Error::Held { waited, .. }) = waited else { panic!("{waited:?}") };
         assert_eq!(waited, took);
-        // tokio's timers count in whole milliseconds.
+        // Tokio's timers have a resolution of one millisecond.
         assert!(
             (limit..limit + Duration::from_millis(2)).contains(&took),
             "{took:?} for {limit:?}"
@@ -39,7 +39,7 @@ async fn g7_a_wait_ends_when_its_caller_said() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn to_wait_for_no_time_is_to_ask_once() {
+async fn a_wait_timeout_of_zero_makes_one_attempt() {
     let (nodes, _net, builder) = pipes(5);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -49,7 +49,7 @@ async fn to_wait_for_no_time_is_to_ask_once() {
     assert_eq!((took, denials(&events)), (Duration::ZERO, 1));
     drop(guard);
     let free = redlock.lock("invoice:42").wait_for(Duration::ZERO).await;
-    assert!(free.is_ok(), "what is free is had at once: {free:?}");
+    assert!(free.is_ok(), "a free lock should be acquired immediately: {free:?}");
     drop(free);
 
     nodes[..3].iter().for_each(|node| node.crash());
@@ -60,28 +60,33 @@ async fn to_wait_for_no_time_is_to_ask_once() {
 }
 
 #[tokio::test]
-async fn g1_a_waiting_lock_gets_it_when_it_is_released_and_not_before() {
+async fn g1_a_waiter_acquires_the_lock_after_it_is_released_and_not_before() {
     let (cluster, events) = (cluster(5).await, Events::default());
     let (holder, waiter) = (patient(&cluster), patient(&cluster).observer(events.clone()));
     let (holder, waiter) = (holder.build().unwrap(), waiter.build().unwrap());
     let guard = holder.lock("invoice:42").await.unwrap();
     let waiting = tokio::spawn(waiter.lock("invoice:42").into_future());
-    eventually("it asked and was denied", async || denials(&events) >= 3).await;
+    eventually("the waiter is denied three times", async || denials(&events) >= 3).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     guard.release().await.unwrap();
-    let next = tokio::time::timeout(BOUND, waiting).await.expect("it is free").unwrap().unwrap();
+    let next = tokio::time::timeout(BOUND, waiting)
+        .await
+        .expect("the lock should be free")
+        .unwrap()
+        .unwrap();
     assert!(next.is_valid());
     next.release().await.unwrap();
     assert_no_residue(&waiter, &cluster).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_waited_for_without_end_and_its_release_is_seen_within_the_longest_delay() {
+async fn a_wait_without_a_timeout_sees_the_release_within_the_longest_retry_delay() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("invoice:42").await.unwrap();
     let waiting = async {
-        let got = redlock.lock("invoice:42").await.expect("no limit was set");
+        let got =
+            redlock.lock("invoice:42").await.expect("a wait without a timeout should succeed");
         (tokio::time::Instant::now(), got)
     };
     let releasing = async {
@@ -91,12 +96,12 @@ async fn a_lock_is_waited_for_without_end_and_its_release_is_seen_within_the_lon
         tokio::time::Instant::now()
     };
     let ((got_at, _next), released_at) = join(waiting, releasing).await;
-    let hand_over = got_at - released_at;
-    assert!(hand_over <= Retry::DEFAULT_LONGEST + Duration::from_millis(1), "{hand_over:?}");
+    let handover = got_at - released_at;
+    assert!(handover <= Retry::DEFAULT_LONGEST + Duration::from_millis(1), "{handover:?}");
 }
 
 #[tokio::test]
-async fn g7_without_a_quorum_a_lock_gives_up_when_its_caller_said() {
+async fn g7_without_a_quorum_a_lock_gives_up_at_the_wait_timeout() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
@@ -109,15 +114,16 @@ async fn g7_without_a_quorum_a_lock_gives_up_when_its_caller_said() {
         panic!("{none:?}");
     };
     assert!(failures.len() >= 3, "{failures:?}");
-    assert!(took >= limit, "it was tried again until then: {took:?}");
-    eventually("nothing is left", async || owners(&cluster, "invoice:42", 0b111).await == "!!!--")
+    assert!(took >= limit, "the call should retry until the timeout: {took:?}");
+    eventually("no key remains", async || owners(&cluster, "invoice:42", 0b111).await == "!!!--")
         .await;
 }
 
-/// Also where it waits for nodes, and not in a queue.
+/// This call is waiting for the nodes to recover, so it is not in a wait queue.
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_waits_for_a_quorum_ends_when_its_handle_is_closed() {
-    // Between two rounds, and behind the last that there is time for.
+async fn closing_the_handle_ends_a_wait_for_a_quorum() {
+    // Close the handle between two attempts, and after the last attempt that fits within the wait
+    // timeout.
     for wait_for in [10 * MINUTE, MINUTE / 2] {
         let (nodes, _net, builder) = pipes(3);
         let redlock = builder.retry(Retry::between(MINUTE, MINUTE)).build().unwrap();
@@ -140,19 +146,19 @@ async fn g7_without_a_quorum_a_lock_gives_up_after_ten_seconds_by_default() {
     let redlock = builder.observer(events.clone()).build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
     nodes[..3].iter().for_each(|node| node.crash());
-    // Longer than it takes to find out that they cannot be connected anew.
+    // Give the handle time to find out that it cannot reconnect.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (took, none) = timed(redlock.lock("invoice:42")).await;
     assert!(matches!(none, Err(Error::NoQuorum { .. })), "{none:?}");
     let ten = Duration::from_secs(10);
     assert!((ten..ten + Duration::from_millis(2)).contains(&took), "{took:?}");
-    let tries = events.count(|event| matches!(event, Event::AcquireFailed { .. }));
-    // The longest delay is 100 ms; about half of that on the average.
-    assert!((100..1_000).contains(&tries), "{tries} tries");
+    let attempts = events.count(|event| matches!(event, Event::AcquireFailed { .. }));
+    // The retry delay is at most 100 ms, and about half of that on average.
+    assert!((100..1_000).contains(&attempts), "{attempts} attempts");
 }
 
 #[tokio::test]
-async fn a_waiting_lock_outlasts_the_loss_of_the_majority() {
+async fn a_wait_survives_a_temporary_outage_of_a_majority() {
     let (cluster, events) = (cluster(5).await, Events::default());
     let builder = patient(&cluster).without_quarantine();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -162,20 +168,21 @@ async fn a_waiting_lock_outlasts_the_loss_of_the_majority() {
     }
     let waiting = tokio::spawn(redlock.lock("invoice:42").wait_for(BOUND).into_future());
     let failed = |event: &Event| matches!(event, Event::AcquireFailed { .. });
-    eventually("it was tried", async || events.count(failed) > 0).await;
+    eventually("an attempt fails", async || events.count(failed) > 0).await;
     cluster.node(1).restart().await.unwrap();
-    waiting.await.unwrap().expect("three nodes are back").release().await.unwrap();
+    waiting.await.unwrap().expect("three nodes should be a quorum").release().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_waiting_lock_ends_when_its_handle_is_closed() {
+async fn closing_the_handle_ends_a_wait_for_a_held_lock() {
     let (cluster, events) = (cluster(5).await, Events::default());
     let redlock: Redlock = patient(&cluster).observer(events.clone()).build().unwrap();
     let guard = redlock.lock("invoice:42").await.unwrap();
     let waiting = tokio::spawn(redlock.lock("invoice:42").into_future());
-    eventually("it waits", async || denials(&events) > 0).await;
+    eventually("the waiter is denied", async || denials(&events) > 0).await;
     redlock.close(BOUND).await.unwrap();
-    let ended = tokio::time::timeout(BOUND, waiting).await.expect("it ends").unwrap();
+    let ended =
+        tokio::time::timeout(BOUND, waiting).await.expect("the call should return").unwrap();
     assert!(matches!(ended, Err(Error::Closed)), "{ended:?}");
-    assert!(guard.is_valid(), "a guard that is held is kept");
+    assert!(guard.is_valid(), "a held guard should stay valid");
 }
