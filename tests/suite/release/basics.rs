@@ -421,7 +421,7 @@ async fn a_release_that_a_node_rejects_does_not_block_the_rest_of_its_batch() {
     let cluster = cluster_in_plain(5).await;
     if cluster.backend() == Backend::Embedded {
         return eprintln!(
-            "skipped: embedded nodes do not support ACL users (the previous test covers failed batches)"
+            "skipped: embedded nodes do not support ACL users; see the previous test"
         );
     }
     let allow = async |keys| set_user(&cluster, "some", &["resetkeys", keys, "+@all"]).await;

@@ -132,7 +132,7 @@ impl Condition {
     }
 }
 
-/// Asserts that the only keys on the nodes are those of the other client.
+/// Asserts that every key on the nodes belongs to the other client.
 fn assert_clean(nodes: &[EmbeddedNode], context: &str) {
     let theirs = Reply::Bulk(b"another's".to_vec());
     for (i, node) in nodes.iter().enumerate() {

@@ -62,7 +62,7 @@ async fn g5_no_loss_is_reported_while_a_majority_is_healthy() {
         tokio::select! {
             biased;
             reason = guard.lost() => panic!("seed {seed}: {reason}, with {:?}", fixture.log()),
-            ran = guard.run(watch.work()) => panic!("seed {seed}: {ran:?}, with {:?}", fixture.log()),
+            ran = guard.run(watch.work()) => panic!("seed {seed}: {ran:?}, {:?}", fixture.log()),
             () = inject_faults => {}
         }
         assert!(guard.is_valid(), "seed {seed}");
