@@ -1,5 +1,5 @@
-//! The ways to a node that are not the usual one: sockets, IPv6, database numbers, the older
-//! protocol; and what the node shows of who came.
+//! Tests the less common ways to address a node, such as Unix sockets, IPv6, database numbers and
+//! RESP2, and how a client appears in `CLIENT LIST`.
 
 use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::process::Command;
@@ -14,23 +14,25 @@ use crate::support::{
     node_names, on, open_cluster, patient,
 };
 
-async fn asked(node: &Node, command: &[&str]) -> String {
-    let answer = node.command(command).await.expect("the node answers");
-    redis::from_redis_value(answer).expect("it is text")
+async fn query(node: &Node, command: &[&str]) -> String {
+    let reply = node.command(command).await.expect("the node should reply");
+    redis::from_redis_value(reply).expect("the reply should be a string")
 }
 
-/// Takes a lock by these URLs on all nodes, extends it, and gives it back.
+/// Acquires, extends and releases a lock through `urls`, and asserts that no node was reported as
+/// down.
 async fn assert_locks(cluster: &Cluster, urls: Vec<String>) {
     let (redlock, events) = connected(by(cluster, urls).ttl(MINUTE), cluster.len()).await;
-    let guard = redlock.lock(["a", "b"]).await.expect("they are free");
-    guard.extend().await.expect("it is held");
-    assert!(guard.release().await.expect("it is held").deleted() >= 2);
-    redlock.close(MINUTE).await.expect("all is confirmed");
+    let guard = redlock.lock(["a", "b"]).await.expect("the lock should be free");
+    guard.extend().await.expect("the lock should still be held");
+    assert!(guard.release().await.expect("the lock should still be held").deleted() >= 2);
+    redlock.close(MINUTE).await.expect("every release should be confirmed");
     assert_eq!(events.count(|event| matches!(event, Event::NodeDown { .. })), 0);
 }
 
-/// Processes, or nothing and why.
-async fn processes(size: usize, why: &str) -> Option<Cluster> {
+/// Starts a cluster of server processes. With any other backend, prints `why` the test is skipped
+/// and returns `None`.
+async fn process_cluster(size: usize, why: &str) -> Option<Cluster> {
     let cluster = cluster_in_plain(size).await;
     if cluster.backend() != Backend::Processes {
         eprintln!("skipped: {why}");
@@ -40,36 +42,36 @@ async fn processes(size: usize, why: &str) -> Option<Cluster> {
 }
 
 #[tokio::test]
-async fn nodes_are_locked_over_unix_sockets() {
-    let Some(cluster) = processes(3, "only processes have sockets in this file system").await
+async fn locks_work_over_unix_sockets() {
+    let Some(cluster) = process_cluster(3, "Unix sockets require the processes backend").await
     else {
         return;
     };
-    let sockets = cluster.nodes().iter().map(|node| node.socket().expect("it is a process"));
+    let sockets =
+        cluster.nodes().iter().map(|node| node.socket().expect("the node should have a socket"));
     assert_locks(&cluster, sockets.map(|socket| format!("unix://{}", socket.display())).collect())
         .await;
     for node in cluster.nodes() {
         assert_eq!(node.keys().await.unwrap(), Vec::<String>::new());
-        let stats = asked(node, &["INFO", "commandstats"]).await;
-        assert!(stats.contains("cmdstat_evalsha:"), "{} was locked: {stats}", node.name());
+        let stats = query(node, &["INFO", "commandstats"]).await;
+        assert!(stats.contains("cmdstat_evalsha:"), "{} ran no lock script: {stats}", node.name());
     }
 }
 
 #[tokio::test]
-async fn nodes_are_locked_over_ipv6() {
+async fn locks_work_over_ipv6() {
     if let Err(error) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) {
         return eprintln!("skipped: this machine has no IPv6: {error}");
     }
-    let Some(cluster) = processes(3, "only processes can be told where to listen").await else {
+    let Some(cluster) = process_cluster(3, "setting `bind` requires the processes backend").await
+    else {
         return;
     };
     let mut urls = Vec::new();
     for node in cluster.nodes() {
-        let told = node.command(&["CONFIG", "SET", "bind", "127.0.0.1 ::1"]).await;
-        if let Err(error) = told {
-            return eprintln!(
-                "skipped: this server listens elsewhere only when it starts: {error}"
-            );
+        let result = node.command(&["CONFIG", "SET", "bind", "127.0.0.1 ::1"]).await;
+        if let Err(error) = result {
+            return eprintln!("skipped: this server cannot change `bind` at runtime: {error}");
         }
         urls.push(node.client_url().replace("127.0.0.1", "[::1]"));
     }
@@ -77,7 +79,7 @@ async fn nodes_are_locked_over_ipv6() {
 }
 
 #[tokio::test]
-async fn a_database_number_keeps_locks_apart() {
+async fn locks_in_different_databases_are_independent() {
     let cluster = cluster_in_plain(3).await;
     if cluster.backend() == Backend::Processes {
         for node in cluster.nodes() {
@@ -85,72 +87,74 @@ async fn a_database_number_keeps_locks_apart() {
         }
     }
     let urls = |number: u8| cluster.urls().into_iter().map(move |url| format!("{url}/{number}"));
-    let third = on(urls(3)).ttl(MINUTE);
-    third.build().unwrap().bootstrap().await.unwrap();
-    let (third, _) = connected(on(urls(3)).ttl(MINUTE), 3).await;
-    let guard = third.lock("a").await.unwrap();
-    assert_eq!(holders(&cluster, "a").await, "000", "it is not in database 0");
-    assert!(third.try_lock("a").await.unwrap().is_none());
+    let database_3 = on(urls(3)).ttl(MINUTE);
+    database_3.build().unwrap().bootstrap().await.unwrap();
+    let (database_3, _) = connected(on(urls(3)).ttl(MINUTE), 3).await;
+    let guard = database_3.lock("a").await.unwrap();
+    assert_eq!(holders(&cluster, "a").await, "000", "database 0 should not have the key");
+    assert!(database_3.try_lock("a").await.unwrap().is_none());
     let as_parameter = cluster.urls().into_iter().map(|url| format!("{url}?db=3&socket_timeout=5"));
-    let as_others_write_it = on(as_parameter).ttl(MINUTE).build().unwrap();
-    assert!(as_others_write_it.try_lock("a").await.unwrap().is_none(), "it is the same database");
-    let (first, _) = connected(patient(&cluster), 3).await;
-    first.try_lock("a").await.unwrap().expect("there it is free").release().await.unwrap();
+    let by_parameter = on(as_parameter).ttl(MINUTE).build().unwrap();
+    assert!(by_parameter.try_lock("a").await.unwrap().is_none(), "`?db=3` should equal `/3`");
+    let (database_0, _) = connected(patient(&cluster), 3).await;
+    database_0.try_lock("a").await.unwrap().expect("should be free").release().await.unwrap();
     guard.release().await.unwrap();
-    third.close(MINUTE).await.unwrap();
-    assert_no_residue(&first, &cluster).await;
+    database_3.close(MINUTE).await.unwrap();
+    assert_no_residue(&database_0, &cluster).await;
 }
 
-/// As an environment variable has them, or a file that was saved elsewhere.
+/// The list may come from an environment variable, or from a file that was saved with a byte order
+/// mark and CRLF line endings.
 #[tokio::test]
-async fn one_text_with_all_nodes_leads_to_them() {
+async fn a_single_string_can_list_all_nodes() {
     let cluster = cluster_in_plain(3).await;
     let text = format!("\u{feff}{}\r\n", cluster.urls().join(",\r\n"));
     assert_locks(&cluster, vec![text]).await;
 }
 
 #[tokio::test]
-async fn a_user_without_a_password_is_logged_in() {
+async fn a_user_without_a_password_can_log_in() {
     let cluster = open_cluster(3).await;
     if cluster.backend() == Backend::Embedded {
         return eprintln!("skipped: embedded nodes have no users");
     }
     for node in cluster.nodes() {
         let guest = ["ACL", "SETUSER", "guest", "on", "nopass", "~*", "&*", "+@all"];
-        node.command(&guest).await.expect("the node knows users");
+        node.command(&guest).await.expect("the server should support ACL users");
     }
     let urls = cluster.urls().into_iter().map(|url| url.replace("://", "://guest@"));
     let (_redlock, _) = connected(on(urls), 3).await;
     for node in cluster.nodes() {
-        let list = asked(node, &["CLIENT", "LIST"]).await;
+        let list = query(node, &["CLIENT", "LIST"]).await;
         let ours = list.lines().find(|line| line.contains("name=quorlock:")).expect(&list);
         assert!(ours.contains(" user=guest"), "{ours}");
     }
 }
 
 #[tokio::test]
-async fn clients_that_spell_the_nodes_differently_are_told_both_spellings_and_the_way_out() {
+async fn spelling_a_node_differently_reports_both_spellings_and_the_fix() {
     let cluster = cluster_in_plain(3).await;
     let here = patient(&cluster).build().unwrap();
     drop(here.lock("a").await.unwrap());
     let names = node_names(&cluster);
-    // Operating systems take an address that is written as one number, too.
-    let spelled_anew = |text: &str, name: &str| {
+    // Operating systems also accept an IPv4 address that is written as a single integer.
+    let with_integer_host = |text: &str, name: &str| {
         let (host, _) = name.split_once(':').unwrap();
         let address: Ipv4Addr = host.parse().unwrap();
         text.replace(host, &u32::from(address).to_string())
     };
-    let urls = cluster.urls().into_iter().zip(&names).map(|(url, name)| spelled_anew(&url, name));
+    let urls =
+        cluster.urls().into_iter().zip(&names).map(|(url, name)| with_integer_host(&url, name));
     let refused = on(urls).build().unwrap().try_lock("b").await.unwrap_err().to_string();
     for name in &names {
         assert!(refused.contains(name), "{refused}");
-        assert!(refused.contains(&spelled_anew(name, name)), "{refused}");
+        assert!(refused.contains(&with_integer_host(name, name)), "{refused}");
     }
     assert!(refused.contains("`node_names`"), "{refused}");
 }
 
 #[tokio::test]
-async fn both_protocols_lock() {
+async fn locks_work_over_resp2_and_resp3() {
     let cluster = cluster_in_plain(3).await;
     for protocol in ["resp2", "resp3"] {
         let urls = cluster.urls().into_iter().map(|url| format!("{url}/?protocol={protocol}"));
@@ -158,50 +162,51 @@ async fn both_protocols_lock() {
     }
 }
 
-/// As an operator sees it who looks for the holder of a lock.
+/// An operator uses `CLIENT LIST` to find the client that holds a lock.
 #[tokio::test]
-async fn a_node_shows_whose_connections_it_has() {
+async fn client_list_identifies_the_holder_of_a_lock() {
     let cluster = cluster(3).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes show the name only, and no user");
+        return eprintln!("skipped: embedded nodes list only the connection name, not the user");
     }
     let (redlock, _) = connected(patient(&cluster), 3).await;
     let _guard = redlock.lock("a").await.unwrap();
     for node in cluster.nodes() {
-        eventually("it holds it", async || node.get("a").await.unwrap().is_some()).await;
-        let token = node.get("a").await.unwrap().unwrap();
-        let name = format!("name=quorlock:{}", token.split(':').next().unwrap());
-        let list = asked(node, &["CLIENT", "LIST"]).await;
+        eventually("the node has the key", async || node.get("a").await.unwrap().is_some()).await;
+        let lock_value = node.get("a").await.unwrap().unwrap();
+        let name = format!("name=quorlock:{}", lock_value.split(':').next().unwrap());
+        let list = query(node, &["CLIENT", "LIST"]).await;
         let ours = list.lines().find(|line| line.contains(&name)).expect(&list);
         if cluster.backend() == Backend::Processes {
             assert!(ours.contains(&format!(" user={USER}")), "{ours}");
         }
-        // Redis 7.2 and later know it; before, nobody can tell them.
+        // Only Redis 7.2 and later let a client set its library name.
         if ours.contains("lib-name=") {
             assert!(ours.contains("lib-name=quorlock"), "{ours}");
         }
     }
 }
 
-/// Runs what follows with an `/etc/hosts` of its own: the file that is named first.
-const OWN_HOSTS: [&str; 5] =
+/// A command prefix that runs a program with a private `/etc/hosts`. The next argument is the path
+/// of the replacement file, and the remaining arguments are the program to run.
+const PRIVATE_HOSTS: [&str; 5] =
     ["unshare", "--mount", "sh", "-ec", "mount --bind \"$0\" /etc/hosts; exec \"$@\""];
 
-/// A dead machine is replaced by one with another address, under its old name.
+/// A failed host is replaced by a new one that has the same name but a different address.
 #[tokio::test]
-async fn a_name_that_moves_to_another_address_is_followed_while_a_lock_is_held() {
-    let folder = tempfile::tempdir().unwrap();
-    let hosts = folder.path().join("hosts").display().to_string();
+async fn a_held_lock_follows_a_host_name_to_its_new_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let hosts = directory.path().join("hosts").display().to_string();
     let point_to = |address| std::fs::write(&hosts, format!("{address} node-1.test\n")).unwrap();
     point_to("127.0.0.1");
-    let own_hosts = [&OWN_HOSTS[..], &[hosts.as_str()]].concat();
-    let can = Command::new(own_hosts[0]).args(&own_hosts[1..]).arg("true").status();
-    if !can.is_ok_and(|status| status.success()) {
-        return eprintln!("skipped: nobody here can be given an /etc/hosts of its own");
+    let private_hosts = [&PRIVATE_HOSTS[..], &[hosts.as_str()]].concat();
+    let probe = Command::new(private_hosts[0]).args(&private_hosts[1..]).arg("true").status();
+    if !probe.is_ok_and(|status| status.success()) {
+        return eprintln!("skipped: cannot give a process a private /etc/hosts here");
     }
     let cluster = cluster_in_plain(3).await;
     if cluster.backend() == Backend::Containers {
-        return eprintln!("skipped: a container's address is not free on this machine");
+        return eprintln!("skipped: a container's address cannot be reused on this machine");
     }
     let spare = cluster_in_plain(1).await;
     let mut urls = cluster.urls();
@@ -211,14 +216,14 @@ async fn a_name_that_moves_to_another_address_is_followed_while_a_lock_is_held()
 
     let names = node_names(&cluster).join(",");
     let options = [("--resource", "a"), ("--ttl", "2000"), ("--names", &*names)];
-    let mut client = OtherProcess::start_under(&own_hosts, "hold", &urls, &options);
+    let mut client = OtherProcess::start_under(&private_hosts, "hold", &urls, &options);
     client.expect("acquired").await;
-    eventually("all hold it", async || holders(&cluster, "a").await == "111").await;
+    eventually("every node has the key", async || holders(&cluster, "a").await == "111").await;
     cluster.nodes()[0].crash().await.unwrap();
     point_to("127.0.0.2");
-    eventually("it is repaired there", async || holders(&spare, "a").await == "1").await;
+    eventually("the new host has the key", async || holders(&spare, "a").await == "1").await;
     client.tell("release").await;
     client.expect("released").await;
     client.end().await;
-    eventually("it is given back there", async || holders(&spare, "a").await == "0").await;
+    eventually("the new host releases the key", async || holders(&spare, "a").await == "0").await;
 }

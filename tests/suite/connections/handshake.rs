@@ -1,5 +1,5 @@
-//! Connections: what a program learns of its nodes before its first lock, what a server may say at
-//! the login, and what an ended connection costs.
+//! Tests connection setup: the node statuses that `connect` reports, servers that misbehave during
+//! the login, and connections that close unexpectedly.
 
 use crate::support::fake_node::{FakeNode, Manner, PASSWORD, Scope, Verb};
 use crate::support::{
@@ -15,14 +15,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 fn voting(nodes: &[(String, NodeStatus)]) -> Vec<bool> {
-    nodes.iter().map(|(_, standing)| matches!(standing, NodeStatus::Voting)).collect()
+    nodes.iter().map(|(_, status)| matches!(status, NodeStatus::Voting)).collect()
 }
 
 #[tokio::test]
-async fn what_the_nodes_are_is_known_before_anybody_locks() {
+async fn connect_reports_the_status_of_each_node_without_locking() {
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
-    assert!(!redlock.has_quorum(), "nobody has asked them");
+    assert!(!redlock.has_quorum(), "the handle has not connected yet");
     let nodes = redlock.connect().await.unwrap();
     assert_eq!(voting(&nodes), [true; 5], "{nodes:?}");
     assert_eq!(
@@ -31,16 +31,16 @@ async fn what_the_nodes_are_is_known_before_anybody_locks() {
     );
     assert!(redlock.has_quorum());
     for node in cluster.nodes() {
-        assert_eq!(node.keys().await.unwrap(), Vec::<String>::new(), "that locks nothing");
+        assert_eq!(node.keys().await.unwrap(), Vec::<String>::new(), "`connect` created a key");
     }
     redlock.close(BOUND).await.unwrap();
-    assert!(!redlock.has_quorum(), "there are no more locks from it");
+    assert!(!redlock.has_quorum(), "a closed handle has no quorum");
     let closed = redlock.connect().await.unwrap_err();
     assert!(matches!(closed, Error::Closed), "{closed}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_that_cannot_be_reached_are_named_and_found_when_they_are_back() {
+async fn connect_reports_unreachable_nodes_and_keeps_retrying_them() {
     let (nodes, net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let (dead, hung) = (&nodes[..2], nodes[2].name());
@@ -50,13 +50,13 @@ async fn nodes_that_cannot_be_reached_are_named_and_found_when_they_are_back() {
     let seen = redlock.connect().await.unwrap();
     assert!(start.elapsed() <= Duration::from_secs(3), "{:?}", start.elapsed());
     assert_eq!(voting(&seen), [false, false, false, true, true], "{seen:?}");
-    assert!(seen[..3].iter().all(|(_, standing)| matches!(standing, NodeStatus::Down(_))));
+    assert!(seen[..3].iter().all(|(_, status)| matches!(status, NodeStatus::Down(_))));
     assert!(!redlock.has_quorum());
     let again = tokio::time::Instant::now();
     redlock.connect().await.unwrap();
-    assert_eq!(again.elapsed(), Duration::ZERO, "the first attempts are over");
+    assert_eq!(again.elapsed(), Duration::ZERO, "a second `connect` should not wait");
     net.repair(&hung);
-    eventually("a third one votes", async || redlock.has_quorum()).await;
+    eventually("a third node votes", async || redlock.has_quorum()).await;
     assert!(redlock.try_lock("a").await.unwrap().is_some());
 }
 
@@ -96,32 +96,34 @@ async fn nodes_that_were_never_reached_get_no_release() {
     assert!(start.elapsed() < Duration::from_millis(100), "{:?}", start.elapsed());
 }
 
-/// Else a deployment on new nodes would wait at its first lock.
+/// Otherwise, an application deployed on new nodes would wait out the whole quarantine at its first
+/// lock.
 #[tokio::test(start_paused = true)]
-async fn a_quarantine_passes_from_when_a_client_is_connected_also_where_nobody_locks() {
+async fn the_quarantine_elapses_after_connect_without_any_lock_request() {
     let (nodes, _net, builder) = pipes(3);
     nodes.iter().for_each(EmbeddedNode::crash);
     nodes.iter().for_each(|node| node.restart().unwrap());
     let redlock = builder.build().unwrap();
     let seen = redlock.connect().await.unwrap();
-    let is_quarantined = |(_, standing): &(String, NodeStatus)| matches!(standing, NodeStatus::Quarantined { ends_in, .. } if *ends_in <= MAX_TTL);
+    let is_quarantined = |(_, status): &(String, NodeStatus)| matches!(status, NodeStatus::Quarantined { ends_in, .. } if *ends_in <= MAX_TTL);
     assert!(seen.iter().all(is_quarantined), "{seen:?}");
     assert!(!redlock.has_quorum());
     sleep(MAX_TTL).await;
-    eventually("they vote", async || redlock.has_quorum()).await;
+    eventually("the quarantine ends", async || redlock.has_quorum()).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn connecting_goes_on_where_nobody_waits_for_it() {
+async fn connecting_continues_after_the_connect_future_is_dropped() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     assert!(futures::FutureExt::now_or_never(redlock.connect()).is_none());
-    eventually("all are connected", async || nodes.iter().all(|node| node.connections() > 0)).await;
-    eventually("all vote", async || voting(&redlock.nodes()) == [true; 3]).await;
+    eventually("every node is connected", async || nodes.iter().all(|node| node.connections() > 0))
+        .await;
+    eventually("every node votes", async || voting(&redlock.nodes()) == [true; 3]).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_handle_says_holds_for_each_request_that_does_not_say_otherwise() {
+async fn the_settings_of_a_handle_apply_unless_a_request_overrides_them() {
     let (_nodes, _net, builder) = pipes(3);
     let seconds = Duration::from_secs;
     let redlock = builder.wait_for(seconds(3)).max_hold(seconds(20)).build().unwrap();
@@ -131,93 +133,104 @@ async fn what_a_handle_says_holds_for_each_request_that_does_not_say_otherwise()
     let took = start.elapsed();
     assert!(matches!(held, Error::Held { .. }), "{held}");
     assert!(took <= seconds(3) && took > seconds(2), "{took:?}");
-    // Longer than the other holds it.
+    // Wait for longer than the first guard is allowed to hold the lock.
     let next = redlock.lock("a").fenced().wait_for(MINUTE).max_hold(MINUTE).await.unwrap();
-    assert!(!guard.is_valid(), "its time is over");
+    assert!(!guard.is_valid(), "the first guard has reached its `max_hold`");
     assert_eq!(guard.lost().await, LostReason::MaxHold);
     let held = start.elapsed();
     assert!(held <= seconds(21), "{held:?}");
     sleep(seconds(30)).await;
-    assert!(next.is_valid(), "it may hold for longer");
+    assert!(next.is_valid(), "the request's `max_hold` should override the handle's");
     let endless = redlock.lock("a").wait_for(Duration::MAX).max_hold(Duration::MAX).await.unwrap();
     assert!(!next.is_valid());
     sleep(10 * MINUTE).await;
     assert!(endless.is_valid());
 }
 
-/// What is said at the door, and what of it the error has to repeat.
-const DOORS: &[(&str, Manner, &str)] = &[
-    ("silent", Manner::Hangs(b""), "no answer within the time limit"),
-    ("half a reply and silence", Manner::Hangs(b"+O"), "no answer within the time limit"),
-    ("the end", Manner::Closes(b""), "not connected ("),
-    ("full", Manner::Closes(b"-ERR max number of clients reached\r\n"), "max number of clients"),
-    ("a password repeated", Manner::Says(b"-ERR what is open-sesame\r\n"), "it repeated the pass"),
-    ("another answer", Manner::Says(b":1\r\n"), "it answered a number, which is no answer"),
-    ("half a reply and the end", Manner::Closes(b"+O"), "not connected ("),
-    ("another protocol", Manner::Says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not connected ("),
-    ("a string of 64 MiB", Manner::Huge(64 << 20), "not connected ("),
+/// The ways in which a login can fail. Each entry has a name, the server's behavior, and a string
+/// that the error must contain.
+const LOGIN_FAILURES: &[(&str, Manner, &str)] = &[
+    ("silent", Manner::Hangs(b""), "no reply within the request timeout"),
+    ("partial reply, then silence", Manner::Hangs(b"+O"), "no reply within the request timeout"),
+    ("closed", Manner::Closes(b""), "not connected ("),
+    (
+        "too many clients",
+        Manner::Closes(b"-ERR max number of clients reached\r\n"),
+        "max number of clients",
+    ),
+    (
+        "echoed password",
+        Manner::Says(b"-ERR what is open-sesame\r\n"),
+        "the error message is hidden because it contains the password",
+    ),
+    ("wrong reply type", Manner::Says(b":1\r\n"), "unexpected reply: received a number"),
+    ("partial reply, then closed", Manner::Closes(b"+O"), "not connected ("),
+    ("HTTP", Manner::Says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not connected ("),
+    ("64 MiB string", Manner::Huge(64 << 20), "not connected ("),
 ];
 
-/// A handle on fakes and others that are not connected yet.
-async fn handle(others: &Cluster, manner: Manner) -> (Vec<FakeNode>, Redlock, Events) {
+/// Builds an unconnected handle for five nodes: the nodes of `others`, and fake nodes that reply in
+/// the given `manner`.
+async fn handle_with_fakes(others: &Cluster, manner: Manner) -> (Vec<FakeNode>, Redlock, Events) {
     let fakes = FakeNode::start_some(5 - others.len()).await;
     fakes.iter().for_each(|fake| fake.answers(Scope::Everything, manner));
     let urls = fakes.iter().map(FakeNode::url).chain(others.urls());
     let events = Events::default();
     let builder = Redlock::builder(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
     let builder = builder.observer(events.clone());
-    (fakes, builder.build().expect("the settings are good"), events)
+    (fakes, builder.build().expect("the settings should be valid"), events)
 }
 
-/// Once they let us in they are used, and no event has leaked the password.
-async fn let_in(name: &str, fakes: &[FakeNode], redlock: &Redlock, events: &Events) {
+/// Makes the fake nodes behave normally, and asserts that the handle starts using them and that no
+/// event contains the password.
+async fn assert_recovers(name: &str, fakes: &[FakeNode], redlock: &Redlock, events: &Events) {
     fakes.iter().for_each(|fake| fake.answers(Scope::Everything, Manner::Well));
-    eventually(&format!("{name}: used"), async || {
+    eventually(&format!("{name}: the fake nodes are used"), async || {
         drop(redlock.try_lock("used").await);
         fakes.iter().all(|fake| fake.count(Verb::Acquire, "used") > 0)
     })
     .await;
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     assert!(!format!("{:?}", events.all()).contains(PASSWORD), "{name}");
 }
 
 #[tokio::test]
-async fn a_majority_that_does_not_let_us_in_is_told_and_used_when_it_does() {
+async fn failed_logins_on_a_majority_are_reported_and_retried() {
     let others = cluster_in_plain(2).await;
-    for (name, manner, says) in DOORS {
-        let (fakes, redlock, events) = handle(&others, *manner).await;
+    for (name, manner, expected) in LOGIN_FAILURES {
+        let (fakes, redlock, events) = handle_with_fakes(&others, *manner).await;
         let error = redlock.try_lock(*name).await.unwrap_err();
         let Error::NoQuorum { failures, .. } = &error else { panic!("{name}: {error:?}") };
         for fake in &fakes {
             let failure = failures.iter().find(|failure| failure.node() == fake.name()).unwrap();
-            let said = failure.to_string();
-            assert_eq!(failure.kind(), NodeErrorKind::Down, "{name}: {said}");
-            assert!(said.contains(says), "{name}: {said}");
+            let message = failure.to_string();
+            assert_eq!(failure.kind(), NodeErrorKind::Down, "{name}: {message}");
+            assert!(message.contains(expected), "{name}: {message}");
             assert_eq!(fake.count(Verb::Acquire, name), 0, "{name}");
             assert_eq!(fake.count(Verb::Release, name), 0, "{name}");
         }
         let shown = format!("{error} {error:?} {redlock:?}");
         assert!(!shown.contains(PASSWORD), "{name}: {shown}");
-        let_in(name, &fakes, &redlock, &events).await;
+        assert_recovers(name, &fakes, &redlock, &events).await;
     }
 }
 
 #[tokio::test]
-async fn a_minority_that_does_not_let_us_in_is_not_waited_for() {
+async fn failed_logins_on_a_minority_do_not_block_a_lock() {
     let others = cluster_in_plain(3).await;
-    for (name, manner, _) in DOORS {
-        let (fakes, redlock, events) = handle(&others, *manner).await;
+    for (name, manner, _) in LOGIN_FAILURES {
+        let (fakes, redlock, events) = handle_with_fakes(&others, *manner).await;
         let guard = redlock.lock(*name).await.unwrap();
-        let is_in = |fake: &FakeNode| events.is_connected(&fake.name());
-        assert!(!fakes.iter().any(is_in), "{name}");
+        let is_connected = |fake: &FakeNode| events.is_connected(&fake.name());
+        assert!(!fakes.iter().any(is_connected), "{name}");
         guard.release().await.unwrap();
-        let_in(name, &fakes, &redlock, &events).await;
+        assert_recovers(name, &fakes, &redlock, &events).await;
     }
 }
 
-/// A server that knows the older protocol only, or something that stands before it.
+/// The node may be a server or a proxy that supports only RESP2.
 #[tokio::test]
-async fn a_node_that_takes_no_greeting_is_used_without() {
+async fn a_node_that_rejects_hello_is_used_over_resp2() {
     for manner in [
         Manner::Closes(b""),
         Manner::Says(b"-ERR unknown command 'HELLO', with args beginning with: '3' \r\n"),
@@ -227,42 +240,44 @@ async fn a_node_that_takes_no_greeting_is_used_without() {
         fakes.iter().for_each(|fake| fake.answers(Scope::Greetings, manner));
         let builder = Redlock::builder(fakes.iter().map(FakeNode::url)).without_quarantine();
         let redlock = builder.time_limit(BOUND).build().unwrap();
-        drop(redlock.try_lock("a").await.unwrap().expect("nobody has it"));
-        redlock.close(BOUND).await.expect("every release is confirmed");
+        drop(redlock.try_lock("a").await.unwrap().expect("the lock should be free"));
+        redlock.close(BOUND).await.expect("every release should be confirmed");
     }
 }
 
-/// Who changes a password tells it to the clients first.
+/// To introduce a password without downtime, an operator configures the clients before the servers.
 #[tokio::test(start_paused = true)]
-async fn a_password_that_is_not_asked_for_yet_is_no_mistake() {
+async fn a_password_that_the_server_does_not_require_is_not_an_error() {
     let (nodes, net, _) = pipes(3);
     let urls = nodes.iter().map(|node| node.url().replace("://", "://:open-sesame@"));
     let redlock = Redlock::builder(urls).max_ttl(MAX_TTL).connector(Arc::new(net));
     let redlock = redlock.ttl(TTL).build().unwrap();
-    drop(redlock.try_lock("a").await.unwrap().expect("nobody has it"));
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    drop(redlock.try_lock("a").await.unwrap().expect("the lock should be free"));
+    redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 
 #[tokio::test]
-async fn connections_that_have_ended_cost_no_lock_and_raise_no_alarm() {
+async fn closed_connections_cause_no_failed_lock_and_no_node_down_event() {
     let cluster = proxied(5).await;
     let (redlock, events) = connected(by(&cluster, cluster.urls()), 5).await;
     for round in 0..20 {
         all_vote(&redlock, 5).await;
-        // One that ends at once was of no use, and is a reason for an alarm.
+        // Let the connections become stable. A connection that closes right after it was opened is
+        // reported as a failure.
         sleep(Duration::from_millis(100)).await;
         (0..5).for_each(|index| cluster.proxy(index).reset());
         sleep(Duration::from_millis(round)).await;
         let guard = redlock.try_lock("a").await.unwrap_or_else(|error| panic!("{round}: {error}"));
-        guard.expect("nobody else is there").release().await.unwrap();
+        guard.expect("the lock should be free").release().await.unwrap();
     }
     let downs = events.count(|event| matches!(event, Event::NodeDown { .. }));
-    assert_eq!(downs, 0, "all nodes are well");
+    assert_eq!(downs, 0, "no node should be reported as down");
 }
 
-/// Names are looked up on threads for blocking work, of which a runtime has so many and no more.
+/// DNS lookups run on the runtime's limited pool of blocking threads. This test occupies the whole
+/// pool.
 #[test]
-fn connections_that_end_while_no_name_can_be_looked_up_cost_no_lock() {
+fn a_lock_survives_reconnects_while_dns_lookups_are_blocked() {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     let runtime = runtime.max_blocking_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
@@ -270,14 +285,14 @@ fn connections_that_end_while_no_name_can_be_looked_up_cost_no_lock() {
         let urls = cluster.urls().into_iter().map(|url| url.replace("127.0.0.1", "localhost"));
         let (redlock, _) = connected(by(&cluster, urls).ttl(TTL), 5).await;
         let guard = redlock.lock("a").await.unwrap();
-        let (free, is_free) = std::sync::mpsc::channel::<()>();
-        let busy = spawn_blocking(move || is_free.recv().is_err());
+        let (unblock, unblocked) = std::sync::mpsc::channel::<()>();
+        let busy = spawn_blocking(move || unblocked.recv().is_err());
         sleep(Duration::from_millis(100)).await;
         (0..5).for_each(|index| cluster.proxy(index).reset());
         sleep(TTL + TTL / 2).await;
         let is_valid = guard.is_valid();
-        drop(free);
-        assert!(busy.await.unwrap() && is_valid, "all nodes are well");
+        drop(unblock);
+        assert!(busy.await.unwrap() && is_valid, "the lock should survive the reconnects");
         guard.release().await.unwrap();
     });
 }

@@ -1,6 +1,8 @@
-//! Servers that are no plain Redis: proxies that know few commands, services that forbid some,
-//! Sentinels, pairs that fail over, ports that speak something else. Each is played by
-//! `in_between.rs` as its documentation or its source says.
+//! Tests endpoints that are not a plain Redis server: proxies that support few commands, managed
+//! services that forbid some, Sentinels, failover pairs, and ports that use another protocol.
+//!
+//! The intermediaries in `support/intermediaries.rs` imitate each of these, based on its
+//! documentation or source code.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,96 +19,103 @@ use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, by, cluster_in_plain, eventually,
 };
 
-fn patient(cluster: &Cluster, urls: Vec<String>) -> Redlock {
-    by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings are good")
+fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
+    by(cluster, urls).ttl(MINUTE).time_limit(BOUND).build().expect("the settings should be valid")
 }
 
-/// What a majority that acts by this rule is reported to have done, at once, although the lock
-/// would be waited for.
-async fn reported(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
+/// Returns the error from `lock` when two of three nodes follow `rule`. The call must fail early
+/// despite its long wait timeout.
+async fn lock_error(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
     let cluster = cluster_in_plain(3).await;
     let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
-    let redlock = patient(&cluster, urls);
-    let asked = redlock.lock("a").wait_for(10 * MINUTE);
-    let refused = tokio::time::timeout(BOUND, async { asked.await }).await;
-    refused.expect("nobody waits for it").expect_err("two of three refuse").to_string()
+    let redlock = handle_via(&cluster, urls);
+    let request = redlock.lock("a").wait_for(10 * MINUTE);
+    let refused = tokio::time::timeout(BOUND, async { request.await }).await;
+    refused.expect("`lock` should fail early").expect_err("two nodes should refuse").to_string()
 }
 
-fn is(words: &[String], names: &[&str]) -> bool {
+fn is_one_of(words: &[String], names: &[&str]) -> bool {
     words.first().is_some_and(|word| names.contains(&word.as_str()))
 }
 
-fn error(said: &str) -> Act {
-    Act::Says(format!("-{said}\r\n").into_bytes())
+fn error_reply(line: &str) -> Act {
+    Act::Says(format!("-{line}\r\n").into_bytes())
 }
 
 #[tokio::test]
-async fn a_connection_sends_the_scripts_that_its_server_lacks_and_all_if_that_does_not_say() {
+async fn a_connection_loads_missing_scripts_or_all_if_script_exists_is_denied() {
     let cluster = cluster_in_plain(1).await;
-    let sent = async |rule: fn(&[String]) -> Act| {
+    let scripts_loaded = async |rule: fn(&[String]) -> Act| {
         let (services, urls) = in_front_of_last(&cluster, 1, rule).await;
-        let redlock = patient(&cluster, urls);
-        redlock.lock("a").await.expect("it votes").release().await.expect("it is held");
-        redlock.close(BOUND).await.expect("every release is confirmed");
-        let heard = services[0].heard();
-        heard.iter().filter(|command| command.starts_with("SCRIPT LOAD")).count()
+        let redlock = handle_via(&cluster, urls);
+        redlock.lock("a").await.expect("lock failed").release().await.expect("release failed");
+        redlock.close(BOUND).await.expect("every release should be confirmed");
+        let commands = services[0].heard();
+        commands.iter().filter(|command| command.starts_with("SCRIPT LOAD")).count()
     };
-    let all = sent(|words| match words {
-        [_, exists, ..] if exists == "EXISTS" => error("NOPERM no permissions to run it"),
+    let all = scripts_loaded(|words| match words {
+        [_, exists, ..] if exists == "EXISTS" => error_reply("NOPERM no permissions to run it"),
         _ => Act::HandOn,
     });
     let all = all.await;
     assert!(all > 1);
-    assert_eq!(sent(|_| Act::HandOn).await, 0);
+    assert_eq!(scripts_loaded(|_| Act::HandOn).await, 0);
     for command in [&["SCRIPT", "FLUSH"][..], &["SCRIPT", "LOAD", text::EXTEND]] {
-        cluster.node(0).command(command).await.expect("it does it");
+        cluster.node(0).command(command).await.expect("the command should succeed");
     }
-    assert_eq!(sent(|_| Act::HandOn).await, all - 1);
+    assert_eq!(scripts_loaded(|_| Act::HandOn).await, all - 1);
 }
 
-/// A proxy without its server. That it cannot be joined is no answer to an acquire that was never
-/// sent.
+/// This imitates a proxy whose server is down. The failed node check must not be mistaken for the
+/// reply to an acquire, which was never sent.
 #[tokio::test]
-async fn a_node_that_was_asked_for_no_lock_gets_no_release() {
+async fn a_node_that_received_no_acquire_gets_no_release() {
     let cluster = cluster_in_plain(5).await;
     let rule = |words: &[String]| match words {
         [] => Act::HandOn,
-        _ => error("ERR no backend"),
+        _ => error_reply("ERR no backend"),
     };
     let (services, urls) = in_front_of_last(&cluster, 2, rule).await;
-    let redlock = patient(&cluster, urls);
+    let redlock = handle_via(&cluster, urls);
     for _ in 0..10 {
-        redlock.lock("invoice").await.expect("three vote").release().await.expect("they are well");
+        redlock
+            .lock("invoice")
+            .await
+            .expect("lock failed")
+            .release()
+            .await
+            .expect("release failed");
     }
-    // Shorter than the TTL, for which a release is sent again where it is refused.
-    redlock.close(BOUND).await.expect("no release is pending");
+    // A rejected release is retried for a full TTL, which is longer than this timeout.
+    redlock.close(BOUND).await.expect("no release should be pending");
     for service in &services {
-        let about_the_lock = |command: &&String| command.contains("invoice");
-        let heard = service.heard();
-        assert_eq!(heard.iter().find(about_the_lock), None);
+        let mentions_lock = |command: &&String| command.contains("invoice");
+        let commands = service.heard();
+        assert_eq!(commands.iter().find(mentions_lock), None);
     }
 }
 
-/// What a greeting brings is a few kilobytes, in a few dozen parts.
+/// A normal handshake returns a few kilobytes, in a few dozen elements.
 #[tokio::test]
-async fn g7_a_greeting_that_is_far_too_long_ends_the_connection() {
-    let text = format!("${}\r\n{}\r\n", 200_000, "x".repeat(200_000));
+async fn g7_an_oversized_handshake_reply_closes_the_connection() {
+    let string = format!("${}\r\n{}\r\n", 200_000, "x".repeat(200_000));
     let list = format!("*10000\r\n{}", ":1\r\n".repeat(10_000));
-    for long in [text, list] {
+    for long in [string, list] {
         let cluster = cluster_in_plain(3).await;
         let rule = move |words: &[String]| match words {
-            words if is(words, &["EVAL", "EVALSHA"]) => Act::Says(long.clone().into_bytes()),
+            words if is_one_of(words, &["EVAL", "EVALSHA"]) => Act::Says(long.clone().into_bytes()),
             _ => Act::HandOn,
         };
         let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
-        let refused = patient(&cluster, urls).try_lock("a").await.expect_err("two are gone");
+        let refused =
+            handle_via(&cluster, urls).try_lock("a").await.expect_err("two nodes should fail");
         assert!(refused.to_string().contains("more than it was asked for"), "{refused}");
     }
 }
 
 #[tokio::test]
-async fn what_a_server_will_never_do_is_told_at_once() {
-    for said in [
+async fn permanent_server_errors_are_reported_immediately() {
+    for reply in [
         "ERR Error running script (call to f_abc): @user_script:12: @user_script: 12: Unknown Redis command called from Lua script",
         "ERR Unknown Redis command called from script script: abc, on @user_script:12.",
         "ERR Unknown command called from script script: abc, on @user_script:12.",
@@ -115,78 +124,85 @@ async fn what_a_server_will_never_do_is_told_at_once() {
         "ERR SELECT is not allowed in cluster mode",
     ] {
         let rule = move |words: &[String]| match words {
-            words if is(words, &["EVAL", "EVALSHA"]) => error(said),
+            words if is_one_of(words, &["EVAL", "EVALSHA"]) => error_reply(reply),
             _ => Act::HandOn,
         };
-        let reported = reported(rule).await;
-        assert!(reported.contains(said), "{reported}");
+        let message = lock_error(rule).await;
+        assert!(message.contains(reply), "{message}");
     }
 }
 
-/// Also where it was not asked for a password, so that nothing had to be accepted.
+/// The reason is reported even if the client has no password, in which case none of its login
+/// commands is required to succeed.
 #[tokio::test]
-async fn a_server_that_says_why_it_hangs_up_is_quoted() {
+async fn the_reason_a_server_gives_before_hanging_up_is_reported() {
     let rule = |words: &[String]| match words {
         [] => Act::HangsUp(b"-DENIED Redis is running in protected mode because no password\r\n"),
         _ => Act::HandOn,
     };
-    let reported = reported(rule).await;
-    assert!(reported.contains("DENIED Redis is running in protected mode"), "{reported}");
+    let message = lock_error(rule).await;
+    assert!(message.contains("DENIED Redis is running in protected mode"), "{message}");
 }
 
 #[tokio::test]
-async fn a_sentinel_is_told_by_name() {
+async fn a_sentinel_is_identified_in_the_error() {
     let rule = |words: &[String]| match words {
         [info, ..] if info == "INFO" => {
             let info = "# Server\r\nredis_version:7.0.15\r\nredis_mode:sentinel\r\nrun_id:0a\r\n";
             Act::Says(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
         }
         [name, ..] if ["EVAL", "EVALSHA", "SCRIPT", "COMMAND", "GET"].contains(&name.as_str()) => {
-            error(&format!("ERR unknown command '{name}', with args beginning with: "))
+            error_reply(&format!("ERR unknown command '{name}', with args beginning with: "))
         }
         _ => Act::HandOn,
     };
-    let reported = reported(rule).await;
-    assert!(reported.contains("a Sentinel: use the fixed address of one server"), "{reported}");
+    let message = lock_error(rule).await;
+    assert!(message.contains("a Sentinel: use the fixed address of one server"), "{message}");
 }
 
-/// What a try says of servers that do not speak as the URLs say.
-async fn said_of_others(scheme: &str, act: Act) -> String {
+/// Returns the error from `try_lock` when the node's URL has the given `scheme` and the server
+/// responds to everything with `act`.
+async fn handshake_error(scheme: &str, act: Act) -> String {
     let cluster = cluster_in_plain(1).await;
     let service = InBetween::start(cluster.node(0).addr(), move |_| act.clone()).await;
-    let key = rcgen::KeyPair::generate().expect("a key");
-    let any = rcgen::CertificateParams::new(["localhost".to_owned()]).expect("a name");
-    let any = any.self_signed(&key).expect("it signs itself");
-    let roots = tempfile::NamedTempFile::new().expect("a place for it");
-    std::fs::write(roots.path(), any.pem()).expect("it can be written");
+    let key = rcgen::KeyPair::generate().expect("failed to generate a key");
+    let certificate =
+        rcgen::CertificateParams::new(["localhost".to_owned()]).expect("the name should be valid");
+    let certificate = certificate.self_signed(&key).expect("failed to sign the certificate");
+    let roots = tempfile::NamedTempFile::new().expect("failed to create a temporary file");
+    std::fs::write(roots.path(), certificate.pem()).expect("failed to write the certificate");
     let url = format!("{scheme}://localhost:{}", service.address.port());
-    let redlock = Redlock::builder([url]).tls_roots(roots.path()).build().expect("it is in order");
-    let refused = redlock.try_lock("a").await.expect_err("it speaks something else");
+    let redlock = Redlock::builder([url])
+        .tls_roots(roots.path())
+        .build()
+        .expect("the settings should be valid");
+    let refused = redlock.try_lock("a").await.expect_err("the handshake should fail");
     let Error::NoQuorum { failures, .. } = &refused else { panic!("{refused:?}") };
     assert_eq!(failures[0].kind(), NodeErrorKind::Down, "{refused}");
     refused.to_string()
 }
 
 #[tokio::test]
-async fn a_server_that_speaks_tls_or_does_not_is_told_with_the_other_scheme() {
+async fn a_tls_mismatch_suggests_the_other_url_scheme() {
     let alert = Act::Says(b"\x15\x03\x03\x00\x02\x02\x46".to_vec());
     for act in [Act::HangsUp(b""), alert] {
-        let said = said_of_others("redis", act.clone()).await;
-        assert!(said.contains("`rediss://`"), "{act:?}: {said}");
+        let message = handshake_error("redis", act.clone()).await;
+        assert!(message.contains("`rediss://`"), "{act:?}: {message}");
     }
     let unknown = Act::Says(b"-ERR unknown command\r\n".to_vec());
     for act in [Act::HangsUp(b""), unknown, Act::Silence] {
-        let said = said_of_others("rediss", act.clone()).await;
-        assert!(said.contains("`redis://`"), "{act:?}: {said}");
+        let message = handshake_error("rediss", act.clone()).await;
+        assert!(message.contains("`redis://`"), "{act:?}: {message}");
     }
 }
 
-/// A proxy, or a container's published port, accepts and closes connections while its server is down.
+/// A proxy, or a container's published port, accepts and closes connections while its server is
+/// down.
 #[tokio::test]
 async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_down() {
     for scheme in ["redis", "rediss"] {
-        let said = said_of_others(scheme, Act::HangsUp(b"")).await;
-        assert!(said.contains("the server may be down behind a proxy"), "{scheme}: {said}");
+        let message = handshake_error(scheme, Act::HangsUp(b"")).await;
+        assert!(message.contains("the server may be down behind a proxy"), "{scheme}: {message}");
     }
 }
 
@@ -200,7 +216,7 @@ async fn a_port_that_accepts_and_hangs_up_does_not_count_as_a_connection() {
     redlock.lock("a").await.unwrap().release().await.unwrap();
     cluster.node(0).crash().await.unwrap();
     let accepted = cluster.proxy(0).accepted();
-    eventually("it has tried every handshake twice", async || {
+    eventually("the client has tried every handshake twice", async || {
         cluster.proxy(0).accepted() > accepted + 6
     })
     .await;
@@ -218,34 +234,38 @@ async fn tls_is_not_suggested_for_a_node_that_has_worked_without_it() {
     let redlock = crate::support::patient(&cluster).build().unwrap();
     redlock.lock("a").await.unwrap().release().await.unwrap();
     cluster.node(0).crash().await.unwrap();
-    let message = async || redlock.try_lock("a").await.unwrap_err().to_string();
-    let has_reconnected = async || message().await.contains("at the first command");
+    let error_message = async || redlock.try_lock("a").await.unwrap_err().to_string();
+    let has_reconnected = async || error_message().await.contains("at the first command");
     eventually("the proxy closes a new connection", has_reconnected).await;
-    let said = message().await;
-    assert!(said.contains("the server may be down") && !said.contains("TLS"), "{said}");
+    let message = error_message().await;
+    assert!(message.contains("the server may be down") && !message.contains("TLS"), "{message}");
 }
 
-/// The old primary lives on as a replica, and the name leads to the new one.
+/// The old primary keeps running as a replica, and the node's address is redirected to the new
+/// primary.
 #[tokio::test]
-async fn a_pair_that_fails_over_is_found_by_its_name() {
-    for notices in [true, false] {
+async fn the_client_reconnects_to_the_new_primary_after_a_failover() {
+    for client_notices in [true, false] {
         let nodes = [EmbeddedNode::tcp().await.unwrap(), EmbeddedNode::tcp().await.unwrap()];
         let address = |node: &EmbeddedNode| {
-            node.url().trim_start_matches("redis://").parse().expect("an address")
+            node.url()
+                .trim_start_matches("redis://")
+                .parse()
+                .expect("the URL should be a socket address")
         };
-        let name = Forwarding::from("127.0.0.1:0", address(&nodes[0])).await;
-        let builder = Redlock::builder([format!("redis://{}", name.address)]).max_ttl(MAX_TTL);
+        let endpoint = Forwarding::from("127.0.0.1:0", address(&nodes[0])).await;
+        let builder = Redlock::builder([format!("redis://{}", endpoint.address)]).max_ttl(MAX_TTL);
         let redlock = builder.ttl(MINUTE).time_limit(BOUND).build().unwrap();
-        drop(redlock.lock("a").await.expect("it has been there for long"));
+        drop(redlock.lock("a").await.expect("the node should not be quarantined"));
         nodes[0].set_role(Role::Replica);
-        if notices {
-            // The new primary's data replaces its own.
+        if client_notices {
+            // The replica discards its data to load the new primary's.
             nodes[0].run(&["FLUSHALL"]);
             let is_refused = || matches!(redlock.nodes()[0].1, NodeStatus::Refused(_));
-            eventually("it is a replica", async || is_refused()).await;
+            eventually("the node is refused as a replica", async || is_refused()).await;
         }
-        name.leads_to(address(&nodes[1]));
-        eventually("the other one is asked", async || {
+        endpoint.leads_to(address(&nodes[1]));
+        eventually("the client connects to the new primary", async || {
             drop(redlock.try_lock("b").await);
             nodes[1].accepted() > 0
         })
@@ -253,34 +273,34 @@ async fn a_pair_that_fails_over_is_found_by_its_name() {
     }
 }
 
-/// It ends the connection at each command that it cannot parse, or that names no key.
+/// The proxy closes the connection on any command that it cannot parse or that has no key.
 #[tokio::test]
-async fn a_proxy_that_hangs_up_at_what_it_does_not_know_is_asked_for_what_is_needed_only() {
+async fn locks_work_through_a_proxy_that_hangs_up_on_unknown_commands() {
     let cluster = cluster_in_plain(3).await;
     let known = ["AUTH", "PING", "GET", "SET", "DEL", "EVAL", "EVALSHA"];
     let rule = move |words: &[String]| match words {
         [] => Act::HandOn,
-        words if is(words, &known) => Act::HandOn,
+        words if is_one_of(words, &known) => Act::HandOn,
         _ => Act::HangsUp(b""),
     };
     let (_services, urls) = in_front_of_last(&cluster, 3, rule).await;
-    let redlock = patient(&cluster, urls);
+    let redlock = handle_via(&cluster, urls);
     for _ in 0..3 {
-        let guard = redlock.lock("a").await.expect("all are well");
-        guard.extend().await.expect("they hold it");
-        assert!(guard.release().await.expect("they are well").is_confirmed());
+        let guard = redlock.lock("a").await.expect("every node should be usable");
+        guard.extend().await.expect("the lock should still be held");
+        assert!(guard.release().await.expect("the release should succeed").is_confirmed());
     }
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     assert!(cluster.node(0).keys().await.unwrap().is_empty());
 }
 
-/// Whether it is a script that asks `INFO`.
-fn asks_info(words: &[String]) -> bool {
+/// Returns whether `words` runs a script that calls `INFO`.
+fn calls_info(words: &[String]) -> bool {
     let [eval, script, keys, first, ..] = words else { return false };
     let is_join = *script == text::JOIN || script == Script::new(text::JOIN).get_hash();
     let keys: usize = keys.parse().unwrap_or_default();
     match eval.as_str() {
-        // It is passed what `INFO` says as a fifth argument.
+        // The script does not call `INFO` if the client passes the output as a fifth argument.
         "EVAL" | "EVALSHA" if is_join => words.len() < 3 + 1 + 5,
         "EVAL" | "EVALSHA" => {
             !first.starts_with(MEMBERSHIP_KEY_PREFIX)
@@ -291,52 +311,56 @@ fn asks_info(words: &[String]) -> bool {
     }
 }
 
-fn info(facts: &str) -> Act {
-    let info = format!("# Server\r\nuptime_in_seconds:9\r\n{facts}");
+fn info(fields: &str) -> Act {
+    let info = format!("# Server\r\nuptime_in_seconds:9\r\n{fields}");
     Act::Says(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
 }
 
-const FOR_NO_SCRIPT: &str =
+const FORBIDDEN_IN_SCRIPTS: &str =
     "ERR This Redis command is not allowed from script script: abc, on @user_script:12.";
 
-/// It is asked outside of them, and behind each acquire: the service may keep its clients'
-/// connections while its server restarts.
+/// The client sends `INFO` itself, and repeats it after each acquire, because the service may keep
+/// client connections open while its server restarts.
 #[tokio::test]
-async fn g1_where_no_script_may_ask_info_locks_are_had_and_a_restart_is_noticed() {
+async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
     let cluster = cluster_in_plain(3).await;
     let has_restarted = Arc::new(AtomicBool::new(false));
     let restarts = Arc::clone(&has_restarted);
     let rule = move |words: &[String]| match words {
-        words if asks_info(words) => error(FOR_NO_SCRIPT),
-        words if is(words, &["INFO"]) && restarts.load(Ordering::SeqCst) => {
+        words if calls_info(words) => error_reply(FORBIDDEN_IN_SCRIPTS),
+        words if is_one_of(words, &["INFO"]) && restarts.load(Ordering::SeqCst) => {
             info("run_id:0a1b\r\nrole:master\r\nmaster_replid:2c3d\r\n")
         }
         _ => Act::HandOn,
     };
     let (services, urls) = in_front_of_last(&cluster, 3, rule).await;
-    let redlock = patient(&cluster, urls);
-    drop(redlock.lock("a").await.expect("all vote"));
-    drop(redlock.lock(["a", "b"]).await.expect("also by a script"));
-    drop(redlock.lock("a").fenced().await.expect("also with a counter"));
-    let about = |command: &&String| command.contains("behind");
-    assert!(services.iter().all(|service| service.heard().iter().filter(about).count() >= 3));
+    let redlock = handle_via(&cluster, urls);
+    drop(redlock.lock("a").await.expect("a single-key lock should work"));
+    drop(redlock.lock(["a", "b"]).await.expect("a multi-key lock should work"));
+    drop(redlock.lock("a").fenced().await.expect("a fenced lock should work"));
+    let is_followed_by_info = |command: &&String| command.contains("behind");
+    assert!(
+        services
+            .iter()
+            .all(|service| service.heard().iter().filter(is_followed_by_info).count() >= 3)
+    );
     has_restarted.store(true, Ordering::SeqCst);
-    let refused = redlock.try_lock("c").await.expect_err("what they held may be gone");
+    let refused = redlock.try_lock("c").await.expect_err("the restart should start a quarantine");
     assert!(refused.to_string().contains("its server started 9 s before"), "{refused}");
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 
 #[tokio::test]
-async fn a_service_that_tells_too_little_is_told_what_is_missing() {
-    for (facts, missing) in
-        [("role:master\r\n", "INFO names no run_id"), ("run_id:0a1b\r\n", "INFO names no role")]
+async fn a_missing_info_field_is_named_in_the_error() {
+    for (fields, missing) in
+        [("role:master\r\n", "INFO reports no run_id"), ("run_id:0a1b\r\n", "INFO reports no role")]
     {
         let rule = move |words: &[String]| match words {
-            words if asks_info(words) => error(FOR_NO_SCRIPT),
-            words if is(words, &["INFO"]) => info(facts),
+            words if calls_info(words) => error_reply(FORBIDDEN_IN_SCRIPTS),
+            words if is_one_of(words, &["INFO"]) => info(fields),
             _ => Act::HandOn,
         };
-        let reported = reported(rule).await;
-        assert!(reported.contains(missing), "{reported}");
+        let message = lock_error(rule).await;
+        assert!(message.contains(missing), "{message}");
     }
 }

@@ -1,4 +1,4 @@
-//! Connecting to servers: addresses, authentication, TLS, permissions and reconnects.
+//! Tests for connecting to servers: addresses, authentication, TLS, permissions and reconnects.
 
 mod addresses;
 mod handshake;

@@ -1,5 +1,8 @@
-//! The least rights: each that is taken away costs something, and the document says what. That they
-//! are enough is said by the whole suite, which logs in with them.
+//! Tests what fails when each of the minimal ACL permissions is removed, as documented in
+//! `docs/servers.md`.
+//!
+//! The rest of the suite logs in with exactly these permissions, which shows that they are
+//! sufficient.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,40 +16,41 @@ use crate::support::{
 };
 
 const SERVERS: &str = include_str!("../../../docs/servers.md");
-const LIMIT: Duration = Duration::from_millis(200);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What does not work without a right, of what [`lost`] tries.
-const LOST: [(&str, &[&str]); 20] = [
+/// For each permission, the features checked by [`broken_features`] that fail without it.
+const BROKEN_WITHOUT: [(&str, &[&str]); 20] = [
     ("+set", &["any lock"]),
     ("+get", &["any lock"]),
     ("+getrange", &[]),
-    ("+del", &["release", "give back what was denied", "release of several"]),
-    ("+exists", &["lock of several"]),
+    ("+del", &["release", "rollback", "multi-key release"]),
+    ("+exists", &["multi-key lock"]),
     ("+pexpire", &["extend"]),
-    ("+pttl", &["extend", "fenced lock", "give back what was denied", "holders"]),
+    ("+pttl", &["extend", "fenced lock", "rollback", "holders"]),
     ("+evalsha", &["any lock"]),
     ("+eval", &["extend after SCRIPT FLUSH", "holders"]),
-    ("+script|load", &["scripts are there"]),
+    ("+script|load", &["preloaded scripts"]),
     ("+script|exists", &[]),
     ("+info", &["any lock"]),
     ("+ping", &[]),
-    ("+client|setname", &["name"]),
-    ("+client|id", &["end an old connection"]),
-    ("+client|kill", &["end an old connection"]),
+    ("+client|setname", &["connection name"]),
+    ("+client|id", &["kill old connection"]),
+    ("+client|kill", &["kill old connection"]),
     ("+client|list", &[]),
     ("+client|tracking", &[]),
     ("+client|caching", &[]),
     ("+time", &["any lock"]),
 ];
 
-/// Three nodes with users, or nothing.
-async fn with_users() -> Option<Cluster> {
-    if_with_users(cluster(3).await)
+/// Starts three nodes that have the restricted ACL user, or returns `None` if the backend does not
+/// support that.
+async fn acl_cluster() -> Option<Cluster> {
+    if_acl_supported(cluster(3).await)
 }
 
-fn if_with_users(cluster: Cluster) -> Option<Cluster> {
+fn if_acl_supported(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() != Backend::Processes {
-        eprintln!("skipped: only processes have the user with the least rights");
+        eprintln!("skipped: only the processes backend has the restricted ACL user");
         return None;
     }
     Some(cluster)
@@ -54,103 +58,106 @@ fn if_with_users(cluster: Cluster) -> Option<Cluster> {
 
 async fn on_all(cluster: &Cluster, command: &[&str]) {
     for node in cluster.nodes() {
-        node.command(command).await.expect("the node does it");
+        node.command(command).await.expect("the command should succeed");
     }
 }
 
-/// Has the user everything that the document gives it, but for `right`.
-async fn take_away(cluster: &Cluster, right: &str) {
-    let left = rights().split(' ').filter(|other| *other != right);
+/// Gives the user all of the documented permissions except `permission`.
+async fn grant_all_except(cluster: &Cluster, permission: &str) {
+    let left = rights().split(' ').filter(|other| *other != permission);
     let command: Vec<_> = ["ACL", "SETUSER", USER].into_iter().chain(left).collect();
     on_all(cluster, &command).await;
 }
 
 #[tokio::test]
-async fn what_is_lost_without_each_right_is_what_the_table_says() {
-    let Some(cluster) = with_users().await else { return };
-    assert_eq!(lost(&cluster).await, BTreeSet::new(), "with all of them");
+async fn each_missing_permission_breaks_exactly_the_documented_features() {
+    let Some(cluster) = acl_cluster().await else { return };
+    assert_eq!(broken_features(&cluster).await, BTreeSet::new(), "with all permissions");
     let mut found = Vec::new();
-    for (right, _) in LOST {
-        take_away(&cluster, right).await;
-        found.push((right, lost(&cluster).await));
-        pay(&cluster).await;
+    for (permission, _) in BROKEN_WITHOUT {
+        grant_all_except(&cluster, permission).await;
+        found.push((permission, broken_features(&cluster).await));
+        restore_permissions(&cluster).await;
     }
-    let expected = LOST.map(|(right, lost)| (right, lost.iter().copied().collect()));
+    let expected = BROKEN_WITHOUT
+        .map(|(permission, features)| (permission, features.iter().copied().collect()));
     assert_eq!(found, expected, "{found:#?}");
 }
 
 #[test]
-fn every_right_is_tried_and_has_its_row() {
+fn every_permission_is_tested_and_documented() {
     let rights = rights().split(' ').filter(|word| word.starts_with('+'));
-    for right in rights {
-        let row = format!("\n| `{}` |", right.replace('|', "\\|"));
-        assert!(SERVERS.contains(&row), "{right} has no row");
-        let tried = LOST.iter().any(|(tried, _)| *tried == right);
-        // What a server without native commands does is the same with and without it.
-        assert!(tried || right == "+command|info", "{right} is not tried");
+    for permission in rights {
+        let row = format!("\n| `{}` |", permission.replace('|', "\\|"));
+        assert!(SERVERS.contains(&row), "{permission} has no row in docs/servers.md");
+        let tried = BROKEN_WITHOUT.iter().any(|(tried, _)| *tried == permission);
+        // This permission makes no difference on a server without a native compare-and-delete
+        // command.
+        assert!(tried || permission == "+command|info", "{permission} is not tested");
     }
 }
 
-/// Gives every right back, and waits until the releases of dropped handles are delivered.
-async fn pay(cluster: &Cluster) {
-    take_away(cluster, "nothing").await;
+/// Restores all permissions, and waits until the dropped handles have delivered their releases and
+/// disconnected.
+async fn restore_permissions(cluster: &Cluster) {
+    grant_all_except(cluster, "nothing").await;
     let gone = async || !clients(cluster).await.contains(&format!(" user={USER} "));
-    eventually("nobody is there", gone).await;
+    eventually("every client has disconnected", gone).await;
 }
 
-/// Tries everything with new handles. What was there before is gone.
-async fn lost(cluster: &Cluster) -> BTreeSet<&'static str> {
+/// Resets the nodes, tries each feature with new handles, and returns the features that fail.
+async fn broken_features(cluster: &Cluster) -> BTreeSet<&'static str> {
     for command in [&["SCRIPT", "FLUSH"], &["CONFIG", "RESETSTAT"]] {
         on_all(cluster, command).await;
     }
     for node in cluster.nodes() {
-        // Not all of them: a node that is flushed does not vote.
-        for key in node.keys().await.expect("the node answers") {
-            node.command(&["DEL", &key]).await.expect("the node does it");
+        // Delete the keys one by one, because a flush would quarantine the node.
+        for key in node.keys().await.expect("the node should reply") {
+            node.command(&["DEL", &key]).await.expect("the command should succeed");
         }
     }
-    let Some((redlock, _events)) = handle(cluster, MINUTE).await else {
+    let Some((redlock, _events)) = connected_handle(cluster, MINUTE).await else {
         return ["any lock"].into();
     };
-    let guard = redlock.lock("a").await.expect("it is free");
-    eventually("all hold it", async || owners(cluster, "a", 0).await == "ooo").await;
-    let mut works = vec![("name", is_named(cluster, &redlock).await)];
+    let guard = redlock.lock("a").await.expect("the lock should be free");
+    eventually("every node has the key", async || owners(cluster, "a", 0).await == "ooo").await;
+    let mut works = vec![("connection name", is_named(cluster, &redlock).await)];
     let extends = guard.extend().await.is_ok();
     works.push(("extend", extends));
     if extends {
-        works.push(("scripts are there", !stats(cluster).await.contains("cmdstat_eval:")));
+        works.push(("preloaded scripts", !stats(cluster).await.contains("cmdstat_eval:")));
     }
     works.push(("holders", redlock.holders("a").await.is_ok()));
     works.push(("release", guard.release().await.is_ok_and(|report| report.is_confirmed())));
-    works.push(("give back what was denied", gives_back(cluster).await));
+    works.push(("rollback", rolls_back(cluster).await));
     match redlock.try_lock(["b", "c"]).await {
-        Err(_) => works.push(("lock of several", false)),
+        Err(_) => works.push(("multi-key lock", false)),
         Ok(guard) => {
-            let released = guard.expect("both are free").release().await;
-            works.push(("release of several", released.is_ok_and(|report| report.is_confirmed())));
+            let released = guard.expect("both names should be free").release().await;
+            works.push(("multi-key release", released.is_ok_and(|report| report.is_confirmed())));
         }
     }
     works.push(("fenced lock", redlock.try_lock("d").fenced().await.is_ok()));
-    works.push(("end an old connection", ends_old(cluster).await));
+    works.push(("kill old connection", kills_old_connection(cluster).await));
     if extends {
-        works.push(("extend after SCRIPT FLUSH", outlives_flush(cluster).await));
+        works.push(("extend after SCRIPT FLUSH", survives_script_flush(cluster).await));
     }
     works.into_iter().filter(|(_, works)| !works).map(|(what, _)| what).collect()
 }
 
-/// A handle that is connected with all nodes, or nothing where it cannot have a lock.
-async fn handle(cluster: &Cluster, ttl: Duration) -> Option<(Redlock, Events)> {
+/// Returns a handle that is connected to every node, or `None` if it cannot acquire any lock.
+async fn connected_handle(cluster: &Cluster, ttl: Duration) -> Option<(Redlock, Events)> {
     let events = Events::default();
     let redlock = patient(cluster)
         .ttl(ttl)
-        .time_limit(LIMIT)
+        .time_limit(REQUEST_TIMEOUT)
         .observer(events.clone())
         .build()
-        .expect("the settings are good");
+        .expect("the settings should be valid");
     let guard = redlock.try_lock("warm-up").await.ok()?;
-    assert!(guard.is_some(), "it is free");
+    assert!(guard.is_some(), "the lock should be free");
     let all = || (0..3).all(|index| events.is_connected(&node_name(cluster, index)));
-    eventually("all are connected", async || all()).await;
+    eventually("every node is connected", async || all()).await;
     delete(cluster, 0b111, "warm-up").await;
     Some((redlock, events))
 }
@@ -158,8 +165,8 @@ async fn handle(cluster: &Cluster, ttl: Duration) -> Option<(Redlock, Events)> {
 async fn stats(cluster: &Cluster) -> String {
     let mut all = String::new();
     for node in cluster.nodes() {
-        let stats = node.command(&["INFO", "commandstats"]).await.expect("the node answers");
-        all += &redis::from_redis_value::<String>(stats).expect("it is text");
+        let stats = node.command(&["INFO", "commandstats"]).await.expect("the node should reply");
+        all += &redis::from_redis_value::<String>(stats).expect("the reply should be a string");
     }
     all
 }
@@ -167,8 +174,8 @@ async fn stats(cluster: &Cluster) -> String {
 async fn clients(cluster: &Cluster) -> String {
     let mut all = String::new();
     for node in cluster.nodes() {
-        let list = node.command(&["CLIENT", "LIST"]).await.expect("the node answers");
-        all += &redis::from_redis_value::<String>(list).expect("it is text");
+        let list = node.command(&["CLIENT", "LIST"]).await.expect("the node should reply");
+        all += &redis::from_redis_value::<String>(list).expect("the reply should be a string");
     }
     all
 }
@@ -177,103 +184,106 @@ async fn is_named(cluster: &Cluster, redlock: &Redlock) -> bool {
     clients(cluster).await.contains(&format!("name=quorlock:{}", redlock.id()))
 }
 
-/// Whether a lock that is denied by two nodes is given back on the third, and no release is
+/// Returns whether an attempt that two nodes deny is rolled back on the third, with no release left
 /// pending.
-async fn gives_back(cluster: &Cluster) -> bool {
-    let Some((redlock, _)) = handle(cluster, MINUTE).await else { return false };
+async fn rolls_back(cluster: &Cluster) -> bool {
+    let Some((redlock, _)) = connected_handle(cluster, MINUTE).await else { return false };
     occupy(cluster, 0b011, "theirs").await;
-    let denied = redlock.try_lock("theirs").await.expect("all answer");
-    assert!(denied.is_none(), "it is somebody else's");
-    let works = redlock.close(4 * LIMIT).await.is_ok();
+    let denied = redlock.try_lock("theirs").await.expect("every node should reply");
+    assert!(denied.is_none(), "another client should hold the lock");
+    let works = redlock.close(4 * REQUEST_TIMEOUT).await.is_ok();
     assert!(!works || owners(cluster, "theirs", 0).await == "ss-");
     works
 }
 
-/// Whether a node that has forgotten the scripts since it was connected is taught them.
-async fn outlives_flush(cluster: &Cluster) -> bool {
-    let Some((redlock, _)) = handle(cluster, MINUTE).await else { return false };
-    let guard = redlock.lock("flushed").await.expect("it is free");
+/// Returns whether a lock can still be extended after the nodes' script caches have been flushed.
+async fn survives_script_flush(cluster: &Cluster) -> bool {
+    let Some((redlock, _)) = connected_handle(cluster, MINUTE).await else { return false };
+    let guard = redlock.lock("flushed").await.expect("the lock should be free");
     on_all(cluster, &["SCRIPT", "FLUSH"]).await;
     guard.extend().await.is_ok()
 }
 
-/// Whether a connection with a node that was frozen is ended from the next one.
-async fn ends_old(cluster: &Cluster) -> bool {
-    // What is released where one could not be ended is pending until its TTL is over.
-    let Some((redlock, events)) = handle(cluster, TTL).await else { return false };
+/// Returns whether the client kills its old connection to a frozen node after reconnecting.
+async fn kills_old_connection(cluster: &Cluster) -> bool {
+    // Use a short TTL. If the old connection cannot be killed, releases stay pending for a full
+    // TTL.
+    let Some((redlock, events)) = connected_handle(cluster, TTL).await else { return false };
     let name = node_name(cluster, 2);
-    cluster.node(2).pause().await.expect("it is a process");
-    drop(redlock.try_lock("frozen").await.expect("two are enough"));
-    eventually("it is given up", async || !events.is_connected(&name)).await;
-    cluster.node(2).resume().await.expect("it is a process");
-    eventually("it is connected", async || events.is_connected(&name)).await;
-    // Reported right behind the connection.
+    cluster.node(2).pause().await.expect("the node should be a process");
+    drop(redlock.try_lock("frozen").await.expect("two nodes should be a quorum"));
+    eventually("the node is marked as down", async || !events.is_connected(&name)).await;
+    cluster.node(2).resume().await.expect("the node should be a process");
+    eventually("the node reconnects", async || events.is_connected(&name)).await;
+    // The event follows right after `NodeConnected`. One more request gives it time to be emitted.
     drop(redlock.try_lock("frozen").await);
     events.count(|event| matches!(event, Event::OldConnectionLeft { .. })) == 0
 }
 
 #[tokio::test]
-async fn without_the_right_to_ping_a_slow_node_is_still_no_dead_one() {
+async fn a_slow_node_is_not_marked_as_down_if_ping_is_denied() {
     let cluster = proxied(3).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only processes have the user with the least rights");
+        return eprintln!("skipped: only the processes backend has the restricted ACL user");
     }
-    take_away(&cluster, "+ping").await;
+    grant_all_except(&cluster, "+ping").await;
     let (events, proxy) = (Events::default(), cluster.proxy(0));
-    let redlock = patient(&cluster).time_limit(5 * LIMIT).observer(events.clone()).build().unwrap();
+    let redlock =
+        patient(&cluster).time_limit(5 * REQUEST_TIMEOUT).observer(events.clone()).build().unwrap();
     let first = redlock.lock("first").await.unwrap();
     let all = async || owners(&cluster, "first", 0).await == "ooo" && proxy.unanswered() == 0;
-    eventually("all is answered", all).await;
+    eventually("every request has a reply", all).await;
     proxy.hold();
-    let guard = redlock.try_lock("a").await.unwrap().expect("it is free");
-    eventually("it is asked whether it lives", async || proxy.unanswered() == 2).await;
+    let guard = redlock.try_lock("a").await.unwrap().expect("the lock should be free");
+    eventually("the client sends a PING", async || proxy.unanswered() == 2).await;
     proxy.release();
-    eventually("it has answered", async || proxy.unanswered() == 0).await;
+    eventually("the node has replied", async || proxy.unanswered() == 0).await;
     drop((first, guard));
     redlock.close(BOUND).await.unwrap();
     assert_eq!(events.count(|event| matches!(event, Event::NodeDown { .. })), 0);
     let log = cluster.node(0).command(&["ACL", "LOG"]).await.unwrap();
-    assert!(format!("{log:?}").contains("ping"), "the node tells of it: {log:?}");
+    assert!(format!("{log:?}").contains("ping"), "the ACL log should list PING: {log:?}");
 }
 
 #[tokio::test]
-async fn without_the_right_to_setinfo_a_node_shows_our_name_and_not_our_library() {
-    let Some(cluster) = with_users().await else { return };
+async fn a_connection_has_a_name_but_no_library_name_if_setinfo_is_denied() {
+    let Some(cluster) = acl_cluster().await else { return };
     for node in cluster.nodes() {
-        // Said of a command that it does not know: `Unknown command or category name in ACL`.
+        // A server without this command replies `Unknown command or category name in ACL`.
         if node.command(&["ACL", "SETUSER", USER, "-client|setinfo"]).await.is_err() {
             return eprintln!("skipped: this server has no CLIENT SETINFO");
         }
     }
-    let (redlock, _events) = handle(&cluster, MINUTE).await.expect("locks need no such right");
+    let (redlock, _events) =
+        connected_handle(&cluster, MINUTE).await.expect("locks should work without it");
     assert!(is_named(&cluster, &redlock).await);
     assert!(!clients(&cluster).await.contains("lib-name=quorlock"));
 }
 
 #[tokio::test]
-async fn a_right_that_lacks_is_named_and_nobody_waits_for_it() {
-    let Some(cluster) = with_users().await else { return };
-    // The second and the third are found out by a script.
-    for (right, resources, says) in [
+async fn a_missing_permission_is_reported_immediately() {
+    let Some(cluster) = acl_cluster().await else { return };
+    // In the second and third cases, the denied command is called from a script.
+    for (permission, resources, expected) in [
         ("+set", &["a"] as &[_], "NOPERM"),
         ("+set", &["a", "b"], "script"),
         ("+exists", &["a", "b"], "script"),
     ] {
-        take_away(&cluster, right).await;
+        grant_all_except(&cluster, permission).await;
         let waiting = patient(&cluster).build().unwrap();
         let error = waiting.lock(resources).wait_for(10 * MINUTE).await.unwrap_err();
-        let Error::NoQuorum { failures, .. } = &error else { panic!("{right}: {error:?}") };
+        let Error::NoQuorum { failures, .. } = &error else { panic!("{permission}: {error:?}") };
         for failure in failures {
             assert_eq!(failure.kind(), NodeErrorKind::Misconfigured, "{failure}");
-            assert!(failure.to_string().contains(says), "{right}: {failure}");
+            assert!(failure.to_string().contains(expected), "{permission}: {failure}");
         }
-        waiting.close(BOUND).await.expect("what may have been done is given back");
+        waiting.close(BOUND).await.expect("every rollback should be confirmed");
     }
 }
 
 #[tokio::test]
-async fn a_database_that_a_node_refuses_is_named_and_nobody_waits_for_it() {
-    let Some(cluster) = if_with_users(cluster_in_plain(3).await) else { return };
+async fn a_rejected_database_number_is_reported_immediately() {
+    let Some(cluster) = if_acl_supported(cluster_in_plain(3).await) else { return };
     let refused = async |database: u8| {
         let urls = cluster.urls().into_iter().map(|url| format!("{url}/{database}"));
         let redlock = Redlock::builder(urls).time_limit(BOUND).build().unwrap();
@@ -283,17 +293,17 @@ async fn a_database_that_a_node_refuses_is_named_and_nobody_waits_for_it() {
         assert!(kinds.iter().all(|kind| *kind == NodeErrorKind::Misconfigured), "{error}");
         error.to_string()
     };
-    let said = refused(1).await;
-    assert!(said.contains("NOPERM"), "{said}");
+    let message = refused(1).await;
+    assert!(message.contains("NOPERM"), "{message}");
     on_all(&cluster, &["ACL", "SETUSER", USER, "+select"]).await;
-    let said = refused(99).await;
-    assert!(said.contains("DB index is out of range"), "{said}");
+    let message = refused(99).await;
+    assert!(message.contains("DB index is out of range"), "{message}");
 }
 
-/// As for a user who shares the nodes with others.
+/// A user that shares the nodes with other applications can be restricted to one key prefix.
 #[tokio::test]
-async fn a_prefix_is_enough_of_the_keys() {
-    let Some(cluster) = with_users().await else { return };
+async fn access_to_the_keys_of_one_prefix_is_sufficient() {
+    let Some(cluster) = acl_cluster().await else { return };
     let keys = ["~lock:*", "~quorlock:fence:lock:*", "~quorlock:marker:lock:"];
     on_all(&cluster, &[&["ACL", "SETUSER", USER, "resetkeys"], &keys[..]].concat()).await;
     let redlock = patient(&cluster).prefix("lock:").build().unwrap();

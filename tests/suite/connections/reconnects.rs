@@ -1,5 +1,8 @@
-//! The life of a node as a handle sees it: it goes, it comes back, it freezes, it forgets. What it
-//! is asked meanwhile fails at once, and it gets its pending releases first.
+//! Tests how a handle deals with a node that crashes, freezes or loses its data, and later
+//! recovers.
+//!
+//! Requests to a node that is down fail immediately. When the node is back, it receives its pending
+//! releases before any new lock request.
 
 use std::time::Duration;
 
@@ -14,10 +17,10 @@ use crate::support::{
     eventually, holders, node_name, patient, pipes, proxied,
 };
 
-const LIMIT: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Why the handle last gave up its connection with the node of this name.
-fn why_down(events: &Events, name: &str) -> Option<String> {
+/// Returns the error from the most recent `NodeDown` event for the node called `name`.
+fn down_reason(events: &Events, name: &str) -> Option<String> {
     events.all().into_iter().rev().find_map(|event| match event {
         Event::NodeDown { error, .. } if error.node() == name => {
             assert_eq!(error.kind(), NodeErrorKind::Down);
@@ -28,85 +31,89 @@ fn why_down(events: &Events, name: &str) -> Option<String> {
 }
 
 #[tokio::test]
-async fn a_node_that_was_away_is_used_again() {
+async fn a_crashed_node_is_used_again_after_it_restarts() {
     let cluster = cluster(5).await;
     let (redlock, events) = connected(patient(&cluster), 5).await;
     let name = node_name(&cluster, 4);
     for _ in 0..3 {
         cluster.node(4).crash().await.unwrap();
-        eventually("it is reported", async || !events.is_connected(&name)).await;
-        let why = why_down(&events, &name).unwrap();
+        eventually("the node is reported as down", async || !events.is_connected(&name)).await;
+        let why = down_reason(&events, &name).unwrap();
         // A container's published port may still accept connections for a moment.
         let reasons = ["disconnected", "refused", "the server may be down"];
         assert!(reasons.iter().any(|reason| why.contains(reason)), "{why}");
         redlock.lock("a").await.unwrap().release().await.unwrap();
 
         cluster.node(4).restart().await.unwrap();
-        eventually("it is connected", async || events.is_connected(&name)).await;
-        // It came back empty, so it has no vote on a new lock; a held one it is asked about, and
-        // gets.
+        eventually("the node reconnects", async || events.is_connected(&name)).await;
+        // The node came back empty, so it cannot grant a new lock. Extending a held lock restores
+        // the key on it.
         let guard = redlock.lock("a").await.unwrap();
         guard.extend().await.unwrap();
-        eventually("it is asked", async || holders(&cluster, "a").await == "11111").await;
+        eventually("every node has the key", async || holders(&cluster, "a").await == "11111")
+            .await;
         guard.release().await.unwrap();
     }
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn a_frozen_node_is_given_up_and_used_again_when_it_goes_on() {
+async fn a_frozen_node_is_marked_as_down_and_used_again_when_it_resumes() {
     let cluster = cluster(5).await;
-    let (redlock, events) = connected(patient(&cluster).time_limit(LIMIT), 5).await;
+    let (redlock, events) = connected(patient(&cluster).time_limit(REQUEST_TIMEOUT), 5).await;
     let name = node_name(&cluster, 2);
     cluster.node(2).pause().await.unwrap();
     drop(redlock.lock("a").await.unwrap());
-    eventually("it is given up", async || !events.is_connected(&name)).await;
-    let why = why_down(&events, &name).unwrap();
-    assert!(why.ends_with("not connected (no answer within the time limit)"), "{why}");
+    eventually("the node is marked as down", async || !events.is_connected(&name)).await;
+    let why = down_reason(&events, &name).unwrap();
+    assert!(why.ends_with("not connected (no reply within the request timeout)"), "{why}");
 
     cluster.node(2).resume().await.unwrap();
-    eventually("it is connected", async || events.is_connected(&name)).await;
+    eventually("the node reconnects", async || events.is_connected(&name)).await;
     let guard = redlock.lock("a").await.unwrap();
-    eventually("it is asked", async || holders(&cluster, "a").await == "11111").await;
+    eventually("every node has the key", async || holders(&cluster, "a").await == "11111").await;
     guard.release().await.unwrap();
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Tasks of this runtime: each command that waits for a reply keeps one alive.
+/// Returns the number of live tasks in this runtime, to detect tasks that pile up waiting for
+/// replies.
 fn tasks() -> usize {
     tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }
 
 #[tokio::test]
-async fn g7_a_frozen_node_that_was_given_up_collects_nothing() {
+async fn g7_no_commands_accumulate_for_a_frozen_node_that_is_marked_as_down() {
     let cluster = proxied(5).await;
-    let (redlock, events) = connected(patient(&cluster).time_limit(LIMIT), 5).await;
+    let (redlock, events) = connected(patient(&cluster).time_limit(REQUEST_TIMEOUT), 5).await;
     let name = node_name(&cluster, 0);
     cluster.node(0).pause().await.unwrap();
     drop(redlock.lock("a").await.unwrap());
-    eventually("it is given up", async || !events.is_connected(&name)).await;
+    eventually("the node is marked as down", async || !events.is_connected(&name)).await;
 
     let proxy = cluster.proxy(0);
     let before = (tasks(), proxy.requests(), proxy.accepted());
     for _ in 0..2_000 {
         drop(redlock.lock("a").await.unwrap());
     }
-    // What is still sent to it are attempts to connect: a handful of commands each, and one at a
-    // time.
-    let attempts = || usize::try_from(proxy.accepted() - before.2).expect("they are few") + 1;
-    let sent = usize::try_from(proxy.requests() - before.1).expect("they are few");
+    // The only traffic to the node is connection attempts. They are made one at a time, and each
+    // sends a few commands.
+    let attempts =
+        || usize::try_from(proxy.accepted() - before.2).expect("the count should fit") + 1;
+    let sent = usize::try_from(proxy.requests() - before.1).expect("the count should fit");
     assert!(sent <= 5 * attempts(), "{sent} commands in {} attempts", attempts());
     assert!(proxy.connections() <= 1);
-    eventually("no task waits for it", async || tasks() <= before.0 + 10 * attempts()).await;
+    eventually("no task is waiting for the node", async || tasks() <= before.0 + 10 * attempts())
+        .await;
 
     cluster.node(0).resume().await.unwrap();
-    eventually("it is connected", async || events.is_connected(&name)).await;
+    eventually("the node reconnects", async || events.is_connected(&name)).await;
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// It is not even given up here: the time limit is longer than the test.
+/// The request timeout is longer than the test, so the node is never marked as down.
 #[tokio::test(start_paused = true)]
-async fn g7_a_frozen_node_collects_a_bounded_number_of_commands() {
+async fn g7_the_backlog_of_commands_for_a_frozen_node_is_bounded() {
     let (nodes, net, builder) = pipes(3);
     let (redlock, _) = connected(builder.ttl(60 * MINUTE).time_limit(10 * MINUTE), 3).await;
     nodes[0].pause();
@@ -120,7 +127,7 @@ async fn g7_a_frozen_node_collects_a_bounded_number_of_commands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_operation_fails_at_once_where_the_nodes_are_down() {
+async fn every_operation_fails_immediately_if_all_nodes_are_down() {
     for size in [1, 2, 5] {
         let (nodes, _net, builder) = pipes(size);
         let (redlock, events) = connected(builder, size).await;
@@ -133,7 +140,7 @@ async fn every_operation_fails_at_once_where_the_nodes_are_down() {
             redlock.try_lock("c").await.map(drop).unwrap_err(),
             extended.unwrap().extend().await.unwrap_err(),
         ];
-        let report = released.unwrap().release().await.expect("it was valid");
+        let report = released.unwrap().release().await.expect("the lock should be valid");
         assert!(!report.is_confirmed(), "{report}");
         assert_eq!(start.elapsed(), Duration::ZERO);
         for error in errors {
@@ -143,9 +150,9 @@ async fn every_operation_fails_at_once_where_the_nodes_are_down() {
     }
 }
 
-/// What a script cache that is flushed at any moment makes of a lock on two resources.
+/// Flushes the script cache before each operation on a lock that covers two resources.
 #[tokio::test]
-async fn flushed_scripts_cost_no_operation() {
+async fn flushing_the_script_cache_fails_no_operation() {
     let cluster = cluster(5).await;
     let (redlock, events) = connected(patient(&cluster), 5).await;
     let flush = async || {
@@ -156,27 +163,33 @@ async fn flushed_scripts_cost_no_operation() {
     let before = events.all().len();
     flush().await;
     let guard = redlock.lock(["a", "b"]).await.unwrap();
-    eventually("all have it", async || holders(&cluster, "b").await == "11111").await;
+    eventually("every node has the key", async || holders(&cluster, "b").await == "11111").await;
     flush().await;
     guard.extend().await.unwrap();
     cluster.node(0).wipe().await.unwrap();
     flush().await;
     guard.extend().await.unwrap();
-    eventually("the lost one is repaired", async || holders(&cluster, "a").await == "11111").await;
+    eventually("the lost key is restored", async || holders(&cluster, "a").await == "11111").await;
     flush().await;
     assert!(guard.release().await.unwrap().deleted() >= 3);
 
-    let in_more = |event: &Event| matches!(event, Event::Acquired { rounds, .. } if *rounds > 1);
-    assert_eq!(events.count(in_more), 0, "each took one round: {:?}", &events.all()[before..]);
+    let was_retried =
+        |event: &Event| matches!(event, Event::Acquired { rounds, .. } if *rounds > 1);
+    assert_eq!(
+        events.count(was_retried),
+        0,
+        "an acquire was retried: {:?}",
+        &events.all()[before..]
+    );
     assert_eq!(events.count(is_failure), 0);
     assert_no_residue(&redlock, &cluster).await;
-    // The text was sent once after each flush, and then known again.
+    // A script's source is sent once after each flush, and is cached again from then on.
     for node in cluster.nodes().iter().filter_map(|node| node.embedded()) {
-        // Those about the node itself are not meant.
-        let is_meant =
+        // Ignore the node checks, which use the membership record.
+        let is_lock_script =
             |line: &&String| line.starts_with("EVAL ") && !line.contains("quorlock:marker:");
-        let texts = node.log().iter().filter(is_meant).count();
-        assert!(texts <= 5, "{texts}");
+        let sources = node.log().iter().filter(is_lock_script).count();
+        assert!(sources <= 5, "{sources}");
     }
 }
 
@@ -191,7 +204,8 @@ fn is_failure(event: &Event) -> bool {
     )
 }
 
-/// In what order these commands first came, by what their lines begin with.
+/// Returns the `commands` that occur in `log`, in the order of their first occurrence. Each is
+/// matched against the start of a line.
 fn order(log: &[String], commands: &[&'static str]) -> Vec<&'static str> {
     let first = |command: &&str| log.iter().position(|line| line.starts_with(*command));
     let mut found: Vec<_> =
@@ -200,43 +214,48 @@ fn order(log: &[String], commands: &[&'static str]) -> Vec<&'static str> {
     found.into_iter().map(|(_, command)| command).collect()
 }
 
-/// It answers, so that nothing of ours comes behind; and the keys are over.
+/// The node replies to every request, so no late acquire can still reach it. The releases can
+/// therefore be discarded once their keys have expired.
 #[tokio::test(start_paused = true)]
-async fn g7_releases_that_a_node_refuses_are_pending_until_their_keys_are_over() {
+async fn g7_rejected_releases_stay_pending_until_their_keys_expire() {
     let (nodes, _net, builder) = pipes(3);
     let (redlock, events) = connected(builder.durable_nodes(), 3).await;
     let mut guards = Vec::new();
     for i in 0..10 {
-        guards.push(redlock.lock(format!("held {i}")).await.expect("all is well"));
+        guards.push(redlock.lock(format!("held {i}")).await.expect("the lock should be granted"));
     }
-    eventually("all hold all", async || nodes.iter().all(|node| node.keys().len() == 10)).await;
+    eventually("every node has every key", async || {
+        nodes.iter().all(|node| node.keys().len() == 10)
+    })
+    .await;
     nodes[0].fail_with(Some("BUSY Redis is busy running a script.".to_owned()));
     drop(guards);
-    let owed = async || {
-        let back = events.count(|event| matches!(event, Event::NodeConnected { .. }));
+    let pending_after_restart = async || {
+        let before = events.count(|event| matches!(event, Event::NodeConnected { .. }));
         nodes[0].crash_intact();
-        nodes[0].restart().expect("a node without a port needs none");
+        nodes[0].restart().expect("restarting a pipe node cannot fail");
         let connected = |event: &Event| matches!(event, Event::NodeConnected { .. });
-        eventually("it is back", async || events.count(connected) > back).await;
+        eventually("the node reconnects", async || events.count(connected) > before).await;
         events.all().into_iter().rev().find_map(|event| match event {
             Event::NodeConnected { owed, .. } => Some(owed),
             _ => None,
         })
     };
-    eventually("the others have released", async || nodes[1].keys().is_empty()).await;
-    assert_eq!(owed().await, Some(10));
+    eventually("the other nodes have released the keys", async || nodes[1].keys().is_empty()).await;
+    assert_eq!(pending_after_restart().await, Some(10));
     tokio::time::sleep(2 * TTL).await;
-    assert_eq!(owed().await, Some(0));
+    assert_eq!(pending_after_restart().await, Some(0));
 }
 
-/// A new connection sends all pending releases; whoever waited to send it again on the one before
-/// does not.
+/// A new connection resends all pending releases, so the retries that were scheduled on the
+/// previous connection must stop.
 #[tokio::test(start_paused = true)]
-async fn a_refused_release_is_sent_again_on_one_connection_only() {
+async fn a_rejected_release_is_retried_only_on_the_current_connection() {
     let (nodes, _net, builder) = pipes(3);
     let (redlock, events) = connected(builder.durable_nodes().ttl(MINUTE), 3).await;
-    let guard = redlock.lock("a").without_auto_renew().await.expect("all is well");
-    eventually("all hold it", async || nodes.iter().all(|node| node.keys().len() == 1)).await;
+    let guard = redlock.lock("a").without_auto_renew().await.expect("the lock should be granted");
+    eventually("every node has the key", async || nodes.iter().all(|node| node.keys().len() == 1))
+        .await;
     nodes[0].fail_with(Some("BUSY Redis is busy running a script.".to_owned()));
     drop(guard);
     let sent = async || {
@@ -250,115 +269,131 @@ async fn a_refused_release_is_sent_again_on_one_connection_only() {
     for _ in 0..8 {
         let before = connections();
         nodes[0].crash_intact();
-        nodes[0].restart().expect("a node without a port needs none");
-        eventually("it is back", async || connections() > before).await;
-        // For so long that it is connected again at once, before any is sent again.
+        nodes[0].restart().expect("restarting a pipe node cannot fail");
+        eventually("the node reconnects", async || connections() > before).await;
+        // Keep the connection open long enough to reset the backoff. The client then reconnects
+        // before the next retry is due.
         tokio::time::sleep(Duration::from_millis(1_100)).await;
     }
     let after = sent().await;
-    assert!(at_first > 5 && after < 3 * at_first, "{at_first} and {after} times");
+    assert!(at_first > 5 && after < 3 * at_first, "{at_first} retries before, {after} after");
 }
 
-/// What waits to be sent again is an entry in a table: it takes no task, and what is confirmed
-/// meanwhile does not wake it.
+/// A release that is waiting to be retried is only an entry in a table. It needs no task, and is
+/// not woken when other releases are confirmed.
 #[tokio::test(start_paused = true)]
-async fn g7_many_releases_that_a_node_refuses_take_no_task_each() {
+async fn g7_rejected_releases_do_not_each_spawn_a_task() {
     const MANY: usize = 1_000;
     let (nodes, _net, builder) = pipes(3);
     let (redlock, _) = connected(builder.ttl(MINUTE), 3).await;
     let mut guards = Vec::new();
     for number in 0..MANY {
         let guard = redlock.lock(format!("held {number}")).without_auto_renew().await;
-        guards.push(guard.expect("all is well"));
+        guards.push(guard.expect("the lock should be granted"));
     }
-    eventually("all hold all", async || nodes.iter().all(|node| node.keys().len() == MANY)).await;
+    eventually("every node has every key", async || {
+        nodes.iter().all(|node| node.keys().len() == MANY)
+    })
+    .await;
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
     let before = tasks();
     nodes[0].fail_with(Some("READONLY You can't write against a read only replica.".to_owned()));
     drop(guards);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert!(tasks() < before + 10, "{} tasks, and {before} before", tasks());
+    assert!(tasks() < before + 10, "the task count grew from {before} to {}", tasks());
     assert_eq!(nodes[0].keys().len(), MANY);
     nodes[0].fail_with(None);
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     assert_eq!(nodes[0].keys(), Vec::<String>::new());
 }
 
-/// Guards go while two nodes are away; then these are back, and somebody else asks all the time.
-/// Returns the commands that the two got when they were back, up to the first new lock.
-async fn commands_after(away: fn(&EmbeddedNode, bool), owed: usize) -> [Vec<String>; 2] {
+/// Drops `pending` guards while two nodes are unavailable, then brings those nodes back and keeps
+/// requesting a new lock. Returns the commands that each of the two received after it came back.
+async fn commands_after_outage(
+    set_unavailable: fn(&EmbeddedNode, bool),
+    pending: usize,
+) -> [Vec<String>; 2] {
     let (nodes, _net, builder) = pipes(5);
     let (redlock, events) =
-        connected(builder.durable_nodes().ttl(MINUTE).time_limit(LIMIT), 5).await;
+        connected(builder.durable_nodes().ttl(MINUTE).time_limit(REQUEST_TIMEOUT), 5).await;
     let mut guards = Vec::new();
-    for i in 0..owed {
-        guards.push(redlock.lock(format!("held {i}")).await.expect("all is well"));
+    for i in 0..pending {
+        guards.push(redlock.lock(format!("held {i}")).await.expect("the lock should be granted"));
     }
-    nodes[..2].iter().for_each(|node| away(node, true));
+    nodes[..2].iter().for_each(|node| set_unavailable(node, true));
     drop(redlock.try_lock("noticed").await);
     let downs = || events.count(|event| matches!(event, Event::NodeDown { .. }));
-    eventually("both are given up", async || downs() >= 2).await;
+    eventually("both nodes are marked as down", async || downs() >= 2).await;
     drop(guards);
     let before = [0, 1].map(|i| nodes[i].log().len());
-    nodes[..2].iter().for_each(|node| away(node, false));
-    // Asked at every turn, so that a new lock comes in as early as it can.
+    nodes[..2].iter().for_each(|node| set_unavailable(node, false));
+    // Request the lock on every poll, so that it reaches the nodes as early as possible.
     let is_new = |line: &String| line.starts_with("SET new");
-    eventually("both are asked for a new lock", async || {
+    eventually("both nodes receive a new acquire", async || {
         drop(redlock.try_lock("new").into_future().now_or_never());
         (0..2).all(|i| nodes[i].log()[before[i]..].iter().any(is_new))
     })
     .await;
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     for node in &nodes {
         assert_eq!(node.keys(), Vec::<String>::new());
     }
     [0, 1].map(|i| nodes[i].log().split_off(before[i]))
 }
 
-fn assert_releases_first(log: &[String], owed: usize) {
-    let first_new =
-        log.iter().position(|line| line.starts_with("SET ")).expect("it was waited for");
+fn assert_releases_first(log: &[String], pending: usize) {
+    let first_new = log
+        .iter()
+        .position(|line| line.starts_with("SET "))
+        .expect("the log should have an acquire");
     let scripts = log[..first_new].iter().filter(|line| line.starts_with("EVAL"));
-    // Several go in one.
+    // One script call can contain several releases.
     let releases: usize = scripts.map(|line| line.matches(" held ").count()).sum();
-    assert!(releases >= owed, "{releases} of {owed} came before a new lock");
+    assert!(releases >= pending, "only {releases} of {pending} releases preceded the acquire");
 }
 
-/// The releases that went to the old connection count too: they are repeated on the new one.
+/// Releases that were sent on the old connection are still pending, so they are repeated on the new
+/// connection.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_froze_first_loses_its_old_connection_then_gets_its_pending_releases() {
-    for owed in [1, 3, 100] {
-        let freeze = |node: &EmbeddedNode, away| if away { node.pause() } else { node.resume() };
-        for log in commands_after(freeze, owed).await {
+async fn after_a_freeze_the_old_connection_is_killed_before_pending_releases_are_sent() {
+    for pending in [1, 3, 100] {
+        let freeze =
+            |node: &EmbeddedNode, is_down| if is_down { node.pause() } else { node.resume() };
+        for log in commands_after_outage(freeze, pending).await {
             let seen = order(&log, &["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_eq!(seen, ["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
-            assert_releases_first(&log, owed);
+            assert_releases_first(&log, pending);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_restarted_with_its_keys_gets_its_pending_releases_and_nobody_is_killed() {
-    for owed in [1, 3, 100] {
-        let restart = |node: &EmbeddedNode, away| {
-            if away { node.crash_intact() } else { node.restart().expect("pipes need no port") }
+async fn after_a_restart_pending_releases_are_sent_and_no_connection_is_killed() {
+    for pending in [1, 3, 100] {
+        let restart = |node: &EmbeddedNode, is_down| {
+            if is_down {
+                node.crash_intact()
+            } else {
+                node.restart().expect("a pipe node can restart")
+            }
         };
-        for log in commands_after(restart, owed).await {
-            // Client ids start again after a restart: the id of old would be somebody's.
+        for log in commands_after_outage(restart, pending).await {
+            // Client IDs start over after a restart, so the old ID could belong to another client.
             let seen = order(&log, &["INFO", "CLIENT KILL ID", "EVALSHA", "SET "]);
             assert_eq!(seen, ["INFO", "EVALSHA", "SET "]);
-            assert_releases_first(&log, owed);
+            assert_releases_first(&log, pending);
         }
     }
 }
 
-/// A lock is given back while a node is down; says how long `close` took, and what it said.
+/// Releases a lock while one node is down, and then closes the handle. Returns how long `close`
+/// took and its result.
 async fn close_while_a_node_is_down(limit: Duration) -> (Duration, Result<(), Error>) {
     let (nodes, _net, builder) = pipes(5);
     let (redlock, _) = connected(builder, 5).await;
-    let guard = redlock.lock("a").await.expect("all is well");
+    let guard = redlock.lock("a").await.expect("the lock should be granted");
     nodes[3].crash();
-    guard.release().await.expect("four nodes are well");
+    guard.release().await.expect("four nodes should confirm the release");
     let start = Instant::now();
     let closed = redlock.close(limit).await;
     assert!(matches!(redlock.try_lock("a").await, Err(Error::Closed)));
@@ -366,7 +401,7 @@ async fn close_while_a_node_is_down(limit: Duration) -> (Duration, Result<(), Er
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_ends_at_its_limit_and_names_the_node_with_a_pending_release() {
+async fn close_times_out_and_names_the_node_with_a_pending_release() {
     let (took, closed) = close_while_a_node_is_down(TTL / 2).await;
     assert_eq!(took, TTL / 2);
     let Err(Error::Undrained { nodes, .. }) = closed else { panic!("{closed:?}") };
@@ -381,26 +416,29 @@ async fn close_does_not_wait_for_keys_that_have_expired() {
 }
 
 #[tokio::test]
-async fn a_process_that_ends_while_nodes_are_frozen_ends_in_time_and_frees_the_lock() {
-    // Over TLS a server reads one record after the other: it may answer the lock, find nobody
-    // there, and drop the release behind it. Then the key lasts for its TTL.
+async fn a_process_exits_promptly_and_releases_its_lock_while_nodes_are_frozen() {
+    // Avoid TLS, where a server reads one record at a time. It may reply to the acquire, find that
+    // the client has gone, and discard the release that follows. The key would then remain for its
+    // TTL.
     let cluster = cluster_in_plain(5).await;
     let options = [("--resource", "a"), ("--ttl", "2000")];
     let mut process = OtherProcess::start("hold", &cluster.urls(), &options);
     process.expect("acquired").await;
-    // One that is stopped before it has answered the lock may find nobody there when it does, and
-    // drop the release behind it.
-    eventually("all nodes hold it", async || holders(&cluster, "a").await == "11111").await;
+    // Wait until every node has handled the acquire. A node that is paused before then may find the
+    // client gone when it replies, and discard the release that follows.
+    eventually("every node has the key", async || holders(&cluster, "a").await == "11111").await;
     for i in [1, 3] {
         cluster.node(i).pause().await.unwrap();
     }
-    // Drops its guard, waits for a second at most until all releases are confirmed, and ends.
+    // The process drops its guard, waits up to one second for the releases to be confirmed, and
+    // exits.
     assert_eq!(process.end().await, Vec::<String>::new());
     let (redlock, _) = connected(builder(&cluster), 3).await;
-    assert!(redlock.try_lock("a").await.unwrap().is_some(), "a majority had the release");
+    assert!(redlock.try_lock("a").await.unwrap().is_some(), "a majority should have released it");
     for i in [1, 3] {
         cluster.node(i).resume().await.unwrap();
     }
-    // The releases for the frozen nodes were in their sockets when the process ended.
+    // The releases for the frozen nodes were already in their socket buffers when the process
+    // exited.
     assert_no_residue(&redlock, &cluster).await;
 }

@@ -1,4 +1,4 @@
-//! Nodes behind TLS, and a client that trusts who signed for them, or does not.
+//! Tests connections over TLS, with trusted and untrusted certificates.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,73 +19,75 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use crate::faults::processes::OtherProcess;
 use crate::support::{MAX_TTL, by, cluster, cluster_in_plain, eventually, holders, node_names};
 
-/// A signer, written down for the client, and what it signed: for `localhost`, and for a client.
-struct Trust {
-    signer: NamedTempFile,
+/// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
+/// client certificate. The files that the client needs are written to disk.
+struct TestCa {
+    root: NamedTempFile,
     client: NamedTempFile,
     client_key: NamedTempFile,
     acceptor: TlsAcceptor,
 }
 
-/// Whether nodes want to see who connects.
+/// Whether the nodes require a client certificate.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asks {
-    Nothing,
-    ForCertificate,
+enum ClientAuth {
+    Off,
+    Required,
 }
 
-impl Trust {
+impl TestCa {
     fn new() -> Self {
-        Self::that(Asks::Nothing)
+        Self::with_client_auth(ClientAuth::Off)
     }
 
-    fn that(asks: Asks) -> Self {
-        let mut params = CertificateParams::new([]).expect("no names, no problem");
+    fn with_client_auth(client_auth: ClientAuth) -> Self {
+        let mut params = CertificateParams::new([]).expect("an empty list should be valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
-        let signer = params.self_signed(&key).expect("it signs itself");
+        let key = KeyPair::generate().expect("failed to generate a key");
+        let root = params.self_signed(&key).expect("failed to sign the CA certificate");
         let issuer = Issuer::new(params, key);
-        let node_key = KeyPair::generate().expect("a key");
+        let node_key = KeyPair::generate().expect("failed to generate a key");
         let names = ["localhost".to_owned()];
-        let node = CertificateParams::new(names).expect("a name").signed_by(&node_key, &issuer);
-        let client_key = KeyPair::generate().expect("a key");
-        let client = CertificateParams::new(["client".to_owned()]).expect("a name");
-        let client = client.signed_by(&client_key, &issuer).expect("it is signed");
-        #[allow(deprecated, reason = "the nodes of a test need no post-quantum algorithms")]
+        let node =
+            CertificateParams::new(names).expect("the name is valid").signed_by(&node_key, &issuer);
+        let client_key = KeyPair::generate().expect("failed to generate a key");
+        let client = CertificateParams::new(["client".to_owned()]).expect("the name is valid");
+        let client = client.signed_by(&client_key, &issuer).expect("failed to sign");
+        #[allow(deprecated, reason = "test nodes do not need post-quantum algorithms")]
         let provider = Arc::new(ring::default_provider());
         let mut roots = RootCertStore::empty();
-        roots.add(signer.der().clone()).expect("it was made here");
-        let asking = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
+        roots.add(root.der().clone()).expect("the CA certificate should be valid");
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("the provider knows them");
-        let config = match asks {
-            Asks::Nothing => config.with_no_client_auth(),
-            Asks::ForCertificate => {
-                config.with_client_cert_verifier(asking.build().expect("there is a root"))
+            .expect("the provider should support the default versions");
+        let config = match client_auth {
+            ClientAuth::Off => config.with_no_client_auth(),
+            ClientAuth::Required => {
+                config.with_client_cert_verifier(verifier.build().expect("the CA is trusted"))
             }
         };
         let config = config.with_single_cert(
-            vec![node.expect("it is signed").der().clone()],
-            PrivateKeyDer::try_from(node_key.serialize_der()).expect("the key was made here"),
+            vec![node.expect("failed to sign").der().clone()],
+            PrivateKeyDer::try_from(node_key.serialize_der()).expect("the key should be valid"),
         );
-        let acceptor = TlsAcceptor::from(Arc::new(config.expect("key and name belong together")));
+        let acceptor = TlsAcceptor::from(Arc::new(config.expect("the key should match")));
         Self {
-            signer: written(&signer.pem()),
-            client: written(&client.pem()),
-            client_key: written(&client_key.serialize_pem()),
+            root: temp_file(&root.pem()),
+            client: temp_file(&client.pem()),
+            client_key: temp_file(&client_key.serialize_pem()),
             acceptor,
         }
     }
 
-    /// TLS in front of each node; the URLs of that.
+    /// Starts a TLS proxy in front of each node, and returns the URLs of the proxies.
     async fn in_front_of(&self, cluster: &Cluster) -> Vec<String> {
         let mut urls = Vec::new();
         for node in cluster.nodes() {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind a port");
             urls.push(format!(
                 "rediss://localhost:{}",
-                listener.local_addr().expect("it is bound").port()
+                listener.local_addr().expect("the listener should be bound").port()
             ));
             tokio::spawn(serve(listener, self.acceptor.clone(), node.addr()));
         }
@@ -93,9 +95,9 @@ impl Trust {
     }
 }
 
-fn written(text: &str) -> NamedTempFile {
-    let file = NamedTempFile::new().expect("a place for it");
-    std::fs::write(file.path(), text).expect("it can be written");
+fn temp_file(text: &str) -> NamedTempFile {
+    let file = NamedTempFile::new().expect("failed to create a temporary file");
+    std::fs::write(file.path(), text).expect("failed to write the file");
     file
 }
 
@@ -113,63 +115,64 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor, node: SocketAddr) {
 fn client(cluster: &Cluster, urls: &[String], trusted: &Path) -> OtherProcess {
     let names = node_names(cluster).join(",");
     let options = [("--resource", "secret"), ("--ttl", "2000"), ("--names", &*names)];
-    let trusted = trusted.to_str().expect("temporary names are plain");
-    let trusts = format!("SSL_CERT_FILE={trusted}");
-    OtherProcess::start_under(&["env", &trusts], "hold", urls, &options)
+    let trusted = trusted.to_str().expect("the path should be UTF-8");
+    let variable = format!("SSL_CERT_FILE={trusted}");
+    OtherProcess::start_under(&["env", &variable], "hold", urls, &options)
 }
 
 #[tokio::test]
-async fn nodes_behind_tls_are_locked_by_a_client_that_trusts_their_signer() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::new());
-    let urls = trust.in_front_of(&cluster).await;
-    let mut client = client(&cluster, &urls, trust.signer.path());
+async fn locks_work_over_tls_if_the_client_trusts_the_ca() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let urls = ca.in_front_of(&cluster).await;
+    let mut client = client(&cluster, &urls, ca.root.path());
     client.expect("acquired").await;
-    eventually("every node holds it", || async { holders(&cluster, "secret").await == "111" })
+    eventually("every node has the key", || async { holders(&cluster, "secret").await == "111" })
         .await;
     client.tell("release").await;
     client.end().await;
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_trust_the_signer_sends_no_lock_and_says_why() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::new());
-    let urls = trust.in_front_of(&cluster).await;
-    let stranger = Trust::new();
-    let mut client = client(&cluster, &urls, stranger.signer.path());
+async fn an_untrusted_certificate_is_reported_and_no_lock_is_requested() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let urls = ca.in_front_of(&cluster).await;
+    let other_ca = TestCa::new();
+    let mut client = client(&cluster, &urls, other_ca.root.path());
     let error = client.expect("error").await;
     assert!(error.contains("certificate"), "{error}");
     client.end().await;
     for node in cluster.nodes() {
-        assert!(node.keys().await.unwrap().is_empty(), "{} has nothing", node.name());
+        assert!(node.keys().await.unwrap().is_empty(), "{} should have no keys", node.name());
     }
 }
 
 #[tokio::test]
-async fn nodes_that_ask_for_a_certificate_are_locked_by_a_client_that_shows_one() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::that(Asks::ForCertificate));
-    let urls = trust.in_front_of(&cluster).await;
-    let known = by(&cluster, urls.clone())
-        .tls_roots(trust.signer.path())
-        .tls_identity(trust.client.path(), trust.client_key.path());
-    let guard = known.build().unwrap().try_lock("secret").await.unwrap().expect("it is free");
+async fn mutual_tls_works_only_with_a_client_certificate() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::with_client_auth(ClientAuth::Required));
+    let urls = ca.in_front_of(&cluster).await;
+    let authenticated = by(&cluster, urls.clone())
+        .tls_roots(ca.root.path())
+        .tls_identity(ca.client.path(), ca.client_key.path());
+    let guard =
+        authenticated.build().unwrap().try_lock("secret").await.unwrap().expect("the lock is free");
     guard.release().await.unwrap();
 
-    // Without what is shown to the nodes of QUORLOCK_TLS.
-    let nobody = Redlock::builder(urls).node_names(node_names(&cluster)).max_ttl(MAX_TTL);
-    let nobody = nobody.tls_roots(trust.signer.path()).build().unwrap();
-    let refused = nobody.try_lock("secret").await.unwrap_err();
+    // Avoid the shared builder, which presents a client certificate if `QUORLOCK_TLS` is set.
+    let anonymous = Redlock::builder(urls).node_names(node_names(&cluster)).max_ttl(MAX_TTL);
+    let anonymous = anonymous.tls_roots(ca.root.path()).build().unwrap();
+    let refused = anonymous.try_lock("secret").await.unwrap_err();
     assert!(matches!(refused, Error::NoQuorum { .. }), "{refused}");
     assert!(refused.to_string().to_lowercase().contains("certificate"), "{refused}");
 }
 
-/// As behind a tunnel: the certificate is for `localhost`.
+/// The certificate is for `localhost` but the URL has an IP address, as it would with a tunnel.
 #[tokio::test]
-async fn nodes_with_another_name_in_their_certificate_are_locked_if_the_url_gives_it() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::new());
-    let urls = trust.in_front_of(&cluster).await;
-    let by_address = |end: &str| {
-        let urls = urls.iter().map(|url| url.replace("localhost", "127.0.0.1") + end);
-        by(&cluster, urls).tls_roots(trust.signer.path()).build().unwrap()
+async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let urls = ca.in_front_of(&cluster).await;
+    let by_address = |query: &str| {
+        let urls = urls.iter().map(|url| url.replace("localhost", "127.0.0.1") + query);
+        by(&cluster, urls).tls_roots(ca.root.path()).build().unwrap()
     };
     let refused = by_address("").try_lock("secret").await.unwrap_err().to_string();
     assert!(refused.contains("`?tls_server_name=`"), "{refused}");
@@ -180,50 +183,51 @@ async fn nodes_with_another_name_in_their_certificate_are_locked_if_the_url_give
 }
 
 #[tokio::test]
-async fn a_file_of_certificates_that_cannot_be_used_is_named() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::new());
-    let urls = trust.in_front_of(&cluster).await;
+async fn an_invalid_certificate_file_is_named_in_the_error() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let urls = ca.in_front_of(&cluster).await;
     for text in
         ["", "no certificate", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"]
     {
-        let file = written(text);
+        let file = temp_file(text);
         let redlock = by(&cluster, urls.clone()).tls_roots(file.path()).build().unwrap();
         let refused = redlock.try_lock("secret").await.unwrap_err().to_string();
-        let name = file.path().to_str().expect("temporary names are plain");
+        let name = file.path().to_str().expect("the path should be UTF-8");
         assert!(refused.contains(name), "{text:?}: {refused}");
     }
 }
 
-/// As when a certificate is renewed: it is read anew for every connection.
+/// The file is read again for every connection, so that certificates can be renewed.
 #[tokio::test]
-async fn a_file_of_certificates_that_is_mended_is_used_without_a_new_handle() {
-    let (cluster, trust) = (cluster_in_plain(3).await, Trust::new());
-    let urls = trust.in_front_of(&cluster).await;
-    let file = written("not yet");
+async fn a_corrected_certificate_file_is_used_without_a_new_handle() {
+    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let urls = ca.in_front_of(&cluster).await;
+    let file = temp_file("not yet");
     let redlock = by(&cluster, urls).tls_roots(file.path()).build().unwrap();
     redlock.try_lock("secret").await.unwrap_err();
-    std::fs::copy(trust.signer.path(), file.path()).unwrap();
+    std::fs::copy(ca.root.path(), file.path()).unwrap();
     eventually("the nodes are connected", async || redlock.try_lock("secret").await.is_ok()).await;
 }
 
-/// The client of docs/servers.md, on nodes that were set up with its commands.
+/// Uses the client configuration from `docs/servers.md` with nodes that were set up by the commands
+/// on that page.
 #[tokio::test]
-async fn nodes_set_up_by_the_document_are_locked_by_its_client_and_by_no_other() {
+async fn the_documented_tls_setup_accepts_only_the_documented_client() {
     let Some(tls) = Tls::from_env() else {
-        return eprintln!("skipped: tests/tls/run sets such nodes up");
+        return eprintln!("skipped: this test needs the nodes that tests/tls/run starts");
     };
     let cluster = cluster(5).await;
     let url = |node: &Node| format!("rediss://{}", node.addr());
     let nodes = || cluster.nodes().iter().map(url);
     let (certificate, key) = tls.identity();
-    let shown = || {
+    let with_certificate = || {
         Redlock::builder(nodes())
             .max_ttl(MAX_TTL)
             .tls_roots(tls.roots())
             .tls_identity(&certificate, &key)
     };
-    let redlock = shown().credentials(|_node| async {
-        let file = Tls::from_env().expect("it was there").password_file();
+    let redlock = with_certificate().credentials(|_node| async {
+        let file = Tls::from_env().expect("`QUORLOCK_TLS` should still be set").password_file();
         let password = std::fs::read_to_string(file)?;
         Ok((USER.to_owned(), password.trim_end().to_owned()))
     });
@@ -233,12 +237,12 @@ async fn nodes_set_up_by_the_document_are_locked_by_its_client_and_by_no_other()
     guard.release().await.unwrap();
 
     let plain = cluster.urls().into_iter().map(|url| url.replace("rediss://", "redis://"));
-    for (who, said, builder) in [
-        ("nobody", "NOAUTH", shown()),
+    for (case, expected, builder) in [
+        ("no password", "NOAUTH", with_certificate()),
         ("no certificate", "certificate", Redlock::builder(cluster.urls()).tls_roots(tls.roots())),
         ("no TLS", "", Redlock::builder(plain)),
     ] {
         let refused = builder.build().unwrap().try_lock("a").await.unwrap_err().to_string();
-        assert!(refused.to_lowercase().contains(&said.to_lowercase()), "{who}: {refused}");
+        assert!(refused.to_lowercase().contains(&expected.to_lowercase()), "{case}: {refused}");
     }
 }

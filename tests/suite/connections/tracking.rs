@@ -1,5 +1,6 @@
-//! Closed connections leave no entries in the tracking tables of the servers, whatever their clients
-//! did. The CLI's `soak` test covers killed processes and the servers' memory.
+//! Tests that closed connections do not accumulate entries in a server's tracking table.
+//!
+//! The CLI's `soak` test covers killed processes and the server's memory usage.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ const ROUNDS: u64 = 12;
 const WAIT: Duration = Duration::from_millis(250);
 
 /// Returns `cluster` unless its nodes are embedded.
-fn real(cluster: Cluster) -> Option<Cluster> {
+fn unless_embedded(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() == Backend::Embedded {
         eprintln!("skipped: embedded nodes do not imitate this part of a real server's tracking");
         return None;
@@ -23,10 +24,10 @@ fn real(cluster: Cluster) -> Option<Cluster> {
 }
 
 async fn info(node: &Node, field: &str) -> u64 {
-    let info = node.command(&["INFO"]).await.expect("the node answers");
-    let info: String = redis::from_redis_value(info).expect("INFO returns a string");
+    let info = node.command(&["INFO"]).await.expect("the node should reply");
+    let info: String = redis::from_redis_value(info).expect("INFO should return a string");
     let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
-    value.and_then(|value| value.parse().ok()).expect("INFO has the field")
+    value.and_then(|value| value.parse().ok()).expect("INFO should have the field")
 }
 
 async fn entries(node: &Node) -> u64 {
@@ -34,13 +35,13 @@ async fn entries(node: &Node) -> u64 {
 }
 
 async fn command(node: &Node, command: &[&str]) {
-    node.command(command).await.expect("the node accepts the command");
+    node.command(command).await.expect("the command should succeed");
 }
 
-/// Connects a client and disconnects it. Returns when only `others` tracking clients are left.
-async fn visit(cluster: &Cluster, builder: Builder, others: u64) {
-    let redlock = builder.build().expect("the settings are valid");
-    redlock.connect().await.expect("the handle is open");
+/// Connects a client, disconnects it, and waits until only `others` tracking clients remain.
+async fn connect_briefly(cluster: &Cluster, builder: Builder, others: u64) {
+    let redlock = builder.build().expect("the settings should be valid");
+    redlock.connect().await.expect("the handle should be open");
     drop(redlock);
     let is_gone = async || info(cluster.node(0), "tracking_clients").await == others;
     eventually("the client has disconnected", is_gone).await;
@@ -50,7 +51,7 @@ async fn visit(cluster: &Cluster, builder: Builder, others: u64) {
 async fn only_the_entry_of_the_last_connection_remains() {
     let cluster = cluster(1).await;
     for _ in 0..ROUNDS {
-        visit(&cluster, patient(&cluster), 0).await;
+        connect_briefly(&cluster, patient(&cluster), 0).await;
         assert_eq!(entries(cluster.node(0)).await, 1);
     }
 }
@@ -62,29 +63,36 @@ async fn sweeps_are_rare_and_harmless_for_a_client_that_stays_connected() {
     let guard = service.lock("held").await.unwrap();
     let (mut sweeps, mut before) = (0, 0);
     for _ in 0..100 {
-        visit(&cluster, patient(&cluster), 1).await;
-        service.try_lock("a").await.unwrap().expect("it is free").release().await.unwrap();
+        connect_briefly(&cluster, patient(&cluster), 1).await;
+        service
+            .try_lock("a")
+            .await
+            .unwrap()
+            .expect("the lock should be free")
+            .release()
+            .await
+            .unwrap();
         let now = entries(cluster.node(0)).await;
         assert!(now <= 20, "{now} entries");
         sweeps += u32::from(now <= std::mem::replace(&mut before, now));
     }
     assert!(sweeps <= 12, "{sweeps} sweeps");
-    guard.extend().await.expect("the lock is still held");
+    guard.extend().await.expect("the lock should still be held");
     assert_eq!(events.count(|event| matches!(event, Event::NodeQuarantined { .. })), 0);
 }
 
 #[tokio::test]
 async fn a_client_that_cannot_use_notifications_or_is_refused_tracks_nothing() {
-    let Some(cluster) = real(open_cluster(1).await) else { return };
+    let Some(cluster) = unless_embedded(open_cluster(1).await) else { return };
     let node = cluster.node(0);
     let before = entries(node).await;
-    visit(&cluster, on([format!("{}/?protocol=resp2", node.url())]), 0).await;
+    connect_briefly(&cluster, on([format!("{}/?protocol=resp2", node.url())]), 0).await;
     assert_eq!(entries(node).await, before, "RESP2");
-    visit(&cluster, patient(&cluster).node_names(["another"]), 0).await;
-    assert_eq!(entries(node).await, before, "another node list");
+    connect_briefly(&cluster, patient(&cluster).node_names(["another"]), 0).await;
+    assert_eq!(entries(node).await, before, "a different node list");
     // Port 0 cannot be connected to, so the node stays a replica without data from a primary.
     command(node, &["REPLICAOF", "127.0.0.1", "0"]).await;
-    visit(&cluster, patient(&cluster), 0).await;
+    connect_briefly(&cluster, patient(&cluster), 0).await;
     let on_replica = entries(node).await;
     command(node, &["REPLICAOF", "NO", "ONE"]).await;
     assert_eq!(on_replica, before, "a replica");
@@ -92,7 +100,7 @@ async fn a_client_that_cannot_use_notifications_or_is_refused_tracks_nothing() {
 
 #[tokio::test]
 async fn waiters_do_not_track_keys_that_may_never_change() {
-    let Some(cluster) = real(cluster(1).await) else { return };
+    let Some(cluster) = unless_embedded(cluster(1).await) else { return };
     let node = cluster.node(0);
     let ((holder, _), (waiter, _)) =
         (connected(patient(&cluster), 1).await, connected(patient(&cluster), 1).await);
@@ -114,7 +122,7 @@ async fn waiters_do_not_track_keys_that_may_never_change() {
 
 #[tokio::test]
 async fn a_key_that_disappears_just_before_it_is_tracked_leaves_no_entry() {
-    let Some(cluster) = real(open_cluster(1).await) else { return };
+    let Some(cluster) = unless_embedded(open_cluster(1).await) else { return };
     let node = cluster.node(0);
     let before = entries(node).await;
     command(node, &["SET", "empty", "", "PX", "60000"]).await;
@@ -130,14 +138,15 @@ async fn a_key_that_disappears_just_before_it_is_tracked_leaves_no_entry() {
 
 #[tokio::test]
 async fn a_node_that_is_out_of_memory_is_swept_too() {
-    let Some(cluster) = real(cluster(1).await) else { return };
+    let Some(cluster) = unless_embedded(cluster(1).await) else { return };
     let node = cluster.node(0);
     let mut clients = Vec::new();
     for _ in 0..4 {
         clients.push(connected(patient(&cluster), 1).await);
     }
     drop(clients);
-    eventually("they have disconnected", async || info(node, "tracking_clients").await == 0).await;
+    eventually("the clients have disconnected", async || info(node, "tracking_clients").await == 0)
+        .await;
     command(node, &["CONFIG", "SET", "maxmemory", "1"]).await;
     let redlock = patient(&cluster).build().unwrap();
     let nodes = redlock.connect().await.unwrap();

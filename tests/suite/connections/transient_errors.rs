@@ -1,5 +1,7 @@
-//! Faults that pass: what a node refuses after it has accepted a handle is waited for, and what it
-//! has never accepted is not.
+//! Tests when a configuration problem is treated as temporary.
+//!
+//! A call waits for the problem to be fixed if the node has accepted the handle before, or if the
+//! node is a replica. Otherwise it fails immediately.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use crate::support::{Events, eventually};
 const SECOND: Duration = Duration::from_secs(1);
 const TTL: Duration = Duration::from_secs(2);
 
-/// A service with a single node, such as a managed one.
+/// Returns a single node, such as a managed service might provide, and `HANDLES` builders for it.
 fn single_node<const HANDLES: usize>() -> (EmbeddedNode, [Builder; HANDLES]) {
     let node = EmbeddedNode::pipe("node".to_owned());
     EmbeddedNode::bootstrap(std::slice::from_ref(&node), TTL);
@@ -31,18 +33,19 @@ fn single_node<const HANDLES: usize>() -> (EmbeddedNode, [Builder; HANDLES]) {
     (node, [(); HANDLES].map(builder))
 }
 
-/// Ends its connections, so that clients have to log in again.
+/// Closes the node's connections, so that clients have to log in again.
 fn reconnect(node: &EmbeddedNode) {
     node.crash_intact();
-    node.restart().expect("a node without a port needs none");
+    node.restart().expect("restarting a pipe node cannot fail");
 }
 
 type Change = fn(&EmbeddedNode);
 
+/// Each entry has the expected kind of error, a function that causes it, and one that fixes it.
 const FAULTS: [(NodeErrorKind, Change, Change); 5] = [
     (
         NodeErrorKind::Misconfigured,
-        |node| node.fail_with(Some("NOPERM no right to anything".to_owned())),
+        |node| node.fail_with(Some("NOPERM this user has no permissions".to_owned())),
         |node| node.fail_with(None),
     ),
     (
@@ -79,60 +82,63 @@ const FAULTS: [(NodeErrorKind, Change, Change); 5] = [
     ),
 ];
 
-fn is_for(error: &Error, kind: NodeErrorKind) -> bool {
+fn is_caused_by(error: &Error, kind: NodeErrorKind) -> bool {
     matches!(error, Error::NoQuorum { failures, .. } if failures.iter().all(|it| it.kind() == kind))
 }
 
-/// Until the handle knows of the fault.
-async fn refused(redlock: &Redlock, kind: NodeErrorKind) {
+/// Waits until the handle's requests fail with `kind`.
+async fn wait_until_refused(redlock: &Redlock, kind: NodeErrorKind) {
     let outcome = async || redlock.try_lock("other").await;
-    eventually("it is refused", async || outcome().await.is_err_and(|it| is_for(&it, kind))).await;
+    eventually("the node refuses the request", async || {
+        outcome().await.is_err_and(|it| is_caused_by(&it, kind))
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_refuses_after_it_has_accepted_the_handle_is_waited_for() {
-    for (kind, change, back) in FAULTS {
+async fn lock_waits_out_a_fault_on_a_node_that_has_accepted_the_handle() {
+    for (kind, change, fix) in FAULTS {
         let (node, [builder]) = single_node();
         let redlock = builder.build().unwrap();
         redlock.lock("a").await.unwrap().release().await.unwrap();
         change(&node);
-        refused(&redlock, kind).await;
+        wait_until_refused(&redlock, kind).await;
 
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = redlock.lock("a").wait_for(5 * SECOND).await.unwrap_err();
-        assert!(begun.elapsed() >= 5 * SECOND, "{kind:?}: {:?}", begun.elapsed());
-        assert!(is_for(&error, kind) && error.is_worth_retrying(), "{kind:?}: {error}");
+        assert!(start.elapsed() >= 5 * SECOND, "{kind:?}: {:?}", start.elapsed());
+        assert!(is_caused_by(&error, kind) && error.is_worth_retrying(), "{kind:?}: {error}");
 
-        let mended = async {
+        let fixed = async {
             sleep(5 * SECOND).await;
-            back(&node);
+            fix(&node);
         };
         let waiting = async { redlock.lock("a").wait_for(25 * SECOND).await };
-        let ((), guard) = tokio::join!(mended, waiting);
+        let ((), guard) = tokio::join!(fixed, waiting);
         drop(guard.unwrap_or_else(|error| panic!("{kind:?}: {error}")));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_node_has_never_accepted_is_told_at_once_unless_it_is_a_replica() {
-    for (kind, change, back) in FAULTS {
+async fn lock_fails_immediately_if_never_accepted_unless_the_node_is_a_replica() {
+    for (kind, change, fix) in FAULTS {
         let (node, [builder]) = single_node();
         change(&node);
         let redlock = builder.build().unwrap();
-        let begun = Instant::now();
+        let start = Instant::now();
         let error = redlock.lock("a").wait_for(25 * SECOND).await.unwrap_err();
         let is_waited_for = kind == NodeErrorKind::Replica;
-        assert_eq!(begun.elapsed() >= 25 * SECOND, is_waited_for, "{kind:?}: {error}");
-        assert!(is_for(&error, kind), "{kind:?}: {error}");
+        assert_eq!(start.elapsed() >= 25 * SECOND, is_waited_for, "{kind:?}: {error}");
+        assert!(is_caused_by(&error, kind), "{kind:?}: {error}");
         assert_eq!(error.is_worth_retrying(), is_waited_for, "{kind:?}: {error}");
-        back(&node);
-        eventually("it is used", async || redlock.try_lock("a").await.is_ok()).await;
+        fix(&node);
+        eventually("the node is used again", async || redlock.try_lock("a").await.is_ok()).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn candidates_go_on_through_every_fault_that_passes() {
-    for (kind, change, back) in FAULTS {
+async fn leader_election_survives_every_transient_fault() {
+    for (kind, change, fix) in FAULTS {
         let (node, [one, other]) = single_node();
         let (events, leader) = (Events::default(), Arc::new(Semaphore::new(1)));
         let candidates = [one, other].map(|builder| {
@@ -140,13 +146,13 @@ async fn candidates_go_on_through_every_fault_that_passes() {
                 (builder.observer(events.clone()).build().unwrap(), Arc::clone(&leader));
             tokio::spawn(async move {
                 let work = async |_| {
-                    let _leads = leader.try_acquire().expect("there is one leader at a time");
+                    let _permit = leader.try_acquire().expect("two leaders at the same time");
                     pending::<()>().await;
                 };
                 redlock.lead("a", work).await
             })
         });
-        eventually("one leads", async || leader.available_permits() == 0).await;
+        eventually("a leader is elected", async || leader.available_permits() == 0).await;
         change(&node);
         sleep(60 * SECOND).await;
         let reported = |event: &Event| match event {
@@ -157,8 +163,8 @@ async fn candidates_go_on_through_every_fault_that_passes() {
             _ => false,
         };
         assert!(events.count(reported) > 0, "{kind:?}: {:?}", events.all());
-        back(&node);
-        eventually("one leads again", async || leader.available_permits() == 0).await;
+        fix(&node);
+        eventually("a leader is elected again", async || leader.available_permits() == 0).await;
         assert!(candidates.iter().all(|it| !it.is_finished()), "{kind:?}");
         candidates.iter().for_each(JoinHandle::abort);
     }

@@ -1,4 +1,4 @@
-//! Failures of nodes and of client processes.
+//! Tests for failures of nodes and of client processes.
 
 mod nodes;
 pub(crate) mod processes;

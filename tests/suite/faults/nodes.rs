@@ -1,5 +1,7 @@
-//! Dead, frozen, slow or cut-off nodes of a minority cost no waiting (promise G3), and those of a
-//! majority cost a time that is known beforehand (promise G7).
+//! Tests how long operations take when nodes are crashed, frozen, slow or unreachable.
+//!
+//! A faulty minority causes no delay (guarantee G3), and a faulty majority causes a bounded delay
+//! (guarantee G7).
 
 use std::time::Duration;
 
@@ -14,20 +16,20 @@ use crate::support::{
     redlock,
 };
 
-const LIMIT: Duration = Duration::from_millis(100);
-/// Longer than any test: who waits so long for a node waits forever.
-const FOR_EVER: Duration = Duration::from_secs(600);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
+/// A duration that is longer than any test, and so effectively infinite.
+const FOREVER: Duration = Duration::from_secs(600);
 
-/// What befalls a node, by the node itself or by the wire before it.
-type Trouble = fn(&EmbeddedNode, &PipeNet);
+/// Injects a fault into a node or into the network in front of it.
+type Injector = fn(&EmbeddedNode, &PipeNet);
 
-const TROUBLES: [(&str, Trouble); 8] = [
+const FAULTS: [(&str, Injector); 8] = [
     ("frozen", |node, _| node.pause()),
     ("crashed", |node, _| node.crash()),
-    ("slow", |node, _| node.slow(FOR_EVER)),
-    ("cut off", |node, net| net.partition(&node.name())),
-    ("held back", |node, net| net.hold(&node.name())),
-    ("mute", |node, net| net.relay(&node.name()).drop_replies()),
+    ("slow", |node, _| node.slow(FOREVER)),
+    ("partitioned", |node, net| net.partition(&node.name())),
+    ("traffic buffered", |node, net| net.hold(&node.name())),
+    ("replies dropped", |node, net| net.relay(&node.name()).drop_replies()),
     ("reset and refusing", |node, net| {
         net.relay(&node.name()).refuse();
         net.relay(&node.name()).reset();
@@ -35,7 +37,8 @@ const TROUBLES: [(&str, Trouble); 8] = [
     ("broken", |node, _| node.fail_with(Some("ERR broken".to_owned()))),
 ];
 
-/// When it befalls it: before the first lock of the handle, or before one step of a later one.
+/// The step before which a fault is injected: the handle's first lock, or one operation on a later
+/// lock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Before {
     TheFirstLock,
@@ -47,43 +50,43 @@ enum Before {
 const PHASES: [Before; 4] =
     [Before::TheFirstLock, Before::Acquire, Before::Extend, Before::Release];
 
-/// No node, each node, and each two of five.
+/// Returns every set of at most two of the five nodes, including the empty set.
 fn minorities() -> Vec<Vec<usize>> {
     let up_to_two = |set: &u32| set.count_ones() <= 2;
     let members = |set: u32| (0..5).filter(|i| set & 1 << i != 0).collect();
     (0..32).filter(up_to_two).map(members).collect()
 }
 
-/// A lock taken, extended and given back, in virtual time.
-async fn time_of_a_cycle(trouble: Trouble, set: &[usize], before: Before) -> Duration {
+/// Returns the virtual time that it takes to acquire, extend and release a lock.
+async fn cycle_time(inject: Injector, set: &[usize], before: Before) -> Duration {
     let (nodes, net, builder) = pipes(5);
-    let strike = |phase| {
+    let inject_at = |phase| {
         for i in set.iter().filter(|_| phase == before) {
-            trouble(&nodes[*i], &net);
+            inject(&nodes[*i], &net);
         }
     };
-    strike(Before::TheFirstLock);
+    inject_at(Before::TheFirstLock);
     let redlock = if before == Before::TheFirstLock {
-        builder.build().expect("the settings are good")
+        builder.build().expect("the settings should be valid")
     } else {
         connected(builder, 5).await.0
     };
     let start = Instant::now();
-    strike(Before::Acquire);
-    let guard = redlock.lock("a").await.expect("a majority is well");
-    strike(Before::Extend);
-    guard.extend().await.expect("a majority is well");
-    strike(Before::Release);
-    guard.release().await.expect("a majority is well");
+    inject_at(Before::Acquire);
+    let guard = redlock.lock("a").await.expect("a majority should be healthy");
+    inject_at(Before::Extend);
+    guard.extend().await.expect("a majority should be healthy");
+    inject_at(Before::Release);
+    guard.release().await.expect("a majority should be healthy");
     start.elapsed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn g3_a_lost_minority_costs_no_virtual_time_whenever_it_was_lost() {
-    for (name, trouble) in TROUBLES {
+async fn g3_a_faulty_minority_adds_no_delay_whenever_the_fault_occurs() {
+    for (name, inject) in FAULTS {
         for set in minorities() {
             for before in PHASES {
-                let took = time_of_a_cycle(trouble, &set, before).await;
+                let took = cycle_time(inject, &set, before).await;
                 assert_eq!(took, Duration::ZERO, "{set:?} {name} before {before:?}");
             }
         }
@@ -91,13 +94,13 @@ async fn g3_a_lost_minority_costs_no_virtual_time_whenever_it_was_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g3_every_operation_takes_the_time_of_the_third_fastest_of_five() {
+async fn g3_every_operation_takes_as_long_as_the_third_fastest_of_five_nodes() {
     let third = Duration::from_millis(30);
-    for turn in 0..5 {
+    for rotation in 0..5 {
         let (nodes, _net, builder) = pipes(5);
         let (redlock, _) = connected(builder, 5).await;
         for (i, node) in nodes.iter().enumerate() {
-            node.slow(third / 3 * (1 + (i as u32 + turn) % 5));
+            node.slow(third / 3 * (1 + (i as u32 + rotation) % 5));
         }
         let mut start = Instant::now();
         let mut lap = || std::mem::replace(&mut start, Instant::now()).elapsed();
@@ -110,15 +113,15 @@ async fn g3_every_operation_takes_the_time_of_the_third_fastest_of_five() {
     }
 }
 
-/// No time limit of a node ends within this test, so a wait for the answer of a frozen one would
-/// never end.
+/// The request timeout is longer than the test, so an operation that waited for a frozen node would
+/// hang.
 #[tokio::test]
-async fn g3_nobody_awaits_the_reply_of_a_frozen_node() {
+async fn g3_no_operation_waits_for_a_frozen_node() {
     let cluster = proxied(5).await;
-    let builder = on(cluster.urls()).ttl(6 * FOR_EVER).time_limit(FOR_EVER);
+    let builder = on(cluster.urls()).ttl(6 * FOREVER).time_limit(FOREVER);
     let (redlock, _) = connected(builder, 5).await;
     let quiet = || [0, 3].iter().all(|i| cluster.proxy(*i).unanswered() == 0);
-    eventually("everything is answered", async || quiet()).await;
+    eventually("every request has a reply", async || quiet()).await;
     for i in [0, 3] {
         cluster.node(i).pause().await.unwrap();
     }
@@ -131,37 +134,37 @@ async fn g3_nobody_awaits_the_reply_of_a_frozen_node() {
             guard.release().await.unwrap();
         }
     };
-    tokio::time::timeout(BOUND, work).await.expect("somebody waits for a frozen node");
-    assert_eq!(replies(), before, "they answered, so this shows nothing");
+    tokio::time::timeout(BOUND, work).await.expect("an operation waited for a frozen node");
+    assert_eq!(replies(), before, "the frozen nodes replied, so the test proves nothing");
     for i in [0, 3] {
-        // Acquire, extend and release of every cycle lie there.
+        // The acquire, extend and release of every cycle are still waiting for a reply.
         assert!(cluster.proxy(i).unanswered() >= 3 * cycles);
         cluster.node(i).resume().await.unwrap();
     }
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// How long one handle took, operation by operation.
+/// The latency of each operation on one handle.
 #[derive(Default)]
-struct Laps {
+struct Latencies {
     acquire: Vec<Duration>,
     release: Vec<Duration>,
 }
 
-impl Laps {
+impl Latencies {
     async fn add(&mut self, redlock: &Redlock, resource: &str) {
         let start = Instant::now();
-        let guard = redlock.lock(resource).await.expect("a majority is well");
+        let guard = redlock.lock(resource).await.expect("a majority should be healthy");
         self.acquire.push(start.elapsed());
         let start = Instant::now();
-        guard.release().await.expect("a majority is well");
+        guard.release().await.expect("a majority should be healthy");
         self.release.push(start.elapsed());
     }
 
     fn ratios(mut self, mut healthy: Self) -> [f64; 2] {
-        let median = |laps: &mut Vec<Duration>| {
-            laps.sort();
-            laps[laps.len() / 2].as_secs_f64()
+        let median = |latencies: &mut Vec<Duration>| {
+            latencies.sort();
+            latencies[latencies.len() / 2].as_secs_f64()
         };
         [
             median(&mut self.acquire) / median(&mut healthy.acquire),
@@ -170,29 +173,31 @@ impl Laps {
     }
 }
 
-/// The worst of what one and two faulty nodes of five cost, as a multiple of what five healthy ones
-/// take. Operations alternate, over handles that have three nodes in common.
-async fn cost_of_a_faulty_minority(handles: &[Redlock; 3]) -> f64 {
-    let mut laps = [(); 3].map(|()| Laps::default());
+/// Returns the worst slowdown caused by one or two faulty nodes out of five, as a multiple of the
+/// median latency with five healthy nodes. The handles take turns, and have three nodes in common.
+async fn worst_slowdown(handles: &[Redlock; 3]) -> f64 {
+    let mut latencies = [(); 3].map(|()| Latencies::default());
     for _ in 0..300 {
-        for (i, laps) in laps.iter_mut().enumerate() {
-            laps.add(&handles[i], &format!("of handle {i}")).await;
+        for (i, latencies) in latencies.iter_mut().enumerate() {
+            latencies.add(&handles[i], &format!("of handle {i}")).await;
         }
     }
-    let [healthy, one, two] = laps;
-    let healthy_again = Laps { acquire: healthy.acquire.clone(), release: healthy.release.clone() };
+    let [healthy, one, two] = latencies;
+    let healthy_again =
+        Latencies { acquire: healthy.acquire.clone(), release: healthy.release.clone() };
     let ratios = [one.ratios(healthy), two.ratios(healthy_again)];
-    eprintln!("acquire and release, one faulty node and two: {ratios:.2?}");
+    eprintln!("slowdown of acquire and release with one and two faulty nodes: {ratios:.2?}");
     ratios.into_iter().flatten().fold(0.0, f64::max)
 }
 
-async fn assert_free(fault: fn(usize) -> Fault) {
+async fn assert_no_slowdown(fault: fn(usize) -> Fault) {
     let cluster = cluster(7).await;
     let urls = cluster.urls();
-    let handle = |of: [usize; 5]| {
-        // A frozen node is not given up before the end, so that it is asked every time.
+    let handle = |indices: [usize; 5]| {
+        // The long timeout keeps a frozen node from being marked as down, so it receives every
+        // request.
         let builder =
-            on(of.map(|i| urls[i].clone())).without_quarantine().ttl(MINUTE).time_limit(BOUND);
+            on(indices.map(|i| urls[i].clone())).without_quarantine().ttl(MINUTE).time_limit(BOUND);
         async { connected(builder, 5).await.0 }
     };
     let handles = [
@@ -201,38 +206,39 @@ async fn assert_free(fault: fn(usize) -> Fault) {
         handle([0, 1, 2, 5, 6]).await,
     ];
     for i in [5, 6] {
-        fault(i).inject(&cluster).await.expect("every kind of node has this fault");
+        fault(i).inject(&cluster).await.expect("every backend should support this fault");
     }
-    // What this must catch is a time limit, hundreds of times as long. On a busy machine the third
-    // of three nodes was seen to reply 2.3 times as late as the third of five.
-    const MOST: f64 = 5.0;
+    // Waiting for a request timeout would take hundreds of times as long, so the bound can be
+    // generous. On a busy machine, the slowest of three nodes has been seen to take 2.3 times as
+    // long as the third fastest of five.
+    const MAX_SLOWDOWN: f64 = 5.0;
     let mut best = f64::INFINITY;
     for _ in 0..3 {
-        let measured = tokio::time::timeout(2 * BOUND, cost_of_a_faulty_minority(&handles)).await;
-        best = best.min(measured.expect("operations take a time limit each"));
-        if best <= MOST {
+        let measured = tokio::time::timeout(2 * BOUND, worst_slowdown(&handles)).await;
+        best = best.min(measured.expect("operations are waiting for the request timeout"));
+        if best <= MAX_SLOWDOWN {
             return;
         }
     }
-    panic!("{} of a minority costs {best:.2} times as much", fault(0).name());
+    panic!("{} on a minority makes operations {best:.2} times as slow", fault(0).name());
 }
 
 #[tokio::test]
 async fn g3_a_frozen_minority_does_not_slow_the_median() {
-    assert_free(Fault::Pause).await;
+    assert_no_slowdown(Fault::Pause).await;
 }
 
 #[tokio::test]
 async fn g3_a_dead_minority_does_not_slow_the_median() {
-    assert_free(Fault::Crash).await;
+    assert_no_slowdown(Fault::Crash).await;
 }
 
-/// Three frozen nodes of five, all connected before unless the handle is to be new.
+/// Freezes three of five nodes. The handle connects to all five beforehand, unless `new` is set.
 async fn frozen_majority(new: bool) -> (Vec<EmbeddedNode>, PipeNet, Redlock) {
     let (nodes, net, builder) = pipes(5);
-    let builder = builder.time_limit(LIMIT);
+    let builder = builder.time_limit(REQUEST_TIMEOUT);
     let redlock = if new {
-        builder.build().expect("the settings are good")
+        builder.build().expect("the settings should be valid")
     } else {
         connected(builder, 5).await.0
     };
@@ -242,35 +248,37 @@ async fn frozen_majority(new: bool) -> (Vec<EmbeddedNode>, PipeNet, Redlock) {
 
 fn assert_no_quorum<T: std::fmt::Debug>(outcome: Result<T, Error>) {
     let Err(Error::NoQuorum { needed, total, failures, .. }) = outcome else {
-        panic!("not for want of a quorum: {outcome:?}")
+        panic!("expected `NoQuorum`, got {outcome:?}")
     };
     assert_eq!((needed, total), (3, 5));
-    let unwell = |failure: &&NodeError| failure.kind() != NodeErrorKind::HeldByAnother;
-    assert!(failures.iter().filter(unwell).count() >= 3, "{failures:?}");
+    let is_faulty = |failure: &&NodeError| failure.kind() != NodeErrorKind::HeldByAnother;
+    assert!(failures.iter().filter(is_faulty).count() >= 3, "{failures:?}");
 }
 
-/// After the end of the freeze.
+/// Resumes the nodes, and asserts that locking works again and leaves no keys behind.
 async fn assert_works_again(nodes: &[EmbeddedNode], redlock: &Redlock) {
     nodes.iter().for_each(EmbeddedNode::resume);
-    eventually("a lock", async || redlock.try_lock("a").await.is_ok_and(|guard| guard.is_some()))
-        .await;
-    redlock.close(BOUND).await.expect("every release is confirmed");
+    eventually("a lock is granted", async || {
+        redlock.try_lock("a").await.is_ok_and(|guard| guard.is_some())
+    })
+    .await;
+    redlock.close(BOUND).await.expect("every release should be confirmed");
     for node in nodes {
         assert_eq!(node.keys(), Vec::<String>::new());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_without_a_majority_each_operation_ends_at_its_time_limit() {
+async fn g7_without_a_majority_each_operation_returns_at_the_request_timeout() {
     type Operation = fn(Redlock, Option<Guard>) -> BoxFuture<'static, ()>;
     let try_lock: Operation =
         |redlock, _| Box::pin(async move { assert_no_quorum(redlock.try_lock("a").await) });
     let extend: Operation = |_, guard| {
-        Box::pin(async move { assert_no_quorum(guard.expect("it was locked").extend().await) })
+        Box::pin(async move { assert_no_quorum(guard.expect("no guard").extend().await) })
     };
     let release: Operation = |_, guard| {
         Box::pin(async move {
-            let report = guard.expect("it was locked").release().await.expect("it was valid");
+            let report = guard.expect("no guard").release().await.expect("the lock was lost");
             assert!(!report.is_confirmed(), "{report}");
             let silent = report.nodes().filter(|(_, it)| match it {
                 NodeRelease::Unreachable(error) => error.kind() == NodeErrorKind::NoAnswer,
@@ -286,7 +294,7 @@ async fn g7_without_a_majority_each_operation_ends_at_its_time_limit() {
         nodes[1..4].iter().for_each(EmbeddedNode::pause);
         let start = Instant::now();
         operation(redlock.clone(), guard).await;
-        assert_eq!(start.elapsed(), LIMIT);
+        assert_eq!(start.elapsed(), REQUEST_TIMEOUT);
         assert_works_again(&nodes, &redlock).await;
     }
 }
@@ -294,7 +302,8 @@ async fn g7_without_a_majority_each_operation_ends_at_its_time_limit() {
 #[tokio::test(start_paused = true)]
 async fn g7_once_a_majority_is_known_to_be_down_try_lock_fails_at_once() {
     let (nodes, _net, builder) = pipes(5);
-    let (redlock, events) = connected(builder.without_quarantine().time_limit(LIMIT), 5).await;
+    let (redlock, events) =
+        connected(builder.without_quarantine().time_limit(REQUEST_TIMEOUT), 5).await;
     nodes[1..4].iter().for_each(EmbeddedNode::crash);
     let downs = || events.count(|event| matches!(event, Event::NodeDown { .. }));
     eventually("three nodes are down", async || downs() == 3).await;
@@ -307,21 +316,21 @@ async fn g7_once_a_majority_is_known_to_be_down_try_lock_fails_at_once() {
     assert_works_again(&nodes, &redlock).await;
 }
 
-/// But for the first round, which is never cut.
+/// The exception is the first round, which always gets its full request timeout.
 #[tokio::test(start_paused = true)]
-async fn g7_without_a_majority_lock_waits_exactly_as_long_as_its_caller_set() {
+async fn g7_without_a_majority_lock_fails_exactly_at_the_wait_timeout() {
     for millis in [0, 1, 30, 100, 101, 150, 205, 250, 333, 500, 1_000, 1_999, 5_000] {
         let (nodes, _net, redlock) = frozen_majority(false).await;
         let (start, limit) = (Instant::now(), Duration::from_millis(millis));
         assert_no_quorum(redlock.lock("a").wait_for(limit).await);
-        assert_eq!(start.elapsed(), limit.max(LIMIT));
+        assert_eq!(start.elapsed(), limit.max(REQUEST_TIMEOUT));
         assert_works_again(&nodes, &redlock).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_a_handle_that_never_saw_a_majority_waits_no_longer_either() {
-    for limit in [5 * LIMIT, TTL] {
+async fn g7_a_handle_that_never_reached_a_majority_respects_the_wait_timeout() {
+    for limit in [5 * REQUEST_TIMEOUT, TTL] {
         let (nodes, _net, redlock) = frozen_majority(true).await;
         let start = Instant::now();
         assert_no_quorum(redlock.lock("a").wait_for(limit).await);
@@ -344,7 +353,7 @@ async fn g8_nodes_that_were_not_waited_for_are_not_blamed() {
 }
 
 #[tokio::test]
-async fn a_frozen_majority_is_told_and_locking_works_again_after_it() {
+async fn a_frozen_majority_is_reported_and_locks_work_after_it_resumes() {
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
     drop(redlock.lock("a").await.unwrap());

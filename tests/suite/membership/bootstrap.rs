@@ -1,5 +1,5 @@
-//! Making new nodes vote at once: by several at the same time, and never where somebody may hold a
-//! lock.
+//! Tests `bootstrap`, which lets new nodes vote immediately. Several clients may call it
+//! concurrently, and it must fail if any client may hold a lock.
 
 use futures::future::join_all;
 use quorlock::{Error, NodeError, NodeErrorKind, Redlock};
@@ -8,17 +8,17 @@ use crate::support::{BOUND, MINUTE, new_nodes, on, pipes};
 use crate::waiting::notifications::handle;
 
 #[tokio::test]
-async fn instances_that_start_at_once_on_new_nodes_can_all_make_them_vote() {
+async fn concurrent_bootstraps_of_new_nodes_all_succeed() {
     let cluster = new_nodes(3).await;
     let instances: Vec<_> =
         (0..5).map(|_| on(cluster.urls()).ttl(MINUTE).build().unwrap()).collect();
     let outcomes = join_all(instances.iter().map(Redlock::bootstrap)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    instances[0].try_lock("a").await.unwrap().expect("it is free").release().await.unwrap();
+    instances[0].try_lock("a").await.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
 #[tokio::test]
-async fn g1_nodes_that_have_restarted_under_a_held_lock_are_not_made_to_vote() {
+async fn g1_bootstrap_refuses_nodes_that_restarted_while_a_lock_was_held() {
     let cluster = new_nodes(3).await;
     let connect = || on(cluster.urls()).ttl(MINUTE).time_limit(BOUND).build().unwrap();
     let holder = connect();
@@ -32,25 +32,25 @@ async fn g1_nodes_that_have_restarted_under_a_held_lock_are_not_made_to_vote() {
         let Err(Error::NotNew { failures, .. }) = &refused else { panic!("{who}: {refused:?}") };
         let is_in_use = failures.iter().all(|node| node.kind() == NodeErrorKind::InUse);
         assert!(is_in_use && !failures.is_empty(), "{who}: {refused:?}");
-        assert!(redlock.try_lock("a").await.is_err(), "{who} has a second lock");
+        assert!(redlock.try_lock("a").await.is_err(), "{who} should be refused the lock");
     }
     assert!(guard.is_valid());
 }
 
-/// Nobody else is connected any more, and the nodes hold no lock; but they were nodes before.
-/// Clients that look at them must not hide that.
+/// No other client is connected and the nodes hold no lock, but their membership records show that
+/// they were in use before. A client that checks the nodes must not erase that evidence.
 #[tokio::test(start_paused = true)]
-async fn g1_nodes_with_the_marker_of_another_process_are_not_new() {
+async fn g1_bootstrap_refuses_nodes_with_a_record_from_an_earlier_process() {
     let (nodes, net, builder) = pipes(3);
     for node in &nodes {
         node.crash_intact();
-        node.restart().expect("a node without a port needs none");
+        node.restart().expect("restarting a pipe node cannot fail");
     }
     for redlock in [builder.build().unwrap(), handle(&nodes, &net), handle(&nodes, &net)] {
         let refused = redlock.bootstrap().await;
         let Err(Error::NotNew { failures, .. }) = &refused else { panic!("{refused:?}") };
-        let is_told = |node: &NodeError| node.to_string().contains("it was a node before");
-        assert!(failures.len() == 3 && failures.iter().all(is_told), "{refused:?}");
+        let has_reason = |node: &NodeError| node.to_string().contains("already in use before");
+        assert!(failures.len() == 3 && failures.iter().all(has_reason), "{refused:?}");
         redlock.close(BOUND).await.unwrap();
     }
 }

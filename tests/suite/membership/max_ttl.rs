@@ -1,5 +1,7 @@
-//! Changing `max_ttl` during a rollout: clients tell from each other's connection names who still
-//! uses the old value. `standing.rs` covers the basic procedure.
+//! Tests changing `max_ttl` during a rollout. Clients use each other's connection names to find out
+//! whether the old value is still in use.
+//!
+//! `node_status.rs` covers the basic procedure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,34 +36,34 @@ impl Rollout {
     async fn client(&self, max_ttl: Duration) -> Redlock {
         let builder = Redlock::builder(self.nodes.iter().map(EmbeddedNode::url));
         let builder = builder.ttl(TTL).max_ttl(max_ttl).connector(Arc::new(self.net.clone()));
-        let redlock = builder.build().expect("the settings are valid");
-        redlock.connect().await.expect("the handle is open");
+        let redlock = builder.build().expect("the settings should be valid");
+        redlock.connect().await.expect("the handle should be open");
         redlock
     }
 
-    /// Opens a connection to the first node that only sets its name, to stand in for a client of
+    /// Opens a connection to the first node that only sets its name, which imitates a client of
     /// an earlier release.
     async fn named(&self, name: &str) -> DuplexStream {
-        let mut stream = self.nodes[0].connect().expect("the node is up");
+        let mut stream = self.nodes[0].connect().expect("the node should be up");
         let command = redis::cmd("CLIENT").arg("SETNAME").arg(name).get_packed_command();
-        stream.write_all(&command).await.expect("the node is up");
+        stream.write_all(&command).await.expect("the node should be up");
         sleep(MS).await;
         stream
     }
 
-    /// The part of the name of this client's connection that follows its id.
+    /// Returns the part of this client's connection name that follows its ID.
     fn name_of(&self, redlock: &Redlock) -> String {
         let list = self.nodes[0].run(&["CLIENT", "LIST"]);
         let start = format!("name=quorlock:{}", redlock.id());
-        let mut words = list.text().expect("it is a string").split_whitespace();
-        words.find_map(|word| word.strip_prefix(&start)).expect("it is connected").to_owned()
+        let mut words = list.text().expect("the reply should be a string").split_whitespace();
+        words.find_map(|word| word.strip_prefix(&start)).expect("not connected").to_owned()
     }
 
     fn record(&self) -> String {
         self.nodes[0]
             .run(&["GET", MEMBERSHIP_KEY_PREFIX])
             .text()
-            .expect("there is a record")
+            .expect("the record should exist")
             .to_owned()
     }
 }
@@ -99,7 +101,8 @@ async fn an_idle_client_with_the_new_value_keeps_a_late_old_client_out() {
     sleep(OLD + SECOND).await;
     assert!(new.has_quorum());
     let record = rollout.record();
-    // With the bug, the two clients rewrite the record forever and paused time never advances.
+    // If the client kept this suffix, the two clients would rewrite the record forever and paused
+    // time would never advance.
     assert!(!rollout.name_of(&new).ends_with(":other:new"));
     let old = rollout.client(OLD).await;
     sleep(MINUTE).await;
@@ -107,9 +110,9 @@ async fn an_idle_client_with_the_new_value_keeps_a_late_old_client_out() {
     assert_eq!(rollout.record(), record);
 }
 
-/// Earlier releases look only at the end of a name.
+/// Earlier releases read only the suffix of a connection name.
 #[tokio::test(start_paused = true)]
-async fn the_name_of_a_connection_has_its_max_ttl_and_the_suffix_that_earlier_releases_expect() {
+async fn connection_names_have_the_max_ttl_and_the_suffix_that_earlier_releases_expect() {
     let rollout = Rollout::new();
     let new = rollout.client(NEW).await;
     new.successes("job", ["v1"]).await.unwrap();
@@ -140,10 +143,10 @@ async fn g1_the_record_is_replaced_only_if_no_connected_client_depends_on_it() {
     }
 }
 
-/// In earlier releases, a client that had replaced the record kept the name `:other:new` until its
-/// first request, although it now used the record.
+/// In earlier releases, a client that has replaced the record keeps the suffix `:other:new` until
+/// its first request, even though it already depends on the record.
 #[tokio::test(start_paused = true)]
-async fn a_client_of_an_earlier_release_that_restores_the_record_is_not_fought() {
+async fn a_new_client_backs_off_if_an_earlier_release_restores_the_record() {
     let rollout = Rollout::new();
     let record = rollout.record();
     let earlier = rollout.named("quorlock:1234:other:new").await;

@@ -1,4 +1,5 @@
-//! Which nodes may vote: quarantine, membership records and misconfigured servers.
+//! Tests for deciding which nodes may vote: quarantine, membership records and misconfigured
+//! servers.
 
 mod bootstrap;
 mod max_ttl;

@@ -1,6 +1,7 @@
-//! Nodes that may not vote for other reasons than having forgotten: replicas, parts of a cluster,
-//! servers that are another node too, and those whose other clients have other nodes. What becomes
-//! of nodes that forget is `quarantine.rs`'s.
+//! Tests nodes that cannot vote because of their configuration: replicas, cluster members, servers
+//! that evict keys or are listed twice, and nodes whose other clients use different settings.
+//!
+//! `quarantine.rs` covers nodes that have lost their data.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,31 +16,34 @@ use crate::support::{
     pipes,
 };
 
-/// How the last node stands.
-fn last(redlock: &Redlock) -> NodeStatus {
-    redlock.nodes().pop().expect("there are some").1
+/// Returns the status of the last node.
+fn last_status(redlock: &Redlock) -> NodeStatus {
+    redlock.nodes().pop().expect("the handle should have nodes").1
 }
 
-/// A handle whose last node votes.
-async fn voting(builder: Builder) -> Redlock {
-    let redlock = builder.build().expect("the settings are good");
-    drop(redlock.lock("a").await.expect("a quorum votes"));
-    eventually("it votes", async || matches!(last(&redlock), NodeStatus::Voting)).await;
+/// Builds a handle and waits until its last node votes.
+async fn voting_handle(builder: Builder) -> Redlock {
+    let redlock = builder.build().expect("the settings should be valid");
+    drop(redlock.lock("a").await.expect("a quorum should vote"));
+    eventually("the node votes", async || matches!(last_status(&redlock), NodeStatus::Voting))
+        .await;
     redlock
 }
 
-/// What the last node is refused for, once it is.
-async fn refused_for(redlock: &Redlock) -> NodeErrorKind {
-    eventually("it is refused", async || matches!(last(redlock), NodeStatus::Refused(_))).await;
-    match last(redlock) {
+/// Waits until the last node is refused, and returns the reason.
+async fn refusal_kind(redlock: &Redlock) -> NodeErrorKind {
+    eventually("the node is refused", async || {
+        matches!(last_status(redlock), NodeStatus::Refused(_))
+    })
+    .await;
+    match last_status(redlock) {
         NodeStatus::Refused(error) => error.kind(),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_node_that_is_a_replica_or_part_of_a_cluster_or_evicts_is_refused_and_used_when_it_is_not()
- {
+async fn replicas_cluster_members_and_evicting_nodes_are_refused_until_fixed() {
     type Change = fn(&EmbeddedNode);
     let cases: [(NodeErrorKind, Change, Change); 3] = [
         (
@@ -58,109 +62,119 @@ async fn a_node_that_is_a_replica_or_part_of_a_cluster_or_evicts_is_refused_and_
             |node| node.set_eviction_policy("noeviction"),
         ),
     ];
-    for (kind, change, back) in cases {
+    for (kind, change, fix) in cases {
         let (nodes, _net, builder) = pipes(3);
         nodes[2].set_max_memory(1 << 20);
         change(&nodes[2]);
         let events = Events::default();
         let redlock = builder.refuse_evicting_nodes().observer(events.clone()).build().unwrap();
-        drop(redlock.lock("a").await.expect("the other two vote"));
-        assert_eq!(refused_for(&redlock).await, kind);
+        drop(redlock.lock("a").await.expect("the other two nodes should vote"));
+        assert_eq!(refusal_kind(&redlock).await, kind);
         let reported = |event: &Event| matches!(event, Event::NodeRefused { error, .. } if error.kind() == kind);
         assert_eq!(events.count(reported), 1, "{kind:?}");
-        back(&nodes[2]);
+        fix(&nodes[2]);
         let refused = || matches!(redlock.nodes()[2].1, NodeStatus::Refused(_));
-        eventually("it is used", async || !refused()).await;
-        // Who was a replica may have forgotten locks since.
+        eventually("the node is accepted again", async || !refused()).await;
+        // A former replica may have lost locks, so it is quarantined.
         let votes = matches!(redlock.nodes()[2].1, NodeStatus::Voting);
         assert_eq!(votes, kind != NodeErrorKind::Replica, "{kind:?}");
     }
 }
 
 #[tokio::test]
-async fn a_node_that_was_refused_while_it_was_bootstrapped_is_looked_at_again() {
+async fn a_node_that_is_refused_during_a_bootstrap_is_checked_again() {
     let (nodes, _net, builder) = pipes(3);
     nodes[2].set_max_memory(1 << 20);
-    let redlock = voting(builder.refuse_evicting_nodes()).await;
+    let redlock = voting_handle(builder.refuse_evicting_nodes()).await;
     nodes[2].set_eviction_policy("volatile-lru");
-    redlock.bootstrap().await.expect("a quorum votes already");
-    assert_eq!(refused_for(&redlock).await, NodeErrorKind::MayEvict);
+    redlock.bootstrap().await.expect("a quorum should already vote");
+    assert_eq!(refusal_kind(&redlock).await, NodeErrorKind::MayEvict);
     nodes[2].set_eviction_policy("noeviction");
-    eventually("it votes again", async || matches!(last(&redlock), NodeStatus::Voting)).await;
+    eventually("the node votes again", async || {
+        matches!(last_status(&redlock), NodeStatus::Voting)
+    })
+    .await;
 }
 
-/// Its marker, which came back with the data of its master, is of its own run. Nobody can say what
-/// else came.
+/// The node gets its own membership record back with the primary's data, so the record still
+/// matches the server process. That does not prove that its locks came back too.
 #[tokio::test]
-async fn g1_a_node_that_was_a_replica_meanwhile_does_not_vote_at_once() {
+async fn g1_a_node_that_was_temporarily_a_replica_is_quarantined() {
     let (nodes, _net, builder) = pipes(3);
-    let redlock = voting(builder).await;
-    let marker = nodes[2].run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+    let redlock = voting_handle(builder).await;
+    let record = nodes[2].run(&["GET", MEMBERSHIP_KEY_PREFIX]);
     nodes[2].set_role(Role::Replica);
     nodes[2].run(&["FLUSHALL"]);
-    assert_eq!(refused_for(&redlock).await, NodeErrorKind::Replica);
-    nodes[2].run(&["SET", MEMBERSHIP_KEY_PREFIX, marker.text().unwrap()]);
+    assert_eq!(refusal_kind(&redlock).await, NodeErrorKind::Replica);
+    nodes[2].run(&["SET", MEMBERSHIP_KEY_PREFIX, record.text().unwrap()]);
     nodes[2].set_role(Role::Master);
-    eventually("it is looked at", async || !matches!(last(&redlock), NodeStatus::Refused(_))).await;
-    assert!(matches!(last(&redlock), NodeStatus::Quarantined { .. }), "{:?}", last(&redlock));
+    eventually("the node is checked again", async || {
+        !matches!(last_status(&redlock), NodeStatus::Refused(_))
+    })
+    .await;
+    assert!(
+        matches!(last_status(&redlock), NodeStatus::Quarantined { .. }),
+        "{:?}",
+        last_status(&redlock)
+    );
 }
 
-/// Its marker came with its master's data, and is of its master's run, as after a restart. Disks
-/// vouch for restarts only.
+/// A promoted replica has its primary's membership record, which names a different process, just as
+/// it would after a restart. However, `durable_nodes` covers only restarts.
 #[tokio::test]
-async fn g1_a_replica_that_was_promoted_does_not_vote_at_once_whatever_is_vouched_for() {
+async fn g1_a_promoted_replica_is_quarantined_even_with_durable_nodes() {
     let (nodes, _net, builder) = pipes(3);
-    let redlock = voting(builder.durable_nodes()).await;
+    let redlock = voting_handle(builder.durable_nodes()).await;
     let restarted = async |and_then: fn(&EmbeddedNode)| {
         nodes[2].crash_intact();
-        let is_down = || matches!(last(&redlock), NodeStatus::Down(_));
-        eventually("it is seen", async || is_down()).await;
-        nodes[2].restart().expect("a node without a port needs none");
+        let is_down = || matches!(last_status(&redlock), NodeStatus::Down(_));
+        eventually("the node is down", async || is_down()).await;
+        nodes[2].restart().expect("restarting a pipe node cannot fail");
         and_then(&nodes[2]);
-        eventually("it is back", async || !is_down()).await;
-        last(&redlock)
+        eventually("the node reconnects", async || !is_down()).await;
+        last_status(&redlock)
     };
-    let standing = restarted(|_| ()).await;
-    assert!(matches!(standing, NodeStatus::Voting), "{standing:?}");
+    let status = restarted(|_| ()).await;
+    assert!(matches!(status, NodeStatus::Voting), "{status:?}");
     let promoted = |node: &EmbeddedNode| {
         node.set_role(Role::Replica);
         node.set_role(Role::Master);
     };
-    let standing = restarted(promoted).await;
-    assert!(matches!(standing, NodeStatus::Quarantined { .. }), "{standing:?}");
+    let status = restarted(promoted).await;
+    assert!(matches!(status, NodeStatus::Quarantined { .. }), "{status:?}");
 }
 
-/// Also where it was not when it was connected.
+/// The policy changes after the client has connected.
 #[tokio::test]
-async fn a_node_that_may_evict_locks_from_now_on_is_told_once_when_it_is_joined_anew() {
+async fn a_new_eviction_policy_is_reported_once_across_node_checks() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
-    let _redlock = voting(builder.observer(events.clone())).await;
+    let _redlock = voting_handle(builder.observer(events.clone())).await;
     nodes[2].set_max_memory(1 << 20);
     nodes[2].set_eviction_policy("volatile-lru");
     let reported = |event: &Event| matches!(event, Event::NodeMayEvict { policy, .. } if policy == "volatile-lru");
-    // One look begins when all that comes of the one before was reported.
+    // A node check starts only after all events of the previous check have been emitted.
     for _ in 0..4 {
         nodes[2].run(&["FLUSHALL"]);
-        let marker = || nodes[2].run(&["GET", MEMBERSHIP_KEY_PREFIX]).text().map(str::to_owned);
-        eventually("it is joined anew", async || marker().is_some()).await;
-        eventually("it is reported", async || events.count(reported) >= 1).await;
+        let record = || nodes[2].run(&["GET", MEMBERSHIP_KEY_PREFIX]).text().map(str::to_owned);
+        eventually("the record is rewritten", async || record().is_some()).await;
+        eventually("the policy is reported", async || events.count(reported) >= 1).await;
     }
     assert_eq!(events.count(reported), 1);
 }
 
-/// No server reports that.
+/// Servers send no notification when their eviction policy changes.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_evicts_no_more_is_told_within_a_minute() {
+async fn a_node_that_stops_evicting_is_reported_within_a_minute() {
     let (nodes, _net, builder) = pipes(3);
     nodes[2].set_max_memory(1 << 20);
     nodes[2].set_eviction_policy("volatile-lru");
     let events = Events::default();
-    let _redlock = voting(builder.observer(events.clone())).await;
-    let reported = |is_wanted: fn(&Event) -> bool| events.count(is_wanted);
+    let _redlock = voting_handle(builder.observer(events.clone())).await;
+    let reported = |predicate: fn(&Event) -> bool| events.count(predicate);
     let evicts = || reported(|event| matches!(event, Event::NodeMayEvict { .. }));
     let keeps = || reported(|event| matches!(event, Event::NodeKeepsLocks { .. }));
-    eventually("it is reported", async || evicts() == 1).await;
+    eventually("the policy is reported", async || evicts() == 1).await;
     tokio::time::sleep(MINUTE).await;
     nodes[2].set_eviction_policy("noeviction");
     tokio::time::sleep(MINUTE).await;
@@ -168,11 +182,11 @@ async fn a_node_that_evicts_no_more_is_told_within_a_minute() {
 }
 
 #[tokio::test]
-async fn a_node_that_may_evict_locks_is_told_and_votes() {
+async fn a_node_that_may_evict_locks_is_reported_but_still_votes() {
     let cluster = cluster(3).await;
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-ttl")] {
         if cluster.node(1).command(&["CONFIG", "SET", name, value]).await.is_err() {
-            return eprintln!("skipped: these nodes have no memory to set");
+            return eprintln!("skipped: these nodes do not support `maxmemory`");
         }
     }
     let events = Events::default();
@@ -183,17 +197,19 @@ async fn a_node_that_may_evict_locks_is_told_and_votes() {
         matches!(event, Event::NodeMayEvict { node, policy, .. }
             if **node == *name && policy == "volatile-ttl")
     };
-    eventually("it is reported", async || events.count(reported) == 1).await;
+    eventually("the policy is reported", async || events.count(reported) == 1).await;
     let strict = patient(&cluster).refuse_evicting_nodes().build().unwrap();
     drop(strict.lock("a").await.unwrap());
-    eventually("it is refused", async || matches!(strict.nodes()[1].1, NodeStatus::Refused(_)))
-        .await;
+    eventually("the node is refused", async || {
+        matches!(strict.nodes()[1].1, NodeStatus::Refused(_))
+    })
+    .await;
 }
 
 #[tokio::test]
-async fn g1_one_server_is_never_two_nodes_whatever_its_addresses() {
+async fn g1_a_server_with_two_addresses_votes_only_once() {
     let cluster = cluster_in_plain(3).await;
-    // Three servers given as four nodes, and no URL shows it.
+    // Configure three servers as four nodes, in a way that cannot be detected from the URLs.
     let server = cluster.node(0).addr();
     let other = Forwarding::from("127.0.0.1:0", server).await;
     let mut urls = cluster.urls();
@@ -201,101 +217,113 @@ async fn g1_one_server_is_never_two_nodes_whatever_its_addresses() {
     let redlock = on(urls).prefix("four/").ttl(MINUTE).build().unwrap();
     redlock.bootstrap().await.unwrap();
     let count = |kind: Option<NodeErrorKind>| {
-        let of = |(_, standing): &(String, NodeStatus)| match standing {
+        let has_kind = |(_, status): &(String, NodeStatus)| match status {
             NodeStatus::Refused(error) => Some(error.kind()) == kind,
             NodeStatus::Voting => kind.is_none(),
             _ => false,
         };
-        redlock.nodes().iter().filter(|node| of(node)).count()
+        redlock.nodes().iter().filter(|node| has_kind(node)).count()
     };
     let counted = || (count(None), count(Some(NodeErrorKind::SameServer)));
     eventually("each server votes once", async || counted() == (3, 1)).await;
     let guard = redlock.lock("a").without_auto_renew().await.unwrap();
-    guard.extend().await.expect("three servers are three of four");
-    // Counted twice, the one would make up for another that is gone.
+    guard.extend().await.expect("three servers should be a quorum of four nodes");
+    // If the first server were counted twice, it would make up for the one that crashes here.
     cluster.node(1).crash().await.unwrap();
     let gone = || matches!(redlock.nodes()[1].1, NodeStatus::Down(_));
-    eventually("one is gone", async || gone()).await;
-    assert!(guard.extend().await.is_err(), "two servers are no three of four");
-    assert!(redlock.try_lock("b").await.is_err(), "two servers are no three of four");
+    eventually("the crashed node is down", async || gone()).await;
+    assert!(guard.extend().await.is_err(), "two servers are not a quorum");
+    assert!(redlock.try_lock("b").await.is_err(), "two servers are not a quorum");
 }
 
 #[tokio::test]
-async fn g1_clients_that_disagree_about_the_nodes_are_told_and_get_no_lock() {
+async fn g1_a_client_with_conflicting_settings_gets_an_error_instead_of_a_lock() {
     let cluster = cluster(3).await;
     let ours = patient(&cluster).build().unwrap();
     let _guard = ours.lock("a").await.unwrap();
     let two = on(cluster.urls().into_iter().take(2)).build().unwrap();
     let other_ttl = patient(&cluster).max_ttl(2 * MAX_TTL).build().unwrap();
     let renamed = patient(&cluster).node_names(["a", "b", "c"]).build().unwrap();
-    for (who, redlock) in [("two", two), ("another max_ttl", other_ttl), ("renamed", renamed)] {
-        // Not waited for: the others are there.
+    for (case, redlock) in
+        [("two nodes", two), ("different max_ttl", other_ttl), ("renamed", renamed)]
+    {
+        // The call fails without waiting, because the conflicting client is still connected.
         let refused = redlock.lock("b").wait_for(MINUTE).await.unwrap_err();
-        let Error::NoQuorum { failures, .. } = &refused else { panic!("{who}: {refused}") };
+        let Error::NoQuorum { failures, .. } = &refused else { panic!("{case}: {refused}") };
         let kinds = failures.iter().all(|node| node.kind() == NodeErrorKind::ConfigMismatch);
-        assert!(kinds, "{who}: {refused}");
+        assert!(kinds, "{case}: {refused}");
         // Two refusals decide, so the third node may not be in the error yet.
         let is_named = |node| refused.to_string().contains(&node_name(&cluster, node));
-        assert!((0..3).any(is_named), "{who}: {refused}");
+        assert!((0..3).any(is_named), "{case}: {refused}");
     }
-    // Behind another prefix nobody knows of them.
+    // A client with a different prefix has a separate membership record, so there is no conflict.
     let elsewhere = patient(&cluster).max_ttl(MINUTE).prefix("else/").build().unwrap();
     let outcome = elsewhere.try_lock("a").await;
     assert!(matches!(outcome, Ok(Some(_)) | Err(Error::Quarantined { .. })), "{outcome:?}");
 }
 
-/// Another handle on the same nodes, with its own `max_ttl`.
+/// Builds another handle for the same nodes with the given `max_ttl`.
 fn with_max_ttl(nodes: &[EmbeddedNode], net: &PipeNet, max_ttl: Duration) -> Redlock {
     let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).ttl(TTL).max_ttl(max_ttl);
-    builder.connector(Arc::new(net.clone())).build().expect("the settings are good")
+    builder.connector(Arc::new(net.clone())).build().expect("the settings should be valid")
 }
 
-async fn refusal(redlock: &Redlock) -> String {
-    redlock.try_lock("b").await.expect_err("it is refused").to_string()
+async fn refusal_message(redlock: &Redlock) -> String {
+    redlock.try_lock("b").await.expect_err("the request should be refused").to_string()
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_max_ttl_is_taken_over_when_the_locks_of_the_old_clients_are_over() {
+async fn a_new_max_ttl_takes_effect_after_the_locks_of_the_old_clients_expire() {
     let (nodes, net, _) = pipes(3);
     let old = with_max_ttl(&nodes, &net, MAX_TTL);
     let lease = old.lock("a").ttl(MAX_TTL).await.unwrap().into_lease().unwrap();
-    // Several, as after a deployment; one comes before the old client has gone.
+    // Start two new clients, as a deployment would. The first starts before the old client has
+    // stopped.
     let first = with_max_ttl(&nodes, &net, MINUTE);
-    let said = refusal(&first).await;
-    assert!(said.contains("60000 ms here and 3600000 ms in its membership record"), "{said}");
-    assert!(said.contains("end the other clients"), "{said}");
+    let message = refusal_message(&first).await;
+    assert!(message.contains("60000 ms here and 3600000 ms in its membership record"), "{message}");
+    assert!(message.contains("stop the other clients"), "{message}");
     drop(old);
-    eventually("it has gone", async || refusal(&first).await.contains("quarantine")).await;
+    eventually("the old client has gone", async || {
+        refusal_message(&first).await.contains("quarantine")
+    })
+    .await;
     let second = with_max_ttl(&nodes, &net, MINUTE);
-    let waits = second.lock("b").wait_for(TTL).await.unwrap_err();
-    let Error::Quarantined { ends_in, .. } = &waits else { panic!("{waits}") };
+    let error = second.lock("b").wait_for(TTL).await.unwrap_err();
+    let Error::Quarantined { ends_in, .. } = &error else { panic!("{error}") };
     assert!(*ends_in > MAX_TTL - MINUTE && *ends_in <= MAX_TTL, "{ends_in:?}");
     assert!(
-        waits.to_string().contains("its last clients had a `max_ttl` of 3600000 ms"),
-        "{waits}"
+        error.to_string().contains("its previous clients used a `max_ttl` of 3600000 ms"),
+        "{error}"
     );
     tokio::time::sleep(*ends_in - TTL).await;
     assert!(first.try_lock("b").await.is_err() && second.try_lock("b").await.is_err());
     tokio::time::sleep(2 * TTL).await;
     for redlock in [first, second] {
-        drop(redlock.lock("a").await.expect("the old lock is over"));
+        drop(redlock.lock("a").await.expect("the old lock should have expired"));
     }
     let late = with_max_ttl(&nodes, &net, MAX_TTL).resume_lease(&lease).await;
     assert!(matches!(late, Err(Error::Lost { .. })), "{late:?}");
 }
 
-/// As one that was away for a moment.
+/// The old client may only have been disconnected for a while.
 #[tokio::test(start_paused = true)]
-async fn g1_a_client_that_comes_back_keeps_its_max_ttl() {
+async fn g1_an_old_client_that_returns_cancels_the_change_of_max_ttl() {
     let (nodes, net, _) = pipes(3);
     drop(with_max_ttl(&nodes, &net, MAX_TTL).lock("a").await.unwrap());
     let new = with_max_ttl(&nodes, &net, MINUTE);
-    eventually("nobody is there", async || refusal(&new).await.contains("quarantine")).await;
+    eventually("the old client has gone", async || {
+        refusal_message(&new).await.contains("quarantine")
+    })
+    .await;
     tokio::time::sleep(MAX_TTL / 2).await;
     let old = with_max_ttl(&nodes, &net, MAX_TTL);
-    drop(old.lock("a").await.expect("its nodes have forgotten nothing"));
-    eventually("it is seen", async || refusal(&new).await.contains("end the other clients")).await;
+    drop(old.lock("a").await.expect("the nodes should still vote for the old client"));
+    eventually("the conflict is detected", async || {
+        refusal_message(&new).await.contains("stop the other clients")
+    })
+    .await;
     drop(new);
     tokio::time::sleep(2 * MAX_TTL).await;
-    drop(old.try_lock("a").await.unwrap().expect("its record is still there"));
+    drop(old.try_lock("a").await.unwrap().expect("the old record should be intact"));
 }

@@ -1,4 +1,5 @@
-//! What others do in other databases of the nodes' servers: a server tells of it as of ours.
+//! Tests that activity in a server's other databases does not affect locks, even though the server
+//! sends the same invalidation messages for it as for the client's own database.
 
 use std::time::Duration;
 
@@ -10,37 +11,38 @@ use tokio::time::sleep;
 
 use crate::support::{cluster, connected, patient};
 
-/// A connection to the database after ours, on each node.
-async fn next_databases(cluster: &Cluster) -> Vec<MultiplexedConnection> {
+/// Opens a connection to database 1 on each node. The locks are in database 0.
+async fn other_databases(cluster: &Cluster) -> Vec<MultiplexedConnection> {
     let connect = cluster.nodes().iter().map(async |node| {
         let client = redis::Client::open(node.url())?;
         let mut connection = client.get_multiplexed_async_connection().await?;
         redis::cmd("SELECT").arg(1).exec_async(&mut connection).await?;
         redis::RedisResult::Ok(connection)
     });
-    try_join_all(connect).await.expect("the nodes are up")
+    try_join_all(connect).await.expect("the nodes should be up")
 }
 
 async fn on_all(databases: &[MultiplexedConnection], command: &Cmd) {
     let done = databases.iter().map(async |database| {
-        command.exec_async(&mut database.clone()).await.expect("the node does it");
+        command.exec_async(&mut database.clone()).await.expect("the command should succeed");
     });
     join_all(done).await;
 }
 
 #[tokio::test]
-async fn what_happens_to_other_databases_costs_no_lock() {
+async fn writes_and_flushes_in_other_databases_do_not_affect_locks() {
     let cluster = cluster(5).await;
-    let Value::Array(markers) = cluster.node(0).command(&["KEYS", "quorlock:*"]).await.unwrap()
-    else {
-        panic!("a list");
+    let Value::Array(keys) = cluster.node(0).command(&["KEYS", "quorlock:*"]).await.unwrap() else {
+        panic!("expected an array");
     };
-    let [Value::BulkString(marker)] = &markers[..] else { panic!("the marker: {markers:?}") };
+    let [Value::BulkString(record_key)] = &keys[..] else {
+        panic!("expected one record: {keys:?}")
+    };
     let (redlock, _) = connected(patient(&cluster), 5).await;
-    let databases = next_databases(&cluster).await;
-    let set = redis::cmd("SET").arg(marker).arg("theirs").clone();
+    let databases = other_databases(&cluster).await;
+    let set = redis::cmd("SET").arg(record_key).arg("theirs").clone();
     for command in [redis::cmd("FLUSHDB"), set] {
-        let again_and_again = async {
+        let interference = async {
             loop {
                 on_all(&databases, &command).await;
                 sleep(Duration::from_millis(3)).await;
@@ -50,13 +52,13 @@ async fn what_happens_to_other_databases_costs_no_lock() {
             for round in 0..300 {
                 let taken = redlock.try_lock("a").await;
                 let taken = taken.unwrap_or_else(|error| panic!("{round}: {error}"));
-                taken.expect("nobody else is there").release().await.unwrap();
+                taken.expect("the lock should be free").release().await.unwrap();
             }
         };
         tokio::select! {
             biased;
             () = locks => {}
-            () = again_and_again => {}
+            () = interference => {}
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Nodes that may have forgotten locks do not vote on new ones: new, restarted and flushed nodes,
-//! how they come to vote, and from when their quarantine counts.
+//! Tests the quarantine, which keeps a node that may have lost locks from granting new ones.
+//!
+//! The tests cover new, restarted and flushed nodes, when their quarantine starts, and how it ends.
 
 use crate::support::{
     BOUND, Events, MINUTE, cluster, connected, delete, eventually, holders, new_nodes, node_name,
@@ -13,24 +14,25 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Role};
 use quorlock_testkit::{Backend, Cluster, Node};
 use std::time::Duration;
 
-/// A handle on nodes that are joined before they vote.
-fn joining(cluster: &Cluster) -> (Redlock, Events) {
+/// Builds a handle that records its events and has not connected yet.
+fn observed_handle(cluster: &Cluster) -> (Redlock, Events) {
     let events = Events::default();
-    let redlock = patient(cluster).observer(events.clone()).build().expect("the settings are good");
+    let redlock =
+        patient(cluster).observer(events.clone()).build().expect("the settings should be valid");
     (redlock, events)
 }
 
 fn voting(redlock: &Redlock) -> usize {
-    redlock.nodes().iter().filter(|(_, standing)| matches!(standing, NodeStatus::Voting)).count()
+    redlock.nodes().iter().filter(|(_, status)| matches!(status, NodeStatus::Voting)).count()
 }
 
 fn quarantined(redlock: &Redlock) -> usize {
     let nodes = redlock.nodes();
-    nodes.iter().filter(|(_, standing)| matches!(standing, NodeStatus::Quarantined { .. })).count()
+    nodes.iter().filter(|(_, status)| matches!(status, NodeStatus::Quarantined { .. })).count()
 }
 
 #[tokio::test]
-async fn new_nodes_vote_when_no_lock_can_be_forgotten_any_more() {
+async fn new_nodes_vote_once_the_quarantine_has_elapsed() {
     let cluster = new_nodes(3).await;
     let ttl = Duration::from_millis(1_500);
     let redlock = on(cluster.urls()).ttl(ttl).max_ttl(ttl).build().unwrap();
@@ -39,170 +41,180 @@ async fn new_nodes_vote_when_no_lock_can_be_forgotten_any_more() {
     assert!(*ends_in <= ttl, "{ends_in:?}");
     assert!(failures.iter().all(|node| node.kind() == NodeErrorKind::Quarantined), "{refused}");
     assert!(refused.to_string().contains("its server started"), "{refused}");
-    // Waiting is of use, and long enough is long enough.
+    // A wait timeout that outlasts the quarantine is enough to get the lock.
     let guard = redlock.lock("a").wait_for(BOUND).await.unwrap();
     assert!(voting(&redlock) >= 2);
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_quarantine_that_outlasts_the_wait_is_told_at_once() {
+async fn lock_fails_immediately_if_the_quarantine_is_too_long_to_wait_for() {
     let cluster = new_nodes(3).await;
-    let (redlock, _) = joining(&cluster);
-    let rounds = tokio::time::timeout(BOUND, redlock.lock("a")).await.unwrap();
-    assert!(matches!(rounds, Err(Error::Quarantined { .. })), "{rounds:?}");
+    let (redlock, _) = observed_handle(&cluster);
+    let result = tokio::time::timeout(BOUND, redlock.lock("a")).await.unwrap();
+    assert!(matches!(result, Err(Error::Quarantined { .. })), "{result:?}");
 }
 
 #[tokio::test]
-async fn brand_new_nodes_vote_at_once_when_somebody_says_that_they_are() {
+async fn new_nodes_vote_immediately_after_a_bootstrap() {
     let cluster = new_nodes(3).await;
-    let (other, events) = joining(&cluster);
+    let (other, events) = observed_handle(&cluster);
     let refused = other.try_lock("a").await.unwrap_err();
     assert!(matches!(refused, Error::Quarantined { .. }), "{refused}");
-    let (redlock, _) = joining(&cluster);
+    let (redlock, _) = observed_handle(&cluster);
     redlock.bootstrap().await.unwrap();
     assert_eq!(voting(&redlock), 3);
-    let guard = redlock.try_lock("a").await.unwrap().expect("it is free");
-    // Whoever was there before is notified.
-    eventually("the other handle sees it", async || voting(&other) == 3).await;
-    assert!(other.try_lock("a").await.unwrap().is_none(), "held");
+    let guard = redlock.try_lock("a").await.unwrap().expect("the lock is free");
+    // A handle that was already connected is notified.
+    eventually("the other handle sees the bootstrap", async || voting(&other) == 3).await;
+    assert!(other.try_lock("a").await.unwrap().is_none(), "the lock should be held");
     assert_eq!(events.count(|event| matches!(event, Event::NodeQuarantined { .. })), 3);
     assert_eq!(events.count(|event| matches!(event, Event::NodeVotes { .. })), 3);
-    // Once more is no harm, also while a lock is held.
+    // A second bootstrap is harmless, even while a lock is held.
     redlock.bootstrap().await.unwrap();
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn nodes_that_hold_anything_that_expires_are_not_taken_for_new() {
+async fn bootstrap_refuses_a_node_that_has_a_key_with_an_expiry() {
     let cluster = new_nodes(3).await;
     occupy(&cluster, 0b001, "a").await;
-    let (redlock, _) = joining(&cluster);
+    let (redlock, _) = observed_handle(&cluster);
     let refused = redlock.bootstrap().await.unwrap_err();
     let Error::NotNew { failures, .. } = &refused else { panic!("{refused}") };
     assert_eq!(failures.len(), 1, "{refused}");
     assert_eq!(failures[0].kind(), NodeErrorKind::InUse, "{refused}");
     assert_eq!(failures[0].node(), node_name(&cluster, 0));
-    assert_eq!(quarantined(&redlock), 3, "nothing was changed");
+    assert_eq!(quarantined(&redlock), 3, "a failed bootstrap should change nothing");
     delete(&cluster, 0b001, "a").await;
     redlock.bootstrap().await.unwrap();
 }
 
-/// Two of three nodes hold the lock, the third could not be reached. One of the two restarts and
-/// has forgotten it, the third is back: so two nodes know of no lock.
-async fn forgetful(cluster: &Cluster, holder: &Redlock, forget: impl AsyncFn(&Cluster)) {
-    cluster.node(2).crash().await.expect("it is up");
-    eventually("the third is gone", async || matches!(holder.nodes()[2].1, NodeStatus::Down(_)))
-        .await;
-    let guard = holder.lock("a").without_auto_renew().await.expect("two nodes vote");
+/// Sets up a held lock that only one of three nodes knows about.
+///
+/// The lock is acquired on two nodes while the third is down. Then `forget` makes the first node
+/// lose its data, and the third node comes back.
+async fn lose_lock_on_one_node(
+    cluster: &Cluster,
+    holder: &Redlock,
+    forget: impl AsyncFn(&Cluster),
+) {
+    cluster.node(2).crash().await.expect("the node should be up");
+    eventually("the third node is down", async || {
+        matches!(holder.nodes()[2].1, NodeStatus::Down(_))
+    })
+    .await;
+    let guard = holder.lock("a").without_auto_renew().await.expect("two nodes should vote");
     forget(cluster).await;
-    cluster.node(2).restart().await.expect("it is down");
-    eventually("one node is left that knows", async || holders(cluster, "a").await == "010").await;
-    // Held until the test is over: a release would be one more reason for the lock to be free.
+    cluster.node(2).restart().await.expect("the node should restart");
+    eventually("only one node has the key", async || holders(cluster, "a").await == "010").await;
+    // Leak the guard, so that a release cannot be the reason why the lock appears to be free.
     std::mem::forget(guard);
 }
 
-async fn restarts(cluster: &Cluster) {
-    cluster.node(0).wipe().await.expect("it answers");
-    cluster.node(0).bounce().await.expect("it is up");
+async fn restart_empty(cluster: &Cluster) {
+    cluster.node(0).wipe().await.expect("the node should reply");
+    cluster.node(0).bounce().await.expect("the node should be up");
 }
 
-async fn is_flushed(cluster: &Cluster) {
-    cluster.node(0).command(&["FLUSHALL"]).await.expect("it answers");
+async fn flush(cluster: &Cluster) {
+    cluster.node(0).command(&["FLUSHALL"]).await.expect("the node should reply");
 }
 
 #[tokio::test]
-async fn g1_a_node_that_restarts_empty_helps_nobody_to_a_second_lock() {
+async fn g1_a_node_that_restarts_empty_does_not_allow_a_second_holder() {
     let cluster = cluster(3).await;
-    let (holder, _) = joining(&cluster);
+    let (holder, _) = observed_handle(&cluster);
     holder.bootstrap().await.unwrap();
-    forgetful(&cluster, &holder, restarts).await;
-    let (second, _) = joining(&cluster);
-    // Connected with all of them: else the denial of the one that knows may be heard before the
-    // third is asked.
-    assert!(second.try_lock("b").await.is_err(), "only one votes");
-    eventually("both are seen", async || quarantined(&second) == 2).await;
+    lose_lock_on_one_node(&cluster, &holder, restart_empty).await;
+    let (second, _) = observed_handle(&cluster);
+    // Let the handle connect to every node first. Otherwise, the denial from the node that has the
+    // lock could arrive before the third node has been tried.
+    assert!(second.try_lock("b").await.is_err(), "only one node should vote");
+    eventually("two nodes are quarantined", async || quarantined(&second) == 2).await;
     let refused = second.try_lock("a").await;
     assert!(matches!(refused, Err(Error::Quarantined { .. })), "{refused:?}");
-    // Without the quarantine the same two nodes make a second lock.
-    let trusting = patient(&cluster).without_quarantine().build().unwrap();
-    assert!(trusting.try_lock("a").await.unwrap().is_some(), "this is what the quarantine is for");
+    // Without the quarantine, the two empty nodes grant the lock a second time.
+    let unprotected = patient(&cluster).without_quarantine().build().unwrap();
+    assert!(unprotected.try_lock("a").await.unwrap().is_some(), "expected a second holder");
 }
 
-/// A power failure can cost a lock and leave the marker, if the marker is older.
+/// A power failure can lose a recent lock but keep the older membership record.
 #[tokio::test(start_paused = true)]
-async fn g1_a_marker_that_survived_a_restart_proves_nothing() {
-    // A client that knew the last process notices the restart by itself. A new one cannot.
+async fn g1_a_restarted_node_is_quarantined_even_if_its_record_survived() {
+    // A client that was connected to the previous process detects the restart itself. A new client
+    // has to rely on the record.
     for is_new in [false, true] {
         let (nodes, net, builder) = pipes(3);
         let mut redlock = builder.build().unwrap();
         redlock.lock("a").await.unwrap().release().await.unwrap();
         if is_new {
             redlock = crate::waiting::notifications::handle(&nodes, &net);
-            // Until the connections of the old one have ended.
+            // Let the connections of the old handle close.
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         nodes[0].crash_intact();
-        nodes[0].restart().expect("a node without a port needs none");
+        nodes[0].restart().expect("restarting a pipe node cannot fail");
         redlock.connect().await.unwrap();
-        eventually("it is seen", async || quarantined(&redlock) == 1).await;
+        eventually("the node is quarantined", async || quarantined(&redlock) == 1).await;
     }
 }
 
 #[tokio::test]
-async fn a_held_lock_outlives_nodes_that_forget_one_after_the_other() {
+async fn a_held_lock_survives_nodes_that_are_flushed_one_at_a_time() {
     let cluster = cluster(3).await;
     let (holder, _) = connected(patient(&cluster), 3).await;
-    let guard = holder.lock("a").without_auto_renew().await.expect("all nodes vote");
+    let guard = holder.lock("a").without_auto_renew().await.expect("every node should vote");
     for node in 0..3 {
-        cluster.node(node).command(&["FLUSHALL"]).await.expect("it answers");
-        eventually("it is seen", async || quarantined(&holder) == node + 1).await;
-        guard.extend().await.expect("the other two hold it");
-        eventually("it is repaired", async || holders(&cluster, "a").await == "111").await;
+        cluster.node(node).command(&["FLUSHALL"]).await.expect("the node should reply");
+        eventually("the node is quarantined", async || quarantined(&holder) == node + 1).await;
+        guard.extend().await.expect("the other two nodes should have the key");
+        eventually("the key is restored", async || holders(&cluster, "a").await == "111").await;
     }
     assert!(guard.is_valid());
-    assert!(holder.try_lock("b").await.is_err(), "nobody votes on another one");
+    assert!(holder.try_lock("b").await.is_err(), "no node should grant a new lock");
     guard.release().await.unwrap();
 }
 
 #[tokio::test]
-async fn g1_a_node_that_is_flushed_helps_nobody_to_a_second_lock() {
+async fn g1_a_flushed_node_does_not_allow_a_second_holder() {
     for protocol in ["", "/?protocol=resp2"] {
         let cluster = cluster(3).await;
         let urls = || cluster.urls().into_iter().map(|url| format!("{url}{protocol}"));
         let builder = || on(urls()).ttl(MINUTE).time_limit(BOUND);
         let (holder, second) = (builder().build().unwrap(), builder().build().unwrap());
         holder.bootstrap().await.unwrap();
-        // It is connected before, and learns of it from a connection that is still the same.
+        // Connect before the flush, so that the handle has to detect it on an existing connection.
         drop(second.try_lock("b").await.unwrap());
-        forgetful(&cluster, &holder, is_flushed).await;
-        eventually("the third is back", async || {
+        lose_lock_on_one_node(&cluster, &holder, flush).await;
+        eventually("the third node reconnects", async || {
             !matches!(second.nodes()[2].1, NodeStatus::Down(_))
         })
         .await;
         let refused = second.try_lock("a").await;
-        // Where nobody tells of the flush, it is the vote itself that does not count, and the
-        // denial of the one that knows may be heard before it.
-        let is_void =
+        // With RESP2 there is no notification of the flush. Instead, the flushed node's grant is
+        // discarded, and the denial from the node that has the lock may arrive first.
+        let is_discarded =
             !protocol.is_empty() && matches!(refused, Ok(None) | Err(Error::NoQuorum { .. }));
         let is_quarantined = matches!(refused, Err(Error::Quarantined { .. }));
-        assert!(is_quarantined || is_void, "{protocol}: {refused:?}");
-        eventually("it is seen", async || quarantined(&second) == 2).await;
-        let trusting = patient(&cluster).without_quarantine().build().unwrap();
-        assert!(trusting.try_lock("a").await.unwrap().is_some(), "this is what it is for");
+        assert!(is_quarantined || is_discarded, "{protocol}: {refused:?}");
+        eventually("two nodes are quarantined", async || quarantined(&second) == 2).await;
+        let unprotected = patient(&cluster).without_quarantine().build().unwrap();
+        assert!(unprotected.try_lock("a").await.unwrap().is_some(), "expected a second holder");
     }
 }
 
-/// As nobody is where it is dead instead.
+/// The call would keep waiting if the quarantined node were down instead, so it must do so here
+/// too.
 #[tokio::test(start_paused = true)]
-async fn nobody_is_kept_by_a_node_in_quarantine_from_waiting_for_one_that_is_away() {
+async fn lock_waits_for_an_unreachable_node_while_another_is_quarantined() {
     let (nodes, net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     assert_eq!(redlock.connect().await.unwrap().len(), 3);
     nodes[1].wipe();
     net.partition(&nodes[2].name());
-    eventually("both are seen", async || {
-        // Silence is only heard by who asks.
+    eventually("one node is quarantined and one is down", async || {
+        // An unresponsive node is only detected when a request is sent to it.
         drop(redlock.try_lock("b").await);
         quarantined(&redlock) == 1 && matches!(redlock.nodes()[2].1, NodeStatus::Down(_))
     })
@@ -213,16 +225,16 @@ async fn nobody_is_kept_by_a_node_in_quarantine_from_waiting_for_one_that_is_awa
     };
     let (taken, ()) =
         tokio::join!(redlock.lock("a").wait_for(Duration::from_secs(8)).into_future(), comes_back);
-    taken.expect("two vote").release().await.unwrap();
-    assert_eq!(quarantined(&redlock), 1, "it is not the quarantine that has ended");
+    taken.expect("two nodes should vote").release().await.unwrap();
+    assert_eq!(quarantined(&redlock), 1, "the node should still be quarantined");
 }
 
-/// A proxy may keep the connections of its clients while the server behind it restarts.
+/// A proxy may keep client connections open while the server behind it restarts.
 #[tokio::test(start_paused = true)]
-async fn g1_a_node_that_restarts_behind_a_connection_that_stays_does_not_vote() {
+async fn g1_a_node_that_restarts_without_closing_its_connections_does_not_vote() {
     for is_fenced in [false, true] {
         let (nodes, _net, builder) = pipes(3);
-        // Whoever is notified of changes has a connection to the server itself.
+        // Disable notifications. A client that receives them is connected directly to the server.
         nodes.iter().for_each(EmbeddedNode::know_resp2_only);
         let redlock = builder.ttl(MINUTE).build().unwrap();
         let guard = redlock.lock("a").without_auto_renew().await.unwrap();
@@ -232,58 +244,60 @@ async fn g1_a_node_that_restarts_behind_a_connection_that_stays_does_not_vote() 
         } else {
             matches!(redlock.try_lock("a").await, Ok(Some(_)))
         };
-        assert!(!is_granted, "fenced: {is_fenced}: two have the lock");
+        assert!(!is_granted, "two clients hold the lock (fenced: {is_fenced})");
         assert!(guard.is_valid());
     }
 }
 
-/// Short, so that a real server is soon older.
+/// A short `max_ttl`, so that the uptime of a real server soon exceeds it.
 const MAX_TTL: Duration = Duration::from_secs(1);
-/// Its age is known to within two seconds.
-const OLD: Duration = Duration::from_secs(3);
+/// An uptime that exceeds [`MAX_TTL`] even after subtracting the two-second safety margin.
+const LONG_UPTIME: Duration = Duration::from_secs(3);
 
 fn builder(cluster: &Cluster) -> Builder {
     on(cluster.urls()).ttl(MAX_TTL).max_ttl(MAX_TTL).time_limit(MAX_TTL / 2)
 }
 
-/// Nodes on which nobody has locked, and whose servers have run for longer than any lock lasts.
+/// Starts nodes that no client has used, and waits until their uptime is longer than any lock can
+/// last.
 async fn old_nodes(size: usize) -> Cluster {
     let cluster = new_nodes(size).await;
     for node in cluster.nodes() {
         if let Some(node) = node.embedded() {
-            node.has_run_for(OLD);
+            node.has_run_for(LONG_UPTIME);
         }
-        eventually("it is old", async || age(node).await >= OLD).await;
+        eventually("the uptime is long enough", async || uptime(node).await >= LONG_UPTIME).await;
     }
     cluster
 }
 
-async fn age(node: &Node) -> Duration {
-    let info = node.command(&["INFO", "server"]).await.expect("it answers");
-    let info: String = redis::from_redis_value(info).expect("it is text");
+async fn uptime(node: &Node) -> Duration {
+    let info = node.command(&["INFO", "server"]).await.expect("the node should reply");
+    let info: String = redis::from_redis_value(info).expect("the reply should be a string");
     let secs = info.lines().find_map(|line| line.strip_prefix("uptime_in_seconds:"));
-    Duration::from_secs(secs.expect("it says that").trim().parse().expect("it is a number"))
+    Duration::from_secs(secs.expect("no uptime in INFO").trim().parse().expect("invalid uptime"))
 }
 
 #[tokio::test]
-async fn servers_that_have_run_for_long_grant_the_first_lock_that_anybody_asks_for() {
+async fn unused_servers_with_a_long_uptime_grant_the_first_lock_immediately() {
     for size in [1, 3] {
         let cluster = old_nodes(size).await;
         let redlock = builder(&cluster).build().unwrap();
-        let guard = redlock.try_lock("a").await.unwrap().expect("nobody else is there");
+        let guard = redlock.try_lock("a").await.unwrap().expect("the lock should be free");
         guard.release().await.unwrap();
         redlock.close(BOUND).await.unwrap();
     }
 }
 
-/// The nodes have kept what was on them by noon; the job is the first client that comes.
+/// The servers restart with their data intact, and the job is the first client to connect
+/// afterward.
 #[tokio::test(start_paused = true)]
-async fn servers_that_restarted_at_noon_grant_the_lock_of_the_job_at_night() {
+async fn servers_that_restarted_long_ago_grant_a_lock_to_the_next_client() {
     let (nodes, connect) = old_pipes();
-    connect().try_lock("a").await.unwrap().expect("it is free").release().await.unwrap();
+    connect().try_lock("a").await.unwrap().expect("the lock is free").release().await.unwrap();
     for node in &nodes {
         node.crash_intact();
-        node.restart().expect("a node without a port needs none");
+        node.restart().expect("restarting a pipe node cannot fail");
         node.has_run_for(10 * MINUTE);
     }
     let ran = connect().try_lock("a").run(async { "one run" }).await;
@@ -291,20 +305,21 @@ async fn servers_that_restarted_at_noon_grant_the_lock_of_the_job_at_night() {
 }
 
 #[tokio::test]
-async fn of_twenty_clients_that_are_the_first_one_has_the_lock() {
+async fn exactly_one_of_twenty_clients_gets_the_first_lock_on_unused_servers() {
     let cluster = old_nodes(3).await;
     let clients: Vec<_> = (0..20).map(|_| builder(&cluster).build().unwrap()).collect();
-    let asked = clients.iter().map(async |redlock| redlock.lock("a").wait_for(2 * MAX_TTL).await);
-    let outcomes = join_all(asked).await;
+    let requests =
+        clients.iter().map(async |redlock| redlock.lock("a").wait_for(2 * MAX_TTL).await);
+    let outcomes = join_all(requests).await;
     assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{outcomes:?}");
-    let are_held = outcomes.iter().flat_map(|outcome| outcome.as_ref().err());
-    let are_held = are_held.filter(|error| matches!(error, Error::Held { .. })).count();
-    assert_eq!(are_held, 19, "{outcomes:?}");
+    let denied = outcomes.iter().flat_map(|outcome| outcome.as_ref().err());
+    let denied = denied.filter(|error| matches!(error, Error::Held { .. })).count();
+    assert_eq!(denied, 19, "{outcomes:?}");
 }
 
-/// What a server shows from which it may have lost keys since it started.
+/// Each of these commands means that the server may have lost keys since it started.
 #[tokio::test]
-async fn servers_that_may_have_forgotten_something_wait_for_one_max_ttl_from_the_first_client() {
+async fn the_quarantine_starts_at_the_first_connection_if_keys_may_have_been_lost() {
     for sign in [
         &["FLUSHALL"][..],
         &["FLUSHDB"],
@@ -315,12 +330,15 @@ async fn servers_that_may_have_forgotten_something_wait_for_one_max_ttl_from_the
     ] {
         let cluster = new_nodes(1).await;
         if cluster.backend() == Backend::Embedded && !matches!(sign[0], "FLUSHALL" | "FLUSHDB") {
-            eprintln!("skipped: embedded nodes do not know {sign:?}");
+            eprintln!("skipped: embedded nodes do not support {sign:?}");
             continue;
         }
-        // Refused or not, it is counted.
+        // The server counts the call even if it rejects the command.
         drop(cluster.node(0).command(sign).await);
-        eventually("it is old", async || age(cluster.node(0)).await >= OLD).await;
+        eventually("the uptime is long enough", async || {
+            uptime(cluster.node(0)).await >= LONG_UPTIME
+        })
+        .await;
         let refused = builder(&cluster).build().unwrap().try_lock("a").await;
         let Err(Error::Quarantined { ends_in, .. }) = &refused else {
             panic!("{sign:?}: {refused:?}")
@@ -331,20 +349,21 @@ async fn servers_that_may_have_forgotten_something_wait_for_one_max_ttl_from_the
     }
 }
 
-/// Three nodes behind pipes that have run for long, and on which nobody has locked.
+/// Returns three unused pipe nodes with a long uptime, and a function that builds a handle for
+/// them.
 fn old_pipes() -> (Vec<EmbeddedNode>, impl Fn() -> Redlock) {
     let nodes: Vec<_> = (0..3).map(|i| EmbeddedNode::pipe(format!("node-{i}"))).collect();
     let net = PipeNet::new(nodes.iter().cloned());
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
     let connect = move || {
         let builder = Redlock::builder(urls.clone()).connector(std::sync::Arc::new(net.clone()));
-        builder.build().expect("the settings are good")
+        builder.build().expect("the settings should be valid")
     };
     (nodes, connect)
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_server_does_not_count_or_has_forgotten_to_count_is_no_proof() {
+async fn data_loss_is_detected_even_if_the_statistics_show_no_flush() {
     let signs: [fn(&EmbeddedNode); 4] = [
         EmbeddedNode::wipe_uncounted,
         EmbeddedNode::wipe_by_promotion,
@@ -365,14 +384,15 @@ async fn what_a_server_does_not_count_or_has_forgotten_to_count_is_no_proof() {
     }
 }
 
-/// A standby that has idled for an hour looks exactly like a node that nobody has used for an hour.
+/// A standby that has been idle for an hour looks exactly like a node that no client has used for
+/// an hour.
 #[tokio::test(start_paused = true)]
-async fn g1_an_old_server_that_takes_the_name_of_a_node_under_a_held_lock_does_not_vote() {
+async fn g1_a_standby_that_replaces_a_node_while_a_lock_is_held_does_not_vote() {
     let (nodes, net, builder) = pipes(3);
     let holder = builder.ttl(MINUTE).build().unwrap();
     net.partition("node-2");
     let guard = holder.lock("a").without_auto_renew().await.unwrap();
-    assert!(nodes[2].keys().iter().all(|key| key != "a"), "two of three hold it");
+    assert!(nodes[2].keys().iter().all(|key| key != "a"), "the third node should not have the key");
     net.repair("node-2");
     nodes[1].crash();
     let standby = EmbeddedNode::pipe("node-1");
@@ -383,16 +403,16 @@ async fn g1_an_old_server_that_takes_the_name_of_a_node_under_a_held_lock_does_n
     second.connect().await.unwrap();
     let refused = second.try_lock("a").await;
     assert!(!matches!(refused, Ok(Some(_))), "{refused:?}");
-    let standing = &second.nodes()[1].1;
-    assert!(matches!(standing, NodeStatus::Quarantined { .. }), "{standing}");
+    let status = &second.nodes()[1].1;
+    assert!(matches!(status, NodeStatus::Quarantined { .. }), "{status}");
     assert!(guard.is_valid());
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_age_of_a_server_is_believed_to_two_seconds() {
+async fn the_uptime_is_trusted_with_a_margin_of_two_seconds() {
     let (nodes, connect) = old_pipes();
     for node in &nodes {
-        node.bounce().expect("a node without a port needs none");
+        node.bounce().expect("restarting a pipe node cannot fail");
         node.has_run_for(MINUTE + Duration::from_secs(1));
     }
     let refused = connect().try_lock("a").await;
@@ -400,37 +420,38 @@ async fn the_age_of_a_server_is_believed_to_two_seconds() {
     assert!(ends_in <= Duration::from_secs(1), "{ends_in:?}");
 }
 
-/// Only he could have seen that its name was given to another server.
+/// Only a client that was connected before can notice that the node's name refers to a different
+/// server, so it must not trust that server's uptime.
 #[tokio::test(start_paused = true)]
-async fn who_knew_a_node_before_does_not_count_its_quarantine_from_the_start() {
+async fn a_client_that_saw_the_previous_process_does_not_trust_the_uptime() {
     let (nodes, connect) = old_pipes();
     let redlock = connect();
-    redlock.try_lock("a").await.unwrap().expect("it is free").release().await.unwrap();
+    redlock.try_lock("a").await.unwrap().expect("the lock is free").release().await.unwrap();
     for node in &nodes {
         node.crash();
     }
-    eventually("they are gone", async || {
-        redlock.nodes().iter().all(|(_, standing)| matches!(standing, NodeStatus::Down(_)))
+    eventually("every node is down", async || {
+        redlock.nodes().iter().all(|(_, status)| matches!(status, NodeStatus::Down(_)))
     })
     .await;
     for node in &nodes {
-        node.restart().expect("a node without a port needs none");
+        node.restart().expect("restarting a pipe node cannot fail");
         node.has_run_for(10 * MINUTE);
     }
-    let is_seen = || {
+    let all_quarantined = || {
         let nodes = redlock.nodes();
-        nodes.iter().all(|(_, standing)| matches!(standing, NodeStatus::Quarantined { .. }))
+        nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }))
     };
-    eventually("they are back", async || is_seen()).await;
+    eventually("every node is quarantined", async || all_quarantined()).await;
     let refused = redlock.try_lock("a").await;
     assert!(matches!(refused, Err(Error::Quarantined { .. })), "{refused:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_who_has_written_a_marker_counts_from_the_start() {
+async fn only_the_client_that_wrote_the_record_can_shorten_the_quarantine() {
     let node = EmbeddedNode::pipe("node");
-    let look = |offer: &str| {
-        let said = node.run(&[
+    let check = |known_record: &str| {
+        let reply = node.run(&[
             "EVAL",
             JOIN,
             "1",
@@ -438,14 +459,14 @@ async fn only_who_has_written_a_marker_counts_from_the_start() {
             "node:6379/0",
             "60000",
             "",
-            offer,
+            known_record,
         ]);
-        assert!(said.text().is_none(), "{said:?}");
-        let marker = node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
-        marker.text().expect("it is written").to_owned()
+        assert!(reply.text().is_none(), "{reply:?}");
+        let record = node.run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+        record.text().expect("the record should exist").to_owned()
     };
-    let written = look("");
+    let written = check("");
     tokio::time::advance(Duration::from_secs(1)).await;
-    assert_eq!(look("1 somebody else's"), written);
-    assert_ne!(look(&written), written);
+    assert_eq!(check("1 somebody else's"), written);
+    assert_ne!(check(&written), written);
 }

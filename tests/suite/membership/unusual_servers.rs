@@ -1,5 +1,5 @@
-//! Servers that deny a command, omit a field of `INFO` or report signs of data loss. The client
-//! must not trust them, and must say why.
+//! Tests servers that deny a command, omit an `INFO` field or show signs of data loss. The client
+//! must not trust them, and must report the reason.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ fn deny(node: &EmbeddedNode, command: &'static str) {
     node.override_reply(command, Reply::Error("NOPERM this user has no permissions".to_owned()));
 }
 
-/// Returns why the only node refuses to be bootstrapped.
+/// Returns the error with which the only node rejects a bootstrap.
 async fn bootstrap_failure(redlock: &Redlock) -> NodeError {
     match redlock.bootstrap().await {
         Err(Error::NotNew { mut failures, .. }) if failures.len() == 1 => failures.remove(0),
@@ -36,7 +36,8 @@ async fn bootstrap_failure(redlock: &Redlock) -> NodeError {
 #[tokio::test(start_paused = true)]
 async fn uptime_does_not_shorten_the_quarantine_of_a_server_that_may_have_lost_keys() {
     let cases = [
-        // A server at 10 Hz has run 600 cycles within `max_ttl`. Half of that is accepted.
+        // A server at 10 Hz runs 600 cycles within `max_ttl`. The check requires at least half as
+        // many.
         ("eventloop_cycles", "300", true),
         ("eventloop_cycles", "299", false),
         ("evicted_keys", "1", false),
@@ -62,7 +63,7 @@ async fn bootstrap_refuses_a_server_without_a_run_id() {
     let (node, builder) = unused_node();
     node.override_info("run_id", None);
     let failure = bootstrap_failure(&builder.build().unwrap()).await;
-    assert!(failure.to_string().contains("INFO names no run_id"), "{failure}");
+    assert!(failure.to_string().contains("INFO reports no run_id"), "{failure}");
     assert_eq!(node.run(&["DBSIZE"]), Reply::Int(0));
 }
 
@@ -168,7 +169,7 @@ async fn try_lock_gives_up_on_a_split_vote_that_never_resolves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiter_that_may_not_watch_a_key_stops_trying_to_and_polls() {
+async fn a_waiter_without_permission_to_watch_a_key_falls_back_to_polling() {
     let (nodes, net, builder) = pipes(1);
     deny(&nodes[0], "getrange");
     let guard = handle(&nodes, &net).lock("a").await.unwrap();
