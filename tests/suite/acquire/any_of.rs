@@ -1,5 +1,5 @@
-//! One of several locks: at most as many clients hold one as there are, and a free one is found
-//! without a request for each.
+//! Tests `any_of`, which acts as a semaphore. There are never more holders than locks, and a client
+//! finds a free lock without trying each name in turn.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,8 +18,8 @@ fn slots(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("import#{number}"))
 }
 
-/// Works under one of `locks` a few times, and returns how many others did so at the same moment at
-/// most.
+/// Runs several jobs, each under any one of `locks` locks. Returns the highest number of concurrent
+/// workers that it observed, including itself.
 async fn compete(redlock: Redlock, locks: usize, seed: u64, working: Arc<AtomicUsize>) -> usize {
     let (mut dice, mut most) = (Dice::new(seed), 0);
     for _ in 0..5 {
@@ -29,13 +29,13 @@ async fn compete(redlock: Redlock, locks: usize, seed: u64, working: Arc<AtomicU
             sleep(dice.below(40 * MS)).await;
             working.fetch_sub(1, Ordering::SeqCst);
         };
-        redlock.any_of(slots(locks)).run(work).await.expect("its turn comes");
+        redlock.any_of(slots(locks)).run(work).await.expect("the lock is acquired");
     }
     most
 }
 
 #[tokio::test(start_paused = true)]
-async fn as_many_clients_work_at_a_time_as_there_are_locks_and_no_more() {
+async fn concurrency_reaches_but_never_exceeds_the_number_of_locks() {
     for locks in [1, 2, 5] {
         let (nodes, net, _) = pipes(5);
         let working = Arc::new(AtomicUsize::new(0));
@@ -52,7 +52,7 @@ async fn as_many_clients_work_at_a_time_as_there_are_locks_and_no_more() {
 }
 
 #[tokio::test]
-async fn it_is_one_of_the_locks_on_real_nodes_too() {
+async fn any_of_hands_out_each_lock_once_on_a_cluster() {
     let cluster = cluster(3).await;
     let redlock = redlock(&cluster);
     let (one, two) = (redlock.any_of(slots(2)).await.unwrap(), redlock.any_of(slots(2)).await);
@@ -71,7 +71,7 @@ async fn it_is_one_of_the_locks_on_real_nodes_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_free_one_of_many_is_found_by_one_look() {
+async fn the_only_free_lock_is_found_with_a_single_scan() {
     let (nodes, net, _) = pipes(5);
     let holder = handle(&nodes, &net);
     let held = join_all(
@@ -90,15 +90,15 @@ async fn the_last_free_one_of_many_is_found_by_one_look() {
             request.await.unwrap().resources().to_string()
         };
         assert_eq!(name, "`import#17`");
-        // One denied request with its undo, the look at 32 keys with three commands each, one that
-        // is granted.
+        // The budget covers one denied request and its rollback, three commands to check each of
+        // the 32 keys, and one granted request.
         assert!(commands(&nodes) - before <= 10 + 3 * 32 + 10, "{}", commands(&nodes) - before);
         assert!(begun.elapsed() <= 3 * MS, "{:?}", begun.elapsed());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_no_node_tells_one_is_found_by_asking() {
+async fn a_free_lock_is_found_by_polling_if_tracking_is_refused() {
     let (nodes, net, _) = pipes(3);
     nodes.iter().for_each(EmbeddedNode::refuse_tracking);
     let redlock = crate::waiting::notifications::waiting_as(
@@ -118,7 +118,7 @@ async fn where_no_node_tells_one_is_found_by_asking() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_another_program_has_set_counts_as_held() {
+async fn a_key_set_by_another_program_counts_as_held() {
     let (nodes, net, _) = pipes(3);
     nodes.iter().for_each(|node| drop(node.run(&["SET", "import#0", "data"])));
     let redlock = handle(&nodes, &net);
@@ -131,9 +131,9 @@ async fn what_another_program_has_set_counts_as_held() {
     assert!(text.contains("`import#0`") && text.contains("`import#1`"), "{text}");
 }
 
-/// What a client leaves that dies before its denied request is undone.
+/// A key on a single node is left behind when a client dies before it rolls back a denied attempt.
 #[tokio::test(start_paused = true)]
-async fn a_free_lock_is_found_whatever_a_single_node_says() {
+async fn a_stale_key_on_one_node_does_not_hide_a_free_lock() {
     for node in 0..3 {
         let (nodes, net, _) = pipes(3);
         let _held = handle(&nodes, &net).lock("import#0").await.unwrap();
@@ -147,7 +147,7 @@ async fn a_free_lock_is_found_whatever_a_single_node_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_may_not_wait_finds_the_free_one() {
+async fn a_zero_wait_timeout_still_finds_the_free_lock() {
     let (nodes, net, _) = pipes(3);
     let _held = handle(&nodes, &net).lock("import#0").await.unwrap();
     for _ in 0..10 {
@@ -158,7 +158,7 @@ async fn a_call_that_may_not_wait_finds_the_free_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_choice_has_one_to_64_names() {
+async fn any_of_accepts_1_to_64_names() {
     let (nodes, net, _) = pipes(1);
     let redlock = handle(&nodes, &net);
     for locks in [0, 65] {
@@ -166,7 +166,7 @@ async fn a_choice_has_one_to_64_names() {
         assert!(matches!(refused, Error::InvalidInput(_)), "{refused}");
     }
     drop(redlock.any_of(slots(64)).await.unwrap());
-    // One name twice is one lock.
+    // A repeated name counts as one lock.
     let _guard = redlock.any_of(["a", "a"]).await.unwrap();
     assert!(redlock.try_any_of(["a", "a"]).await.unwrap().is_none());
 }

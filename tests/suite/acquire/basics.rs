@@ -1,4 +1,4 @@
-//! Taking a lock: who gets it, who does not, and on which nodes it stands.
+//! Tests when an acquire succeeds, when it fails, and which nodes hold the key afterward.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -12,48 +12,51 @@ use crate::support::{
     node_name, occupy, on, owners, patient, pattern, pipes,
 };
 
-/// The nodes, the handle on them, and what it tells.
-async fn watched() -> (Cluster, Redlock, Events) {
+/// Returns five nodes, a handle for them, and the handle's events.
+async fn setup() -> (Cluster, Redlock, Events) {
     let (cluster, events) = (cluster(5).await, Events::default());
     let redlock = patient(&cluster)
         .without_quarantine()
         .observer(events.clone())
         .build()
-        .expect("the settings are good");
+        .expect("the settings are valid");
     (cluster, redlock, events)
 }
 
-/// A handle on some of the nodes only.
+/// Returns a handle that uses only the given range of nodes.
 fn client(cluster: &Cluster, nodes: Range<usize>) -> Redlock {
     let urls = cluster.urls()[nodes].to_vec();
     let builder = on(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
-    builder.build().expect("the settings are good")
+    builder.build().expect("the settings are valid")
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_locks_at_once_are_all_answered_for() {
+async fn a_thousand_concurrent_acquires_all_succeed() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
     let names = (0..1_000).map(|number| format!("lock-{number}"));
     let taken = join_all(names.map(async |name| redlock.try_lock(name).await)).await;
-    assert!(taken.iter().all(|taken| matches!(taken, Ok(Some(_)))), "a quorum has said yes");
+    assert!(taken.iter().all(|taken| matches!(taken, Ok(Some(_)))), "every lock is acquired");
 }
 
 #[tokio::test]
-async fn a_lock_is_held_on_every_node_and_by_one_holder() {
-    let (cluster, redlock, _) = watched().await;
+async fn a_lock_is_set_on_every_node_and_has_one_holder() {
+    let (cluster, redlock, _) = setup().await;
     let guard = redlock.lock("invoice:42").await.unwrap();
     assert!(guard.is_valid());
     assert!(redlock.try_lock("invoice:42").await.unwrap().is_none());
-    eventually("all hold it", async || holders(&cluster, "invoice:42").await == "11111").await;
+    eventually("every node holds the lock", async || {
+        holders(&cluster, "invoice:42").await == "11111"
+    })
+    .await;
     guard.release().await.unwrap();
     assert!(redlock.try_lock("invoice:42").await.unwrap().is_some());
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn g8_every_set_of_dead_nodes_is_locked_around_or_else_named() {
-    let (cluster, redlock, events) = watched().await;
+async fn g8_dead_nodes_are_tolerated_in_a_minority_and_reported_in_a_majority() {
+    let (cluster, redlock, events) = setup().await;
     redlock.lock("first").await.unwrap().release().await.unwrap();
     let mut dead = 0;
     for set in gray_code(5) {
@@ -72,9 +75,9 @@ async fn g8_every_set_of_dead_nodes_is_locked_around_or_else_named() {
 async fn try_with_dead_nodes(cluster: &Cluster, redlock: &Redlock, dead: usize) {
     let key = format!("dead:{dead:05b}");
     let round = async { redlock.try_lock(&key).await };
-    let tried = tokio::time::timeout(BOUND, round).await.expect("it is bounded");
+    let tried = tokio::time::timeout(BOUND, round).await.expect("the attempt does not hang");
     if dead.count_ones() <= 2 {
-        let guard = tried.expect("a quorum is alive").expect("nobody else is here");
+        let guard = tried.expect("a quorum is alive").expect("the lock is free");
         let expected = pattern(5, dead, '!', 'o');
         eventually(&expected, async || owners(cluster, &key, dead).await == expected).await;
         guard.release().await.expect("a quorum is alive");
@@ -95,7 +98,7 @@ async fn try_with_dead_nodes(cluster: &Cluster, redlock: &Redlock, dead: usize) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn g3_no_set_of_dead_nodes_costs_a_millisecond() {
+async fn g3_dead_nodes_add_no_latency() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
@@ -103,7 +106,7 @@ async fn g3_no_set_of_dead_nodes_costs_a_millisecond() {
         for (index, node) in nodes.iter().enumerate() {
             if has(dead, index) { node.crash() } else { node.restart().unwrap() }
         }
-        // Long enough for every connection that can be had to be there again.
+        // Give the handle time to reconnect to every running node.
         tokio::time::sleep(BOUND).await;
         let start = tokio::time::Instant::now();
         match redlock.try_lock("resource").await {
@@ -116,7 +119,7 @@ async fn g3_no_set_of_dead_nodes_costs_a_millisecond() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_a_dead_node_is_called_down_and_a_node_that_was_not_waited_for_is_not_blamed() {
+async fn g8_no_quorum_reports_exactly_the_dead_nodes_as_down() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.without_quarantine().build().unwrap();
     redlock.lock("first").await.unwrap().release().await.unwrap();
@@ -126,7 +129,7 @@ async fn g8_a_dead_node_is_called_down_and_a_node_that_was_not_waited_for_is_not
         }
         tokio::time::sleep(BOUND).await;
         let Err(Error::NoQuorum { failures, .. }) = redlock.try_lock("resource").await else {
-            panic!("{dead:05b}: no quorum is alive");
+            panic!("{dead:05b}: expected `NoQuorum`");
         };
         let named: Vec<_> =
             failures.iter().map(|failure| (failure.node().to_owned(), failure.kind())).collect();
@@ -134,13 +137,13 @@ async fn g8_a_dead_node_is_called_down_and_a_node_that_was_not_waited_for_is_not
             .filter(|index| has(dead, *index))
             .map(|index| (format!("node-{index}:6379/0"), NodeErrorKind::Down))
             .collect();
-        assert_eq!(named, down, "the dead nodes and no others");
+        assert_eq!(named, down, "exactly the dead nodes are reported");
     }
 }
 
 #[tokio::test]
-async fn g6_every_set_of_nodes_held_by_another_is_decided_and_left_alone() {
-    let (cluster, redlock, _) = watched().await;
+async fn g6_an_acquire_needs_a_free_majority_and_leaves_other_clients_keys_alone() {
+    let (cluster, redlock, _) = setup().await;
     for held in gray_code(5) {
         let key = format!("held:{held:05b}");
         occupy(&cluster, held, &key).await;
@@ -157,12 +160,12 @@ async fn g6_every_set_of_nodes_held_by_another_is_decided_and_left_alone() {
     redlock.close(BOUND).await.unwrap();
     for held in gray_code(5) {
         let (key, theirs) = (format!("held:{held:05b}"), pattern(5, held, 's', '-'));
-        assert_eq!(owners(&cluster, &key, 0).await, theirs, "nothing was left or taken later");
+        assert_eq!(owners(&cluster, &key, 0).await, theirs, "only the other client's keys remain");
     }
 }
 
 #[tokio::test]
-async fn half_of_an_even_number_of_nodes_is_not_enough_on_any_split() {
+async fn half_of_an_even_number_of_nodes_is_not_a_quorum() {
     let cluster = cluster(6).await;
     for nodes in [2, 4, 6] {
         let redlock = client(&cluster, 0..nodes);
@@ -183,17 +186,18 @@ async fn half_of_an_even_number_of_nodes_is_not_enough_on_any_split() {
 }
 
 #[tokio::test]
-async fn g1_two_clients_of_an_even_number_of_nodes_get_the_lock_in_turn() {
+async fn g1_two_clients_take_turns_on_an_even_number_of_nodes() {
     let cluster = cluster(6).await;
     for nodes in [2, 4, 6] {
         let inside = std::cell::Cell::new(false);
         let rounds = async |redlock: Redlock| {
             for _ in 0..10 {
-                let guard = redlock.lock("even").wait_for(BOUND).await.expect("it settles");
-                assert!(!inside.replace(true), "two inside, of {nodes} nodes");
+                let guard =
+                    redlock.lock("even").wait_for(BOUND).await.expect("the lock is acquired");
+                assert!(!inside.replace(true), "two holders at once on {nodes} nodes");
                 tokio::task::yield_now().await;
                 inside.set(false);
-                guard.release().await.expect("all nodes are there");
+                guard.release().await.expect("all nodes are up");
             }
         };
         join(rounds(client(&cluster, 0..nodes)), rounds(client(&cluster, 0..nodes))).await;
@@ -201,7 +205,7 @@ async fn g1_two_clients_of_an_even_number_of_nodes_get_the_lock_in_turn() {
 }
 
 #[tokio::test]
-async fn one_node_alone_decides() {
+async fn a_single_node_is_its_own_quorum() {
     let (cluster, events) = (cluster(5).await, Events::default());
     let urls = cluster.urls().into_iter().take(1);
     let redlock = on(urls).without_quarantine().time_limit(BOUND).observer(events.clone());
@@ -214,33 +218,33 @@ async fn one_node_alone_decides() {
 
     cluster.node(0).crash().await.unwrap();
     let name = node_name(&cluster, 0);
-    eventually("it is known to be down", async || !events.is_connected(&name)).await;
+    eventually("the node is reported as down", async || !events.is_connected(&name)).await;
     let tried = redlock.try_lock("invoice:42").await;
     assert!(matches!(tried, Err(Error::NoQuorum { needed: 1, total: 1, .. })), "{tried:?}");
 }
 
 #[tokio::test]
-async fn g1_a_lock_that_nobody_extends_is_lost_and_only_then_another_gets_it() {
-    let (cluster, first, events) = watched().await;
+async fn g1_an_unrenewed_lock_is_lost_before_another_client_acquires_it() {
+    let (cluster, first, events) = setup().await;
     let second = patient(&cluster).build().unwrap();
     let guard = first.lock("invoice:42").ttl(TTL / 2).without_auto_renew().await.unwrap();
     let next = second.lock("invoice:42").wait_for(BOUND).await.unwrap();
-    assert!(!guard.is_valid(), "two hold it");
+    assert!(!guard.is_valid(), "both clients hold the lock");
     assert!(guard.valid_for().is_zero() && guard.valid_until().is_none());
     assert_eq!(guard.lost().await, LostReason::Expired);
     assert_eq!(events.count(|event| matches!(event, quorlock::Event::Extended { .. })), 0);
     drop(guard);
     first.close(BOUND).await.unwrap();
     let held = owners(&cluster, "invoice:42", 0).await;
-    assert!(held.matches('o').count() >= 3, "the next holder's keys stay: {held}");
+    assert!(held.matches('o').count() >= 3, "the next holder's keys remain: {held}");
     assert!(next.is_valid());
 }
 
 #[tokio::test]
-async fn g4_what_a_split_attempt_took_does_not_stand_in_the_way_of_the_next() {
-    let (cluster, redlock, _) = watched().await;
-    // Two nodes that a rival holds for a while, and two that stay held: the next attempt needs the
-    // one left.
+async fn g4_keys_from_a_failed_attempt_do_not_block_the_next_attempt() {
+    let (cluster, redlock, _) = setup().await;
+    // Two nodes stay occupied, and a rival holds two more for part of each round. An attempt after
+    // the rival's release needs the remaining node, which the failed attempt had locked.
     occupy(&cluster, 0b1_0010, "split").await;
     let rival = client(&cluster, 2..4);
     for round in 0..50 {
@@ -248,7 +252,7 @@ async fn g4_what_a_split_attempt_took_does_not_stand_in_the_way_of_the_next() {
         assert!(redlock.try_lock("split").await.unwrap().is_none(), "round {round}");
         assert_eq!(held.release().await.unwrap().deleted(), 2, "round {round}");
         let guard = redlock.try_lock("split").await.unwrap();
-        guard.expect("its own leftover is gone").release().await.unwrap();
+        guard.expect("the failed attempt was rolled back").release().await.unwrap();
     }
     redlock.close(BOUND).await.unwrap();
     assert_eq!(owners(&cluster, "split", 0).await, "-s--s");
@@ -263,7 +267,7 @@ async fn the_prefix_is_part_of_the_key() {
     let guard = shop.lock("invoice:42").await.unwrap();
     assert_eq!(guard.resources().names().collect::<Vec<_>>(), ["invoice:42"]);
     let all = async || owners(&cluster, "shop/invoice:42", 0).await == "ooooo";
-    eventually("all hold it", all).await;
+    eventually("every node holds the lock", all).await;
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "-----");
     assert!(plain.try_lock("shop/invoice:42").await.unwrap().is_none());
     assert!(plain.try_lock("invoice:42").await.unwrap().is_some());

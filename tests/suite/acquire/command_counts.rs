@@ -1,5 +1,7 @@
-//! What a lock costs in commands, and which command releases it: the server's own
-//! compare-and-delete where it has one, otherwise the script.
+//! Tests how many commands a lock costs, and which command releases it.
+//!
+//! A release uses the server's native compare-and-delete command if there is one, and a script
+//! otherwise.
 
 use crate::support::{
     BOUND, MINUTE, assert_no_residue, builder, cluster, cluster_in_plain, connected, delete,
@@ -14,7 +16,7 @@ use tokio::time::Instant;
 const DELETES: [&str; 2] = ["delex", "delifeq"];
 const CYCLES: u64 = 20;
 
-/// How often the nodes together have run a command.
+/// Returns how many times the nodes have executed `command` in total.
 pub(crate) async fn runs(cluster: &Cluster, command: &str) -> u64 {
     let counts = cluster.nodes().iter().map(|node| runs_on(node, command));
     futures::future::join_all(counts).await.into_iter().sum()
@@ -24,56 +26,58 @@ async fn runs_on(node: &Node, command: &str) -> u64 {
     if let Some(embedded) = node.embedded() {
         return count(&embedded.log(), command);
     }
-    let stats = node.command(&["INFO", "commandstats"]).await.expect("the node answers");
-    let stats: String = from_redis_value(stats).expect("INFO is text");
-    let of_it = format!("cmdstat_{command}:calls=");
-    // A command that was refused is not run: it counts as rejected.
-    let calls = stats.lines().find_map(|line| line.strip_prefix(&of_it)?.split(',').next());
-    calls.map_or(0, |calls| calls.parse().expect("a number"))
+    let stats = node.command(&["INFO", "commandstats"]).await.expect("the node replies");
+    let stats: String = from_redis_value(stats).expect("INFO returns a string");
+    let prefix = format!("cmdstat_{command}:calls=");
+    // The server counts a refused command under `rejected_calls`, not under `calls`.
+    let calls = stats.lines().find_map(|line| line.strip_prefix(&prefix)?.split(',').next());
+    calls.map_or(0, |calls| calls.parse().expect("the call count is a number"))
 }
 
-/// How many lines of an embedded node's log begin with a command.
+/// Returns how many lines in an embedded node's log start with `command`.
 pub(crate) fn count(log: &[String], command: &str) -> u64 {
-    let is_it = |line: &&String| {
+    let is_match = |line: &&String| {
         line.split(' ').next().is_some_and(|word| word.eq_ignore_ascii_case(command))
     };
-    log.iter().filter(is_it).count() as u64
+    log.iter().filter(is_match).count() as u64
 }
 
-/// Which compare-and-delete the server has, by its own word.
+/// Returns the name of the server's native compare-and-delete command, if it reports one.
 pub(crate) async fn native(cluster: &Cluster) -> Option<&'static str> {
-    let question = [["COMMAND", "INFO"], DELETES].concat();
-    let known = cluster.node(0).command(&question).await.expect("the node answers");
+    let command = [["COMMAND", "INFO"], DELETES].concat();
+    let known = cluster.node(0).command(&command).await.expect("the node replies");
     let Value::Array(known) = known else { panic!("{known:?}") };
     let has = DELETES.into_iter().zip(known).find(|(_, known)| *known != Value::Nil);
     has.map(|(name, _)| name)
 }
 
-/// On how many nodes `a` is.
+/// Returns the number of nodes that hold the lock `a`.
 async fn holding(cluster: &Cluster) -> usize {
     owners(cluster, "a", 0).await.matches('o').count()
 }
 
-/// Acquires and releases [`CYCLES`] times; returns when every node has confirmed it. Waits for all
-/// five nodes: one that is released before it was asked, because it is connected late, finds
-/// nothing; and where the native command was refused, the release by script may come behind the
-/// next lock.
+/// Acquires and releases a lock [`CYCLES`] times, and waits until every node has confirmed it.
+///
+/// Each step waits for all five nodes so that the command counts are exact. Otherwise, a node that
+/// connects late could receive a release without the acquire. And if a node refuses the native
+/// command, the fallback script could arrive after the next acquire.
 async fn cycle<const N: usize>(
     redlock: &Redlock,
     resources: [&str; N],
     holding: impl AsyncFn() -> usize,
 ) {
     for _ in 0..CYCLES {
-        let guard = redlock.lock(resources).without_auto_renew().await.expect("all is well");
-        eventually("all hold it", async || holding().await == 5).await;
-        guard.release().await.expect("all is well");
-        eventually("nobody holds it", async || holding().await == 0).await;
+        let guard =
+            redlock.lock(resources).without_auto_renew().await.expect("the nodes are healthy");
+        eventually("every node holds the lock", async || holding().await == 5).await;
+        guard.release().await.expect("the nodes are healthy");
+        eventually("no node holds the lock", async || holding().await == 0).await;
     }
     redlock.close(BOUND).await.expect("every release is confirmed");
 }
 
 #[tokio::test]
-async fn one_resource_is_released_natively_where_the_server_can_and_a_set_by_script() {
+async fn one_resource_is_released_natively_if_possible_and_several_by_script() {
     let cluster = cluster(5).await;
     let native = native(&cluster).await;
     for resources in [1, 2] {
@@ -90,7 +94,7 @@ async fn one_resource_is_released_natively_where_the_server_can_and_a_set_by_scr
             let runs = runs(&cluster, command).await - before;
             let expected = match (resources, command) {
                 (1, command) if command == native.unwrap_or("evalsha") => 5 * CYCLES,
-                // A set is taken by a script, too.
+                // A lock on several resources is also acquired with a script.
                 (2, "evalsha") => 10 * CYCLES,
                 _ => 0,
             };
@@ -101,51 +105,52 @@ async fn one_resource_is_released_natively_where_the_server_can_and_a_set_by_scr
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Takes a lock on all five nodes, lets something happen to it, and releases it.
+/// Acquires a lock on all five nodes, runs `interfere`, and releases the lock.
 async fn release_after(
     cluster: &Cluster,
     redlock: &Redlock,
-    what: impl AsyncFn(),
+    interfere: impl AsyncFn(),
 ) -> ReleaseReport {
-    let guard = redlock.lock("a").without_auto_renew().await.expect("all is well");
-    eventually("all hold it", async || owners(cluster, "a", 0).await == "ooooo").await;
-    what().await;
-    guard.release().await.expect("a quorum answers")
+    let guard = redlock.lock("a").without_auto_renew().await.expect("the nodes are healthy");
+    eventually("every node holds the lock", async || owners(cluster, "a", 0).await == "ooooo")
+        .await;
+    interfere().await;
+    guard.release().await.expect("a quorum replies")
 }
 
-/// How many nodes said what; all that answered said the same.
-fn answered(report: &ReleaseReport, said: impl Fn(&NodeRelease) -> bool) -> usize {
-    let answers = report.nodes().filter(|(_, answer)| !matches!(answer, NodeRelease::Pending));
-    answers.inspect(|(_, answer)| assert!(said(answer), "{report}")).count()
+/// Asserts that every reply in `report` satisfies `is_expected`, and returns the number of replies.
+fn count_replies(report: &ReleaseReport, is_expected: impl Fn(&NodeRelease) -> bool) -> usize {
+    let replies = report.nodes().filter(|(_, reply)| !matches!(reply, NodeRelease::Pending));
+    replies.inspect(|(_, reply)| assert!(is_expected(reply), "{report}")).count()
 }
 
 #[tokio::test]
-async fn where_the_native_command_finds_nothing_the_script_says_why() {
+async fn a_native_release_that_deletes_nothing_runs_the_script_to_find_out_why() {
     let cluster = cluster(5).await;
     let (native, redlock) =
         (native(&cluster).await, patient(&cluster).without_quarantine().build().unwrap());
-    let asked = async || {
+    let call_counts = async || {
         let native = match native {
             Some(native) => runs(&cluster, native).await,
             None => 0,
         };
         [native, runs(&cluster, "evalsha").await]
     };
-    let before = asked().await;
+    let before = call_counts().await;
     let gone = release_after(&cluster, &redlock, async || delete(&cluster, 0b1_1111, "a").await);
-    assert!(answered(&gone.await, |it| matches!(it, NodeRelease::AlreadyGone)) >= 3);
+    assert!(count_replies(&gone.await, |it| matches!(it, NodeRelease::AlreadyGone)) >= 3);
     let taken = release_after(&cluster, &redlock, async || occupy(&cluster, 0b1_1111, "a").await);
-    assert!(answered(&taken.await, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3);
+    assert!(count_replies(&taken.await, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3);
     redlock.close(BOUND).await.unwrap();
     assert_eq!(owners(&cluster, "a", 0).await, "sssss");
-    let after = asked().await;
+    let after = call_counts().await;
     let expected = if native.is_some() { [10, 10] } else { [0, 10] };
     assert_eq!([after[0] - before[0], after[1] - before[1]], expected, "{native:?}");
 }
 
-/// A native command fails where the script says that it is somebody else's.
+/// On a key of another type, the native command fails and the script reports another holder.
 #[tokio::test]
-async fn a_key_of_another_type_is_somebody_else_s_also_where_the_release_is_native() {
+async fn a_key_of_another_type_is_reported_as_held_by_another_after_a_native_release() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).without_quarantine().build().unwrap();
     let replace = async || {
@@ -155,18 +160,20 @@ async fn a_key_of_another_type_is_somebody_else_s_also_where_the_release_is_nati
         }
     };
     let report = release_after(&cluster, &redlock, replace).await;
-    assert!(answered(&report, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3);
-    redlock.close(BOUND).await.expect("a release that found somebody else's key is confirmed");
+    assert!(count_replies(&report, |it| matches!(it, NodeRelease::HeldByAnother)) >= 3);
+    redlock.close(BOUND).await.expect("a release that finds another client's key is confirmed");
 }
 
 #[tokio::test]
-async fn a_user_without_the_right_to_the_native_command_releases_by_script() {
+async fn a_user_without_permission_for_the_native_command_releases_by_script() {
     let cluster = cluster_in_plain(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes know no users, see the next test");
+        return eprintln!(
+            "skipped: embedded nodes have no ACL users; the next test covers the fallback"
+        );
     }
     let Some(native) = native(&cluster).await else {
-        return eprintln!("skipped: this server has no compare-and-delete of its own");
+        return eprintln!("skipped: this server has no native compare-and-delete command");
     };
     set_user(&cluster, "limited", &["~*", "+@all", &format!("-{native}")]).await;
     let before = [runs(&cluster, native).await, runs(&cluster, "evalsha").await];
@@ -177,9 +184,9 @@ async fn a_user_without_the_right_to_the_native_command_releases_by_script() {
     assert_no_residue(&builder(&cluster).build().unwrap(), &cluster).await;
 }
 
-/// A connection that was refused once does not try the native command again.
+/// After one refusal, the client does not try the native command on that connection again.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_refuses_its_native_command_is_asked_once_and_then_by_script() {
+async fn a_refused_native_command_is_tried_once_and_then_replaced_by_the_script() {
     for name in DELETES {
         for refuses in [false, true] {
             let (nodes, _net, builder) = pipes(5);
@@ -207,58 +214,62 @@ async fn handles(builder: impl Fn() -> Builder) -> [Redlock; 2] {
 }
 
 #[tokio::test]
-async fn a_cycle_costs_two_commands_a_node_with_the_quarantine_and_without() {
+async fn a_cycle_costs_two_commands_per_node_with_or_without_quarantine() {
     let cluster = proxied(5).await;
     let handles = handles(|| on(cluster.urls())).await;
     let quiet = || (0..5).all(|index| cluster.proxy(index).unanswered() == 0);
     let sent = || (0..5).map(|index| cluster.proxy(index).requests()).sum::<u64>();
     for redlock in &handles {
-        eventually("all is answered", async || quiet()).await;
+        eventually("no request is in flight", async || quiet()).await;
         let before = sent();
         for _ in 0..ROUNDS {
             redlock.lock("a").await.unwrap().release().await.unwrap();
         }
         redlock.lock("b").await.unwrap().release().await.unwrap();
-        eventually("all is answered", async || quiet()).await;
+        eventually("no request is in flight", async || quiet()).await;
         let (all, cycles) = (sent() - before, 2 * 5 * (ROUNDS as u64 + 1));
-        // What was on its way before may be counted here: the lock by which the handle was
-        // connected. A third command of every cycle would be hundreds.
-        assert!((cycles..=cycles + 2 * 5).contains(&all), "{all} commands, {cycles} of the cycles");
+        // The count may include commands for the warm-up lock that were still in flight. One extra
+        // command per cycle would add hundreds.
+        assert!(
+            (cycles..=cycles + 2 * 5).contains(&all),
+            "sent {all} commands, expected about {cycles}"
+        );
     }
 }
 
-/// The medians of three kinds of acquire, which alternate: plain, without the quarantine, fenced.
+/// Returns the median latencies of a plain acquire, an acquire without quarantine and a fenced
+/// acquire. The three kinds are interleaved.
 async fn medians(handles: &[Redlock; 2]) -> [Duration; 3] {
-    let mut laps = [(); 3].map(|()| Vec::new());
+    let mut samples = [(); 3].map(|()| Vec::new());
     for _ in 0..300 {
         for (index, redlock) in handles.iter().enumerate() {
             let start = Instant::now();
-            let guard = redlock.lock("a").await.expect("it is free");
-            laps[index].push(start.elapsed());
-            guard.release().await.expect("it is held");
+            let guard = redlock.lock("a").await.expect("the lock is free");
+            samples[index].push(start.elapsed());
+            guard.release().await.expect("the lock is held");
         }
         let start = Instant::now();
-        let guard = handles[0].lock("c").fenced().await.expect("it is free");
-        laps[2].push(start.elapsed());
-        guard.release().await.expect("it is held");
+        let guard = handles[0].lock("c").fenced().await.expect("the lock is free");
+        samples[2].push(start.elapsed());
+        guard.release().await.expect("the lock is held");
     }
-    laps.map(|mut laps| {
-        laps.sort();
-        laps[laps.len() / 2]
+    samples.map(|mut samples| {
+        samples.sort();
+        samples[samples.len() / 2]
     })
 }
 
 #[tokio::test]
-async fn the_quarantine_takes_no_time_of_an_acquire() {
+async fn the_quarantine_check_adds_no_round_trip_to_an_acquire() {
     let cluster = cluster(5).await;
     let handles = handles(|| on(cluster.urls())).await;
-    // The machine is noisy; what this must catch is another round trip.
+    // The threshold is loose because timing is noisy. It only has to catch an extra round trip.
     let mut best = f64::INFINITY;
     for _ in 0..3 {
         let [plain, without, fenced] = medians(&handles).await.map(|median| median.as_secs_f64());
         let (quarantine, fencing) = (plain / without, fenced / plain);
         eprintln!(
-            "acquire: {:.0} us, {quarantine:.2} of it without the quarantine, fenced {fencing:.2}",
+            "acquire: {:.0} us; with/without quarantine: {quarantine:.2}; fenced/plain: {fencing:.2}",
             plain * 1e6
         );
         best = best.min(quarantine);

@@ -1,5 +1,5 @@
-//! Input that cannot work is refused with a typed error, and no node hears of it: no connection, no
-//! command.
+//! Tests that invalid input is rejected with a typed error, without opening a connection or sending
+//! a command.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::support::{BOUND, MINUTE, MS, eventually, holders, node_name, on, pati
 
 const TOO_LONG: Duration = Duration::from_millis((1 << 53) + 1);
 
-/// What reached the nodes so far: connections and whole commands.
+/// The connections and complete commands that have reached the nodes so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Traffic {
     connections: u64,
@@ -27,22 +27,22 @@ impl Traffic {
     }
 }
 
-/// Commands that embedded nodes got, those of the test kit included; nothing to count on other
-/// kinds.
+/// Returns the number of commands that the embedded nodes have received, including those from the
+/// test kit. Returns 0 on other backends.
 fn commands_of_embedded_nodes(cluster: &Cluster) -> u64 {
     let nodes = cluster.nodes().iter();
     nodes.filter_map(|node| node.embedded()).map(|node| node.commands()).sum()
 }
 
-/// What is wrong, if that is what the error says.
+/// Unwraps an `InvalidInput` error, and panics on any other result.
 fn invalid<T: std::fmt::Debug>(result: Result<T, Error>) -> InvalidInput {
     match result {
         Err(Error::InvalidInput(invalid)) => invalid,
-        other => panic!("it was not refused: {other:?}"),
+        other => panic!("expected `InvalidInput`, got {other:?}"),
     }
 }
 
-/// Builders that must fail, and how.
+/// Returns invalid builders, each with the error that it must produce.
 fn bad_builders(cluster: &Cluster) -> Vec<(Builder, InvalidInput)> {
     let good = || patient(cluster);
     let (server, node) = (node_name(cluster, 0).replace("/0", ""), node_name(cluster, 0));
@@ -103,7 +103,7 @@ fn bad_builders(cluster: &Cluster) -> Vec<(Builder, InvalidInput)> {
     ]
 }
 
-/// Requests that must fail, and how.
+/// Returns invalid requests, each with the error that it must produce.
 fn bad_requests(redlock: &Redlock) -> Vec<(LockRequest, InvalidInput)> {
     let on = |names: &[&str]| redlock.lock(names);
     let ttl = |ttl| redlock.lock("x").ttl(ttl);
@@ -114,7 +114,7 @@ fn bad_requests(redlock: &Redlock) -> Vec<(LockRequest, InvalidInput)> {
         (on(&[""]), InvalidInput::EmptyKey),
         (on(&["a", "", "b"]), InvalidInput::EmptyKey),
         (on(&[&"k".repeat(1_025)]), InvalidInput::KeyTooLong { bytes: 1_025 }),
-        // Bytes count, not letters.
+        // The limit counts bytes, not characters.
         (on(&[&"\u{e9}".repeat(513)]), InvalidInput::KeyTooLong { bytes: 1_026 }),
         (redlock.lock(many), InvalidInput::TooManyResources { count: 65 }),
         (on(&["a", "quorlock:fence"]), reserved("quorlock:fence")),
@@ -131,7 +131,7 @@ fn bad_requests(redlock: &Redlock) -> Vec<(LockRequest, InvalidInput)> {
 }
 
 #[tokio::test]
-async fn g8_a_setting_that_cannot_work_is_refused_and_no_node_hears_of_it() {
+async fn g8_invalid_settings_are_rejected_without_contacting_a_node() {
     let cluster = proxied(5).await;
     let before = commands_of_embedded_nodes(&cluster);
     for (builder, expected) in bad_builders(&cluster) {
@@ -153,7 +153,7 @@ async fn g8_a_setting_that_cannot_work_is_refused_and_no_node_hears_of_it() {
         assert!(matches!(refused, InvalidInput::BadUrl { index: 5, .. }), "{url}: {refused:?}");
         assert!(!refused.to_string().contains("secret"), "{refused}");
     }
-    // A good one connects to nothing either, before it is asked for a lock.
+    // A valid handle does not connect either, until it is first used.
     let _good = patient(&cluster).build().unwrap();
     settle().await;
     assert_eq!(Traffic::at(&cluster), Traffic::default());
@@ -161,7 +161,7 @@ async fn g8_a_setting_that_cannot_work_is_refused_and_no_node_hears_of_it() {
 }
 
 #[tokio::test]
-async fn g8_a_request_that_cannot_work_is_refused_and_no_node_hears_of_it() {
+async fn g8_invalid_requests_are_rejected_without_contacting_a_node() {
     let cluster = proxied(5).await;
     let before = commands_of_embedded_nodes(&cluster);
     let redlock = patient(&cluster).build().unwrap();
@@ -184,17 +184,17 @@ async fn g8_a_request_that_cannot_work_is_refused_and_no_node_hears_of_it() {
 }
 
 #[tokio::test]
-async fn g8_an_extend_that_cannot_work_is_refused_and_harms_nothing() {
+async fn g8_an_extend_with_an_invalid_ttl_is_rejected_and_leaves_the_lock_valid() {
     let cluster = proxied(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock("invoice:42").without_auto_renew().await.unwrap();
     let answered = || (0..5).all(|index| cluster.proxy(index).unanswered() == 0);
     let held = async || holders(&cluster, "invoice:42").await == "11111";
-    eventually("every node has been asked", held).await;
+    eventually("every node holds the lock", held).await;
     redlock.close(BOUND).await.unwrap();
-    eventually("all is answered", async || answered()).await;
+    eventually("no request is in flight", async || answered()).await;
     let (before, until) = (Traffic::at(&cluster), guard.valid_until());
-    assert!(before.commands > 0, "the counters count");
+    assert!(before.commands > 0, "the proxies count commands");
     for ttl in [Duration::ZERO, MS / 2, 2 * MS, TOO_LONG, Duration::MAX] {
         let refused = invalid(guard.extend_for(ttl).await);
         let typed = matches!(
@@ -211,7 +211,7 @@ async fn g8_an_extend_that_cannot_work_is_refused_and_harms_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_just_within_the_bounds_is_taken() {
+async fn values_just_within_the_limits_are_accepted() {
     let cluster = proxied(5).await;
     let redlock = patient(&cluster).without_quarantine().build().unwrap();
     let most: Vec<_> = (0..64).map(|i| format!("invoice:{i}")).collect();
@@ -225,8 +225,7 @@ async fn what_is_just_within_the_bounds_is_taken() {
     crate::support::assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Lets everything that was started run on for a while: whoever should be silent has the time to
-/// speak.
+/// Waits briefly, so that any unexpected traffic has time to reach the nodes.
 async fn settle() {
     tokio::time::sleep(20 * MS).await;
 }

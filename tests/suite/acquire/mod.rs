@@ -1,4 +1,4 @@
-//! Acquiring a lock: who gets it, what it costs, and how replies and invalid input are handled.
+//! Acquiring a lock: quorums, lock names, command counts, unusual replies and invalid input.
 
 mod any_of;
 mod basics;

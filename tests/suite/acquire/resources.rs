@@ -1,5 +1,5 @@
-//! The names of a lock: several are locked all or none on each node, and each reaches the nodes
-//! byte for byte.
+//! Tests lock names. Each node locks either all resources of a lock or none, and every name reaches
+//! the nodes byte for byte.
 
 use crate::support::{
     BOUND, assert_no_residue, cluster, delete, eventually, occupy, owners, patient,
@@ -12,16 +12,16 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 #[tokio::test]
-async fn a_set_of_resources_is_sorted_and_each_is_a_key_of_its_own() {
+async fn resources_are_sorted_and_deduplicated_and_each_has_its_own_key() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock(["b", "a", "b"]).await.unwrap();
     assert_eq!(guard.resources().names().collect::<Vec<_>>(), ["a", "b"]);
     for node in cluster.nodes() {
-        eventually("both keys are there", async || node.keys().await.unwrap() == ["a", "b"]).await;
+        eventually("both keys exist", async || node.keys().await.unwrap() == ["a", "b"]).await;
     }
-    let tokens = [cluster.node(0).get("a").await.unwrap(), cluster.node(4).get("b").await.unwrap()];
-    assert_eq!(tokens[0], tokens[1], "one token for all");
+    let values = [cluster.node(0).get("a").await.unwrap(), cluster.node(4).get("b").await.unwrap()];
+    assert_eq!(values[0], values[1], "all keys have the same lock value");
     guard.extend().await.unwrap();
     let report = guard.release().await.unwrap();
     assert!(report.deleted() >= 3, "{report}");
@@ -29,15 +29,15 @@ async fn a_set_of_resources_is_sorted_and_each_is_a_key_of_its_own() {
 }
 
 #[tokio::test]
-async fn g1_sets_that_overlap_exclude_each_other_and_others_do_not() {
+async fn g1_only_overlapping_sets_exclude_each_other() {
     let cluster = cluster(5).await;
     let [first, second] = [(); 2].map(|()| patient(&cluster).build().unwrap());
     let guard = first.lock(["a", "b"]).await.unwrap();
     assert!(second.try_lock(["b", "c"]).await.unwrap().is_none());
     assert!(second.try_lock("a").await.unwrap().is_none());
-    let c = second.try_lock("c").await.unwrap().expect("a denied set takes nothing");
+    let c = second.try_lock("c").await.unwrap().expect("a denied set leaves no keys");
     assert!(first.try_lock(["c", "d"]).await.unwrap().is_none());
-    let d = second.try_lock(["d", "e"]).await.unwrap().expect("nobody has these");
+    let d = second.try_lock(["d", "e"]).await.unwrap().expect("both resources are free");
     guard.release().await.unwrap();
     drop(c);
     assert!(second.try_lock(["a", "b", "c"]).await.unwrap().is_some());
@@ -47,7 +47,7 @@ async fn g1_sets_that_overlap_exclude_each_other_and_others_do_not() {
 }
 
 #[tokio::test]
-async fn g6_on_each_node_a_set_is_taken_whole_or_not_at_all() {
+async fn g6_each_node_locks_all_resources_of_a_set_or_none() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     occupy(&cluster, 0b0_0011, "b").await;
@@ -57,7 +57,7 @@ async fn g6_on_each_node_a_set_is_taken_whole_or_not_at_all() {
     }
     guard.extend().await.unwrap();
     guard.release().await.unwrap();
-    // One more, and no set with `b` can be had.
+    // Once `b` is taken on a majority, no set that includes `b` can be locked.
     occupy(&cluster, 0b1_0000, "b").await;
     assert!(redlock.try_lock(["a", "b", "c"]).await.unwrap().is_none());
     redlock.close(BOUND).await.unwrap();
@@ -67,14 +67,15 @@ async fn g6_on_each_node_a_set_is_taken_whole_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn g6_a_node_that_lost_one_key_of_a_set_is_given_that_one_again() {
+async fn g6_a_node_that_lost_one_key_of_a_set_is_repaired() {
     let cluster = cluster(5).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock(["a", "b"]).without_auto_renew().await.unwrap();
-    eventually("all hold it", async || owners(&cluster, "b", 0).await == "ooooo").await;
+    eventually("every node holds the lock", async || owners(&cluster, "b", 0).await == "ooooo")
+        .await;
     delete(&cluster, 0b0_0011, "b").await;
     guard.extend().await.unwrap();
-    eventually("it is repaired", async || owners(&cluster, "b", 0).await == "ooooo").await;
+    eventually("the lock is repaired", async || owners(&cluster, "b", 0).await == "ooooo").await;
     assert_eq!(owners(&cluster, "a", 0).await, "ooooo");
     guard.release().await.unwrap();
     assert_no_residue(&redlock, &cluster).await;
@@ -85,12 +86,12 @@ async fn g1_philosophers_with_overlapping_pairs_all_eat_and_never_share_a_fork()
     let cluster = cluster(5).await;
     let forks: [AtomicU32; 4] = Default::default();
     let dine = async |seat: usize| {
-        let redlock = patient(&cluster).build().expect("the settings are good");
+        let redlock = patient(&cluster).build().expect("the settings are valid");
         let pair = [seat, (seat + 1) % forks.len()];
         for _ in 0..5 {
             let names = pair.map(|fork| format!("fork:{fork}"));
             let eating: Result<_, Error> = redlock.lock(names).wait_for(BOUND).await;
-            let guard = eating.expect("everybody gets to eat");
+            let guard = eating.expect("every philosopher gets both forks");
             for fork in pair {
                 assert_eq!(forks[fork].fetch_add(1, Ordering::Relaxed), 0, "fork {fork} is taken");
             }
@@ -98,26 +99,27 @@ async fn g1_philosophers_with_overlapping_pairs_all_eat_and_never_share_a_fork()
             for fork in pair {
                 forks[fork].fetch_sub(1, Ordering::Relaxed);
             }
-            guard.release().await.expect("all nodes are there");
+            guard.release().await.expect("all nodes are up");
         }
     };
     join_all((0..forks.len()).map(dine)).await;
 }
 
 const NAME: &[u8] = b"\xff\0 a";
-/// The same bytes in Lua.
+/// [`NAME`] as a Lua string literal.
 const IN_LUA: &str = r"'\255\0 a'";
 
 fn name() -> Resources {
     Resources::from_bytes([NAME])
 }
 
-/// Calls a command with the key on each node, and counts those that reply with a number above zero.
+/// Runs the Lua code in `command` on each node, with `KEY` replaced by [`NAME`]. Returns how many
+/// nodes reply with a positive number.
 async fn count(cluster: &Cluster, command: &str) -> usize {
     let script = command.replace("KEY", IN_LUA);
     let mut count = 0;
     for node in cluster.nodes() {
-        let reply = node.command(&["EVAL", &script, "0"]).await.expect("the node answers");
+        let reply = node.command(&["EVAL", &script, "0"]).await.expect("the node replies");
         count += usize::from(matches!(reply, redis::Value::Int(1..)));
     }
     count
@@ -130,32 +132,32 @@ async fn the_key_on_the_nodes_is_the_name_byte_for_byte() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).build().unwrap();
     let guard = redlock.lock(name()).await.unwrap();
-    eventually("all hold it", async || count(&cluster, EXISTS).await == 3).await;
+    eventually("every node holds the lock", async || count(&cluster, EXISTS).await == 3).await;
     guard.extend().await.unwrap();
     let found = redlock.holders(name()).await.unwrap();
     assert_eq!(
         (found.by_quorum[0].resource.as_str(), found.by_quorum[0].nodes),
         (r"\xff\x00 a", 3)
     );
-    // What looks the same to people is another lock.
-    drop(redlock.try_lock(r"\xff\x00 a").await.unwrap().expect("it is free"));
+    // The escaped form of the name is a different lock.
+    drop(redlock.try_lock(r"\xff\x00 a").await.unwrap().expect("the lock is free"));
     guard.release().await.unwrap();
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn a_key_that_another_program_has_set_excludes_the_lock_of_its_bytes() {
+async fn another_programs_key_with_the_same_bytes_blocks_the_lock() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).build().unwrap();
     count(&cluster, "return redis.call('SET', KEY, 'theirs', 'PX', 60000)").await;
     assert!(redlock.try_lock(name()).await.unwrap().is_none());
     count(&cluster, "return redis.call('DEL', KEY)").await;
-    drop(redlock.try_lock(name()).await.unwrap().expect("it is free"));
+    drop(redlock.try_lock(name()).await.unwrap().expect("the lock is free"));
     assert_no_residue(&redlock, &cluster).await;
 }
 
 #[tokio::test]
-async fn several_names_a_prefix_and_a_fence_keep_the_bytes() {
+async fn a_binary_name_works_with_other_names_a_prefix_and_fencing() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).prefix("p:").without_quarantine().build().unwrap();
     let both = || Resources::from_bytes([NAME, b"text"]);
@@ -174,7 +176,7 @@ async fn several_names_a_prefix_and_a_fence_keep_the_bytes() {
 }
 
 #[tokio::test]
-async fn a_lease_keeps_the_bytes() {
+async fn a_serialized_lease_preserves_a_binary_name() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).build().unwrap();
     let lease = redlock.lock(name()).await.unwrap().into_lease().unwrap();
@@ -186,7 +188,7 @@ async fn a_lease_keeps_the_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_waiting_call_is_notified_of_the_release() {
+async fn a_waiter_on_a_binary_name_is_notified_of_the_release() {
     let (nodes, net, _) = crate::support::pipes(3);
     let guard = handle(&nodes, &net).lock(name()).await.unwrap();
     let other = handle(&nodes, &net);

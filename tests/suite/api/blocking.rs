@@ -1,5 +1,5 @@
-//! The handle for code that is not async, called from threads with and without a runtime. The nodes
-//! of a test run on other threads.
+//! Tests the blocking API from threads with and without an async runtime. The nodes run on other
+//! threads, so blocking does not stall them.
 
 use std::thread;
 
@@ -10,16 +10,16 @@ use tokio::runtime::{Builder, Handle};
 
 use crate::support::{BOUND, MINUTE, TTL, assert_no_residue, builder, cluster, delete, patient};
 
-/// Locks, is refused, extends, releases by a drop, and locks again.
+/// Acquires a lock, checks that it is exclusive, extends it, drops it, and acquires it again.
 fn use_locks(cluster: &Cluster) {
-    let redlock = patient(cluster).build_blocking().expect("the nodes are well");
-    let guard = redlock.lock("a").acquire().expect("the nodes are well");
-    assert!(redlock.try_lock("a").acquire().expect("the nodes are well").is_none());
-    guard.extend().expect("the nodes are well");
+    let redlock = patient(cluster).build_blocking().expect("the nodes are healthy");
+    let guard = redlock.lock("a").acquire().expect("the nodes are healthy");
+    assert!(redlock.try_lock("a").acquire().expect("the nodes are healthy").is_none());
+    guard.extend().expect("the nodes are healthy");
     drop(guard);
     let names = redlock.lock("a").wait_for(BOUND).run(|guard| guard.resources().names().len());
-    assert_eq!(names.expect("the nodes are well"), 1);
-    redlock.close(BOUND).expect("the nodes are well");
+    assert_eq!(names.expect("the nodes are healthy"), 1);
+    redlock.close(BOUND).expect("the nodes are healthy");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -50,7 +50,7 @@ async fn a_lock_is_renewed_while_the_thread_works() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_loss_of_a_lock_is_reported_to_the_work_to_a_thread_that_waits_and_to_the_caller() {
+async fn a_loss_is_reported_to_the_work_to_a_waiting_thread_and_to_the_caller() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).build_blocking().unwrap();
     let work = |guard: &blocking::Guard| {
@@ -69,7 +69,7 @@ async fn the_loss_of_a_lock_is_reported_to_the_work_to_a_thread_that_waits_and_t
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_share_a_lock_and_one_of_several_is_found() {
+async fn read_locks_and_any_of_work_on_a_blocking_handle() {
     let cluster = cluster(3).await;
     let [one, other] = [(); 2].map(|()| patient(&cluster).build_blocking().unwrap());
     let writing = one.any_of(["a", "b"]).acquire().unwrap();
@@ -80,17 +80,17 @@ async fn readers_share_a_lock_and_one_of_several_is_found() {
     let both = other.read(name.clone()).run(|guard| guard.is_valid() && reading.is_valid());
     assert!(both.unwrap());
     let left = other.try_any_of(["a", "b"]).run(|guard| guard.resources().clone());
-    assert_ne!(left.unwrap().expect("one is free"), name);
+    assert_ne!(left.unwrap().expect("one lock is free"), name);
     reading.release().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fenced_locks_have_growing_tokens_and_move_to_another_handle() {
+async fn fenced_locks_have_increasing_tokens_and_move_to_another_handle() {
     let cluster = cluster(3).await;
     let handle = || patient(&cluster).build_blocking().unwrap().fenced();
     let (here, there) = (handle(), handle());
     let first = here.lock("a").run(|guard| guard.fencing_token()).unwrap();
-    let guard = here.try_lock("a").acquire().unwrap().expect("it is free");
+    let guard = here.try_lock("a").acquire().unwrap().expect("the lock is free");
     let second = guard.fencing_token();
     assert!(second > first);
     let guard = there.resume_lease(&guard.into_lease().unwrap()).unwrap();

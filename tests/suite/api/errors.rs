@@ -1,5 +1,7 @@
-//! Each failure says what happened, on which node, and what may be done next (promise G8). Refused
-//! input is `bad_input.rs`'s, what no message may say is `secrets.rs`'s.
+//! Tests that each error states what happened, on which node, and what to do next (guarantee G8).
+//!
+//! Invalid input is covered in `acquire/invalid_input.rs`, and `secrets.rs` covers what errors must
+//! not reveal.
 
 use std::fmt::Debug;
 use std::pin::pin;
@@ -19,7 +21,7 @@ use crate::support::{
 const MAJORITY: usize = 0b00111;
 
 #[tokio::test]
-async fn g8_held_says_what_is_held_and_how_long_it_was_waited_for() {
+async fn g8_held_reports_the_resource_and_the_time_waited() {
     let cluster = cluster(5).await;
     let redlock = builder(&cluster).time_limit(BOUND).build().unwrap();
     let _guard = redlock.lock("report").await.unwrap();
@@ -28,11 +30,11 @@ async fn g8_held_says_what_is_held_and_how_long_it_was_waited_for() {
     let Error::Held { resources, waited, .. } = &held else { panic!("{held:?}") };
     assert_eq!(*resources, Resources::from("report"));
     assert!(*waited >= limit, "{waited:?}");
-    assert_says(&held, &["`report` is held by "]);
+    assert_mentions(&held, &["`report` is held by "]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_held_is_said_also_where_the_wait_ends_in_the_middle_of_a_round() {
+async fn g8_held_is_returned_even_if_the_wait_times_out_during_a_round() {
     for seed in 0..50 {
         let (nodes, net, builder) = pipes(5);
         for node in &nodes {
@@ -46,24 +48,27 @@ async fn g8_held_is_said_also_where_the_wait_ends_in_the_middle_of_a_round() {
 }
 
 #[tokio::test]
-async fn g8_no_quorum_names_the_nodes_that_do_not_answer() {
-    let (cluster, redlock, events) = stage().await;
+async fn g8_no_quorum_names_the_nodes_that_do_not_reply() {
+    let (cluster, redlock, events) = setup().await;
     for index in 0..3 {
         cluster.node(index).pause().await.unwrap();
     }
     let silent = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &silent, &[NodeErrorKind::NoAnswer; 3]);
-    assert_says(&silent.unwrap_err(), &["report", "3 of 5", "no answer within the time limit"]);
-    // Given up by now, or soon: then nothing is sent to them any more.
+    assert_mentions(
+        &silent.unwrap_err(),
+        &["report", "3 of 5", "no reply within the request timeout"],
+    );
+    // The client soon drops the silent connections, and then sends nothing more to those nodes.
     events.until_only_gone(&cluster, MAJORITY).await;
     let down = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &down, &[NodeErrorKind::Down; 3]);
-    assert_says(&down.unwrap_err(), &["not connected", "no answer within the time limit"]);
+    assert_mentions(&down.unwrap_err(), &["not connected", "no reply within the request timeout"]);
 }
 
 #[tokio::test]
 async fn g8_no_quorum_names_the_nodes_that_are_down() {
-    let (cluster, redlock, events) = stage().await;
+    let (cluster, redlock, events) = setup().await;
     for index in 0..3 {
         cluster.node(index).crash().await.unwrap();
     }
@@ -72,40 +77,40 @@ async fn g8_no_quorum_names_the_nodes_that_are_down() {
     assert_no_quorum(&cluster, &down, &[NodeErrorKind::Down; 3]);
     let waited = redlock.lock("report").wait_for(50 * MS).await;
     assert_no_quorum(&cluster, &waited, &[NodeErrorKind::Down; 3]);
-    assert_says(&waited.unwrap_err(), &["report", "3 of 5", "not connected"]);
+    assert_mentions(&waited.unwrap_err(), &["report", "3 of 5", "not connected"]);
 }
 
 #[tokio::test]
 async fn g8_no_quorum_names_the_nodes_whose_connection_broke() {
-    let (cluster, redlock, _events) = stage().await;
+    let (cluster, redlock, _events) = setup().await;
     let sent: Vec<_> = (0..3).map(|index| cluster.proxy(index).requests()).collect();
     (0..3).for_each(|index| cluster.proxy(index).hold());
     let trying = tokio::spawn(redlock.try_lock("report").into_future());
-    eventually("all are asked", async || {
+    eventually("the three nodes were sent the request", async || {
         (0..3).all(|index| cluster.proxy(index).requests() > sent[index])
     })
     .await;
     (0..3).for_each(|index| cluster.proxy(index).reset());
     let broken = trying.await.unwrap();
     assert_no_quorum(&cluster, &broken, &[NodeErrorKind::Disconnected; 3]);
-    assert_says(&broken.unwrap_err(), &["disconnected before it answered"]);
+    assert_mentions(&broken.unwrap_err(), &["disconnected before it replied"]);
 }
 
 #[tokio::test]
 async fn g8_no_quorum_names_the_nodes_that_refuse_and_why() {
-    let (cluster, redlock, _events) = stage().await;
+    let (cluster, redlock, _events) = setup().await;
     for index in 0..3 {
         refuse(&cluster, index).await;
     }
     let refused = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &refused, &[NodeErrorKind::Refused; 3]);
-    assert_says(&refused.unwrap_err(), &["refused", "OOM"]);
+    assert_mentions(&refused.unwrap_err(), &["refused", "OOM"]);
 }
 
 #[tokio::test]
-async fn g8_no_quorum_tells_the_nodes_apart() {
+async fn g8_no_quorum_reports_a_separate_failure_for_each_node() {
     use NodeErrorKind::{Down, NoAnswer, Refused};
-    let (cluster, redlock, events) = stage().await;
+    let (cluster, redlock, events) = setup().await;
     cluster.node(0).crash().await.unwrap();
     events.until_only_gone(&cluster, 0b00001).await;
     refuse(&cluster, 2).await;
@@ -113,11 +118,11 @@ async fn g8_no_quorum_tells_the_nodes_apart() {
     let mixed = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &mixed, &[Down, NoAnswer, Refused]);
     let names: Vec<_> = (0..3).map(|index| node_name(&cluster, index)).collect();
-    assert_says(&mixed.unwrap_err(), &[&names[0], &names[1], &names[2]]);
+    assert_mentions(&mixed.unwrap_err(), &[&names[0], &names[1], &names[2]]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_no_quorum_of_an_extend_leaves_the_lock_as_valid_as_it_was() {
+async fn g8_an_extend_without_a_quorum_leaves_the_validity_unchanged() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("report").without_auto_renew().await.unwrap();
@@ -134,32 +139,32 @@ async fn g8_no_quorum_of_an_extend_leaves_the_lock_as_valid_as_it_was() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_too_late_says_how_long_it_took_and_what_the_lock_was_good_for() {
+async fn g8_too_late_reports_the_elapsed_time_and_the_validity() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.time_limit(5 * TTL).build().unwrap();
     drop(redlock.try_lock("warm-up").await.unwrap());
-    // The answers come, and this task is not there to take them.
+    // The replies arrive in time, but the future is not polled until the TTL has passed.
     let mut trying = pin!(redlock.try_lock("report").into_future());
     assert!(trying.as_mut().now_or_never().is_none());
     sleep(TTL).await;
     let late = trying.await.unwrap_err();
     let Error::TooLate { took, validity, .. } = &late else { panic!("{late:?}") };
     assert!(took >= validity && *took >= TTL && *validity < TTL);
-    assert_says(&late, &["report", "too late", &format!("{took:?}"), &format!("{validity:?}")]);
+    assert_mentions(&late, &["report", "too late", &format!("{took:?}"), &format!("{validity:?}")]);
     redlock.close(BOUND).await.unwrap();
     assert!(nodes.iter().all(|node| node.keys().is_empty()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_lost_says_how_whichever_call_tells_of_it() {
+async fn g8_every_guard_method_reports_the_same_reason_for_a_loss() {
     type Loss = fn(&[EmbeddedNode]);
     let freeze: Loss = |nodes| nodes[..3].iter().for_each(EmbeddedNode::pause);
     let wipe: Loss = |nodes| nodes[..3].iter().for_each(EmbeddedNode::wipe);
     let nothing: Loss = |_| ();
     for (loss, max_hold, expected, words) in [
-        (freeze, MINUTE, LostReason::Expired, "could not be extended in time"),
-        (wipe, MINUTE, LostReason::MajorityGone, "a majority of the nodes no longer holds it"),
-        (nothing, TTL, LostReason::MaxHold, "held for its maximum time"),
+        (freeze, MINUTE, LostReason::Expired, "could not be renewed in time"),
+        (wipe, MINUTE, LostReason::MajorityGone, "no longer held on a majority of the nodes"),
+        (nothing, TTL, LostReason::MaxHold, "reached its maximum hold time"),
     ] {
         let (nodes, _net, builder) = pipes(5);
         let redlock = builder.build().unwrap();
@@ -175,27 +180,27 @@ async fn g8_lost_says_how_whichever_call_tells_of_it() {
         for error in [ran, again, extended, extended_for, released] {
             let Error::Lost { resources, reason, .. } = &error else { panic!("{error:?}") };
             assert_eq!((resources, *reason), (&Resources::from("report"), expected));
-            assert_says(&error, &["report", words]);
+            assert_mentions(&error, &["report", words]);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn g8_a_closed_handle_says_so_and_sends_nothing() {
+async fn g8_a_closed_handle_returns_closed_and_sends_nothing() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("report").await.unwrap();
     let waiting = tokio::spawn(redlock.lock("report").into_future());
     sleep(10 * MS).await;
     redlock.clone().close(TTL).await.unwrap();
-    let waited = timeout(TTL, waiting).await.expect("it does not wait on").unwrap();
+    let waited = timeout(TTL, waiting).await.expect("the waiter stops waiting").unwrap();
     assert!(matches!(waited, Err(Error::Closed)), "{waited:?}");
     let sent: Vec<_> = nodes.iter().map(EmbeddedNode::commands).collect();
     for outcome in [redlock.lock("other").await.map(Some), redlock.try_lock("other").await] {
         assert!(matches!(outcome, Err(Error::Closed)), "{outcome:?}");
     }
     assert_eq!(nodes.iter().map(EmbeddedNode::commands).collect::<Vec<_>>(), sent);
-    // What is held is kept, and can be given back.
+    // A lock that is already held is still renewed, and can still be released.
     sleep(3 * TTL).await;
     assert!(guard.is_valid());
     assert_eq!(guard.release().await.unwrap().deleted(), 3);
@@ -211,14 +216,14 @@ async fn g8_undrained_names_the_nodes_that_have_not_confirmed() {
     let undrained = redlock.close(TTL / 4).await.unwrap_err();
     let Error::Undrained { nodes, .. } = &undrained else { panic!("{undrained:?}") };
     assert_eq!(*nodes, [node_name(&cluster, 3)]);
-    assert_says(&undrained, &[&node_name(&cluster, 3)]);
+    assert_mentions(&undrained, &[&node_name(&cluster, 3)]);
     cluster.node(3).resume().await.unwrap();
     redlock.close(BOUND).await.unwrap();
     assert_eq!(cluster.node(3).get("report").await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_ends_when_the_keys_of_pending_releases_have_expired() {
+async fn close_returns_once_the_keys_of_pending_releases_have_expired() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("report").await.unwrap();
@@ -230,27 +235,27 @@ async fn closing_ends_when_the_keys_of_pending_releases_have_expired() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closing_does_not_wait_for_what_is_no_release() {
+async fn close_does_not_wait_for_requests_other_than_releases() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     drop(redlock.try_lock("warm-up").await.unwrap());
     sleep(TTL).await;
     nodes[4].pause();
     let guard = redlock.lock("report").await.unwrap();
-    // Node 4 has not answered the acquire, which the others have decided.
+    // Node 4 has not replied to the acquire, but the other nodes were enough to grant it.
     redlock.close(10 * MS).await.unwrap();
     assert!(guard.is_valid());
 }
 
-/// A proxied cluster, and a handle that is connected with all of it and patient enough for a busy
-/// machine.
-async fn stage() -> (Cluster, Redlock, Events) {
+/// Returns a proxied cluster, a connected handle and its events. The request timeout is long enough
+/// for a busy machine.
+async fn setup() -> (Cluster, Redlock, Events) {
     let cluster = proxied(5).await;
     let (redlock, events) = connected(builder(&cluster).time_limit(TTL / 8), 5).await;
     (cluster, redlock, events)
 }
 
-/// From now on the node takes no more keys.
+/// Makes node `index` reject new keys with an out-of-memory error.
 async fn refuse(cluster: &Cluster, index: usize) {
     let node = cluster.node(index);
     match node.embedded() {
@@ -266,7 +271,8 @@ async fn refuse(cluster: &Cluster, index: usize) {
     }
 }
 
-/// The first nodes failed in these ways, and no other node is said to have failed.
+/// Asserts that the first nodes failed with the `expected` kinds, and that no other node is
+/// reported.
 #[track_caller]
 fn assert_no_quorum<T: Debug>(
     cluster: &Cluster,
@@ -288,8 +294,8 @@ fn kinds(failures: &[NodeError]) -> Vec<NodeErrorKind> {
 }
 
 #[track_caller]
-fn assert_says(error: &Error, words: &[&str]) {
+fn assert_mentions(error: &Error, words: &[&str]) {
     let message = error.to_string();
     let missing: Vec<_> = words.iter().filter(|word| !message.contains(**word)).collect();
-    assert!(missing.is_empty(), "`{message}` does not say {missing:?}");
+    assert!(missing.is_empty(), "`{message}` does not contain {missing:?}");
 }

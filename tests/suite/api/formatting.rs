@@ -1,4 +1,5 @@
-//! `Debug` and `Display` output identifies a value, and never contains a lock value or a password.
+//! Tests that `Debug` and `Display` output identifies a value, and never contains a lock value or a
+//! password.
 
 use quorlock::seam::{guard_of, token_of};
 use quorlock::{InMemory, Lease, Redlock};
@@ -46,13 +47,15 @@ async fn a_release_report_names_each_node_with_its_outcome() {
     nodes[2].slow(5 * MS);
     redlock.connect().await.unwrap();
     let report = redlock.lock("a").await.unwrap().release().await.unwrap();
-    let expected =
-        "node-0:6379/0: not held; node-1:6379/0: deleted; node-2:6379/0: not answered yet";
+    let expected = "node-0:6379/0: not held; node-1:6379/0: deleted; node-2:6379/0: no reply yet";
     assert_eq!(report.to_string(), expected);
 
     let (first, _second) = (redlock.read("b").await.unwrap(), redlock.read("b").await.unwrap());
     let report = first.release().await.unwrap().to_string();
-    assert!(report.starts_with("node-0:6379/0: other tasks of this handle still read"), "{report}");
+    assert!(
+        report.starts_with("node-0:6379/0: still held by other readers on this handle"),
+        "{report}"
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Who holds a lock: what `Redlock::holders` and `Error::Held` say, and what they never do.
+//! Tests what `Redlock::holders` and `Error::Held` report about a lock's holders, and what they
+//! must not reveal.
 
 use futures::future::join_all;
 use quorlock::seam::text::HOLDERS;
@@ -11,17 +12,17 @@ use crate::support::{
     MINUTE, MS, SOMEBODY, TTL, cluster, delete, eventually, holders, occupy, patient, pipes,
 };
 
-/// A handle with this label.
-fn labelled(cluster: &Cluster, label: &str) -> Redlock {
-    patient(cluster).label(label).build().expect("the settings are good")
+/// Returns a handle with the given client label.
+fn labeled(cluster: &Cluster, label: &str) -> Redlock {
+    patient(cluster).label(label).build().expect("the settings are valid")
 }
 
-/// What all nodes say of `names`.
-async fn said(redlock: &Redlock, names: &[&str]) -> Holders {
-    redlock.holders(names).await.expect("all nodes answer")
+/// Looks up the holders of `names`.
+async fn look_up(redlock: &Redlock, names: &[&str]) -> Holders {
+    redlock.holders(names).await.expect("all nodes reply")
 }
 
-/// Name, client, label, and how many nodes said so.
+/// The resource, client ID and client label of a holder, and the number of nodes that reported it.
 type Row<'a> = (&'a str, Option<&'a str>, Option<&'a str>, usize);
 
 fn rows(holders: &[Holder]) -> Vec<Row<'_>> {
@@ -36,16 +37,17 @@ fn rows(holders: &[Holder]) -> Vec<Row<'_>> {
 async fn each_holder_is_reported_with_its_id_its_label_and_the_time_left() {
     let cluster = cluster(5).await;
     let [seven, eight, plain] =
-        ["worker-7", "worker 8: Müller", ""].map(|it| labelled(&cluster, it));
+        ["worker-7", "worker 8: Müller", ""].map(|it| labeled(&cluster, it));
     let _guards = (
         seven.lock(["a", "b"]).await.unwrap(),
         eight.lock("c").ttl(MINUTE / 2).await.unwrap(),
         plain.lock("d").await.unwrap(),
     );
     for name in ["a", "b", "c", "d"] {
-        eventually("all have it", async || holders(&cluster, name).await == "11111").await;
+        eventually("every node holds the lock", async || holders(&cluster, name).await == "11111")
+            .await;
     }
-    let found = said(&eight, &["a", "b", "c", "d", "free"]).await;
+    let found = look_up(&eight, &["a", "b", "c", "d", "free"]).await;
     let [seven, eight, plain] = [seven.id(), eight.id(), plain.id()];
     let expected = [
         ("a", Some(&*seven), Some("worker-7"), 5),
@@ -61,26 +63,26 @@ async fn each_holder_is_reported_with_its_id_its_label_and_the_time_left() {
 }
 
 #[tokio::test]
-async fn g8_the_secret_of_a_lock_is_never_shown_nor_what_another_program_has_written() {
+async fn g8_holders_reveal_neither_a_lock_value_nor_another_programs_data() {
     let cluster = cluster(3).await;
-    let redlock = labelled(&cluster, "worker-7");
+    let redlock = labeled(&cluster, "worker-7");
     let _guard = redlock.lock("a").await.unwrap();
-    eventually("all have it", async || holders(&cluster, "a").await == "111").await;
+    eventually("every node holds the lock", async || holders(&cluster, "a").await == "111").await;
     occupy(&cluster, 0b111, "b").await;
-    let value = cluster.node(0).get("a").await.unwrap().expect("it is held");
-    let secret = value.split(':').nth(1).expect("client, secret, label");
+    let value = cluster.node(0).get("a").await.unwrap().expect("the lock is held");
+    let secret = value.split(':').nth(1).expect("a lock value has a secret");
 
-    let found = said(&redlock, &["a", "b"]).await;
+    let found = look_up(&redlock, &["a", "b"]).await;
     assert_eq!(rows(&found.by_quorum)[0].2, Some("worker-7"));
-    let answer = cluster.node(0).command(&["EVAL", HOLDERS, "2", "a", "b"]).await.unwrap();
-    for shown in [format!("{found:?} {found}"), format!("{answer:?}")] {
+    let reply = cluster.node(0).command(&["EVAL", HOLDERS, "2", "a", "b"]).await.unwrap();
+    for shown in [format!("{found:?} {found}"), format!("{reply:?}")] {
         assert!(shown.contains("worker-7"), "{shown}");
         assert!(!shown.contains(secret) && !shown.contains(SOMEBODY), "{shown}");
     }
 }
 
 #[tokio::test]
-async fn a_label_with_a_line_feed_or_too_long_is_refused() {
+async fn a_label_that_is_too_long_or_contains_a_newline_is_rejected() {
     let long = "x".repeat(65);
     for label in ["worker-7\n9999999999999 nobody", &long] {
         let refused = Redlock::builder(["redis://127.0.0.1:1"]).label(label).build().unwrap_err();
@@ -90,24 +92,24 @@ async fn a_label_with_a_line_feed_or_too_long_is_refused() {
 }
 
 #[tokio::test]
-async fn what_fewer_than_a_quorum_say_is_no_holder() {
+async fn a_client_on_fewer_than_a_quorum_of_nodes_is_not_a_holder() {
     let cluster = cluster(5).await;
-    let redlock = labelled(&cluster, "worker-7");
+    let redlock = labeled(&cluster, "worker-7");
     let _guard = redlock.lock("a").without_auto_renew().await.unwrap();
-    eventually("all have it", async || holders(&cluster, "a").await == "11111").await;
+    eventually("every node holds the lock", async || holders(&cluster, "a").await == "11111").await;
     let id = redlock.id();
     let row = |nodes| [("a", Some(&*id), Some("worker-7"), nodes)];
     delete(&cluster, 0b00011, "a").await;
-    let found = said(&redlock, &["a"]).await;
+    let found = look_up(&redlock, &["a"]).await;
     assert_eq!((rows(&found.by_quorum), found.by_fewer.len()), (row(3).to_vec(), 0));
     delete(&cluster, 0b00100, "a").await;
-    let found = said(&redlock, &["a"]).await;
+    let found = look_up(&redlock, &["a"]).await;
     assert_eq!((found.by_quorum.len(), rows(&found.by_fewer)), (0, row(2).to_vec()));
     assert!(found.to_string().contains("nobody; on 2 of 5 nodes, too few: `worker-7`"), "{found}");
 }
 
 #[tokio::test]
-async fn a_key_of_another_program_is_reported_as_that() {
+async fn another_programs_key_is_reported_without_a_client_or_label() {
     let cluster = cluster(3).await;
     let redlock = patient(&cluster).prefix("lock:").build().unwrap();
     for node in cluster.nodes() {
@@ -115,7 +117,7 @@ async fn a_key_of_another_program_is_reported_as_that() {
         node.command(&["LPUSH", "lock:b", "their data"]).await.unwrap();
         node.command(&["SET", "lock:c", "their lock", "PX", "60000"]).await.unwrap();
     }
-    let found = said(&redlock, &["a", "b", "c"]).await;
+    let found = look_up(&redlock, &["a", "b", "c"]).await;
     assert_eq!(rows(&found.by_quorum), ["a", "b", "c"].map(|name| (name, None, None, 3)));
     let expire: Vec<_> = found.by_quorum.iter().map(|holder| holder.left.is_some()).collect();
     assert_eq!(expire, [false, false, true]);
@@ -136,14 +138,15 @@ async fn a_lock_that_has_expired_has_no_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_says_who_holds_the_lock_and_makes_no_caller_wait_for_that() {
+async fn held_names_the_holder_without_delaying_the_caller() {
     let (nodes, net, builder) = pipes(5);
     let redlock = builder.label("worker-7").build().unwrap();
     let _guard = redlock.lock("a").await.unwrap();
     let value = nodes[0].run(&["GET", "a"]);
-    let secret = value.text().unwrap().split(':').nth(1).expect("client, secret, label");
+    let secret = value.text().unwrap().split(':').nth(1).expect("a lock value has a secret");
     nodes.iter().for_each(|node| net.relay(&node.name()).slow(5 * MS));
-    // The first limit is over when the one attempt is: then there is one more round trip.
+    // A zero wait timeout has already passed when the only attempt ends, so looking up the holders
+    // costs one extra round trip.
     for (limit, most) in [(0, 40), (100, 102), (3_000, 3_002)] {
         let begun = Instant::now();
         let held = redlock.lock("a").wait_for(limit * MS).await.unwrap_err();
@@ -168,26 +171,28 @@ async fn nodes_in_quarantine_report_holders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_frozen_nodes_are_waited_for_no_longer_than_the_time_limit_and_collect_no_questions() {
+async fn g7_a_lookup_on_frozen_nodes_times_out_and_its_queue_is_bounded() {
     let (nodes, net, builder) = pipes(3);
     let redlock = builder.time_limit(50 * MS).build().unwrap();
     drop(redlock.lock("warm-up").await.unwrap());
     let _guard = redlock.lock("a").await.unwrap();
-    let asked = async || {
+    let timed_lookup = async || {
         let begun = Instant::now();
         let found = redlock.holders("a").await;
         assert!(begun.elapsed() <= 51 * MS, "{:?}", begun.elapsed());
         found
     };
     net.hold(&nodes[0].name());
-    let found = asked().await.unwrap();
+    let found = timed_lookup().await.unwrap();
     assert_eq!((found.by_quorum[0].nodes, found.answered), (2, 2));
     net.hold(&nodes[1].name());
     let kinds = async || {
-        let Err(Error::NoQuorum { failures, needed: 2, .. }) = asked().await else { panic!() };
+        let Err(Error::NoQuorum { failures, needed: 2, .. }) = timed_lookup().await else {
+            panic!()
+        };
         failures.iter().map(|failure| failure.kind()).collect::<Vec<_>>()
     };
     assert_eq!(kinds().await, [NodeErrorKind::NoAnswer; 2]);
-    join_all((0..8_192).map(|_| asked())).await;
+    join_all((0..8_192).map(|_| timed_lookup())).await;
     assert_eq!(kinds().await, [NodeErrorKind::Overloaded; 2]);
 }

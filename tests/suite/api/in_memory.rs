@@ -1,4 +1,5 @@
-//! The in-memory store follows the same rules as real nodes. Most tests run against both.
+//! Tests that the in-memory store follows the same rules as Redis nodes. Most tests run against
+//! both.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,5 @@
-//! Leases that change hands, between processes or as another kind of lock, and what they keep.
+//! Tests what is preserved when a lock is transferred to another handle or downgraded to a read
+//! lock.
 
 use crate::support::{
     Events, MAX_TTL, MS, TTL, cluster, connected, delete, eventually, holders, owners, patient,
@@ -16,28 +17,28 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 #[tokio::test]
-async fn a_lease_is_taken_up_by_another_handle_and_excludes_all_the_while() {
+async fn another_handle_resumes_a_lease_and_the_lock_is_never_free_in_between() {
     let cluster = cluster(5).await;
     let (here, there) = (redlock(&cluster), redlock(&cluster));
     let guard = here.lock(["a", "b"]).await.unwrap();
-    eventually("all hold it", async || holders(&cluster, "a").await == "11111").await;
+    eventually("every node holds the lock", async || holders(&cluster, "a").await == "11111").await;
     let owner = owners(&cluster, "a", 0).await;
     let lease = guard.into_lease().unwrap();
-    assert!(here.try_lock("a").await.unwrap().is_none(), "held by nobody, and not free");
+    assert!(here.try_lock("a").await.unwrap().is_none(), "the lock stays held without a guard");
 
-    let written = serde_json::to_string(&lease).unwrap();
-    let lease: Lease = serde_json::from_str(&written).unwrap();
+    let json = serde_json::to_string(&lease).unwrap();
+    let lease: Lease = serde_json::from_str(&json).unwrap();
     let guard = there.resume_lease(&lease).await.unwrap();
     assert!(guard.is_valid());
-    assert_eq!(owners(&cluster, "a", 0).await, owner, "it is the same lock");
+    assert_eq!(owners(&cluster, "a", 0).await, owner, "the lock has the same owner");
     assert!(here.try_lock("b").await.unwrap().is_none());
     let report = guard.release().await.unwrap();
     assert!(report.deleted() >= 3, "{report}");
-    drop(here.try_lock(["a", "b"]).await.unwrap().expect("it is free"));
+    drop(here.try_lock(["a", "b"]).await.unwrap().expect("the lock is free"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_taken_up_is_kept_and_one_that_was_not_expires() {
+async fn a_resumed_lease_is_renewed_and_an_abandoned_lease_expires() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     let held = || nodes.iter().filter(|node| !node.keys().is_empty()).count();
@@ -47,31 +48,32 @@ async fn a_lease_that_was_taken_up_is_kept_and_one_that_was_not_expires() {
     assert!(guard.is_valid() && held() == 3);
     let lease = guard.into_lease().unwrap();
     sleep(TTL + Duration::from_millis(10)).await;
-    assert_eq!(held(), 0, "nobody keeps it");
+    assert_eq!(held(), 0, "the lease is not renewed");
     let late = redlock.resume_lease(&lease).await.unwrap_err();
-    // By which of the two clocks it is over first is not for this test: the time of day is not
-    // paused.
+    // The wall clock is not paused, so this test does not check which clock detects the expiry
+    // first.
     assert!(matches!(late, Error::Lost { .. }), "{late}");
-    assert_eq!(held(), 0, "nothing is brought back");
+    assert_eq!(held(), 0, "no key is restored");
 }
 
 #[tokio::test]
-async fn g6_a_lease_that_a_majority_has_lost_is_not_taken_up() {
+async fn g6_a_lease_that_a_majority_has_lost_cannot_be_resumed() {
     let cluster = cluster(5).await;
     let (redlock, _) = connected(patient(&cluster), 5).await;
     let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
-    eventually("all hold it", async || holders(&cluster, "a").await == "11111").await;
+    eventually("every node holds the lock", async || holders(&cluster, "a").await == "11111").await;
     delete(&cluster, 0b00111, "a").await;
     let refused = redlock.resume_lease(&lease).await.unwrap_err();
     assert!(matches!(refused, Error::Lost { reason: LostReason::MajorityGone, .. }), "{refused}");
-    // Nothing is brought back, and the rest is not left to expire.
-    eventually("nothing is left", async || holders(&cluster, "a").await == "00000").await;
+    // The missing keys are not restored, and the remaining keys are deleted instead of being left
+    // to expire.
+    eventually("no key remains", async || holders(&cluster, "a").await == "00000").await;
     let report = redlock.release_lease(&lease).await.unwrap();
     assert!(report.nodes().all(|(_, node)| !matches!(node, NodeRelease::NotHeld)), "{report}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_waits_for_a_quorum_as_long_as_it_is_valid() {
+async fn a_lease_can_still_be_resumed_after_an_attempt_without_a_quorum() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
@@ -82,9 +84,9 @@ async fn a_lease_waits_for_a_quorum_as_long_as_it_is_valid() {
     assert!(redlock.resume_lease(&lease).await.unwrap().is_valid());
 }
 
-/// As in a process that was started for this lease alone.
+/// This is the situation of a process that was started only to resume the lease.
 #[tokio::test(start_paused = true)]
-async fn a_new_handle_takes_a_lease_up_although_one_of_its_nodes_is_still_connecting() {
+async fn a_new_handle_resumes_a_lease_while_one_node_is_still_connecting() {
     let (nodes, net, builder) = pipes(3);
     let lease = builder.build().unwrap().lock("a").await.unwrap().into_lease().unwrap();
     nodes[0].run(&["DEL", "a"]);
@@ -95,7 +97,7 @@ async fn a_new_handle_takes_a_lease_up_although_one_of_its_nodes_is_still_connec
 }
 
 #[tokio::test(start_paused = true)]
-async fn letting_go_deletes_nothing_and_what_is_lost_cannot_be_handed_over() {
+async fn into_lease_deletes_nothing_and_fails_for_a_lost_lock() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
@@ -116,128 +118,135 @@ async fn letting_go_deletes_nothing_and_what_is_lost_cannot_be_handed_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_a_lease_at_the_end_of_its_maximum_hold_time_is_taken_up_only_from_a_quorum() {
+async fn g1_a_lease_at_its_maximum_hold_time_still_needs_a_quorum_to_be_resumed() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("a").max_hold(TTL / 2).await.unwrap();
     let until = guard.valid_until().unwrap();
     let lease = guard.into_lease().unwrap();
     let guard = redlock.resume_lease(&lease).await.unwrap();
-    assert!(guard.valid_until().unwrap() <= until + Duration::from_millis(1), "it goes along");
+    assert!(
+        guard.valid_until().unwrap() <= until + Duration::from_millis(1),
+        "`max_hold` still applies"
+    );
     drop(guard);
-    eventually("it is given back", async || nodes.iter().all(|node| node.keys().is_empty())).await;
+    eventually("the lock is released", async || nodes.iter().all(|node| node.keys().is_empty()))
+        .await;
     let refused = redlock.resume_lease(&lease).await.unwrap_err();
     assert!(matches!(refused, Error::Lost { .. }), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_lease_that_is_over_when_it_is_taken_up_or_given_back_leaves_no_key_and_is_not_lost_again()
- {
+async fn g4_resuming_or_releasing_an_expired_lease_deletes_its_keys_without_a_lost_event() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().unwrap();
-    let over = async || {
+    let expired_lease = async || {
         let lease = redlock.lock("a").await.unwrap().into_lease().unwrap();
-        let mut written = serde_json::to_value(&lease).unwrap();
-        written["until_ms"] = 0.into();
-        serde_json::from_value::<Lease>(written).unwrap()
+        let mut json = serde_json::to_value(&lease).unwrap();
+        json["until_ms"] = 0.into();
+        serde_json::from_value::<Lease>(json).unwrap()
     };
     let is_empty = async || nodes.iter().all(|node| node.keys().is_empty());
 
-    let lease = over().await;
-    assert!(!is_empty().await, "its keys outlast it");
+    let lease = expired_lease().await;
+    assert!(!is_empty().await, "the keys outlive the lease");
     let refused = redlock.resume_lease(&lease).await.unwrap_err();
     assert!(matches!(refused, Error::Lost { reason: LostReason::Expired, .. }), "{refused}");
-    eventually("taken up too late", is_empty).await;
+    eventually("resuming deletes the keys", is_empty).await;
 
-    let lease = over().await;
+    let lease = expired_lease().await;
     redlock.release_lease(&lease).await.unwrap();
-    eventually("given back too late", is_empty).await;
+    eventually("releasing deletes the keys", is_empty).await;
     assert_eq!(events.count(|event| matches!(event, Event::Lost { .. })), 0);
 }
 
-/// When the lock changes hands, after the request.
-const CHANGE: Duration = Duration::from_millis(300);
-/// A lock that is kept lasts for longer than this.
-const KEPT: Duration = Duration::from_secs(60);
-/// Clock drift, and the time of day, which runs on while a paused test computes.
+/// How long after the request the lock is transferred or downgraded.
+const HANDOVER_DELAY: Duration = Duration::from_millis(300);
+/// How long to wait for the loss of a lock before concluding that it is being renewed indefinitely.
+const LOSS_TIMEOUT: Duration = Duration::from_secs(60);
+/// The tolerance for clock drift, and for the wall clock, which keeps running while time is paused.
 const SLACK: Duration = Duration::from_millis(200);
 
-/// How a lock changes hands.
+/// How a lock is handed over, if at all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Handover {
     None,
     Downgrade,
     Transfer,
 }
 
-/// The guard afterwards.
+/// The guard after the handover.
 enum Held {
-    Alone(Guard),
+    Exclusive(Guard),
     Reading(ReadGuard),
 }
 
 impl Held {
     async fn extend(&self) {
         match self {
-            Self::Alone(guard) => guard.extend().await,
+            Self::Exclusive(guard) => guard.extend().await,
             Self::Reading(guard) => guard.extend().await,
         }
-        .expect("it is held");
+        .expect("the lock is held");
     }
 
     async fn lost(&self) {
         let lost = match self {
-            Self::Alone(guard) => guard.lost(),
+            Self::Exclusive(guard) => guard.lost(),
             Self::Reading(guard) => guard.lost(),
         };
-        drop(timeout(KEPT, lost).await);
+        drop(timeout(LOSS_TIMEOUT, lost).await);
     }
 }
 
-/// What is done with the lock afterwards.
+/// What the test does with the lock after the handover.
 #[derive(Clone, Copy, Debug)]
 enum Then {
     Release,
     /// The guard is kept until the lock is lost.
     Keep,
-    /// The lock is extended once more, then its client is cut off.
+    /// The lock is extended once more, and then its client is cut off from the nodes.
     CutOff,
 }
 
-/// A handle with a TTL and a label that are not those of the lock.
+/// Returns a handle whose TTL and client label differ from the lock's.
 fn other(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).ttl(TTL / 2);
     let builder = builder.max_ttl(MAX_TTL).label("other").connector(Arc::new(net.clone()));
-    builder.build().expect("the settings are good")
+    builder.build().expect("the settings are valid")
 }
 
-async fn change(guard: Guard, way: Way, to: &Redlock) -> Held {
-    match way {
-        Way::None => Held::Alone(guard),
-        Way::Downgrade => Held::Reading(guard.downgrade().await.expect("it is held")),
-        Way::Transfer => {
-            let written = serde_json::to_string(&guard.into_lease().expect("it is held"));
-            let lease: Lease =
-                serde_json::from_str(&written.expect("it has a form")).expect("as written");
-            Held::Alone(to.resume_lease(&lease).await.expect("it is held"))
+async fn hand_over(guard: Guard, handover: Handover, to: &Redlock) -> Held {
+    match handover {
+        Handover::None => Held::Exclusive(guard),
+        Handover::Downgrade => Held::Reading(guard.downgrade().await.expect("the lock is held")),
+        Handover::Transfer => {
+            let json = serde_json::to_string(&guard.into_lease().expect("the lock is held"));
+            let lease: Lease = serde_json::from_str(&json.expect("the lease serializes"))
+                .expect("the lease deserializes");
+            Held::Exclusive(to.resume_lease(&lease).await.expect("the lock is held"))
         }
     }
 }
 
-/// How long after the request the last key ends, and by whom the lock was held after it had changed
-/// hands.
-async fn end(set: fn(LockRequest) -> LockRequest, way: Way, then: Then) -> (Duration, String) {
+/// Runs one scenario. Returns the time from the request until the last key is gone, and the
+/// holder's client label after the handover.
+async fn run_scenario(
+    set: fn(LockRequest) -> LockRequest,
+    handover: Handover,
+    then: Then,
+) -> (Duration, String) {
     let (nodes, net, builder) = pipes(3);
     let (redlock, other) =
-        (builder.label("nightly").build().expect("the label is good"), other(&nodes, &net));
-    other.connect().await.expect("all nodes are well");
-    drop(redlock.lock("warm-up").await.expect("it is free"));
+        (builder.label("nightly").build().expect("the label is valid"), other(&nodes, &net));
+    other.connect().await.expect("the nodes are healthy");
+    drop(redlock.lock("warm-up").await.expect("the lock is free"));
     let begun = Instant::now();
-    let guard = set(redlock.lock("a")).await.expect("it is free");
-    sleep(CHANGE).await;
-    let held = change(guard, way, &other).await;
-    let holders = other.holders("a").await.expect("all nodes are well");
+    let guard = set(redlock.lock("a")).await.expect("the lock is free");
+    sleep(HANDOVER_DELAY).await;
+    let held = hand_over(guard, handover, &other).await;
+    let holders = other.holders("a").await.expect("the nodes are healthy");
     let label = holders.by_quorum.first().and_then(|holder| holder.label.clone());
     match then {
         Then::Release => {}
@@ -255,10 +264,10 @@ async fn end(set: fn(LockRequest) -> LockRequest, way: Way, then: Then) -> (Dura
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_that_changes_hands_keeps_its_settings() {
+async fn a_transferred_or_downgraded_lock_keeps_its_settings() {
     type Set = fn(LockRequest) -> LockRequest;
     let all: [(&str, Set, Then); 5] = [
-        ("without_keeper", |request| request.without_auto_renew(), Then::Keep),
+        ("without_auto_renew", |request| request.without_auto_renew(), Then::Keep),
         ("max_hold", |request| request.max_hold(TTL * 5 / 2), Then::Keep),
         ("hold_at_least", |request| request.hold_at_least(5 * TTL), Then::Release),
         ("ttl", |request| request.ttl(3 * TTL), Then::CutOff),
@@ -266,36 +275,38 @@ async fn a_lock_that_changes_hands_keeps_its_settings() {
     ];
     let mut wrong = Vec::new();
     for (name, set, then) in all {
-        let (expected, label) = end(set, Way::None, then).await;
+        let (expected, label) = run_scenario(set, Handover::None, then).await;
         assert_eq!(label, "nightly");
-        for way in [Way::Downgrade, Way::Transfer] {
-            let (end, label) = end(set, way, then).await;
-            if end.abs_diff(expected) > SLACK || label != "nightly" {
-                wrong.push(format!("{name}, {way:?}: {end:?} by '{label}', not {expected:?}"));
+        for handover in [Handover::Downgrade, Handover::Transfer] {
+            let (duration, label) = run_scenario(set, handover, then).await;
+            if duration.abs_diff(expected) > SLACK || label != "nightly" {
+                wrong.push(format!(
+                    "{name}, {handover:?}: lasted {duration:?} as '{label}', expected {expected:?}"
+                ));
             }
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// A clock as the library's own after the time of day was set forward: it takes that for time in
-/// which the machine was suspended.
+/// A clock that can jump forward. It behaves like the library's default clock, which treats a
+/// forward jump of the wall clock as time during which the machine was suspended.
 #[derive(Debug, Default)]
-struct Stepped(AtomicU64);
+struct JumpingClock(AtomicU64);
 
-impl Stepped {
-    fn by(&self) -> Duration {
+impl JumpingClock {
+    fn offset(&self) -> Duration {
         Duration::from_millis(self.0.load(Ordering::Relaxed))
     }
 }
 
-impl Clock for Stepped {
+impl Clock for JumpingClock {
     fn now(&self) -> std::time::Instant {
-        Instant::now().into_std() + self.by()
+        Instant::now().into_std() + self.offset()
     }
 
     fn wall(&self) -> SystemTime {
-        SystemTime::now() + self.by()
+        SystemTime::now() + self.offset()
     }
 
     fn sleep_until(&self, deadline: std::time::Instant) -> BoxFuture<'static, ()> {
@@ -304,32 +315,35 @@ impl Clock for Stepped {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_of_the_time_of_day_frees_no_lock_before_hold_at_least_is_over() {
+async fn a_wall_clock_jump_does_not_free_a_lock_before_hold_at_least_has_passed() {
     let least = 5 * TTL;
-    for way in [Way::None, Way::Downgrade, Way::Transfer] {
+    for handover in [Handover::None, Handover::Downgrade, Handover::Transfer] {
         for step in [TTL / 4, 2 * least] {
             let (nodes, _net, builder) = pipes(3);
-            let clock = Arc::new(Stepped::default());
-            let redlock = builder.clock(Arc::<Stepped>::clone(&clock)).build().unwrap();
+            let clock = Arc::new(JumpingClock::default());
+            let redlock = builder.clock(Arc::<JumpingClock>::clone(&clock)).build().unwrap();
             drop(redlock.lock("warm-up").await.unwrap());
             let begun = Instant::now();
-            let guard = redlock.lock("a").hold_at_least(least).await.expect("it is free");
+            let guard = redlock.lock("a").hold_at_least(least).await.expect("the lock is free");
             let set_forward = || clock.0.store(step.as_millis() as u64, Ordering::Relaxed);
-            if way == Way::Transfer {
+            if handover == Handover::Transfer {
                 let lease = guard.into_lease().unwrap();
                 set_forward();
-                // By that clock the lease may be over.
+                // The lease may have expired according to the adjusted clock.
                 drop(redlock.resume_lease(&lease).await);
             } else {
-                let held = change(guard, way, &redlock).await;
+                let held = hand_over(guard, handover, &redlock).await;
                 set_forward();
                 drop(held);
             }
             sleep(least - 10 * MS).await;
             let is_held = nodes.iter().all(|node| node.run(&["EXISTS", "a"]).int() == Some(1));
-            assert!(is_held, "{way:?}, {step:?} forward: free before {:?}", begun.elapsed());
+            assert!(is_held, "{handover:?}, jump of {step:?}: freed before {:?}", begun.elapsed());
             sleep(TTL).await;
-            assert!(nodes.iter().all(|node| node.keys().is_empty()), "{way:?}: it is not free");
+            assert!(
+                nodes.iter().all(|node| node.keys().is_empty()),
+                "{handover:?}: the lock was not freed"
+            );
         }
     }
 }

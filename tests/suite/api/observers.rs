@@ -1,5 +1,5 @@
-//! What observers hear, and who hears it: numbers that events carry, two observers of one handle,
-//! and one of two handles.
+//! Tests the numbers that events carry, and how observers can be combined and shared between
+//! handles.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::support::{
     BOUND, Events, MINUTE, TTL, assert_no_residue, cluster, connected, eventually, patient, pipes,
 };
 
-/// The margins of all locks acquired so far.
+/// Returns the margin of each lock acquired so far.
 fn margins(events: &Events) -> Vec<usize> {
     let margin = |event| match event {
         Event::Acquired { margin, .. } => Some(margin),
@@ -19,7 +19,7 @@ fn margins(events: &Events) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn an_acquired_lock_tells_how_many_nodes_more_could_have_failed() {
+async fn the_acquired_event_reports_how_many_more_nodes_could_have_failed() {
     let cluster = cluster(5).await;
     let (redlock, events) = connected(patient(&cluster), 5).await;
     let warm_up = margins(&events).len();
@@ -30,7 +30,7 @@ async fn an_acquired_lock_tells_how_many_nodes_more_could_have_failed() {
         let gone = (0..dead).fold(0, |gone, index| gone | 1 << index);
         events.until_only_gone(&cluster, gone).await;
         redlock.lock("a").await.unwrap().release().await.unwrap();
-        assert_eq!(margins(&events).last(), Some(&(2 - dead)), "{dead} are dead");
+        assert_eq!(margins(&events).last(), Some(&(2 - dead)), "{dead} nodes are down");
     }
     assert_eq!(margins(&events).len(), warm_up + 3);
     for index in 0..2 {
@@ -40,7 +40,7 @@ async fn an_acquired_lock_tells_how_many_nodes_more_could_have_failed() {
 }
 
 #[tokio::test]
-async fn a_release_tells_how_long_the_lock_would_still_have_been_valid() {
+async fn the_released_event_reports_the_remaining_validity() {
     let cluster = cluster(3).await;
     let (redlock, events) = connected(patient(&cluster), 3).await;
     let left = || {
@@ -63,27 +63,28 @@ async fn a_release_tells_how_long_the_lock_would_still_have_been_valid() {
     assert_no_residue(&redlock, &cluster).await;
 }
 
-/// Panics over everything.
+/// An observer that panics on every event.
 struct Panics;
 
 impl Observer for Panics {
     fn observe(&self, event: &Event) {
-        panic!("on purpose, over {event:?}");
+        panic!("deliberate panic on {event:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_panics_keeps_nothing_from_being_done_and_no_other_from_hearing_it() {
+async fn a_panicking_observer_affects_neither_locks_nor_other_observers() {
     let (nodes, _net, builder) = pipes(3);
     let events = Events::default();
     let redlock = builder.observer((Panics, events.clone())).build().unwrap();
-    for ends_by_itself in [false, true] {
+    for expires in [false, true] {
         let guard = redlock.lock("a").without_auto_renew().await.unwrap();
-        if ends_by_itself {
+        if expires {
             tokio::time::sleep(TTL).await;
         }
         drop(guard);
-        eventually("it is free", async || nodes.iter().all(|node| node.keys().is_empty())).await;
+        eventually("the lock is free", async || nodes.iter().all(|node| node.keys().is_empty()))
+            .await;
     }
     redlock.close(BOUND).await.unwrap();
     let count = |what: fn(&Event) -> bool| events.count(what);
@@ -93,7 +94,7 @@ async fn an_observer_that_panics_keeps_nothing_from_being_done_and_no_other_from
 }
 
 #[tokio::test]
-async fn two_observers_hear_the_same_and_one_may_hear_two_handles() {
+async fn paired_observers_get_the_same_events_and_can_be_shared_between_handles() {
     let cluster = cluster(3).await;
     let (first, second) = (Events::default(), Events::default());
     let shared: Arc<dyn Observer> = Arc::new(second.clone());

@@ -1,5 +1,6 @@
-//! `lock(..).run(work)`: when the work is begun, how it ends, and what is returned. That nothing
-//! stays behind wherever the call is dropped is shown in `residue.rs`.
+//! Tests when `lock(..).run(work)` starts and stops the work, and what it returns.
+//!
+//! `release/cancellation.rs` checks that dropping the call at any point leaves no keys behind.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -13,7 +14,7 @@ use tokio::time::{Instant, advance, sleep};
 use crate::support::{MS, TTL, margin, pipes};
 
 async fn is_free(redlock: &Redlock) -> bool {
-    redlock.try_lock("a").await.expect("the nodes answer").is_some()
+    redlock.try_lock("a").await.expect("the nodes reply").is_some()
 }
 
 #[tokio::test(start_paused = true)]
@@ -29,7 +30,7 @@ async fn work_runs_under_the_lock_and_not_before() {
     let ran = redlock.lock("a").run(work);
     let released = async {
         sleep(3 * TTL).await;
-        assert!(!begun.get(), "the lock is still held by another");
+        assert!(!begun.get(), "the work started while the lock was held elsewhere");
         other.release().await.unwrap();
     };
     let (was_free, ()) = tokio::join!(ran, released);
@@ -38,11 +39,11 @@ async fn work_runs_under_the_lock_and_not_before() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_whose_lock_another_client_holds_is_not_begun() {
+async fn work_does_not_start_if_another_client_holds_the_lock() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock("a").await.unwrap();
-    let never = || async { panic!("the lock is held by another") };
+    let never = || async { panic!("the work ran without the lock") };
     assert!(redlock.try_lock("a").run(never()).await.unwrap().is_none());
     assert!(redlock.try_lock("a").fenced().run(|_| never()).await.unwrap().is_none());
     let late = redlock.lock("a").wait_for(MS).run(never()).await.unwrap_err();
@@ -51,9 +52,9 @@ async fn work_whose_lock_another_client_holds_is_not_begun() {
     assert_eq!(redlock.try_lock("a").run(async { 7 }).await.unwrap(), Some(7));
 }
 
-/// Else a scheduler would run a finished job again.
+/// If this returned an error, a scheduler would run the finished job again.
 #[tokio::test(start_paused = true)]
-async fn work_that_ended_under_its_lock_is_no_failure_whatever_has_become_of_the_nodes() {
+async fn work_that_finished_under_its_lock_succeeds_even_if_the_nodes_have_failed() {
     let faults: [fn(&EmbeddedNode); 3] =
         [EmbeddedNode::crash, EmbeddedNode::pause, EmbeddedNode::wipe];
     for (fault, count) in faults.iter().flat_map(|fault| [(fault, 1), (fault, 3), (fault, 5)]) {
@@ -67,9 +68,9 @@ async fn work_that_ended_under_its_lock_is_no_failure_whatever_has_become_of_the
     }
 }
 
-/// Another client may have had the lock before this work ended.
+/// Another client may have held the lock before the work finished.
 #[tokio::test(start_paused = true)]
-async fn work_that_holds_up_its_thread_until_the_lock_is_over_is_told_as_lost() {
+async fn work_that_blocks_its_thread_until_the_lock_expires_returns_lost() {
     let (_nodes, _net, builder) = pipes(5);
     let stalls = async { advance(2 * TTL).now_or_never() };
     let lost = builder.build().unwrap().lock("a").run(stalls).await.unwrap_err();
@@ -77,7 +78,7 @@ async fn work_that_holds_up_its_thread_until_the_lock_is_over_is_told_as_lost() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_is_dropped_at_the_notice_of_loss_which_says_that_it_was_begun() {
+async fn work_is_dropped_when_the_lock_is_lost_and_the_error_is_not_retryable() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let start = Instant::now();
@@ -87,15 +88,15 @@ async fn work_is_dropped_at_the_notice_of_loss_which_says_that_it_was_begun() {
     };
     let lost = redlock.lock("a").run(work).await.unwrap_err();
     assert!(matches!(lost, Error::Lost { reason: LostReason::Expired, .. }), "{lost}");
-    assert!(!lost.is_worth_retrying(), "the work was begun");
+    assert!(!lost.is_worth_retrying(), "the work had already started");
     assert!(start.elapsed() <= TTL - margin(TTL), "{:?}", start.elapsed());
 }
 
-/// Work that still writes while the next holder begins would be two holders.
+/// Otherwise, the work could still be writing after the next holder has started.
 #[tokio::test(start_paused = true)]
-async fn work_is_gone_before_the_lock_is_released() {
-    struct Last<'a>(&'a [EmbeddedNode]);
-    impl Drop for Last<'_> {
+async fn work_is_dropped_before_the_lock_is_released() {
+    struct AssertLockedOnDrop<'a>(&'a [EmbeddedNode]);
+    impl Drop for AssertLockedOnDrop<'_> {
         fn drop(&mut self) {
             assert!(self.0.iter().all(|node| node.keys().contains(&"a".to_owned())));
         }
@@ -103,22 +104,24 @@ async fn work_is_gone_before_the_lock_is_released() {
     let (nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let work = async {
-        let _last = Last(&nodes);
+        let _check = AssertLockedOnDrop(&nodes);
         pending::<()>().await;
     };
     let dropped = tokio::time::timeout(TTL, redlock.lock("a").run(work)).await;
-    assert!(dropped.is_err(), "it never ends by itself");
-    assert!(is_free(&redlock).await, "the lock is released where the call is dropped");
+    assert!(dropped.is_err(), "the work never finishes");
+    assert!(is_free(&redlock).await, "dropping the call releases the lock");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_panic_in_the_work_releases_the_lock() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
-    let ran = redlock.lock("a").run(async { panic!("as planned") });
+    let ran = redlock.lock("a").run(async { panic!("deliberate panic") });
     assert!(AssertUnwindSafe(ran).catch_unwind().await.is_err());
-    let ran =
-        redlock.lock("a").fenced().run(|_| -> std::future::Ready<()> { panic!("as planned") });
+    let ran = redlock
+        .lock("a")
+        .fenced()
+        .run(|_| -> std::future::Ready<()> { panic!("deliberate panic") });
     assert!(AssertUnwindSafe(ran).catch_unwind().await.is_err());
     assert!(is_free(&redlock).await);
 }
@@ -132,9 +135,9 @@ async fn fenced_work_gets_the_token_of_its_lock() {
     assert!(second.is_some_and(|second| second > first), "{first:?}, then {second:?}");
 }
 
-/// As a web server needs it: the task goes on where its caller is dropped.
+/// A web server needs this, because a spawned task keeps running when its caller is dropped.
 #[tokio::test(start_paused = true)]
-async fn the_call_can_be_a_task_of_its_own() {
+async fn the_call_can_be_spawned_as_a_task() {
     let (_nodes, _net, builder) = pipes(5);
     let redlock = builder.build().unwrap();
     let plain = tokio::spawn(redlock.lock("a").run(async { 1 })).await.unwrap().unwrap();

@@ -1,5 +1,5 @@
-//! Jobs that succeed once (G9), on servers: in which order the nodes hear of a success, what they
-//! may forget, and what a user needs.
+//! Tests run-once jobs (guarantee G9): when the completion record is written, how many nodes may
+//! lose it, and which ACL permissions it needs.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::{BOUND, cluster_in_plain, of_user, pipes, set_user};
 
-/// Long enough for a new connection.
-const SOON: Duration = Duration::from_secs(3);
+/// Enough time for the client to reconnect.
+const RECONNECT_TIME: Duration = Duration::from_secs(3);
 
-async fn run(redlock: &Redlock, label: &str) -> Option<Result<(), Error>> {
-    redlock.lock("a").run_once(label, async { Ok(()) }).await.expect("the nodes are well")
+async fn run(redlock: &Redlock, run_id: &str) -> Option<Result<(), Error>> {
+    redlock.lock("a").run_once(run_id, async { Ok(()) }).await.expect("the nodes are healthy")
 }
 
-fn with_record(nodes: &[EmbeddedNode], label: &str) -> String {
-    let key = format!("quorlock:done:a {label}");
+fn with_record(nodes: &[EmbeddedNode], run_id: &str) -> String {
+    let key = format!("quorlock:done:a {run_id}");
     nodes.iter().map(|node| if node.keys().contains(&key) { '1' } else { '0' }).collect()
 }
 
@@ -36,7 +36,7 @@ async fn g9_a_success_is_recorded_before_the_lock_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g9_a_success_is_recorded_although_the_call_is_dropped_and_the_nodes_are_frozen() {
+async fn g9_a_success_is_recorded_even_if_the_call_is_dropped_while_the_nodes_are_frozen() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     let work = async {
@@ -45,14 +45,14 @@ async fn g9_a_success_is_recorded_although_the_call_is_dropped_and_the_nodes_are
     };
     let dropped = timeout(Duration::from_millis(1), redlock.lock("a").run_once("1", work)).await;
     assert!(dropped.is_err());
-    sleep(SOON).await;
+    sleep(RECONNECT_TIME).await;
     nodes.iter().for_each(EmbeddedNode::resume);
-    redlock.close(BOUND).await.expect("every node confirms it");
+    redlock.close(BOUND).await.expect("every node confirms the record");
     assert_eq!(with_record(&nodes, "1"), "111");
 }
 
 #[tokio::test(start_paused = true)]
-async fn g9_the_last_node_with_the_record_is_enough_and_the_others_get_it_from_there() {
+async fn g9_a_record_on_one_node_is_enough_and_is_copied_to_the_others() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     nodes[0].crash();
@@ -60,31 +60,31 @@ async fn g9_the_last_node_with_the_record_is_enough_and_the_others_get_it_from_t
     nodes[0].restart().unwrap();
     nodes[1].crash();
     nodes[1].restart().unwrap();
-    sleep(SOON).await;
-    // The first one was sent the record when it was back.
+    sleep(RECONNECT_TIME).await;
+    // Node 0 received the pending record when it came back, so restart it once more.
     nodes[0].crash();
     nodes[0].restart().unwrap();
-    sleep(SOON).await;
+    sleep(RECONNECT_TIME).await;
     assert_eq!(with_record(&nodes, "1"), "001");
     assert!(run(&redlock, "1").await.is_none());
-    sleep(SOON).await;
+    sleep(RECONNECT_TIME).await;
     assert_eq!(with_record(&nodes, "1"), "111");
 }
 
 #[tokio::test]
-async fn g9_a_user_without_the_right_to_the_record_is_told_before_any_work() {
+async fn g9_a_user_without_permission_for_the_record_fails_before_the_work_starts() {
     let cluster = cluster_in_plain(3).await;
     if cluster.backend() != Backend::Processes {
-        eprintln!("skipped: only processes have users");
+        eprintln!("skipped: this test needs ACL users on the processes backend");
         return;
     }
     set_user(&cluster, "locker", &["~a", "&*", "+@all"]).await;
     let redlock = of_user(&cluster, "locker");
-    redlock.lock("a").run(async {}).await.expect("it may lock");
-    let _held = redlock.lock("a").await.expect("it may lock");
-    // At once, although another one has the lock.
-    let job = redlock.lock("a").run_once("1", async { Err::<(), _>("it has begun") });
-    let Err(error) = job.await else { panic!("it has begun") };
+    redlock.lock("a").run(async {}).await.expect("the user may lock");
+    let _held = redlock.lock("a").await.expect("the user may lock");
+    // The call fails immediately, even though the lock is held.
+    let job = redlock.lock("a").run_once("1", async { Err::<(), _>("the work has started") });
+    let Err(error) = job.await else { panic!("the work must not start") };
     assert!(!error.is_worth_retrying(), "{error}");
     let Error::NoQuorum { failures, .. } = error else { panic!("{error}") };
     assert!(failures.iter().all(|failure| failure.kind() == NodeErrorKind::Misconfigured));

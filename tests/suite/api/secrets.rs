@@ -1,5 +1,5 @@
-//! Passwords and tokens: no message, debug output or event contains one, and a password may change
-//! at any login.
+//! Tests that no message, debug output or event contains a password or a lock value, and that
+//! credentials are requested again for each login.
 
 use crate::support::{
     BOUND, Events, MAX_TTL, TTL, connected, eventually, node_name, on, open_cluster, pipes,
@@ -14,55 +14,55 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
-/// What has to be written otherwise in a URL.
+/// A password with characters that must be percent-encoded in a URL.
 const PASSWORD: &str = "op/en:ses@me";
 const PASSWORD_IN_URL: &str = "op%2Fen%3Ases%40me";
 const WRONG_PASSWORD: &str = "open-barley";
 
 #[tokio::test]
-async fn g8_no_message_debug_output_or_event_tells_a_password_or_a_token() {
-    let cluster = guarded().await;
-    let mut seen = Seen::default();
+async fn g8_no_message_debug_output_or_event_reveals_a_password_or_a_lock_value() {
+    let cluster = cluster_with_password().await;
+    let mut output = Output::default();
     let events = Events::default();
     let builder = on(urls(&cluster, PASSWORD_IN_URL)).ttl(TTL).observer(events.clone());
-    seen.shown(&builder);
+    output.debug(&builder);
     let redlock = builder.build().unwrap();
-    seen.shown(&redlock);
-    seen.shown(&redlock.lock("report"));
-    seen.shown(&redlock.try_lock("report"));
+    output.debug(&redlock);
+    output.debug(&redlock.lock("report"));
+    output.debug(&redlock.try_lock("report"));
 
     let guard = redlock.lock("report").await.unwrap();
-    seen.shown(&guard);
-    seen.shown(&guard.lost());
-    let tokens = tokens(&cluster, "report").await;
-    seen.error(redlock.lock("report").wait_for(TTL / 20).await);
+    output.debug(&guard);
+    output.debug(&guard.lost());
+    let secrets = lock_secrets(&cluster, "report").await;
+    output.error(redlock.lock("report").wait_for(TTL / 20).await);
     guard.extend().await.unwrap();
     for index in 0..2 {
         cluster.node(index).pause().await.unwrap();
     }
     let report = guard.release().await.unwrap();
-    seen.shown(&report);
-    seen.said(&report);
+    output.debug(&report);
+    output.display(&report);
     cluster.node(2).pause().await.unwrap();
-    seen.error(redlock.try_lock("report").await);
-    seen.error(redlock.close(TTL / 20).await);
+    output.error(redlock.try_lock("report").await);
+    output.error(redlock.close(TTL / 20).await);
     for index in 0..3 {
         cluster.node(index).crash().await.unwrap();
     }
-    eventually("the losses are noticed", async || {
+    eventually("the crashes are detected", async || {
         (0..3).all(|index| !events.is_connected(&node_name(&cluster, index)))
     })
     .await;
-    events.all().iter().for_each(|event| seen.shown(event));
+    events.all().iter().for_each(|event| output.debug(event));
 
-    seen.assert_hides(&[PASSWORD, PASSWORD_IN_URL, "ses@me"]);
-    seen.assert_hides(&tokens.iter().map(String::as_str).collect::<Vec<_>>());
+    output.assert_hides(&[PASSWORD, PASSWORD_IN_URL, "ses@me"]);
+    output.assert_hides(&secrets.iter().map(String::as_str).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn g8_a_wrong_password_is_named_as_what_is_wrong_and_not_repeated() {
-    let cluster = guarded().await;
-    let mut seen = Seen::default();
+async fn g8_a_wrong_password_is_reported_without_being_revealed() {
+    let cluster = cluster_with_password().await;
+    let mut output = Output::default();
     for (urls, kind, hint) in [
         (
             urls(&cluster, WRONG_PASSWORD),
@@ -78,21 +78,22 @@ async fn g8_a_wrong_password_is_named_as_what_is_wrong_and_not_repeated() {
         assert!(failures.len() >= 3, "{failures:?}");
         for failure in failures {
             assert_eq!(failure.kind(), kind);
-            let said = format!("{}: {kind} (", failure.node());
-            assert!(failure.to_string().starts_with(&said), "{failure}");
+            let prefix = format!("{}: {kind} (", failure.node());
+            assert!(failure.to_string().starts_with(&prefix), "{failure}");
             assert!(failure.to_string().contains(hint), "{failure}");
-            assert!(failure.to_string().ends_with("`credentials`"), "what to do: {failure}");
-            assert!(refused.to_string().contains(&failure.to_string()), "{refused}");
+            let advice = "username and password in the node's URL or in the client's settings";
+            assert!(failure.to_string().ends_with(advice), "the advice is missing: {failure}");
+            assert!(refused.to_string().contains(&format!("{failure:?}")), "{refused}");
         }
-        seen.error::<()>(Err(refused));
-        events.all().iter().for_each(|event| seen.shown(event));
+        output.error::<()>(Err(refused));
+        events.all().iter().for_each(|event| output.debug(event));
     }
-    seen.assert_hides(&[WRONG_PASSWORD, PASSWORD, PASSWORD_IN_URL]);
+    output.assert_hides(&[WRONG_PASSWORD, PASSWORD, PASSWORD_IN_URL]);
 }
 
 #[test]
-fn g8_a_bad_url_is_refused_without_a_word_of_its_password() {
-    let mut seen = Seen::default();
+fn g8_an_invalid_url_is_rejected_without_revealing_its_password() {
+    let mut output = Output::default();
     for url in [
         format!("redis://:{PASSWORD_IN_URL}@host:notaport"),
         format!("redis://:{PASSWORD_IN_URL}@"),
@@ -100,7 +101,7 @@ fn g8_a_bad_url_is_refused_without_a_word_of_its_password() {
         format!("redis://:{PASSWORD_IN_URL}@host/notanumber"),
         format!("redi://:{PASSWORD_IN_URL}@host"),
         format!(":{PASSWORD_IN_URL}@host"),
-        // Written as it is, a password can end the host, the path or the URL.
+        // An unencoded password can contain characters that end the host, the path or the URL.
         format!("redis://user:6379#{PASSWORD}@host"),
         format!("redis://ses@me:6379?{PASSWORD}@host"),
         format!("redis://:{PASSWORD_IN_URL}@one,:{PASSWORD_IN_URL}@two"),
@@ -109,34 +110,37 @@ fn g8_a_bad_url_is_refused_without_a_word_of_its_password() {
         format!("redis://host?password={PASSWORD_IN_URL}&ses%40me=x"),
     ] {
         let builder = Redlock::builder([url.clone()]);
-        seen.shown(&builder);
+        output.debug(&builder);
         let refused = builder.build();
         assert!(refused.is_err(), "{url}");
-        seen.error(refused);
+        output.error(refused);
     }
-    seen.assert_hides(&[PASSWORD, PASSWORD_IN_URL, "ses@me", "ses%40me"]);
+    output.assert_hides(&[PASSWORD, PASSWORD_IN_URL, "ses@me", "ses%40me"]);
 }
 
-/// Everything that was shown to anybody.
+/// Collects all the text that a user could see.
 #[derive(Default)]
-struct Seen(String);
+struct Output(String);
 
-impl Seen {
-    fn shown(&mut self, what: &impl Debug) {
-        writeln!(self.0, "{what:?}\n{what:#?}").expect("memory does not fail");
+impl Output {
+    fn debug(&mut self, what: &impl Debug) {
+        writeln!(self.0, "{what:?}\n{what:#?}").expect("writing to a string succeeds");
     }
 
-    fn said(&mut self, what: &impl Display) {
-        writeln!(self.0, "{what}").expect("memory does not fail");
+    fn display(&mut self, what: &impl Display) {
+        writeln!(self.0, "{what}").expect("writing to a string succeeds");
     }
 
-    /// Message and debug output of an error, of its nodes' failures, and of all that lies behind
-    /// them.
+    /// Records the `Display` and `Debug` output of an error, of its node failures, and of every
+    /// error in their source chains.
+    ///
+    /// A `NodeError` omits an underlying error from its `Display` output, so that alone would not
+    /// reveal every leak.
     #[track_caller]
     fn error<T>(&mut self, outcome: Result<T, Error>) {
-        let Err(error) = outcome else { panic!("it went well") };
-        self.shown(&error);
-        self.said(&error);
+        let Err(error) = outcome else { panic!("expected an error") };
+        self.debug(&error);
+        self.display(&error);
         let failures = match &error {
             Error::NoQuorum { failures, .. } => failures.as_slice(),
             _ => &[],
@@ -144,7 +148,7 @@ impl Seen {
         let roots = failures.iter().map(|failure| failure as &dyn std::error::Error);
         for root in roots.chain(error.source()) {
             for cause in std::iter::successors(Some(root), |&cause| cause.source()) {
-                writeln!(self.0, "{cause} {cause:?}").expect("memory does not fail");
+                writeln!(self.0, "{cause} {cause:?}").expect("writing to a string succeeds");
             }
         }
     }
@@ -154,20 +158,20 @@ impl Seen {
         assert!(!self.0.is_empty());
         for secret in secrets {
             let leak = self.0.lines().find(|line| line.contains(secret));
-            assert!(leak.is_none(), "a secret leaks: {}", leak.unwrap_or_default());
+            assert!(leak.is_none(), "a secret leaked: {}", leak.unwrap_or_default());
         }
     }
 }
 
-/// Five nodes that ask for [`PASSWORD`].
-async fn guarded() -> Cluster {
+/// Starts five nodes that require [`PASSWORD`].
+async fn cluster_with_password() -> Cluster {
     let cluster = open_cluster(5).await;
     for node in cluster.nodes() {
         match node.embedded() {
             Some(node) => node.set_password(Some(PASSWORD)),
             None => {
                 let set = node.command(&["CONFIG", "SET", "requirepass", PASSWORD]).await;
-                set.expect("the node takes a password");
+                set.expect("the password is set");
             }
         }
     }
@@ -179,56 +183,56 @@ fn urls(cluster: &Cluster, password: &str) -> Vec<String> {
     cluster.urls().iter().map(|url| url.replace("redis://", &with)).collect()
 }
 
-/// The secret parts of what the key holds on the nodes.
-async fn tokens(cluster: &Cluster, key: &str) -> Vec<String> {
-    let mut tokens = Vec::new();
+/// Returns the secret part of the lock value from each node that has `key`.
+async fn lock_secrets(cluster: &Cluster, key: &str) -> Vec<String> {
+    let mut secrets = Vec::new();
     for url in urls(cluster, PASSWORD_IN_URL) {
-        let client = redis::Client::open(url).expect("a good URL");
+        let client = redis::Client::open(url).expect("the URL is valid");
         let node = client.get_multiplexed_async_connection().await;
         let mut get = redis::cmd("GET");
-        let value = get.arg(key).query_async(&mut node.expect("the right password")).await;
-        let value: Option<String> = value.expect("the node answers");
+        let value = get.arg(key).query_async(&mut node.expect("the password is correct")).await;
+        let value: Option<String> = value.expect("the node replies");
         let secret =
             value.and_then(|value| value.split_once(':').map(|(_, secret)| secret.to_owned()));
-        tokens.extend(secret);
+        secrets.extend(secret);
     }
-    assert!(tokens.len() >= 3 && tokens.iter().all(|token| token.len() == 32), "{tokens:?}");
-    tokens
+    assert!(secrets.len() >= 3 && secrets.iter().all(|secret| secret.len() == 32), "{secrets:?}");
+    secrets
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_password_that_changes_is_asked_for_at_the_next_login_and_connections_go_on() {
+async fn a_changed_password_is_fetched_at_the_next_login_and_open_connections_keep_working() {
     let (nodes, _net, builder) = pipes(3);
     let set = |password: &str| nodes.iter().for_each(|node| node.set_password(Some(password)));
     set("first");
-    let (password, asked) = (Arc::new(Mutex::new("first")), Arc::new(AtomicUsize::new(0)));
+    let (password, calls) = (Arc::new(Mutex::new("first")), Arc::new(AtomicUsize::new(0)));
     let builder = builder.credentials({
-        let (password, asked) = (Arc::clone(&password), Arc::clone(&asked));
+        let (password, calls) = (Arc::clone(&password), Arc::clone(&calls));
         move |_| {
-            asked.fetch_add(1, Ordering::SeqCst);
+            calls.fetch_add(1, Ordering::SeqCst);
             let password = password.lock().unwrap().to_owned();
             async move { Ok((String::new(), password)) }
         }
     });
     let (redlock, _) = connected(builder.durable_nodes(), 3).await;
-    assert_eq!(asked.load(Ordering::SeqCst), 3);
+    assert_eq!(calls.load(Ordering::SeqCst), 3);
 
     set("second");
-    drop(redlock.try_lock("a").await.unwrap().expect("who is logged in stays so"));
+    drop(redlock.try_lock("a").await.unwrap().expect("existing connections stay logged in"));
     *password.lock().unwrap() = "second";
     for node in &nodes {
         node.crash_intact();
         node.restart().unwrap();
     }
-    eventually("all are back", async || {
+    eventually("a quorum has reconnected", async || {
         redlock.try_lock("a").await.is_ok_and(|guard| guard.is_some())
     })
     .await;
-    assert!(asked.load(Ordering::SeqCst) >= 5, "a quorum of the second logins");
+    assert!(calls.load(Ordering::SeqCst) >= 5, "a quorum has logged in again");
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_that_cannot_be_had_are_told_as_why_a_node_is_down() {
+async fn a_credentials_error_is_reported_as_the_reason_a_node_is_down() {
     let (_nodes, _net, builder) = pipes(3);
     let vault = |node: &str| {
         let why = io::Error::other(format!("the vault has nothing for {node}"));
@@ -244,24 +248,24 @@ async fn credentials_that_cannot_be_had_are_told_as_why_a_node_is_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g7_credentials_that_panic_are_a_node_that_is_down_and_hang_nobody() {
+async fn g7_a_panicking_credentials_callback_marks_the_node_down_instead_of_hanging() {
     let (_nodes, _net, builder) = pipes(3);
     let vault = |node: &str| {
-        assert!(node.is_empty(), "the vault is on fire");
+        assert!(node.is_empty(), "deliberate panic in the callback");
         async { Ok((String::new(), String::new())) }
     };
     let redlock = builder.credentials(vault).build().unwrap();
-    let asked = tokio::time::timeout(Duration::from_secs(60), redlock.try_lock("a")).await;
-    let error = asked.expect("nobody hangs").unwrap_err();
-    assert!(error.to_string().contains("asking for credentials panicked"), "{error}");
+    let outcome = tokio::time::timeout(Duration::from_secs(60), redlock.try_lock("a")).await;
+    let error = outcome.expect("the call does not hang").unwrap_err();
+    assert!(error.to_string().contains("the credentials callback panicked"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn credentials_that_never_come_do_not_hold_up_the_other_nodes() {
+async fn pending_credentials_for_one_node_do_not_delay_the_others() {
     let (nodes, _net, builder) = pipes(3);
     nodes.iter().for_each(|node: &EmbeddedNode| node.set_password(Some("open")));
     let first = nodes[0].name();
-    let ask = move |node: &str| {
+    let callback = move |node: &str| {
         let never = node.starts_with(&first);
         async move {
             if never {
@@ -270,30 +274,30 @@ async fn credentials_that_never_come_do_not_hold_up_the_other_nodes() {
             Ok((String::new(), "open".to_owned()))
         }
     };
-    let redlock = builder.credentials(ask).build().unwrap();
+    let redlock = builder.credentials(callback).build().unwrap();
     let begun = tokio::time::Instant::now();
     drop(redlock.try_lock("a").await.unwrap().expect("two of three are a quorum"));
     assert!(begun.elapsed() < Duration::from_millis(10), "{:?}", begun.elapsed());
 }
 
-/// A vault whose client knows no futures.
+/// Simulates a secrets manager whose client library is synchronous.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn g3_credentials_that_block_do_not_hold_up_the_other_nodes() {
+async fn g3_a_blocking_credentials_callback_does_not_delay_the_other_nodes() {
     let nodes: Vec<_> = (0..3).map(|i| EmbeddedNode::pipe(format!("node-{i}"))).collect();
     EmbeddedNode::bootstrap(&nodes, MAX_TTL);
-    let (open, door) = mpsc::channel::<()>();
-    let door = Mutex::new(door);
-    let ask = move |node: &str| {
+    let (unblock, blocked) = mpsc::channel::<()>();
+    let blocked = Mutex::new(blocked);
+    let callback = move |node: &str| {
         if node.starts_with("node-0") {
-            // Until the other end is dropped.
-            let _ = door.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            // Block until the sender is dropped.
+            let _ = blocked.lock().unwrap_or_else(PoisonError::into_inner).recv();
         }
         async { Ok((String::new(), String::new())) }
     };
     let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url)).max_ttl(MAX_TTL).ttl(TTL);
     let builder = builder.connector(Arc::new(PipeNet::new(nodes.iter().cloned())));
-    let redlock = builder.time_limit(BOUND).credentials(ask).build().unwrap();
-    let asked = tokio::time::timeout(BOUND, redlock.try_lock("a")).await;
-    drop(asked.expect("two of three are a quorum").unwrap().expect("nobody has it"));
-    drop(open);
+    let redlock = builder.time_limit(BOUND).credentials(callback).build().unwrap();
+    let outcome = tokio::time::timeout(BOUND, redlock.try_lock("a")).await;
+    drop(outcome.expect("two of three are a quorum").unwrap().expect("the lock is free"));
+    drop(unblock);
 }

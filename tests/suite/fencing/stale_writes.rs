@@ -1,5 +1,6 @@
-//! The store that a lock protects, and a holder that writes to it after it was stopped for longer
-//! than its lock lasted. What no lock can prevent, and what a fencing token does about it (promise
+//! Tests a holder that is paused until its lock expires, and then writes to the protected store.
+//!
+//! No lock can prevent such a write, but a store that checks fencing tokens rejects it (guarantee
 //! G2).
 
 use quorlock_testkit::{Cluster, Node};
@@ -10,7 +11,7 @@ use crate::support::{cluster, eventually, holders};
 const RESOURCE: &str = "invoice:42";
 const NODES: usize = 5;
 
-/// Remembers the highest token that it has seen, and refuses what is below.
+/// A store that remembers the highest token it has seen, and rejects writes with a lower token.
 #[derive(Default)]
 struct Store {
     highest: u64,
@@ -29,101 +30,104 @@ impl Store {
 }
 
 fn start(cluster: &Cluster, fenced: &str) -> OtherProcess {
-    // Tokens are for when all else has failed: nodes that forgot vote here.
-    let trusting = ("--quarantine", "off");
-    let options = [("--resource", RESOURCE), ("--ttl", "600"), ("--fenced", fenced), trusting];
+    // Tokens are the last line of defense, so let nodes that have lost their data vote.
+    let no_quarantine = ("--quarantine", "off");
+    let options = [("--resource", RESOURCE), ("--ttl", "600"), ("--fenced", fenced), no_quarantine];
     OtherProcess::start("hold", &cluster.urls(), &options)
 }
 
-/// What it writes with, whatever it says before.
+/// Returns the token that `process` writes with, skipping any `acquired` and `lost` lines.
 async fn written(process: &mut OtherProcess) -> u64 {
     loop {
         let line = process.hear().await;
         if let Some(token) = line.strip_prefix("write ") {
-            return token.parse().expect("a number");
+            return token.parse().expect("the token is a number");
         }
         assert!(line.starts_with("acquired") || line.starts_with("lost"), "{line}");
     }
 }
 
-/// One after the other: nothing, a node that freezes, one that restarts with nothing, two that are
-/// away.
-async fn strike(turn: usize, cluster: &Cluster) {
-    let nodes: [&Node; 2] = [&cluster.nodes()[turn % NODES], &cluster.nodes()[(turn + 2) % NODES]];
-    match turn % 4 {
+/// Injects a fault that depends on `iteration`. The cycle is: no fault, one frozen node, one node that
+/// restarts empty, and two unavailable nodes.
+async fn inject_fault(iteration: usize, cluster: &Cluster) {
+    let nodes: [&Node; 2] =
+        [&cluster.nodes()[iteration % NODES], &cluster.nodes()[(iteration + 2) % NODES]];
+    match iteration % 4 {
         0 => {}
-        1 => nodes[0].pause().await.expect("it runs"),
+        1 => nodes[0].pause().await.expect("the node is running"),
         2 => {
-            nodes[0].crash().await.expect("it runs");
-            nodes[0].restart().await.expect("it can");
+            nodes[0].crash().await.expect("the node is running");
+            nodes[0].restart().await.expect("the node restarts");
         }
         _ => {
-            nodes[0].pause().await.expect("it runs");
-            nodes[1].crash().await.expect("it runs");
+            nodes[0].pause().await.expect("the node is running");
+            nodes[1].crash().await.expect("the node is running");
         }
     }
 }
 
-async fn heal(turn: usize, cluster: &Cluster) {
-    let nodes: [&Node; 2] = [&cluster.nodes()[turn % NODES], &cluster.nodes()[(turn + 2) % NODES]];
-    if turn % 4 == 1 || turn % 4 == 3 {
-        nodes[0].resume().await.expect("it was paused");
+async fn heal(iteration: usize, cluster: &Cluster) {
+    let nodes: [&Node; 2] =
+        [&cluster.nodes()[iteration % NODES], &cluster.nodes()[(iteration + 2) % NODES]];
+    if iteration % 4 == 1 || iteration % 4 == 3 {
+        nodes[0].resume().await.expect("the node was paused");
     }
-    if turn % 4 == 3 {
-        nodes[1].restart().await.expect("it was down");
+    if iteration % 4 == 3 {
+        nodes[1].restart().await.expect("the node was down");
     }
 }
 
-/// A holder is stopped, loses its lock, and writes when it goes on; meanwhile another has held it
-/// and written.
-async fn stale_write(turn: usize, cluster: &Cluster, fenced: &str, store: &mut Store) {
+/// Pauses a holder until a second client has acquired the lock and written to `store`. Then resumes
+/// the first holder, which writes too.
+async fn stale_write(iteration: usize, cluster: &Cluster, fenced: &str, store: &mut Store) {
     let mut stale = start(cluster, fenced);
     stale.expect("acquired").await;
-    eventually("all that can hold it", async || holders(cluster, RESOURCE).await == "11111").await;
+    eventually("every node holds the lock", async || holders(cluster, RESOURCE).await == "11111")
+        .await;
     stale.stall();
-    strike(turn, cluster).await;
+    inject_fault(iteration, cluster).await;
     let mut later = start(cluster, fenced);
     later.expect("acquired").await;
     later.tell("write").await;
-    store.write("the later one", written(&mut later).await);
+    store.write("later holder", written(&mut later).await);
     stale.tell("write").await;
     stale.go_on();
-    store.write("the stale one", written(&mut stale).await);
-    heal(turn, cluster).await;
+    store.write("stale holder", written(&mut stale).await);
+    heal(iteration, cluster).await;
     later.tell("release").await;
     later.end().await;
     stale.end().await;
-    eventually("nothing is left", async || holders(cluster, RESOURCE).await == "00000").await;
+    eventually("no key remains", async || holders(cluster, RESOURCE).await == "00000").await;
 }
 
 #[tokio::test]
-async fn g2_a_fenced_store_accepts_no_write_of_a_stopped_holder() {
+async fn g2_a_fenced_store_rejects_writes_from_a_paused_holder() {
     let (cluster, mut store) = (cluster(NODES).await, Store::default());
-    for turn in 0..8 {
-        stale_write(turn, &cluster, "true", &mut store).await;
-        assert_eq!((store.writer, store.refused), ("the later one", turn + 1));
+    for iteration in 0..8 {
+        stale_write(iteration, &cluster, "true", &mut store).await;
+        assert_eq!((store.writer, store.refused), ("later holder", iteration + 1));
     }
 }
 
-/// The same without tokens: if this fails, the test above proves nothing.
+/// This is the control for the previous test, which proves nothing unless this test passes.
 #[tokio::test]
-async fn without_a_token_the_write_of_a_stopped_holder_overwrites_a_later_one() {
+async fn without_a_token_a_paused_holder_overwrites_a_later_write() {
     let (cluster, mut store) = (cluster(NODES).await, Store::default());
-    for turn in 0..2 {
-        stale_write(turn, &cluster, "false", &mut store).await;
-        assert_eq!((store.writer, store.refused), ("the stale one", 0));
+    for iteration in 0..2 {
+        stale_write(iteration, &cluster, "false", &mut store).await;
+        assert_eq!((store.writer, store.refused), ("stale holder", 0));
     }
 }
 
 #[tokio::test]
-async fn the_script_of_the_manual_refuses_an_older_token() {
+async fn the_script_in_the_manual_rejects_an_older_token() {
     let doc = include_str!("../../../docs/fencing.md");
-    let script = doc.split("```lua\n").nth(1).expect("it is there");
-    let script = script.split("```").next().expect("it ends");
+    let script = doc.split("```lua\n").nth(1).expect("the page has a Lua block");
+    let script = script.split("```").next().expect("the block is closed");
     let cluster = cluster(1).await;
     let write = async |value: &str, token: &str| {
         let words = ["EVAL", script, "2", "row", "row:fence", value, token];
-        cluster.nodes()[0].command(&words).await.expect("it runs")
+        cluster.nodes()[0].command(&words).await.expect("the script runs")
     };
     for (value, token, written) in [("a", "33", 1), ("b", "33", 1), ("c", "34", 1), ("d", "33", 0)]
     {

@@ -1,5 +1,7 @@
-//! Fencing tokens on nodes: they grow from holder to holder (promise G2) whatever clocks and nodes
-//! do, and cost one round trip. Which nodes certify one is tested beside the rounds.
+//! Tests that fencing tokens increase from one holder to the next despite clock skew and node
+//! failures (guarantee G2), and that they usually cost one round trip.
+//!
+//! The unit tests of the library's `acquire::round` module cover which nodes certify a token.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,17 +21,17 @@ use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, TTL, cluster, connected, eventually, holders, patient, pipes,
 };
 
-/// The time of day that a client believes in, which is all that differs.
+/// A clock whose wall time is fixed. Its monotonic time is Tokio's.
 #[derive(Debug)]
-struct Day(SystemTime);
+struct FixedWallClock(SystemTime);
 
-impl Day {
+impl FixedWallClock {
     fn since_1970(days: u64) -> Arc<Self> {
         Arc::new(Self(SystemTime::UNIX_EPOCH + Duration::from_secs(days * 24 * 60 * 60)))
     }
 }
 
-impl Clock for Day {
+impl Clock for FixedWallClock {
     fn now(&self) -> Instant {
         tokio::time::Instant::now().into_std()
     }
@@ -43,21 +45,21 @@ impl Clock for Day {
     }
 }
 
-/// A client on these nodes with a time of day of its own.
+/// Returns a builder for `nodes` whose wall clock is fixed at `day` days after the Unix epoch.
 fn client(nodes: &[EmbeddedNode], net: &PipeNet, day: u64) -> Builder {
     let urls = nodes.iter().map(EmbeddedNode::url);
     Redlock::builder(urls)
         .max_ttl(MAX_TTL)
         .ttl(TTL)
         .connector(Arc::new(net.clone()))
-        .clock(Day::since_1970(day))
+        .clock(FixedWallClock::since_1970(day))
 }
 
-/// Locks, and gives back.
+/// Acquires and releases a fenced lock, and returns its token.
 async fn token(redlock: &Redlock, resource: &str) -> FencingToken {
-    let guard = redlock.lock(resource).fenced().await.expect("a quorum is well");
+    let guard = redlock.lock(resource).fenced().await.expect("a quorum is available");
     let token = guard.fencing_token();
-    guard.release().await.expect("it is held");
+    guard.release().await.expect("the lock is held");
     token
 }
 
@@ -74,7 +76,7 @@ fn rounds(events: &Events) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn g2_tokens_grow_from_holder_to_holder_alone_and_in_sets() {
+async fn g2_tokens_increase_from_holder_to_holder_for_single_resources_and_sets() {
     let cluster = cluster(5).await;
     let (here, there) =
         (connected(patient(&cluster), 5).await.0, patient(&cluster).build().unwrap());
@@ -85,17 +87,17 @@ async fn g2_tokens_grow_from_holder_to_holder_alone_and_in_sets() {
         last = next;
     }
     let guard = here.fenced().lock(["b", "a"]).await.unwrap();
-    assert!(guard.fencing_token() > last, "a set is above each of its resources");
+    assert!(guard.fencing_token() > last, "a set's token exceeds each resource's last token");
     let last = guard.fencing_token();
     guard.extend().await.unwrap();
     assert_eq!(guard.fencing_token(), last);
-    assert!(there.try_lock("b").fenced().await.unwrap().is_none(), "it is held");
+    assert!(there.try_lock("b").fenced().await.unwrap().is_none(), "the lock is held");
     guard.release().await.unwrap();
     assert!(token(&there, "b").await > last);
 }
 
 #[tokio::test]
-async fn a_fenced_lock_is_a_lock_as_any_other() {
+async fn a_fenced_lock_behaves_like_a_plain_lock() {
     let cluster = cluster(3).await;
     let (redlock, _) = connected(patient(&cluster), 3).await;
     let plain = redlock.lock("a").await.unwrap();
@@ -111,49 +113,58 @@ async fn a_fenced_lock_is_a_lock_as_any_other() {
     assert!(next.fencing_token() > token);
 }
 
-/// Whatever the clocks of the day say, and whichever minority is away each time.
+/// The clients' wall clocks differ by decades, and a different minority is unavailable each time.
 #[tokio::test(start_paused = true)]
-async fn g2_no_clock_takes_part_in_the_order() {
+async fn g2_token_order_does_not_depend_on_the_clients_clocks() {
     let (nodes, net, _) = pipes(5);
     let clients = [30_000, 0, 19_676, 19_677, 1].map(|day| client(&nodes, &net, day));
     let clients = clients.map(|builder| builder.build().unwrap());
     let mut last = None;
-    for turn in 0..40 {
-        let away = [turn % 5, (turn * 3 + 1) % 5];
-        away.iter().for_each(|node| nodes[*node].fail_with(Some("LOADING not yet".to_owned())));
-        let next = token(&clients[turn * 7 % clients.len()], "a").await;
-        assert!(last.is_none_or(|last| last < next), "turn {turn}: {next} after {last:?}");
+    for iteration in 0..40 {
+        let unavailable = [iteration % 5, (iteration * 3 + 1) % 5];
+        unavailable
+            .iter()
+            .for_each(|node| nodes[*node].fail_with(Some("LOADING not yet".to_owned())));
+        let next = token(&clients[iteration * 7 % clients.len()], "a").await;
+        assert!(
+            last.is_none_or(|last| last < next),
+            "iteration {iteration}: {next} after {last:?}"
+        );
         last = Some(next);
-        away.iter().for_each(|node| nodes[*node].fail_with(None));
-        // The pending releases of those that were away.
+        unavailable.iter().for_each(|node| nodes[*node].fail_with(None));
+        // Let the pending releases reach the nodes that were unavailable.
         advance(TTL).await;
     }
 }
 
-/// `2 * a - n - 1` of them, wherever they are; one more is too many, where the clocks do not help.
+/// With `n` nodes, any `2 * certify_on - n - 1` of them may lose their counters. If more do, the
+/// order depends on the clients' clocks.
 #[tokio::test(start_paused = true)]
-async fn g2_as_many_nodes_may_forget_as_certify_on_leaves_room_for() {
+async fn g2_certify_on_determines_how_many_nodes_may_lose_their_counters() {
     for (certify_on, may_forget) in [(3, 0), (4, 2), (5, 4)] {
         let mut is_broken = false;
         for forgetful in 0..1usize << 5 {
             let (nodes, net, _) = pipes(5);
             let client = |day| client(&nodes, &net, day).certify_on(certify_on).build().unwrap();
-            // The later one has no clock to speak of.
+            // The later client's clock is far behind, so only the counters can order the tokens.
             let (earlier, later) = (client(19_676), client(0));
             let first = token(&earlier, "a").await;
             advance(TTL).await;
             let forgetful = (0..5).filter(|node| forgetful & 1 << node != 0);
             let forgot = forgetful.map(|node| forget_counter(&nodes[node], "a")).count();
             let second = token(&later, "a").await;
-            assert!(second > first || forgot > may_forget, "{certify_on}: {forgot} forgot");
+            assert!(
+                second > first || forgot > may_forget,
+                "certify_on {certify_on}: {forgot} counters lost"
+            );
             is_broken |= second <= first;
         }
-        assert!(is_broken, "all that forget are always too many");
+        assert!(is_broken, "losing every counter must break the order");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_lost_its_counters_gets_them_back_with_the_lock() {
+async fn repairing_a_lock_restores_its_counters() {
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.build().unwrap();
     let guard = redlock.lock(["a", "b"]).fenced().await.unwrap();
@@ -163,19 +174,23 @@ async fn a_node_that_lost_its_counters_gets_them_back_with_the_lock() {
     let token = Some(guard.fencing_token().to_string());
     nodes[1].wipe();
     guard.extend().await.unwrap();
-    eventually("it is repaired", async || nodes[1].run(&["EXISTS", "a"]).int() == Some(1)).await;
+    eventually("the lock is repaired", async || nodes[1].run(&["EXISTS", "a"]).int() == Some(1))
+        .await;
     assert_eq!([counter(&nodes[1], "a"), counter(&nodes[1], "b")], [token.clone(), token.clone()]);
-    // An extend also sets a counter again that was lost alone.
+    // An extend also restores a counter if the lock key itself was not lost.
     forget_counter(&nodes[0], "a");
     guard.extend().await.unwrap();
     assert_eq!(counter(&nodes[0], "a"), token);
     let left = nodes[0].run(&["PTTL", "quorlock:fence:a"]).int().unwrap();
-    assert!((23 * 3_600_000..=24 * 3_600_000).contains(&left), "kept for a day: {left} ms");
+    assert!(
+        (23 * 3_600_000..=24 * 3_600_000).contains(&left),
+        "the counter's TTL is a day: {left} ms"
+    );
 }
 
-/// Fence counters take no part in a release.
+/// A release does not touch the fence counter.
 #[tokio::test(start_paused = true)]
-async fn a_fenced_lock_is_released_as_a_plain_one_is() {
+async fn a_fenced_lock_is_released_like_a_plain_lock() {
     let (nodes, _net, builder) = pipes(3);
     nodes.iter().for_each(|node| node.add_native_delete("delex"));
     let redlock = builder.build().unwrap();
@@ -189,17 +204,17 @@ async fn a_fenced_lock_is_released_as_a_plain_one_is() {
     }
 }
 
-/// The lock of the one ends, that of the other lasts for a month: what the one still does must not
-/// let the counters go before.
+/// The first lock has expired, and the second lasts for a month. Releasing the first lock must not
+/// make the counters expire before the second lock does.
 #[tokio::test(start_paused = true)]
-async fn g2_a_late_release_does_not_shorten_what_counters_are_kept_for() {
+async fn g2_a_late_release_does_not_shorten_the_ttl_of_a_counter() {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.without_quarantine().build().unwrap();
     let lost = redlock.lock("a").without_auto_renew().fenced().await.unwrap();
     advance(TTL * 2).await;
     let long = redlock.lock("a").ttl(30 * DAY).without_auto_renew().fenced().await.unwrap();
-    assert!(lost.release().await.is_err(), "it was lost");
+    assert!(lost.release().await.is_err(), "the lock was lost");
     advance(29 * DAY).await;
     assert!(long.is_valid());
     let kept =
@@ -207,9 +222,9 @@ async fn g2_a_late_release_does_not_shorten_what_counters_are_kept_for() {
     assert_eq!(kept.count(), 3);
 }
 
-/// One resource is counted in front of the script, several in it.
+/// A single resource takes the script's fast path, and several resources take the general path.
 #[tokio::test(start_paused = true)]
-async fn g2_a_short_lock_does_not_shorten_what_counters_are_kept_for() {
+async fn g2_a_short_lock_does_not_shorten_the_ttl_of_a_counter() {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let (nodes, _net, builder) = pipes(3);
     let redlock = builder.without_quarantine().build().unwrap();
@@ -227,10 +242,10 @@ async fn g2_a_short_lock_does_not_shorten_what_counters_are_kept_for() {
     }
 }
 
-/// Nodes that have counted differently, so that a second round is needed, and a millisecond later
-/// each time.
+/// The nodes have different counters, so the acquire needs a second round. Each iteration drops the
+/// request one millisecond later.
 #[tokio::test(start_paused = true)]
-async fn g4_a_fenced_request_dropped_at_any_moment_of_both_rounds_leaves_no_key() {
+async fn g4_a_fenced_request_dropped_during_either_round_leaves_no_key() {
     let (nodes, net, _) = pipes(3);
     let redlock = client(&nodes, &net, 0).build().unwrap();
     drop(redlock.lock("warm-up").await.unwrap());
@@ -248,12 +263,13 @@ async fn g4_a_fenced_request_dropped_at_any_moment_of_both_rounds_leaves_no_key(
         let left = nodes.iter().filter(|node| node.run(&["EXISTS", "a"]).int() != Some(0));
         assert_eq!(left.count(), 0, "dropped after {moment} ms");
     }
-    assert!(in_two_rounds, "some were dropped after the end");
+    assert!(in_two_rounds, "some requests finished before they were dropped");
 }
 
-/// Where all three have to certify, one is as good as a majority.
+/// If all three nodes must certify the token, one failed node has the same effect as a failed
+/// majority.
 #[tokio::test(start_paused = true)]
-async fn one_node_too_few_to_certify_is_told_as_what_it_is() {
+async fn one_failed_node_determines_the_outcome_if_all_nodes_must_certify() {
     let (nodes, net, builder) = pipes(3);
     let redlock = builder.certify_on(3).build().unwrap();
     net.hold(&nodes[2].name());
@@ -261,7 +277,7 @@ async fn one_node_too_few_to_certify_is_told_as_what_it_is() {
         sleep(Duration::from_millis(700)).await;
         net.release(&nodes[2].name());
     });
-    let first = first.unwrap().expect("the first call waits for all that have to certify");
+    let first = first.unwrap().expect("the first call waits for every certifying node");
     first.release().await.unwrap();
 
     nodes[0].run(&["SET", "b", "theirs"]);
@@ -273,17 +289,17 @@ async fn one_node_too_few_to_certify_is_told_as_what_it_is() {
     let begun = tokio::time::Instant::now();
     let refused = redlock.lock("c").fenced().await.unwrap_err();
     assert!(matches!(refused, Error::NoQuorum { needed: 3, .. }), "{refused}");
-    assert!(begun.elapsed() < Duration::from_secs(1), "waiting does not help");
+    assert!(begun.elapsed() < Duration::from_secs(1), "the call fails without waiting");
 }
 
 #[tokio::test]
-async fn an_uncontended_fenced_lock_takes_one_round_trip_also_after_a_node_came_back_empty() {
+async fn an_uncontended_fenced_lock_takes_one_round_trip_even_after_a_node_loses_its_keys() {
     let cluster = cluster(5).await;
     let (redlock, events) = connected(patient(&cluster), 5).await;
-    for turn in 0..60 {
-        if turn % 10 == 5 {
+    for iteration in 0..60 {
+        if iteration % 10 == 5 {
             for key in ["a", "quorlock:fence:a"] {
-                cluster.nodes()[turn / 10 % 5].command(&["DEL", key]).await.unwrap();
+                cluster.nodes()[iteration / 10 % 5].command(&["DEL", key]).await.unwrap();
             }
         }
         token(&redlock, "a").await;
@@ -293,7 +309,7 @@ async fn an_uncontended_fenced_lock_takes_one_round_trip_also_after_a_node_came_
 }
 
 #[tokio::test]
-async fn under_ten_clients_most_fenced_locks_take_one_round_trip_and_none_more_than_two() {
+async fn with_ten_clients_most_fenced_locks_take_one_round_trip_and_none_more_than_two() {
     let cluster = cluster(5).await;
     let clients = join_all((0..10).map(|_| connected(patient(&cluster).ttl(MINUTE), 5))).await;
     let hammering = clients.iter().map(|(redlock, _)| async {
@@ -305,7 +321,7 @@ async fn under_ten_clients_most_fenced_locks_take_one_round_trip_and_none_more_t
     });
     let mut tokens = join_all(hammering).await.concat();
     tokens.sort_unstable();
-    assert!(tokens.windows(2).all(|two| two[0] < two[1]), "each is had once");
+    assert!(tokens.windows(2).all(|two| two[0] < two[1]), "every token is unique");
     let rounds: Vec<usize> = clients.iter().flat_map(|(_, events)| rounds(events)).collect();
     let one = rounds.iter().filter(|rounds| **rounds == 1).count();
     eprintln!("{one} of {} fenced locks in one round trip", rounds.len());
@@ -314,7 +330,7 @@ async fn under_ten_clients_most_fenced_locks_take_one_round_trip_and_none_more_t
 }
 
 #[tokio::test]
-async fn a_token_goes_along_when_a_lock_is_handed_over() {
+async fn a_transferred_lock_keeps_its_fencing_token() {
     let cluster = cluster(3).await;
     let (here, there) =
         (connected(patient(&cluster), 3).await.0, patient(&cluster).build().unwrap());
@@ -323,23 +339,23 @@ async fn a_token_goes_along_when_a_lock_is_handed_over() {
     let token = guard.fencing_token();
     let lease = guard.into_lease().unwrap();
     assert_eq!(lease.fencing_token(), token);
-    let written = serde_json::to_string(&lease).unwrap();
-    let lease: Fenced<Lease> = serde_json::from_str(&written).unwrap();
+    let json = serde_json::to_string(&lease).unwrap();
+    let lease: Fenced<Lease> = serde_json::from_str(&json).unwrap();
     let guard = there.resume_lease(&lease).await.unwrap();
     assert_eq!(guard.fencing_token(), token);
     guard.release().await.unwrap();
     let plain = serde_json::to_string(&(*here).lock("b").await.unwrap().into_lease().unwrap());
     let without = serde_json::from_str::<Fenced<Lease>>(&plain.unwrap()).unwrap_err();
     assert!(without.to_string().contains("fencing"), "{without}");
-    for none in ["0", "18446744073709551615"] {
-        let strange = written.replace(&token.to_string(), none);
-        let strange = serde_json::from_str::<Fenced<Lease>>(&strange).unwrap_err();
-        assert!(strange.to_string().contains("number"), "{strange}");
+    for out_of_range in ["0", "18446744073709551615"] {
+        let invalid = json.replace(&token.to_string(), out_of_range);
+        let invalid = serde_json::from_str::<Fenced<Lease>>(&invalid).unwrap_err();
+        assert!(invalid.to_string().contains("fencing token is out of range"), "{invalid}");
     }
 }
 
 #[tokio::test]
-async fn a_counter_that_is_none_is_told_and_leaves_no_lock_behind() {
+async fn an_invalid_counter_is_reported_and_leaves_no_lock_behind() {
     let cluster = cluster(3).await;
     let (redlock, _) = connected(patient(&cluster), 3).await;
     let counter = "quorlock:fence:a";
@@ -357,35 +373,40 @@ async fn a_counter_that_is_none_is_told_and_leaves_no_lock_behind() {
             node.command(wrong).await.unwrap();
         }
         let before = counters(&cluster, counter).await;
-        // Nobody waits for it: it is there until somebody deletes it.
+        // The call does not wait, because the counter stays invalid until someone deletes it.
         let refused = redlock.lock("a").fenced().await.unwrap_err();
         let Error::NoQuorum { failures, .. } = &refused else { panic!("{refused}") };
         let reported = |failure: &NodeError| {
             failure.kind() == NodeErrorKind::Misconfigured && failure.to_string().contains(counter)
         };
         assert!(failures.len() == 2 && failures.iter().all(reported), "{refused}");
-        eventually("nothing is left", async || holders(&cluster, "a").await == "000").await;
-        assert_eq!(counters(&cluster, counter).await, before, "not even for how long it lasts");
+        eventually("no key remains", async || holders(&cluster, "a").await == "000").await;
+        assert_eq!(
+            counters(&cluster, counter).await,
+            before,
+            "the counters and their TTLs are unchanged"
+        );
     }
     for node in cluster.nodes() {
         node.command(&["DEL", counter]).await.unwrap();
     }
 }
 
-/// What a counter that is no number holds on the first two nodes, and in which minute it ends.
+/// Returns the value of `counter` and its TTL, rounded up to minutes, on each of the first two
+/// nodes.
 async fn counters(cluster: &Cluster, counter: &str) -> Vec<String> {
-    let look = "local value, left = redis.pcall('GET', KEYS[1]), redis.call('PTTL', KEYS[1])
+    let script = "local value, left = redis.pcall('GET', KEYS[1]), redis.call('PTTL', KEYS[1])
                 return (value.err and 'none' or value) .. ' ' .. math.ceil(left / 60000)";
     let mut found = Vec::new();
     for node in &cluster.nodes()[..2] {
-        let value = node.command(&["EVAL", look, "1", counter]).await.expect("the node answers");
+        let value = node.command(&["EVAL", script, "1", counter]).await.expect("the node replies");
         found.push(format!("{value:?}"));
     }
     found
 }
 
 #[tokio::test]
-async fn only_a_quorum_or_more_can_certify() {
+async fn certify_on_must_be_between_a_quorum_and_the_number_of_nodes() {
     let nodes = ["redis://a", "redis://b", "redis://c"];
     for certify_on in [0, 1, 4] {
         let refused = Redlock::builder(nodes).certify_on(certify_on).build().unwrap_err();

@@ -1,4 +1,5 @@
-//! Readers and a writer: many read at a time, a writer is alone, and one that waits gets its turn.
+//! Tests that readers share a lock, that a writer holds it exclusively, and that neither side
+//! starves.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
@@ -14,11 +15,11 @@ use crate::support::MS;
 use crate::support::{Dice, TTL, assert_no_residue, builder, cluster, pipes, redlock};
 use crate::waiting::notifications::handle;
 
-/// Above any number of readers.
+/// The amount that a writer adds to the shared counter. It exceeds any possible number of readers.
 const WRITING: isize = 1_000;
 
 #[tokio::test]
-async fn readers_share_a_lock_and_exclude_a_writer_and_the_other_way_round() {
+async fn readers_share_a_lock_and_readers_and_writers_exclude_each_other() {
     let cluster = cluster(3).await;
     let (redlock, other) = (redlock(&cluster), redlock(&cluster));
     let (one, two) = (redlock.read("r").await.unwrap(), other.read("r").await.unwrap());
@@ -28,7 +29,10 @@ async fn readers_share_a_lock_and_exclude_a_writer_and_the_other_way_round() {
     one.extend().await.unwrap();
     let reports = [one.release().await, two.release().await].map(Result::unwrap);
     assert!(reports.iter().all(quorlock::ReleaseReport::is_confirmed), "{reports:?}");
-    assert!(redlock.try_lock("r").await.unwrap().is_none(), "the third one reads");
+    assert!(
+        redlock.try_lock("r").await.unwrap().is_none(),
+        "the third reader still holds the lock"
+    );
     drop(three);
     let writing = redlock.lock("r").wait_for(TTL).await.unwrap();
     assert!(other.try_read("r").await.unwrap().is_none());
@@ -41,13 +45,13 @@ async fn readers_share_a_lock_and_exclude_a_writer_and_the_other_way_round() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn several_names_are_read_together_or_not_at_all() {
+async fn a_read_lock_covers_all_of_its_names_or_none() {
     let (nodes, net, _) = pipes(3);
     let [one, other] = [handle(&nodes, &net), handle(&nodes, &net)];
     let writing = one.lock("b").await.unwrap();
     assert!(other.try_read(["a", "b", "c"]).await.unwrap().is_none());
     sleep(MS).await;
-    let _a = one.try_lock("a").await.unwrap().expect("nothing is left of that");
+    let _a = one.try_lock("a").await.unwrap().expect("the denied read left no key");
     drop(writing);
     let reading = other.read(["b", "c"]).await.unwrap();
     let _shared = one.read(["c", "d"]).await.unwrap();
@@ -56,8 +60,9 @@ async fn several_names_are_read_together_or_not_at_all() {
     assert!(one.try_lock(["b", "x"]).await.unwrap().is_some());
 }
 
-/// Reads or writes for a while, and asserts that it may.
-async fn use_it(redlock: Redlock, seed: u64, state: Arc<AtomicIsize>) -> usize {
+/// Reads and writes at random, and asserts that no conflicting holder is active. Returns the number
+/// of writes.
+async fn read_and_write(redlock: Redlock, seed: u64, state: Arc<AtomicIsize>) -> usize {
     let (mut dice, mut writes) = (Dice::new(seed), 0);
     for _ in 0..12 {
         sleep(dice.below(20 * MS)).await;
@@ -66,32 +71,32 @@ async fn use_it(redlock: Redlock, seed: u64, state: Arc<AtomicIsize>) -> usize {
         let work = async |change: isize| {
             let before = state.fetch_add(change, Ordering::SeqCst);
             let is_allowed = if is_reader { before < WRITING } else { before == 0 };
-            assert!(is_allowed, "{before} as a reader: {is_reader}");
+            assert!(is_allowed, "counter: {before}, is_reader: {is_reader}");
             sleep(span).await;
             state.fetch_sub(change, Ordering::SeqCst);
         };
         if is_reader {
-            redlock.read("r").run(work(1)).await.expect("its turn comes");
+            redlock.read("r").run(work(1)).await.expect("the lock is acquired");
         } else {
             writes += 1;
-            redlock.lock("r").run(work(WRITING)).await.expect("its turn comes");
+            redlock.lock("r").run(work(WRITING)).await.expect("the lock is acquired");
         }
     }
     writes
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_is_alone_however_many_read() {
-    for (seed, is_told) in [(0, true), (100, true), (200, false)] {
+async fn a_writer_never_overlaps_with_another_holder() {
+    for (seed, has_tracking) in [(0, true), (100, true), (200, false)] {
         let (nodes, net, _) = pipes(5);
-        if !is_told {
+        if !has_tracking {
             nodes.iter().for_each(EmbeddedNode::refuse_tracking);
         }
         let state = Arc::new(AtomicIsize::new(0));
         let retry = quorlock::Retry::between(MS, 20 * MS);
         let tasks = (seed..seed + 10).map(|task| {
             let redlock = crate::waiting::notifications::waiting_as(retry, &nodes, &net);
-            tokio::spawn(use_it(redlock, task, Arc::clone(&state)))
+            tokio::spawn(read_and_write(redlock, task, Arc::clone(&state)))
         });
         let writes: usize = join_all(tasks).await.into_iter().map(Result::unwrap).sum();
         assert!(writes > 10, "{writes}");
@@ -100,34 +105,34 @@ async fn a_writer_is_alone_however_many_read() {
     }
 }
 
-/// Reads again and again, so that one of several always does.
-async fn read_on(redlock: Redlock, seed: u64) {
+/// Reads in a loop. With several of these tasks, the lock always has at least one reader.
+async fn read_forever(redlock: Redlock, seed: u64) {
     let mut dice = Dice::new(seed);
     loop {
         let reading = sleep(20 * MS + dice.below(20 * MS));
-        redlock.read("r").run(reading).await.expect("its turn comes");
+        redlock.read("r").run(reading).await.expect("the lock is acquired");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_gets_its_turn_among_readers_that_always_overlap_and_so_do_they() {
+async fn overlapping_readers_and_a_writer_do_not_starve_each_other() {
     let (nodes, net, _) = pipes(5);
     let readers: Vec<_> =
-        (0..6).map(|seed| tokio::spawn(read_on(handle(&nodes, &net), seed))).collect();
+        (0..6).map(|seed| tokio::spawn(read_forever(handle(&nodes, &net), seed))).collect();
     let writer = handle(&nodes, &net);
     sleep(TTL).await;
     let mut longest = Duration::ZERO;
     for _ in 0..20 {
         let begun = Instant::now();
         let writing =
-            timeout(4 * TTL, writer.lock("r").into_future()).await.expect("its turn comes");
+            timeout(4 * TTL, writer.lock("r").into_future()).await.expect("the lock is acquired");
         longest = longest.max(begun.elapsed());
         drop(writing.unwrap());
         let begun = Instant::now();
         drop(handle(&nodes, &net).read("r").await.unwrap());
-        assert!(begun.elapsed() < 5 * MS, "readers are let in behind the writer");
+        assert!(begun.elapsed() < 5 * MS, "readers are admitted after the writer");
     }
-    // Readers are held back for a TTL at most, then let in for as long.
+    // New readers are blocked for at most one TTL, and then admitted for equally long.
     assert!(longest < 2 * TTL, "{longest:?}");
     readers.iter().for_each(tokio::task::JoinHandle::abort);
 }
@@ -144,7 +149,7 @@ async fn a_writer_that_gives_up_does_not_keep_readers_out_for_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_that_wait_get_in_together_when_the_writer_leaves() {
+async fn waiting_readers_are_admitted_together_when_the_writer_releases() {
     let (nodes, net, _) = pipes(5);
     let writing = handle(&nodes, &net).lock("r").await.unwrap();
     let waiting: Vec<_> = (0..9)
@@ -158,11 +163,13 @@ async fn readers_that_wait_get_in_together_when_the_writer_leaves() {
     drop(writing);
     let reading: Vec<(ReadGuard, _)> =
         join_all(waiting).await.into_iter().map(Result::unwrap).collect();
-    assert!(reading.iter().all(|(guard, had)| guard.is_valid() && *had - released <= 2 * MS));
+    assert!(
+        reading.iter().all(|(guard, acquired)| guard.is_valid() && *acquired - released <= 2 * MS)
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_that_is_gone_blocks_a_writer_for_its_ttl_only() {
+async fn an_abandoned_read_lock_blocks_a_writer_only_until_it_expires() {
     let (nodes, net, _) = pipes(3);
     let [one, two, writer] = [(); 3].map(|()| handle(&nodes, &net));
     std::mem::forget(one.read("r").ttl(300 * MS).without_auto_renew().await.unwrap());
@@ -175,7 +182,7 @@ async fn a_reader_that_is_gone_blocks_a_writer_for_its_ttl_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_downgrade_lets_readers_in_and_no_writer() {
+async fn a_downgrade_admits_readers_but_no_writer() {
     let (nodes, net, _) = pipes(5);
     let [one, two, writer] = [(); 3].map(|()| handle(&nodes, &net));
     let writing = one.lock("r").await.unwrap();
@@ -185,10 +192,13 @@ async fn a_downgrade_lets_readers_in_and_no_writer() {
     let writes = tokio::spawn(async move { writes.lock("r").await });
     sleep(50 * MS).await;
     let reading = writing.downgrade().await.unwrap();
-    assert!(reading.valid_until().unwrap() <= until + 2 * MS, "it is not extended by this");
+    assert!(
+        reading.valid_until().unwrap() <= until + 2 * MS,
+        "a downgrade does not extend the lock"
+    );
     let shared = reads.await.unwrap().unwrap();
     assert!(!writes.is_finished());
-    // Both are kept, beyond their first TTL.
+    // Both read locks are renewed past their initial TTL.
     sleep(2 * TTL).await;
     assert!(reading.is_valid() && shared.is_valid() && !writes.is_finished());
     drop((reading, shared));
@@ -196,7 +206,7 @@ async fn a_downgrade_lets_readers_in_and_no_writer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_downgrade_holds_where_nodes_do_not_hear_of_it() {
+async fn a_downgrade_succeeds_while_the_nodes_are_frozen() {
     let (nodes, net, _) = pipes(3);
     let [one, writer] = [(); 2].map(|()| handle(&nodes, &net));
     let writing = one.lock("r").await.unwrap();
@@ -206,14 +216,14 @@ async fn a_downgrade_holds_where_nodes_do_not_hear_of_it() {
     nodes.iter().for_each(EmbeddedNode::resume);
     assert!(writer.try_lock("r").await.unwrap().is_none());
     sleep(TTL).await;
-    assert!(reading.is_valid(), "the keeper has told them");
+    assert!(reading.is_valid(), "the renewal task has renewed the read lock");
     drop(writer.read("r").await.unwrap());
     drop(reading);
     drop(writer.lock("r").await.unwrap());
 }
 
 #[tokio::test(start_paused = true)]
-async fn g4_a_downgraded_lock_is_released_on_nodes_that_have_not_answered_the_downgrade() {
+async fn g4_a_downgraded_lock_is_released_on_nodes_that_have_not_replied_to_the_downgrade() {
     let (nodes, net, _) = pipes(3);
     let writing = handle(&nodes, &net).lock("r").await.unwrap();
     nodes.iter().for_each(EmbeddedNode::pause);
@@ -239,7 +249,7 @@ async fn a_lost_lock_cannot_be_downgraded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_is_repaired_and_told_of_its_loss() {
+async fn a_read_lock_is_repaired_and_reports_its_loss() {
     let (nodes, net, _) = pipes(3);
     let redlock = handle(&nodes, &net);
     let [one, two] = [redlock.read("r").await.unwrap(), redlock.read("r").await.unwrap()];
@@ -251,11 +261,11 @@ async fn a_reader_is_repaired_and_told_of_its_loss() {
     nodes.iter().for_each(|node| drop(node.run(&["DEL", "r"])));
     one.extend().await.unwrap_err();
     assert_eq!(one.lost().await, LostReason::MajorityGone);
-    assert_eq!(two.lost().await, LostReason::MajorityGone, "its keeper notices");
+    assert_eq!(two.lost().await, LostReason::MajorityGone, "the renewal task detects the loss");
 }
 
 #[tokio::test]
-async fn holders_are_told_apart_as_readers_and_writers() {
+async fn holders_identifies_readers() {
     let cluster = cluster(3).await;
     let [one, two] = ["one", "two"].map(|label| builder(&cluster).label(label).build().unwrap());
     let _reading = (one.read("r").await.unwrap(), one.read("r").await, two.read("r").await);
@@ -267,7 +277,7 @@ async fn holders_are_told_apart_as_readers_and_writers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_gives_up_is_told_who_reads() {
+async fn a_writer_that_times_out_gets_the_readers_as_holders() {
     let (nodes, net, _) = pipes(3);
     let [one, two, writer] = [(); 3].map(|()| handle(&nodes, &net));
     let _reading = (one.read("r").await.unwrap(), two.read("r").await.unwrap());
@@ -276,9 +286,9 @@ async fn a_writer_that_gives_up_is_told_who_reads() {
     assert!(holders.len() == 2 && holders.iter().all(|holder| holder.is_reader), "{holders:?}");
 }
 
-/// A handle whose calls are dropped half way leaves nothing.
+/// Drops a read request after each number of polls in turn.
 #[tokio::test(start_paused = true)]
-async fn a_dropped_call_leaves_nothing() {
+async fn a_dropped_read_request_leaves_no_key() {
     let (nodes, net, _): (_, PipeNet, _) = pipes(3);
     let redlock = handle(&nodes, &net);
     drop(redlock.read("warm-up").await.unwrap());

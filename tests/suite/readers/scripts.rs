@@ -48,7 +48,7 @@ fn lock_value(start: u64, length: usize, dice: &mut Dice) -> String {
 struct Scripts {
     read: String,
     leave: String,
-    /// Whether these are the scripts of 0b9621f.
+    /// Whether these are the scripts of the released version, commit 0b9621f.
     is_released: bool,
 }
 
@@ -114,8 +114,10 @@ impl Lock {
         let mut command = redis::cmd("EVALSHA");
         command.arg(script).arg(keys.len()).arg(keys).arg(args).arg(self.now * 1_000);
         let sent = Instant::now();
-        let (reply, value, ttl) = command.query_async(&mut self.server).await.expect("no error");
-        let took = i64::try_from(sent.elapsed().as_millis()).expect("it fits") + 1;
+        let (reply, value, ttl) =
+            command.query_async(&mut self.server).await.expect("the script runs");
+        let took =
+            i64::try_from(sent.elapsed().as_millis()).expect("the duration fits in an i64") + 1;
         Outcome { reply, value, ttl, took }
     }
 
@@ -133,7 +135,7 @@ impl Lock {
         self.check_write(scripts, &outcome);
     }
 
-    /// Ends a lease after `within` milliseconds, or at once.
+    /// Ends a lease after `within` milliseconds, or immediately if `within` is `None`.
     async fn leave(&mut self, scripts: &Scripts, value: &str, within: Option<u64>) {
         let outcome = self.run(&scripts.leave, &["r"], (value, within)).await;
         let Some(until) = self.leases.remove(value) else {
@@ -149,7 +151,8 @@ impl Lock {
     /// Checks that the value has exactly one unexpired entry for each lease.
     fn check_entries(&self, outcome: &Outcome) {
         let entries = outcome.value.lines().skip(1).filter_map(|line| line.split_once(' '));
-        let entries = entries.map(|(until, value)| (value, until.parse::<u64>().expect("a time")));
+        let entries =
+            entries.map(|(until, value)| (value, until.parse::<u64>().expect("a timestamp")));
         let mut entries: Vec<_> = entries.filter(|(_, until)| *until > self.now).collect();
         entries.sort_unstable();
         let expected: Vec<_> = self.leases.iter().map(|(value, at)| (&**value, *at)).collect();
@@ -183,7 +186,7 @@ impl Lock {
         }
     }
 
-    /// Lets all readers in, runs random operations, and lets all readers leave.
+    /// Acquires a lease for every reader, runs random operations, and then releases every lease.
     async fn exercise(&mut self, readers: &[(&Scripts, String)], dice: &mut Dice) {
         for (scripts, value) in readers {
             self.read(scripts, value, "acquire", TTL_MS).await;

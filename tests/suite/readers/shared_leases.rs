@@ -1,5 +1,5 @@
-//! Tasks of one handle read with one lease, and let a waiting writer in. What many readers cost a
-//! node.
+//! Tests that the readers on one handle share a single lease without starving writers, and measures
+//! what many readers cost a node.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,22 +18,22 @@ use crate::support::MS;
 use crate::support::{BOUND, MINUTE, TTL, builder, cluster, patient, pipes, redlock};
 use crate::waiting::notifications::{commands, handle, waiting_as};
 
-/// How many readers a node knows.
+/// Returns the number of readers that `node` has recorded for the lock `r`.
 fn readers(node: &EmbeddedNode) -> usize {
     let value = node.run(&["GET", "r"]).text().map(str::to_owned).unwrap_or_default();
-    // Each line begins with the moment until which it is that of a reader.
+    // Each line after the first starts with the time at which that reader's lease expires.
     let until = |line: &str| line.split(' ').next()?.parse::<u64>().ok();
     value.lines().skip(1).filter_map(until).filter(|until| *until > 0).count()
 }
 
-/// Tasks that read at the same time.
-async fn crowd(handles: &[Redlock], size: usize) -> Vec<ReadGuard> {
+/// Acquires `size` read locks concurrently, spread evenly over `handles`.
+async fn read_concurrently(handles: &[Redlock], size: usize) -> Vec<ReadGuard> {
     let all = (0..size).map(|task| handles[task % handles.len()].read("r").into_future());
-    join_all(all).await.into_iter().map(|guard| guard.expect("nobody writes")).collect()
+    join_all(all).await.into_iter().map(|guard| guard.expect("there is no writer")).collect()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_nodes_see_one_reader_of_a_handle_however_many_tasks_read() {
+async fn a_handle_counts_as_one_reader_regardless_of_its_number_of_tasks() {
     let (nodes, net, _) = pipes(3);
     let handles = [(); 3].map(|()| handle(&nodes, &net));
     for redlock in &handles {
@@ -41,7 +41,7 @@ async fn the_nodes_see_one_reader_of_a_handle_however_many_tasks_read() {
     }
     sleep(MS).await;
     let before = commands(&nodes);
-    let mut guards = crowd(&handles, 600).await;
+    let mut guards = read_concurrently(&handles, 600).await;
     assert!(commands(&nodes) - before <= 3 * 3 * 2, "{}", commands(&nodes) - before);
     assert!(nodes.iter().all(|node| readers(node) == 3), "{}", readers(&nodes[0]));
     let last = guards.split_off(597);
@@ -49,7 +49,7 @@ async fn the_nodes_see_one_reader_of_a_handle_however_many_tasks_read() {
         assert!(guard.release().await.unwrap().is_confirmed());
     }
     sleep(3 * TTL).await;
-    assert!(last.iter().all(ReadGuard::is_valid), "the last ones keep the lock");
+    assert!(last.iter().all(ReadGuard::is_valid), "the remaining guards keep the lock");
     assert!(handle(&nodes, &net).try_lock("r").await.unwrap().is_none());
     drop(last);
     sleep(MS).await;
@@ -57,10 +57,11 @@ async fn the_nodes_see_one_reader_of_a_handle_however_many_tasks_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_guard_has_its_own_end_and_a_lost_lease_is_lost_for_all() {
+async fn guards_end_independently_but_losing_the_lease_affects_them_all() {
     let (nodes, net, _) = pipes(3);
     let redlock = handle(&nodes, &net);
-    let [one, two, three] = crowd(std::slice::from_ref(&redlock), 3).await.try_into().unwrap();
+    let [one, two, three] =
+        read_concurrently(std::slice::from_ref(&redlock), 3).await.try_into().unwrap();
     let (lost, others) = (one.lost(), two.lost());
     drop(one);
     assert_eq!(timeout(MS, lost).await, Ok(LostReason::Released));
@@ -79,7 +80,7 @@ async fn each_guard_has_its_own_end_and_a_lost_lease_is_lost_for_all() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_joins_no_lease_that_is_lost_while_others_still_have_it() {
+async fn a_new_reader_does_not_join_a_lost_lease_that_still_has_guards() {
     let (nodes, net, _) = pipes(3);
     let redlock = handle(&nodes, &net);
     drop(redlock.read("other").await.unwrap());
@@ -90,9 +91,10 @@ async fn a_task_joins_no_lease_that_is_lost_while_others_still_have_it() {
     assert!(guard.is_valid() && !lost.is_valid());
 }
 
-/// The process stands still after one task has its guard, and before the other one looks.
+/// Two tasks share an attempt. The process is paused after the first task gets its guard and before
+/// the second task is polled.
 #[tokio::test(start_paused = true)]
-async fn an_attempt_of_two_tasks_is_too_late_for_the_one_that_looks_after_a_third_of_the_ttl() {
+async fn a_shared_attempt_is_too_late_for_a_task_polled_after_a_third_of_the_ttl() {
     let (nodes, net, _) = pipes(3);
     let redlock = handle(&nodes, &net);
     drop(redlock.read("other").await.unwrap());
@@ -107,7 +109,7 @@ async fn an_attempt_of_two_tasks_is_too_late_for_the_one_that_looks_after_a_thir
 }
 
 #[tokio::test(start_paused = true)]
-async fn tasks_that_wait_for_a_writer_get_in_with_one_request_and_each_gives_up_in_time() {
+async fn tasks_waiting_for_a_writer_share_one_request_but_time_out_separately() {
     let (nodes, net, _) = pipes(3);
     let retry = Retry::between(MS, 20 * MS);
     let (redlock, writer) = (waiting_as(retry, &nodes, &net), handle(&nodes, &net));
@@ -135,8 +137,8 @@ async fn tasks_that_wait_for_a_writer_get_in_with_one_request_and_each_gives_up_
     assert!(commands(&nodes) - before < 60, "{}", commands(&nodes) - before);
 }
 
-/// Reads for `span` in a new task every few milliseconds, forever.
-fn stream(redlock: Redlock, span: Duration) -> JoinHandle<()> {
+/// Spawns an endless stream of overlapping readers, each of which holds the lock for `span`.
+fn spawn_readers(redlock: Redlock, span: Duration) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
             let reading = redlock.read("r").run(sleep(span));
@@ -146,8 +148,8 @@ fn stream(redlock: Redlock, span: Duration) -> JoinHandle<()> {
     })
 }
 
-/// Asks for a moment, does something else, asks again.
-fn impatient(redlock: Redlock) -> JoinHandle<()> {
+/// Spawns a writer that repeatedly waits for the lock, gives up after 200 ms, and pauses.
+fn spawn_impatient_writer(redlock: Redlock) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
             drop(redlock.lock("r").wait_for(200 * MS).await);
@@ -157,15 +159,17 @@ fn impatient(redlock: Redlock) -> JoinHandle<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_waits_for_two_reads_at_most_also_beside_one_that_gives_up() {
+async fn a_writer_waits_for_at_most_two_reads_even_if_other_writers_give_up() {
     for span in [50 * MS, 400 * MS, 3 * TTL / 2, 3 * TTL] {
         for others in [0, 1, 3] {
             let (nodes, net, _) = pipes(3);
-            let mut tasks: Vec<_> = (0..3).map(|_| stream(handle(&nodes, &net), span)).collect();
+            let mut tasks: Vec<_> =
+                (0..3).map(|_| spawn_readers(handle(&nodes, &net), span)).collect();
             sleep(2 * span).await;
-            // They ask as often as they do by default, and so for bars that end soon.
-            let hasty = || waiting_as(Retry::DEFAULT, &nodes, &net);
-            tasks.extend((0..others).map(|_| impatient(hasty())));
+            // These writers use the default retry interval, so their writer-intent keys expire
+            // quickly.
+            let default_handle = || waiting_as(Retry::DEFAULT, &nodes, &net);
+            tasks.extend((0..others).map(|_| spawn_impatient_writer(default_handle())));
             sleep(70 * MS).await;
             let (writer, begun) = (handle(&nodes, &net), Instant::now());
             let writing = timeout(9 * span, writer.lock("r").into_future()).await;
@@ -180,72 +184,75 @@ async fn a_writer_waits_for_two_reads_at_most_also_beside_one_that_gives_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_bar_ends_with_its_writer_also_if_the_handle_is_closed_at_once() {
+async fn a_writer_intent_key_is_deleted_when_the_writer_is_dropped_or_its_handle_closed() {
     let (nodes, net, _) = pipes(3);
     let _reading = handle(&nodes, &net).read("r").await.unwrap();
-    let bars =
+    let intent_keys =
         || nodes.iter().filter(|node| node.run(&["EXISTS", "quorlock:bar:r"]).int() == Some(1));
     for is_dropped in [false, true] {
         let writer = handle(&nodes, &net);
         let mut waiting = writer.lock("r").into_future();
         assert!(timeout(100 * MS, &mut waiting).await.is_err());
-        assert_eq!(bars().count(), 3);
+        assert_eq!(intent_keys().count(), 3);
         if is_dropped {
             drop(waiting);
         }
         writer.close(TTL).await.unwrap();
-        assert_eq!(bars().count(), 0, "the nodes have confirmed it");
+        assert_eq!(intent_keys().count(), 0, "the nodes have confirmed the deletion");
     }
-    // One that is not reached hears of it later.
+    // Without `close`, the keys of a dropped request are deleted in the background.
     let writer = handle(&nodes, &net);
     assert!(timeout(100 * MS, writer.lock("r").into_future()).await.is_err());
     sleep(MS).await;
-    assert_eq!(bars().count(), 0);
+    assert_eq!(intent_keys().count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn writers_of_an_older_version_keep_readers_out_and_do_not_mind_our_bars() {
+async fn writer_intent_keys_are_compatible_with_older_versions() {
     let (nodes, net, _) = pipes(1);
     let (one, two) = (handle(&nodes, &net), handle(&nodes, &net));
     let _reading = one.read("r").await.unwrap();
-    let Reply::Array(now) = nodes[0].run(&["TIME"]) else { panic!("TIME has two numbers") };
+    let Reply::Array(now) = nodes[0].run(&["TIME"]) else { panic!("TIME returns an array") };
     let now = now[0].text().and_then(|seconds| seconds.parse::<u64>().ok()).unwrap() * 1000;
     nodes[0].run(&["SET", "quorlock:bar:r", &(now + 5_000).to_string(), "PX", "10000"]);
     assert!(two.try_read("r").await.unwrap().is_none());
     assert!(timeout(100 * MS, one.lock("r").into_future()).await.is_err());
     sleep(MS).await;
-    assert!(two.try_read("r").await.unwrap().is_none(), "that bar is still there");
-    let bar = nodes[0].run(&["GET", "quorlock:bar:r"]).text().unwrap().to_owned();
-    assert!(bar.parse::<f64>().unwrap() > now as f64, "older versions read a number: {bar}");
+    assert!(two.try_read("r").await.unwrap().is_none(), "the old key still blocks readers");
+    let intent = nodes[0].run(&["GET", "quorlock:bar:r"]).text().unwrap().to_owned();
+    assert!(
+        intent.parse::<f64>().unwrap() > now as f64,
+        "older versions expect a number: {intent}"
+    );
 }
 
 #[tokio::test]
 async fn the_cost_of_a_read_on_a_node_grows_at_most_linearly_with_the_number_of_readers() {
     let cluster = cluster(1).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only servers count what a script costs");
+        return eprintln!("skipped: only the processes backend reports what a script costs");
     }
     let (node, staying) = (cluster.node(0), patient(&cluster).build().unwrap());
     let mut guards = Vec::new();
     let mut costs = Vec::new();
     for size in [20, 200] {
         while guards.len() < size {
-            // Another TTL makes it a separate reader, as if it were in another process.
+            // A different TTL makes this a separate reader, as if it were in another process.
             let ttl = 2 * MINUTE + MS * guards.len() as u32;
             guards.push(staying.read("r").ttl(ttl).await.unwrap());
         }
-        let mut each = Vec::new();
+        let mut samples = Vec::new();
         for _ in 0..41 {
             node.command(&["CONFIG", "RESETSTAT"]).await.unwrap();
             staying.read("r").await.unwrap().release().await.unwrap();
             let stats = node.command(&["INFO", "commandstats"]).await.unwrap();
             let stats: String = redis::from_redis_value(stats).unwrap();
-            let of_scripts = stats.lines().find(|line| line.starts_with("cmdstat_evalsha:"));
-            let usec = of_scripts.unwrap().split("usec=").nth(1).unwrap().split(',').next();
-            each.push(usec.unwrap().parse::<u64>().unwrap());
+            let evalsha = stats.lines().find(|line| line.starts_with("cmdstat_evalsha:"));
+            let usec = evalsha.unwrap().split("usec=").nth(1).unwrap().split(',').next();
+            samples.push(usec.unwrap().parse::<u64>().unwrap());
         }
-        // The quickest, since a busy machine may stop the server in the middle of a script.
-        costs.extend(each.into_iter().min());
+        // Use the fastest sample, because a busy machine may preempt the server during a script.
+        costs.extend(samples.into_iter().min());
     }
     assert!(costs[1] < 15 * costs[0], "ten times as many readers: {costs:?} us");
 }
@@ -254,7 +261,7 @@ async fn the_cost_of_a_read_on_a_node_grows_at_most_linearly_with_the_number_of_
 async fn readers_keep_their_lock_on_nodes_without_free_memory() {
     let cluster = cluster(3).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only servers have a limit for their memory");
+        return eprintln!("skipped: this test needs `maxmemory` on the processes backend");
     }
     let handles: Vec<_> = (0..12).map(|_| builder(&cluster).build().unwrap()).collect();
     let few = [handles[0].read("few").await.unwrap(), handles[1].read("few").await.unwrap()];
@@ -299,19 +306,19 @@ async fn tasks_on_several_threads_share_a_lease_and_leave_nothing() {
     assert!(nodes.iter().all(|node| node.run(&["EXISTS", "r"]).int() == Some(0)));
 }
 
-/// What readers of one name do to others.
+/// Measurements of how the readers of one lock affect other clients.
 #[derive(Debug)]
-struct Beside {
+struct Interference {
     is_any_lost: bool,
-    /// How long a lock of another name takes.
+    /// The median time to acquire and release an unrelated lock.
     median: Duration,
     slowest: Duration,
-    /// How many reads a task ends at most while a writer waits.
+    /// The largest number of reads that any task finished while a writer was waiting.
     reads_before_writer: usize,
 }
 
-impl Beside {
-    /// Lets 2,000 tasks read on `readers`, longer than a lock lasts by itself.
+impl Interference {
+    /// Measures `other` while 2,000 tasks on `readers` keep reading for longer than one TTL.
     async fn measure(other: &Redlock, readers: &[Redlock; 3]) -> Self {
         let held = (0..100).map(|number| other.lock(format!("held:{number}")).into_future());
         let held: Vec<_> = join_all(held).await.into_iter().flatten().collect();
@@ -327,7 +334,7 @@ impl Beside {
         });
         let reads: Vec<_> = reads.collect();
         let now = || counts.iter().map(|count| count.load(Ordering::Relaxed));
-        let (mut took, reads_before_writer) = tokio::join!(others(other), async {
+        let (mut took, reads_before_writer) = tokio::join!(time_other_locks(other), async {
             sleep(3 * span / 2).await;
             let before: Vec<_> = now().collect();
             let writing = readers[0].lock("r").await;
@@ -340,14 +347,14 @@ impl Beside {
         Self { is_any_lost, median: took[50], slowest: took[99], reads_before_writer }
     }
 
-    fn is_good(&self, usual: &Self) -> bool {
-        let limit = (10 * usual.median).max(50 * MS);
+    fn is_good(&self, control: &Self) -> bool {
+        let limit = (10 * control.median).max(50 * MS);
         !self.is_any_lost && self.slowest <= limit && self.reads_before_writer <= 2
     }
 }
 
-/// Acquires locks of other names one after the other. Returns how long each took.
-async fn others(redlock: &Redlock) -> Vec<Duration> {
+/// Acquires and releases 100 unrelated locks in sequence. Returns how long each took.
+async fn time_other_locks(redlock: &Redlock) -> Vec<Duration> {
     let mut took = Vec::new();
     for number in 0..100 {
         let begun = Instant::now();
@@ -357,25 +364,24 @@ async fn others(redlock: &Redlock) -> Vec<Duration> {
     took
 }
 
-/// The same readers on nodes of their own show what else slows this machine down: only where all is
-/// well beside those, it counts against the library when it is not beside these. Prints the figures
-/// of `docs/performance.md`.
+/// As a control, the same readers also run against a separate in-memory store, which shows how busy
+/// the machine is. A bad measurement counts against the library only if the control was good.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_thousand_readers_cost_no_lock_of_another_name_and_let_a_writer_in() {
+async fn two_thousand_readers_neither_disturb_other_locks_nor_starve_a_writer() {
     let cluster = cluster(3).await;
     let (readers, other, elsewhere) =
         ([(); 3].map(|()| redlock(&cluster)), redlock(&cluster), InMemory::new());
     let elsewhere = [(); 3].map(|()| elsewhere.redlock());
     let (begun, mut bad) = (Instant::now(), 0);
     while begun.elapsed() < 2 * BOUND {
-        let usual = Beside::measure(&other, &elsewhere).await;
-        let here = Beside::measure(&other, &readers).await;
-        eprintln!("readers elsewhere: {usual:?}\nreaders here: {here:?}");
-        if here.is_good(&usual) {
+        let control = Interference::measure(&other, &elsewhere).await;
+        let measured = Interference::measure(&other, &readers).await;
+        eprintln!("control: {control:?}\nreaders on the same nodes: {measured:?}");
+        if measured.is_good(&control) {
             return;
         }
-        bad += usize::from(usual.is_good(&usual));
-        assert!(bad < 4, "readers harm others: {here:?}");
+        bad += usize::from(control.is_good(&control));
+        assert!(bad < 4, "the readers disturb other clients: {measured:?}");
     }
-    eprintln!("skipped: this machine is too busy to tell");
+    eprintln!("skipped: this machine is too busy for a reliable measurement");
 }

@@ -1,5 +1,7 @@
-//! A node that answers as it is told: it greets like a server, then gives whatever bytes a test
-//! wants in place of an answer. Nothing is asserted here.
+//! A fake Redis server whose replies are chosen by the test.
+//!
+//! By default it completes the handshake and grants every lock. A test can replace its replies with
+//! arbitrary bytes, and inspect the commands that it received.
 
 use std::collections::HashMap;
 use std::io;
@@ -14,49 +16,50 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// What a fake node asks for at the login; it takes any.
+/// The password in a fake node's URL. The node itself accepts any password.
 pub(crate) const PASSWORD: &str = "open-sesame";
-/// In what a node says: the token of the command that it answers.
-pub(crate) const TOKEN: &str = "{token}";
-/// The answer to the release of a lock that somebody else has, with his UUID.
-const TAKEN: &[u8] = b"*4\r\n:0\r\n:1\r\n:0\r\n$36\r\n00000000-0000-4000-8000-000000000001\r\n";
-/// Between two bytes that come one at a time, so that each comes in a piece of its own.
-const PACE: Duration = Duration::from_millis(1);
+/// A placeholder in a reply. The node replaces it with the lock value of the request.
+pub(crate) const LOCK_VALUE: &str = "{lock_value}";
+/// The reply to a release when another client holds the lock. It includes that client's UUID.
+const HELD_BY_ANOTHER: &[u8] =
+    b"*4\r\n:0\r\n:1\r\n:0\r\n$36\r\n00000000-0000-4000-8000-000000000001\r\n";
+/// The delay between the bytes of a trickled reply, so that the client reads each byte separately.
+const TRICKLE_DELAY: Duration = Duration::from_millis(1);
 
-/// How a node answers.
+/// How a fake node replies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Manner {
-    /// Grants everything, and confirms every release.
+    /// Grants every lock and confirms every release.
     Well,
-    /// These bytes.
+    /// Sends these bytes.
     Says(&'static [u8]),
-    /// These bytes, one at a time.
-    Spells(&'static [u8]),
-    /// These bytes, and then nothing more on this connection, to whatever it is asked.
+    /// Sends these bytes one at a time.
+    Trickles(&'static [u8]),
+    /// Sends these bytes, then never replies on this connection again.
     Hangs(&'static [u8]),
-    /// These bytes, and then the end of the connection.
+    /// Sends these bytes, then closes the connection.
     Closes(&'static [u8]),
-    /// A string of so many bytes.
+    /// Sends a bulk string of this many bytes.
     Huge(usize),
-    /// A status that does not end.
+    /// Sends a status reply that never ends.
     Endless,
 }
 
-/// What is answered in that manner; the rest is answered well.
+/// The commands that a [`Manner`] applies to. All other commands get a normal reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// What takes a lock.
+    /// Commands that acquire a lock.
     Acquires,
-    /// The greeting of the newer protocol.
+    /// The `HELLO` command, which negotiates RESP3.
     Greetings,
-    /// Whatever is asked about a lock.
+    /// Commands that acquire, extend, repair or release a lock.
     Locks,
-    /// Everything, the login included; where a connection ends or hangs, it does so before it was
-    /// asked anything.
+    /// All commands, including the login. `Hangs` and `Closes` take effect as soon as a connection
+    /// is accepted, before the first command.
     Everything,
 }
 
-/// What a command is for.
+/// The lock operation that a command performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Acquire,
@@ -65,16 +68,16 @@ pub(crate) enum Verb {
     Release,
 }
 
-/// A command about a lock that a node got.
+/// A lock command that a fake node has received.
 #[derive(Clone, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct LockCommand {
     pub(crate) verb: Verb,
     pub(crate) key: String,
-    pub(crate) token: String,
+    pub(crate) lock_value: String,
     by_script: bool,
 }
 
-/// The node; it ends with all its connections when it is dropped.
+/// A fake server on a loopback port. Dropping it closes all of its connections.
 pub(crate) struct FakeNode {
     port: u16,
     shared: Arc<Shared>,
@@ -84,13 +87,13 @@ pub(crate) struct FakeNode {
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    /// Bytes of answers without end that the other side's system took.
-    poured: AtomicU64,
+    /// The number of bytes of `Huge` and `Endless` replies that have been written to a socket.
+    filler_bytes: AtomicU64,
 }
 
 struct State {
     manner: (Scope, Manner),
-    heard: Vec<Heard>,
+    received: Vec<LockCommand>,
     scripts: HashMap<String, Verb>,
     accepted: u64,
 }
@@ -98,14 +101,14 @@ struct State {
 impl Default for State {
     fn default() -> Self {
         let manner = (Scope::Everything, Manner::Well);
-        Self { manner, heard: Vec::new(), scripts: HashMap::new(), accepted: 0 }
+        Self { manner, received: Vec::new(), scripts: HashMap::new(), accepted: 0 }
     }
 }
 
 impl FakeNode {
     pub(crate) async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
-        let port = listener.local_addr().expect("it is bound").port();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port is free");
+        let port = listener.local_addr().expect("the listener is bound").port();
         let shared = Arc::<Shared>::default();
         let serving = tokio::spawn(serve(listener, Arc::clone(&shared)));
         Self { port, shared, serving }
@@ -119,35 +122,39 @@ impl FakeNode {
         format!("redis://:{PASSWORD}@127.0.0.1:{}", self.port)
     }
 
-    /// What the library calls it.
+    /// Returns the library's default name for this node.
     pub(crate) fn name(&self) -> String {
         format!("127.0.0.1:{}/0", self.port)
     }
 
-    /// Answers in this manner from now on.
+    /// Sets how the node replies to the commands in `scope`, replacing the previous setting.
     pub(crate) fn answers(&self, scope: Scope, manner: Manner) {
         self.shared.state().manner = (scope, manner);
     }
 
-    /// All that it was asked about locks.
-    pub(crate) fn heard(&self) -> Vec<Heard> {
-        self.shared.state().heard.clone()
+    /// Returns the lock commands received so far.
+    pub(crate) fn lock_commands(&self) -> Vec<LockCommand> {
+        self.shared.state().received.clone()
     }
 
-    /// How often it was asked this about a lock.
+    /// Returns how many `verb` commands the node has received for `key`.
     pub(crate) fn count(&self, verb: Verb, key: &str) -> usize {
         let state = self.shared.state();
-        state.heard.iter().filter(|heard| heard.verb == verb && heard.key == key).count()
+        state
+            .received
+            .iter()
+            .filter(|received| received.verb == verb && received.key == key)
+            .count()
     }
 
-    /// Connections so far.
+    /// Returns the number of connections accepted so far.
     pub(crate) fn accepted(&self) -> u64 {
         self.shared.state().accepted
     }
 
-    /// How much of answers without end it got rid of.
-    pub(crate) fn poured(&self) -> u64 {
-        self.shared.poured.load(Ordering::SeqCst)
+    /// Returns how many bytes of `Huge` and `Endless` replies the node has managed to write.
+    pub(crate) fn filler_bytes(&self) -> u64 {
+        self.shared.filler_bytes.load(Ordering::SeqCst)
     }
 }
 
@@ -162,8 +169,9 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the command; says how it is to be answered, and with what if that is well.
-    fn hear(&self, words: &[String]) -> (Manner, Vec<u8>, String) {
+    /// Records a command. Returns how to reply to it, its normal reply, and its lock value (empty
+    /// if it has none).
+    fn receive(&self, words: &[String]) -> (Manner, Vec<u8>, String) {
         let mut state = self.state();
         let is = |index: usize, word: &str| {
             words.get(index).is_some_and(|it| it.eq_ignore_ascii_case(word))
@@ -172,38 +180,41 @@ impl Shared {
             let hash = Script::new(&words[2]).get_hash().to_owned();
             state.scripts.extend(verb_of(&words[2]).map(|verb| (hash, verb)));
         }
-        let heard = state.lock_command(words);
+        let received = state.lock_command(words);
         let (scope, manner) = state.manner;
-        let is_meant = match heard.as_ref().map(|heard| heard.verb) {
+        let is_in_scope = match received.as_ref().map(|received| received.verb) {
             Some(Verb::Acquire) => scope != Scope::Greetings,
             Some(_) => matches!(scope, Scope::Locks | Scope::Everything),
             None if is(0, "HELLO") => matches!(scope, Scope::Greetings | Scope::Everything),
             None => scope == Scope::Everything,
         };
-        let manner = if is_meant { manner } else { Manner::Well };
-        let well = match &heard {
-            Some(Heard { verb: Verb::Release, .. }) if state.denies() => TAKEN.to_vec(),
-            Some(heard) => well(heard),
-            None => greeting(words, state.accepted),
+        let manner = if is_in_scope { manner } else { Manner::Well };
+        let normal_reply = match &received {
+            Some(LockCommand { verb: Verb::Release, .. }) if state.denies() => {
+                HELD_BY_ANOTHER.to_vec()
+            }
+            Some(received) => normal_reply(received),
+            None => handshake_reply(words, state.accepted),
         };
-        let token = heard.as_ref().map(|heard| heard.token.clone()).unwrap_or_default();
-        state.heard.extend(heard);
-        (manner, well, token)
+        let lock_value =
+            received.as_ref().map(|received| received.lock_value.clone()).unwrap_or_default();
+        state.received.extend(received);
+        (manner, normal_reply, lock_value)
     }
 }
 
 impl State {
-    /// Whether every lock is somebody else's.
+    /// Returns whether the node is set to deny every acquire, as if another client held the lock.
     fn denies(&self) -> bool {
-        let (Manner::Says(bytes) | Manner::Spells(bytes)) = self.manner.1 else { return false };
+        let (Manner::Says(bytes) | Manner::Trickles(bytes)) = self.manner.1 else { return false };
         self.manner.0 == Scope::Acquires && [&b"$-1\r\n"[..], b"_\r\n", b":0\r\n"].contains(&bytes)
     }
 
-    fn lock_command(&self, words: &[String]) -> Option<Heard> {
+    fn lock_command(&self, words: &[String]) -> Option<LockCommand> {
         match words[0].as_str() {
             "SET" => {
-                let (key, token) = (words[1].clone(), words[2].clone());
-                Some(Heard { verb: Verb::Acquire, key, token, by_script: false })
+                let (key, lock_value) = (words[1].clone(), words[2].clone());
+                Some(LockCommand { verb: Verb::Acquire, key, lock_value, by_script: false })
             }
             script @ ("EVAL" | "EVALSHA") => {
                 let verb = match script {
@@ -211,16 +222,19 @@ impl State {
                     _ => *self.scripts.get(&words[1])?,
                 };
                 let keys: usize = words[2].parse().ok()?;
-                let (key, token) = (words[3].clone(), words[3 + keys].clone());
-                Some(Heard { verb, key, token, by_script: true })
+                let (key, lock_value) = (words[3].clone(), words[3 + keys].clone());
+                Some(LockCommand { verb, key, lock_value, by_script: true })
             }
             _ => None,
         }
     }
 }
 
-/// Nobody asks it for a fenced lock, and nobody joins it. Releases together it does not know, and
-/// is asked each alone.
+/// Returns the lock operation that `script` performs, or `None` if the fake node does not implement
+/// the script.
+///
+/// No test sends a fake node a fenced acquire or a membership check. Batched releases are not
+/// implemented either, so the client sends each release separately.
 fn verb_of(script: &str) -> Option<Verb> {
     match script {
         text::ACQUIRE | text::ACQUIRE_FENCED | text::CERTIFY => Some(Verb::Acquire),
@@ -229,91 +243,99 @@ fn verb_of(script: &str) -> Option<Verb> {
         text::RELEASE => Some(Verb::Release),
         text::JOIN | text::RELEASE_TOGETHER | text::EXPIRE | text::WATCH => None,
         text::READ | text::LEAVE | text::HOLD_BACK | text::ENQUEUE | text::DEQUEUE => None,
-        other => panic!("a script that this node does not know: {other}"),
+        other => panic!("unknown script: {other}"),
     }
 }
 
-fn well(heard: &Heard) -> Vec<u8> {
-    match heard.verb {
-        Verb::Acquire if !heard.by_script => b"+OK\r\n".to_vec(),
+fn normal_reply(received: &LockCommand) -> Vec<u8> {
+    match received.verb {
+        Verb::Acquire if !received.by_script => b"+OK\r\n".to_vec(),
         Verb::Acquire | Verb::Repair => b":1\r\n".to_vec(),
         Verb::Extend => b"*2\r\n:1\r\n:1000\r\n".to_vec(),
         Verb::Release => b"*3\r\n:1\r\n:0\r\n:0\r\n".to_vec(),
     }
 }
 
-/// The answer to what is no question about a lock.
-fn greeting(words: &[String], number: u64) -> Vec<u8> {
+/// Returns the normal reply to a command that is not a lock command.
+fn handshake_reply(words: &[String], connection_id: u64) -> Vec<u8> {
     let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
     let second = words.get(1).map(String::as_str).unwrap_or_default();
-    let answer = match (words[0].as_str(), second) {
+    let reply = match (words[0].as_str(), second) {
         ("HELLO", _) => format!("%1\r\n{}:3\r\n", bulk("proto")),
         ("PING", _) => "+PONG\r\n".to_owned(),
         ("INFO", _) => bulk(&format!("# Server\r\nrun_id:{}\r\n", "0".repeat(40))),
-        ("CLIENT", "ID") => format!(":{number}\r\n"),
+        ("CLIENT", "ID") => format!(":{connection_id}\r\n"),
         ("CLIENT", "KILL") => ":1\r\n".to_owned(),
         ("COMMAND", _) => "*2\r\n*-1\r\n*-1\r\n".to_owned(),
-        // Whoever was hung up on loads no scripts the next time.
+        // After a server has hung up on it, the client does not preload scripts on the next
+        // connection.
         ("EVALSHA", _) => "-NOSCRIPT No matching script.\r\n".to_owned(),
         ("SCRIPT", _) => bulk(Script::new(&words[2]).get_hash()),
         ("AUTH" | "SELECT" | "CLIENT", _) => "+OK\r\n".to_owned(),
-        _ => panic!("what nobody should ask a node: {words:?}"),
+        _ => panic!("unexpected command: {words:?}"),
     };
-    answer.into_bytes()
+    reply.into_bytes()
 }
 
 async fn serve(listener: TcpListener, shared: Arc<Shared>) {
-    // Dropped with this task, and all connections with it.
+    // Aborting this task drops the set, which closes all connections.
     let mut connections = JoinSet::new();
     loop {
-        let (stream, _) = listener.accept().await.expect("a connection");
+        let (stream, _) = listener.accept().await.expect("the listener accepts a connection");
         shared.state().accepted += 1;
-        connections.spawn(converse(stream, Arc::clone(&shared)));
+        connections.spawn(serve_connection(stream, Arc::clone(&shared)));
     }
 }
 
-/// One connection, to its end: an error is that the other side has left.
-async fn converse(stream: TcpStream, shared: Arc<Shared>) -> io::Result<()> {
+/// Serves one connection until it closes. An error means that the client has disconnected.
+async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (read, write) = stream.into_split();
-    let mut voice = Voice { write, shared: Arc::clone(&shared), hangs: false };
+    let mut responder = Responder { write, shared: Arc::clone(&shared), hangs: false };
     let (scope, manner) = shared.state().manner;
     if scope == Scope::Everything
         && matches!(manner, Manner::Hangs(_) | Manner::Closes(_))
-        && !voice.give(manner, &[], "").await?
+        && !responder.respond(manner, &[], "").await?
     {
         return Ok(());
     }
     let mut read = BufReader::new(read);
-    while let Some(words) = command(&mut read).await? {
-        let (manner, well, token) = shared.hear(&words);
-        if !voice.give(manner, &well, &token).await? {
+    while let Some(words) = read_command(&mut read).await? {
+        let (manner, normal_reply, lock_value) = shared.receive(&words);
+        if !responder.respond(manner, &normal_reply, &lock_value).await? {
             return Ok(());
         }
     }
     Ok(())
 }
 
-/// What a connection says.
-struct Voice {
+/// Writes the replies on one connection.
+struct Responder {
     write: OwnedWriteHalf,
     shared: Arc<Shared>,
     hangs: bool,
 }
 
-impl Voice {
-    /// Answers; whether the connection goes on.
-    async fn give(&mut self, manner: Manner, well: &[u8], token: &str) -> io::Result<bool> {
+impl Responder {
+    /// Writes one reply, and returns whether the connection stays open.
+    async fn respond(
+        &mut self,
+        manner: Manner,
+        normal_reply: &[u8],
+        lock_value: &str,
+    ) -> io::Result<bool> {
         if self.hangs {
             return Ok(true);
         }
         match manner {
-            Manner::Well => self.write.write_all(well).await?,
-            Manner::Says(bytes) => self.write.write_all(&with_token(bytes, token)).await?,
-            Manner::Spells(bytes) => {
-                for byte in with_token(bytes, token) {
+            Manner::Well => self.write.write_all(normal_reply).await?,
+            Manner::Says(bytes) => {
+                self.write.write_all(&with_lock_value(bytes, lock_value)).await?
+            }
+            Manner::Trickles(bytes) => {
+                for byte in with_lock_value(bytes, lock_value) {
                     self.write.write_all(&[byte]).await?;
-                    tokio::time::sleep(PACE).await;
+                    tokio::time::sleep(TRICKLE_DELAY).await;
                 }
             }
             Manner::Hangs(bytes) => {
@@ -327,52 +349,55 @@ impl Voice {
             }
             Manner::Huge(length) => {
                 self.write.write_all(format!("${length}\r\n").as_bytes()).await?;
-                self.pour(length).await?;
+                self.write_filler(length).await?;
                 self.write.write_all(b"\r\n").await?;
             }
             Manner::Endless => {
                 self.write.write_all(b"+").await?;
-                self.pour(usize::MAX).await?;
+                self.write_filler(usize::MAX).await?;
             }
         }
         Ok(true)
     }
 
-    async fn pour(&mut self, length: usize) -> io::Result<()> {
+    async fn write_filler(&mut self, length: usize) -> io::Result<()> {
         let chunk = [b'x'; 1 << 16];
         let mut left = length;
         while left > 0 {
             let written = self.write.write(&chunk[..left.min(chunk.len())]).await?;
-            self.shared.poured.fetch_add(written as u64, Ordering::SeqCst);
+            self.shared.filler_bytes.fetch_add(written as u64, Ordering::SeqCst);
             left -= written;
         }
         Ok(())
     }
 }
 
-fn with_token(bytes: &[u8], token: &str) -> Vec<u8> {
+fn with_lock_value(bytes: &[u8], lock_value: &str) -> Vec<u8> {
     match std::str::from_utf8(bytes) {
-        Ok(text) => text.replace(TOKEN, token).into_bytes(),
+        Ok(text) => text.replace(LOCK_VALUE, lock_value).into_bytes(),
         Err(_) => bytes.to_vec(),
     }
 }
 
-/// The next command: a list of strings. None at the end of the connection.
-async fn command(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<Vec<String>>> {
-    let Some(length) = number(read, '*').await? else { return Ok(None) };
+/// Reads the next command as a list of strings. Returns `None` when the connection is closed.
+async fn read_command(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<Vec<String>>> {
+    let Some(length) = read_length(read, '*').await? else { return Ok(None) };
     let mut words = Vec::with_capacity(length);
     for _ in 0..length {
-        let Some(length) = number(read, '$').await? else { return Ok(None) };
+        let Some(length) = read_length(read, '$').await? else { return Ok(None) };
         let mut word = vec![0; length + 2];
         read.read_exact(&mut word).await?;
         word.truncate(length);
-        words.push(String::from_utf8(word).expect("all that the library sends is text"));
+        words.push(String::from_utf8(word).expect("the command is valid UTF-8"));
     }
     Ok(Some(words))
 }
 
-async fn number(read: &mut BufReader<OwnedReadHalf>, mark: char) -> io::Result<Option<usize>> {
+async fn read_length(
+    read: &mut BufReader<OwnedReadHalf>,
+    prefix: char,
+) -> io::Result<Option<usize>> {
     let mut line = String::new();
     read.read_line(&mut line).await?;
-    Ok(line.trim_end().strip_prefix(mark).and_then(|number| number.parse().ok()))
+    Ok(line.trim_end().strip_prefix(prefix).and_then(|digits| digits.parse().ok()))
 }

@@ -1,5 +1,7 @@
-//! Servers of ours in front of a node: one answers some commands itself, as a proxy or a managed
-//! service does, one leads to another server later, as a name does.
+//! TCP servers that sit between a client and a node.
+//!
+//! [`InBetween`] replies to some commands itself, like a proxy or a managed service. [`Forwarding`]
+//! can be pointed at a different server, like a host name whose address changes.
 
 use quorlock_testkit::Cluster;
 use std::io;
@@ -10,23 +12,26 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// What becomes of a command.
+/// How an [`InBetween`] handles a command.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    /// The node answers it.
+    /// Forwards the command to the node and relays the reply.
     HandOn,
-    /// These bytes are the answer.
+    /// Replies with these bytes.
     Says(Vec<u8>),
-    /// These bytes, and then the end of the connection.
+    /// Replies with these bytes, then closes the connection.
     HangsUp(&'static [u8]),
-    /// Nothing, to this and to all that follows.
+    /// Never replies to this command or to any later command on the connection.
     Silence,
 }
 
-/// A connection begins with a command without words: then nothing is said where that is handed on.
+/// Chooses the action for a command.
+///
+/// The rule is also called with an empty slice when a connection opens, so that it can act before
+/// the first command. In that case `HandOn` does nothing.
 type Rule = dyn Fn(&[String]) -> Act + Send + Sync;
 
-/// Dropped, it ends with all of its connections.
+/// A proxy that applies a [`Rule`] to each command. Dropping it closes all of its connections.
 pub(crate) struct InBetween {
     pub(crate) address: SocketAddr,
     heard: Arc<Mutex<Vec<String>>>,
@@ -38,21 +43,22 @@ impl InBetween {
         node: SocketAddr,
         rule: impl Fn(&[String]) -> Act + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
-        let address = listener.local_addr().expect("it is bound");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port is free");
+        let address = listener.local_addr().expect("the listener is bound");
         let heard = Arc::<Mutex<Vec<String>>>::default();
         let mut serving = JoinSet::new();
         serving.spawn(serve(listener, node, Arc::new(rule), Arc::clone(&heard)));
         Self { address, heard, _serving: serving }
     }
 
-    /// All commands so far, each with its arguments.
+    /// Returns the commands received so far, each joined with its arguments by spaces.
     pub(crate) fn heard(&self) -> Vec<String> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// One in front of each of the last `count` nodes, and the URLs by which all nodes are reached.
+/// Puts an [`InBetween`] in front of each of the last `count` nodes. Returns them along with the
+/// URLs to use for all nodes.
 pub(crate) async fn in_front_of_last(
     cluster: &Cluster,
     count: usize,
@@ -61,9 +67,9 @@ pub(crate) async fn in_front_of_last(
     let (mut all, mut urls) = (Vec::new(), cluster.urls());
     for (node, url) in cluster.nodes().iter().zip(&mut urls).skip(cluster.len() - count) {
         let node = node.addr();
-        let between = InBetween::start(node, rule.clone()).await;
-        *url = url.replace(&node.to_string(), &between.address.to_string());
-        all.push(between);
+        let proxy = InBetween::start(node, rule.clone()).await;
+        *url = url.replace(&node.to_string(), &proxy.address.to_string());
+        all.push(proxy);
     }
     (all, urls)
 }
@@ -75,48 +81,48 @@ async fn serve(
     heard: Arc<Mutex<Vec<String>>>,
 ) {
     let mut connections = JoinSet::new();
-    while let Ok((near, _)) = listener.accept().await {
+    while let Ok((client, _)) = listener.accept().await {
         let (rule, heard) = (Arc::clone(&rule), Arc::clone(&heard));
         connections.spawn(async move {
-            // An error is that one of the two has left.
-            drop(converse(near, node, &*rule, &heard).await);
+            // An error means that the client or the node has disconnected.
+            drop(relay(client, node, &*rule, &heard).await);
         });
     }
 }
 
-async fn converse(
-    near: TcpStream,
+async fn relay(
+    client: TcpStream,
     node: SocketAddr,
     rule: &Rule,
     heard: &Mutex<Vec<String>>,
 ) -> io::Result<()> {
-    let (near_read, mut near) = near.into_split();
-    let (far_read, mut far) = TcpStream::connect(node).await?.into_split();
-    let (mut commands, mut answers) = (BufReader::new(near_read), BufReader::new(far_read));
+    let (client_read, mut client) = client.into_split();
+    let (server_read, mut server) = TcpStream::connect(node).await?.into_split();
+    let (mut commands, mut replies) = (BufReader::new(client_read), BufReader::new(server_read));
     let mut words = Vec::new();
     let mut bytes = Vec::new();
     loop {
         match rule(&words) {
             Act::HandOn if words.is_empty() => {}
             Act::HandOn => {
-                far.write_all(&bytes).await?;
-                near.write_all(&answer(&mut answers).await?).await?;
+                server.write_all(&bytes).await?;
+                client.write_all(&read_reply(&mut replies).await?).await?;
             }
-            Act::Says(said) => near.write_all(&said).await?,
-            Act::HangsUp(said) => return near.write_all(said).await,
+            Act::Says(reply) => client.write_all(&reply).await?,
+            Act::HangsUp(reply) => return client.write_all(reply).await,
             Act::Silence => std::future::pending().await,
         }
-        bytes = value(&mut commands).await?;
-        words = words_of(&bytes);
+        bytes = read_value(&mut commands).await?;
+        words = parse_command(&bytes);
         heard.lock().unwrap_or_else(PoisonError::into_inner).push(words.join(" "));
     }
 }
 
-/// The next answer, with what the node tells unasked before it.
-async fn answer(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
+/// Reads the next reply, together with any push messages that precede it.
+async fn read_reply(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
     let mut all = Vec::new();
     loop {
-        let next = value(read).await?;
+        let next = read_value(read).await?;
         all.extend_from_slice(&next);
         if !next.starts_with(b">") {
             return Ok(all);
@@ -124,8 +130,8 @@ async fn answer(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
     }
 }
 
-/// The bytes of one value, whatever it is made of.
-async fn value(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
+/// Reads the raw bytes of one RESP value, including its nested values.
+async fn read_value(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
     let (mut bytes, mut left) = (Vec::new(), 1);
     while left > 0 {
         left -= 1;
@@ -149,8 +155,8 @@ async fn value(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Those of a command, which is a list of strings.
-fn words_of(command: &[u8]) -> Vec<String> {
+/// Splits a RESP command into its name and arguments. Any other input is returned as one string.
+fn parse_command(command: &[u8]) -> Vec<String> {
     match redis::parse_redis_value(command) {
         Ok(redis::Value::Array(words)) => {
             let text = |word| redis::from_redis_value(word).unwrap_or_default();
@@ -160,37 +166,38 @@ fn words_of(command: &[u8]) -> Vec<String> {
     }
 }
 
-/// Dropped, it ends with all of its connections.
+/// A TCP forwarder whose target can be changed. Dropping it closes all of its connections.
 pub(crate) struct Forwarding {
     pub(crate) address: SocketAddr,
-    leads_to: Arc<Mutex<SocketAddr>>,
+    target: Arc<Mutex<SocketAddr>>,
     _serving: JoinSet<()>,
 }
 
 impl Forwarding {
-    /// Hands on every connection to `address`, where port 0 is any that is free.
+    /// Listens on `address` and forwards each connection to `server`. Port 0 selects a free port.
     pub(crate) async fn from(address: &str, server: SocketAddr) -> Self {
-        let listener = TcpListener::bind(address).await.expect("the port is free there");
-        let address = listener.local_addr().expect("it is bound");
-        let leads_to = Arc::new(Mutex::new(server));
+        let listener = TcpListener::bind(address).await.expect("the address is available");
+        let address = listener.local_addr().expect("the listener is bound");
+        let target = Arc::new(Mutex::new(server));
         let mut serving = JoinSet::new();
-        serving.spawn(forward(listener, Arc::clone(&leads_to)));
-        Self { address, leads_to, _serving: serving }
+        serving.spawn(forward(listener, Arc::clone(&target)));
+        Self { address, target, _serving: serving }
     }
 
+    /// Forwards new connections to `server`. Existing connections are not affected.
     pub(crate) fn leads_to(&self, server: SocketAddr) {
-        *self.leads_to.lock().unwrap_or_else(PoisonError::into_inner) = server;
+        *self.target.lock().unwrap_or_else(PoisonError::into_inner) = server;
     }
 }
 
-async fn forward(listener: TcpListener, leads_to: Arc<Mutex<SocketAddr>>) {
+async fn forward(listener: TcpListener, target: Arc<Mutex<SocketAddr>>) {
     let mut connections = JoinSet::new();
-    while let Ok((mut near, _)) = listener.accept().await {
-        let to = *leads_to.lock().unwrap_or_else(PoisonError::into_inner);
+    while let Ok((mut client, _)) = listener.accept().await {
+        let to = *target.lock().unwrap_or_else(PoisonError::into_inner);
         connections.spawn(async move {
-            let Ok(mut far) = TcpStream::connect(to).await else { return };
-            // Ends when one of them does.
-            let _ = copy_bidirectional(&mut near, &mut far).await;
+            let Ok(mut server) = TcpStream::connect(to).await else { return };
+            // The copy ends when the connection is closed or fails.
+            let _ = copy_bidirectional(&mut client, &mut server).await;
         });
     }
 }

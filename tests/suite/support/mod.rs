@@ -1,5 +1,7 @@
-//! What every test needs: nodes, a handle on them, what happened, and how to wait. No test lives
-//! here.
+//! Helpers shared by the whole suite, for starting nodes, building handles, recording events and
+//! waiting for conditions.
+//!
+//! Several helpers take a set of nodes as a bit mask, in which bit `i` stands for node `i`.
 
 pub(crate) mod fake_node;
 pub(crate) mod intermediaries;
@@ -12,53 +14,63 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::{Cluster, ClusterBuilder, Tls};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
-/// No lock of a test lasts longer: some keys must not go by themselves.
+/// The `max_ttl` of the test handles. It is long because some tests need keys that do not expire
+/// while they run.
 pub(crate) const MAX_TTL: Duration = Duration::from_secs(3600);
-/// Long enough for a loaded machine, short enough for a test that waits for its end.
+/// The default TTL. It is long enough for a busy machine, and short enough that a test can wait for
+/// a lock to expire.
 pub(crate) const TTL: Duration = Duration::from_secs(2);
-/// The bound of everything that a test waits for.
+/// A generous timeout for operations that are expected to finish.
 pub(crate) const BOUND: Duration = Duration::from_secs(20);
 
-/// Longer than a third of [`MINUTE`]: then a keeper brings its lock to nodes that had no vote when
-/// it was taken.
-const EVENTUALLY: Duration = Duration::from_secs(30);
+/// The timeout of [`eventually`]. It exceeds a third of [`MINUTE`], which is when the renewal task
+/// repairs such a lock on the nodes that could not vote when it was acquired.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `size` nodes of the kind that was chosen, straight; clients have the least rights there.
+/// Starts `size` bootstrapped nodes on the selected backend, without proxies. Clients have only the
+/// ACL permissions that quorlock needs.
 pub(crate) async fn cluster(size: usize) -> Cluster {
-    started(Cluster::builder(size).least_rights()).await
+    start_and_bootstrap(Cluster::builder(size).least_rights()).await
 }
 
-/// The same, never over TLS: for tests with streams of their own.
+/// Like [`cluster`], but never uses TLS. This is for tests that handle the byte stream themselves.
 pub(crate) async fn cluster_in_plain(size: usize) -> Cluster {
-    started(Cluster::builder(size).least_rights_in_plain()).await
+    start_and_bootstrap(Cluster::builder(size).least_rights_in_plain()).await
 }
 
-/// `size` nodes where nobody has to log in: for tests of logins of their own.
+/// Starts `size` bootstrapped nodes that require no login. This is for tests that set up
+/// authentication themselves.
 pub(crate) async fn open_cluster(size: usize) -> Cluster {
-    started(Cluster::builder(size)).await
+    start_and_bootstrap(Cluster::builder(size)).await
 }
 
-async fn started(builder: ClusterBuilder) -> Cluster {
-    let cluster = builder.start().await.unwrap_or_else(|error| panic!("no cluster: {error}"));
-    cluster.bootstrap("", MAX_TTL).await.expect("the nodes are brand-new");
+async fn start_and_bootstrap(builder: ClusterBuilder) -> Cluster {
+    let cluster = builder
+        .start()
+        .await
+        .unwrap_or_else(|error| panic!("failed to start the cluster: {error}"));
+    cluster.bootstrap("", MAX_TTL).await.expect("the nodes are new");
     cluster
 }
 
-/// `size` nodes whose servers have started just now, and that nobody has made vote.
+/// Starts `size` nodes that have just been restarted and have not been bootstrapped.
 pub(crate) async fn new_nodes(size: usize) -> Cluster {
-    let cluster = Cluster::start(size).await.unwrap_or_else(|error| panic!("no cluster: {error}"));
+    let cluster = Cluster::start(size)
+        .await
+        .unwrap_or_else(|error| panic!("failed to start the cluster: {error}"));
     futures::future::try_join_all(cluster.nodes().iter().map(quorlock_testkit::Node::bounce))
         .await
-        .expect("they are up");
+        .expect("the nodes restart");
     cluster
 }
 
-/// `size` nodes of the kind that was chosen, each behind a proxy.
+/// Like [`cluster`], but puts a proxy in front of each node.
 pub(crate) async fn proxied(size: usize) -> Cluster {
-    started(Cluster::builder(size).least_rights().proxied()).await
+    start_and_bootstrap(Cluster::builder(size).least_rights().proxied()).await
 }
 
-/// A handle's builder on nodes, which are trusted, and shown a certificate, where they speak TLS.
+/// Returns a builder for `urls`. If the tests run over TLS, the builder trusts the nodes'
+/// certificates and presents a client certificate.
 pub(crate) fn on(urls: impl IntoIterator<Item = String>) -> Builder {
     let builder = Redlock::builder(urls).max_ttl(MAX_TTL);
     let Some(tls) = Tls::from_env() else { return builder };
@@ -66,27 +78,29 @@ pub(crate) fn on(urls: impl IntoIterator<Item = String>) -> Builder {
     builder.tls_roots(tls.roots()).tls_identity(certificate, key)
 }
 
-/// A handle's builder on a cluster whose nodes it reaches by other addresses.
+/// Returns a builder that reaches the nodes of `cluster` through `urls`, but keeps their default
+/// names.
 pub(crate) fn by(cluster: &Cluster, urls: impl IntoIterator<Item = String>) -> Builder {
     on(urls).node_names(node_names(cluster))
 }
 
-/// What the library calls the nodes of a cluster by default.
+/// Returns the library's default names for the nodes of `cluster`.
 pub(crate) fn node_names(cluster: &Cluster) -> Vec<String> {
     (0..cluster.len()).map(|index| node_name(cluster, index)).collect()
 }
 
-/// A handle's builder on a cluster, with [`TTL`].
+/// Returns a builder for `cluster` that uses [`TTL`].
 pub(crate) fn builder(cluster: &Cluster) -> Builder {
     on(cluster.urls()).ttl(TTL)
 }
 
-/// A handle on a cluster, with [`TTL`].
+/// Returns a handle for `cluster` that uses [`TTL`].
 pub(crate) fn redlock(cluster: &Cluster) -> Redlock {
-    builder(cluster).build().expect("the settings are good")
+    builder(cluster).build().expect("the settings are valid")
 }
 
-/// Embedded nodes behind pipes, for paused time: the nodes, their network, and a builder on them.
+/// Creates embedded nodes that are connected by in-memory pipes, for tests that pause time. Returns
+/// the nodes, their network and a builder for them.
 pub(crate) fn pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
     let nodes: Vec<_> = (0..size).map(|i| EmbeddedNode::pipe(format!("node-{i}"))).collect();
     let net = PipeNet::new(nodes.iter().cloned());
@@ -96,42 +110,43 @@ pub(crate) fn pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
     (nodes, net, builder)
 }
 
-/// Sets a user on all nodes, who logs in with `secret`.
+/// Creates an ACL user with the password `secret` on every node.
 pub(crate) async fn set_user(cluster: &Cluster, name: &str, rules: &[&str]) {
     for node in cluster.nodes() {
         let user = [&["ACL", "SETUSER", name, "on", ">secret"], rules].concat();
-        node.command(&user).await.expect("the node knows users");
+        node.command(&user).await.expect("the node supports ACL users");
     }
 }
 
-/// A patient handle of that user.
+/// Returns a handle that logs in as a user created by [`set_user`]. It has the same timing as
+/// [`patient`], and no quarantine.
 pub(crate) fn of_user(cluster: &Cluster, name: &str) -> Redlock {
     let urls = cluster.nodes().iter().map(|node| format!("redis://{name}:secret@{}", node.addr()));
     let builder = Redlock::builder(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
-    builder.build().expect("it is in order")
+    builder.build().expect("the settings are valid")
 }
 
-/// Which nodes hold `key`, as `1` and `0` in the order of the nodes.
+/// Returns one character per node: `1` if the node has `key`, and `0` otherwise.
 pub(crate) async fn holders(cluster: &Cluster, key: &str) -> String {
     let mut held = String::new();
     for node in cluster.nodes() {
-        let value = node.get(key).await.expect("the node answers");
+        let value = node.get(key).await.expect("the node replies");
         held.push(if value.is_some() { '1' } else { '0' });
     }
     held
 }
 
-/// Closes the handle, and asserts that every release has been confirmed and no key is left on any
-/// node (promise G4).
+/// Closes the handle, and asserts that every release was confirmed and that no key remains on any
+/// node (guarantee G4).
 pub(crate) async fn assert_no_residue(redlock: &Redlock, cluster: &Cluster) {
     redlock.close(BOUND).await.expect("every release is confirmed");
     for node in cluster.nodes() {
-        let keys = node.keys().await.expect("the node answers");
+        let keys = node.keys().await.expect("the node replies");
         assert!(keys.is_empty(), "{} still has {keys:?}", node.name());
     }
 }
 
-/// Waits until `condition` holds; `what` says which, when it never does.
+/// Polls `condition` until it is true. On timeout, panics with a message that includes `what`.
 pub(crate) async fn eventually<F: Future<Output = bool>>(
     what: &str,
     mut condition: impl FnMut() -> F,
@@ -141,10 +156,12 @@ pub(crate) async fn eventually<F: Future<Output = bool>>(
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(EVENTUALLY, poll).await.unwrap_or_else(|_| panic!("never: {what}"));
+    tokio::time::timeout(POLL_TIMEOUT, poll)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
-/// Remembers every event.
+/// An observer that records every event.
 #[derive(Clone, Default)]
 pub(crate) struct Events(Arc<Mutex<Vec<Event>>>);
 
@@ -164,116 +181,118 @@ impl Observer for Events {
     }
 }
 
-/// A handle that is connected with all of its `nodes`, and what it tells.
+/// Builds a handle and waits until `nodes` nodes are connected and voting. Returns the handle and
+/// its events.
 pub(crate) async fn connected(builder: Builder, nodes: usize) -> (Redlock, Events) {
     let events = Events::default();
-    let redlock = builder.observer(events.clone()).build().expect("the settings are good");
-    drop(redlock.lock("warm-up").await.expect("a quorum is well"));
+    let redlock = builder.observer(events.clone()).build().expect("the settings are valid");
+    drop(redlock.lock("warm-up").await.expect("a quorum is available"));
     let connections = || events.count(|event| matches!(event, Event::NodeConnected { .. }));
     eventually("every node is connected", async || connections() >= nodes).await;
     all_vote(&redlock, nodes).await;
     (redlock, events)
 }
 
-/// Waits until so many nodes vote: one that was just connected, or was not well, is looked at
-/// first, and is not asked for a lock until then.
+/// Waits until at least `nodes` nodes are voting. A node that has just connected or recovered
+/// receives no lock requests until the client has checked it.
 pub(crate) async fn all_vote(redlock: &Redlock, nodes: usize) {
     let voting = || {
-        redlock
-            .nodes()
-            .iter()
-            .filter(|(_, standing)| matches!(standing, NodeStatus::Voting))
-            .count()
+        redlock.nodes().iter().filter(|(_, status)| matches!(status, NodeStatus::Voting)).count()
     };
     eventually("every node votes", async || voting() >= nodes).await;
 }
 
-/// A TTL that no test outlives.
+/// A TTL that is longer than any test.
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
 
-/// A handle's builder for tests in which time does not matter: no answer is late, however loaded
-/// the machine is, and nothing expires or is extended by itself.
+/// Returns a builder for tests that do not depend on timing. Requests do not time out, even on a
+/// busy machine, and locks neither expire nor are renewed during the test.
 pub(crate) fn patient(cluster: &Cluster) -> Builder {
     builder(cluster).ttl(MINUTE).time_limit(BOUND)
 }
 
-/// What somebody who is not us sets a key to.
+/// The value that tests store in a key to simulate another client's lock.
 pub(crate) const SOMEBODY: &str = "somebody else";
 
-/// All sets of `nodes` nodes as bits, each differing from the one before in one node; the empty one
-/// first.
+/// Returns every subset of `nodes` nodes as a bit mask, starting with the empty set. Consecutive
+/// sets differ in exactly one node.
 pub(crate) fn gray_code(nodes: usize) -> impl Iterator<Item = usize> {
     (0..1usize << nodes).map(|i| i ^ (i >> 1))
 }
 
-/// Whether `set` has node number `index`.
+/// Returns whether `set` contains node `index`.
 pub(crate) fn has(set: usize, index: usize) -> bool {
     set & (1 << index) != 0
 }
 
-/// What the library calls node number `index`.
+/// Returns the library's default name for node `index`.
 pub(crate) fn node_name(cluster: &Cluster, index: usize) -> String {
     let url = &cluster.urls()[index];
-    let server = url.rsplit(['/', '@']).next().expect("it names a server");
+    let server = url.rsplit(['/', '@']).next().expect("the URL has a host");
     format!("{server}/0")
 }
 
-/// Gives `key` to [`SOMEBODY`] for a minute, whoever had it, on the nodes of `set`.
+/// Sets `key` to [`SOMEBODY`] for a minute on the nodes in `set`, overwriting any existing value.
 pub(crate) async fn occupy(cluster: &Cluster, set: usize, key: &str) {
     on_each(cluster, set, &["SET", key, SOMEBODY, "PX", "60000"]).await;
 }
 
-/// Deletes `key` on the nodes of `set`.
+/// Deletes `key` on the nodes in `set`.
 pub(crate) async fn delete(cluster: &Cluster, set: usize, key: &str) {
     on_each(cluster, set, &["DEL", key]).await;
 }
 
-/// Sends one command, past any proxy, to the nodes of `set`.
+/// Sends `command` to the nodes in `set`, bypassing any proxy.
 async fn on_each(cluster: &Cluster, set: usize, command: &[&str]) {
     let nodes = cluster.nodes().iter().enumerate().filter(|(i, _)| has(set, *i));
     let sent = futures::future::join_all(nodes.map(|(_, node)| node.command(command))).await;
-    sent.into_iter().for_each(|answer| drop(answer.expect("the node does it")));
+    sent.into_iter().for_each(|reply| drop(reply.expect("the command succeeds")));
 }
 
-/// Who holds `key` on each node, in the order of the nodes: `-` nobody, `s` [`SOMEBODY`], `o` one
-/// of us, `!` a node that is in `dead` and was not asked.
+/// Returns one character per node that shows who holds `key`:
+///
+/// - `-`: the key does not exist.
+/// - `s`: the value is [`SOMEBODY`].
+/// - `o`: the key has another value, so it belongs to one of our handles.
+/// - `!`: the node is in `dead` and was not queried.
 pub(crate) async fn owners(cluster: &Cluster, key: &str, dead: usize) -> String {
-    let ask = async |(index, node): (usize, &quorlock_testkit::Node)| {
+    let query = async |(index, node): (usize, &quorlock_testkit::Node)| {
         if has(dead, index) {
             return '!';
         }
-        match node.get(key).await.expect("the node answers").as_deref() {
+        match node.get(key).await.expect("the node replies").as_deref() {
             None => '-',
             Some(SOMEBODY) => 's',
             Some(_) => 'o',
         }
     };
-    futures::future::join_all(cluster.nodes().iter().enumerate().map(ask))
+    futures::future::join_all(cluster.nodes().iter().enumerate().map(query))
         .await
         .into_iter()
         .collect()
 }
 
-/// A string like that of [`owners`]: `inside` for the nodes of `set`, `outside` for the others.
+/// Builds a string to compare with [`owners`], using `inside` for the nodes in `set` and `outside`
+/// for the rest.
 pub(crate) fn pattern(nodes: usize, set: usize, inside: char, outside: char) -> String {
     (0..nodes).map(|index| if has(set, index) { inside } else { outside }).collect()
 }
 
-/// How long `key` still lives on each node, in milliseconds: see `PTTL`.
+/// Returns each node's reply to `PTTL key`, which is the remaining TTL in milliseconds.
 pub(crate) async fn pttls(cluster: &Cluster, key: &str) -> Vec<i64> {
-    let ask = async |node: &quorlock_testkit::Node| match node
+    let query = async |node: &quorlock_testkit::Node| match node
         .command(&["PTTL", key])
         .await
-        .expect("the node answers")
+        .expect("the node replies")
     {
         redis::Value::Int(left) => left,
-        other => panic!("PTTL answered {other:?}"),
+        other => panic!("unexpected reply to PTTL: {other:?}"),
     };
-    futures::future::join_all(cluster.nodes().iter().map(ask)).await
+    futures::future::join_all(cluster.nodes().iter().map(query)).await
 }
 
 impl Events {
-    /// Whether the last that was heard of a node is that it is connected.
+    /// Returns whether `node` is connected, according to its latest connection event.
     pub(crate) fn is_connected(&self, node: &str) -> bool {
         let about = |event: &Event| match event {
             Event::NodeConnected { node: it, .. } => (**it == *node).then_some(true),
@@ -283,8 +302,8 @@ impl Events {
         self.all().iter().rev().find_map(about).unwrap_or(false)
     }
 
-    /// Waits until the handle is connected with every node but those of `dead`, and knows that
-    /// those are gone.
+    /// Waits until the handle considers the nodes in `dead` disconnected and all other nodes
+    /// connected.
     pub(crate) async fn until_only_gone(&self, cluster: &Cluster, dead: usize) {
         let knows = |index| self.is_connected(&node_name(cluster, index)) != has(dead, index);
         eventually("the handle knows which nodes are up", async || (0..cluster.len()).all(knows))
@@ -292,13 +311,13 @@ impl Events {
     }
 }
 
-/// How long before the end of its validity a lock tells of its loss (promise G5), said again from
-/// the promise.
+/// Returns how long before the end of its validity a lock must report its loss. The formula
+/// restates guarantee G5 independently of the library's code.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     Duration::from_millis(5).max(ttl / 100)
 }
 
-/// Draws from a seed (SplitMix64), so that a failing case can be had again.
+/// A seeded random number generator (SplitMix64), which makes failures reproducible.
 pub(crate) struct Dice(u64);
 
 impl Dice {
@@ -313,14 +332,14 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number from 0, below `end`.
+    /// Returns a number in `0..end`.
     pub(crate) fn up_to(&mut self, end: usize) -> usize {
-        usize::try_from(self.draw() % end as u64).expect("it is below `end`")
+        usize::try_from(self.draw() % end as u64).expect("the result is less than `end`")
     }
 
-    /// Whole milliseconds from zero, below `end`.
+    /// Returns a duration in whole milliseconds that is less than `end`.
     pub(crate) fn below(&mut self, end: Duration) -> Duration {
-        let end = u64::try_from(end.as_millis()).expect("no test lasts that long");
+        let end = u64::try_from(end.as_millis()).expect("the duration fits in a u64");
         Duration::from_millis(self.draw() % end)
     }
 }

@@ -1,88 +1,92 @@
-//! The table of what a node can answer to an acquire, and what that means. What follows from it is
-//! checked in `replies.rs`.
+//! The replies that a node can send to an acquire, and how the client must classify each of them.
+//! The tests in `replies.rs` iterate over this table.
 
 use quorlock::NodeErrorKind::{self, Disconnected, Misconfigured, NoAnswer, Refused, Unclear};
 
 use self::Class::{Denied, Granted, NotApplied, Unknown};
-use crate::support::fake_node::Manner::{self, Closes, Hangs, Huge, Says, Spells};
+use crate::support::fake_node::Manner::{self, Closes, Hangs, Huge, Says, Trickles};
 
-/// What an answer says of the question.
+/// What a reply reveals about the outcome of the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Class {
-    /// The node holds the lock: the only one that counts.
+    /// The node granted the lock. This is the only class that counts toward the quorum.
     Granted,
-    /// Somebody else holds it.
+    /// Another client holds the lock.
     Denied,
-    /// Nothing was done, so nothing has to be given back.
+    /// The command had no effect, so no release is needed.
     NotApplied(NodeErrorKind),
-    /// Nobody knows, so it has to be given back. Reported as one of these.
+    /// The outcome is unknown, so a release is needed. The failure is reported as one of these
+    /// kinds.
     Unknown(&'static [NodeErrorKind]),
 }
 
-/// One answer.
+/// A reply and its expected classification.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
-    /// Said where a test fails; also the name of the lock.
+    /// Identifies the row in failure messages, and is also used as the lock name.
     pub(crate) name: &'static str,
     pub(crate) manner: Manner,
     pub(crate) class: Class,
-    /// What the error has to repeat of it.
-    pub(crate) says: &'static str,
+    /// Text that the error message must contain.
+    pub(crate) text: &'static str,
 }
 
 impl Row {
-    /// Whether nothing shows that the node has answered but that its time is over.
-    pub(crate) fn is_silence(&self) -> bool {
+    /// Returns whether the reply is never completed, so that only the request timeout ends the
+    /// wait.
+    pub(crate) fn is_silent(&self) -> bool {
         matches!(self.manner, Hangs(_))
     }
 
-    /// Whether the connection cannot be used any more.
-    pub(crate) fn breaks_the_connection(&self) -> bool {
+    /// Returns whether the client must replace the connection after this reply.
+    pub(crate) fn breaks_connection(&self) -> bool {
         matches!(self.class, Unknown([NoAnswer | Disconnected]))
     }
 
-    /// Whether it can be used on. Where a node takes no writes, its name may lead to another server
-    /// by now: a second later it is looked up anew.
-    pub(crate) fn keeps_the_connection(&self) -> bool {
+    /// Returns whether the client must keep using the connection after this reply.
+    ///
+    /// `READONLY` is an exception. The node's host name may point to another server by then, so the
+    /// client resolves the name again a second later.
+    pub(crate) fn keeps_connection(&self) -> bool {
         self.name != "readonly"
             && !matches!(self.class, Unknown([NoAnswer | Disconnected] | [_, _, ..]))
     }
 }
 
-const fn refused(name: &'static str, line: &'static [u8], says: &'static str) -> Row {
-    Row { name, manner: Says(line), class: NotApplied(Refused), says }
+const fn refused(name: &'static str, line: &'static [u8], text: &'static str) -> Row {
+    Row { name, manner: Says(line), class: NotApplied(Refused), text }
 }
 
-const fn misconfigured(name: &'static str, line: &'static [u8], says: &'static str) -> Row {
-    Row { name, manner: Says(line), class: NotApplied(Misconfigured), says }
+const fn misconfigured(name: &'static str, line: &'static [u8], text: &'static str) -> Row {
+    Row { name, manner: Says(line), class: NotApplied(Misconfigured), text }
 }
 
-const fn unclear(name: &'static str, bytes: &'static [u8], says: &'static str) -> Row {
-    Row { name, manner: Says(bytes), class: Unknown(&[Unclear]), says }
+const fn unclear(name: &'static str, bytes: &'static [u8], text: &'static str) -> Row {
+    Row { name, manner: Says(bytes), class: Unknown(&[Unclear]), text }
 }
 
 const fn broken(name: &'static str, manner: Manner) -> Row {
-    Row { name, manner, class: Unknown(&[Disconnected]), says: "disconnected before it answered" }
+    Row { name, manner, class: Unknown(&[Disconnected]), text: "disconnected before it replied" }
 }
 
 const fn silent(name: &'static str, half: &'static [u8]) -> Row {
-    let says = "no answer within the time limit";
-    Row { name, manner: Hangs(half), class: Unknown(&[NoAnswer]), says }
+    let text = "no reply within the request timeout";
+    Row { name, manner: Hangs(half), class: Unknown(&[NoAnswer]), text }
 }
 
-/// Every answer to `SET key token NX PX ttl`.
+/// The replies to `SET key value NX PX ttl`.
 pub(crate) const TABLE: &[Row] = &[
-    Row { name: "granted", manner: Says(b"+OK\r\n"), class: Granted, says: "" },
-    Row { name: "granted byte by byte", manner: Spells(b"+OK\r\n"), class: Granted, says: "" },
-    Row { name: "denied", manner: Says(b"$-1\r\n"), class: Denied, says: "" },
-    Row { name: "denied byte by byte", manner: Spells(b"$-1\r\n"), class: Denied, says: "" },
-    Row { name: "denied in the newer protocol", manner: Says(b"_\r\n"), class: Denied, says: "" },
+    Row { name: "granted", manner: Says(b"+OK\r\n"), class: Granted, text: "" },
+    Row { name: "granted byte by byte", manner: Trickles(b"+OK\r\n"), class: Granted, text: "" },
+    Row { name: "denied", manner: Says(b"$-1\r\n"), class: Denied, text: "" },
+    Row { name: "denied byte by byte", manner: Trickles(b"$-1\r\n"), class: Denied, text: "" },
+    Row { name: "denied in RESP3", manner: Says(b"_\r\n"), class: Denied, text: "" },
     refused("oom", b"-OOM command not allowed when used memory > 'maxmemory'.\r\n", "OOM command"),
     Row {
         name: "oom byte by byte",
-        manner: Spells(b"-OOM command not allowed.\r\n"),
+        manner: Trickles(b"-OOM command not allowed.\r\n"),
         class: NotApplied(Refused),
-        says: "OOM command not allowed",
+        text: "OOM command not allowed",
     },
     refused("readonly", b"-READONLY You can't write against a read only replica.\r\n", "READONLY"),
     refused("loading", b"-LOADING Redis is loading the dataset in memory\r\n", "LOADING Redis"),
@@ -107,48 +111,52 @@ pub(crate) const TABLE: &[Row] = &[
     misconfigured("clusterdown", b"-CLUSTERDOWN Hash slot not served\r\n", "CLUSTERDOWN Hash"),
     misconfigured(
         "unknown command",
-        b"-ERR unknown command 'SET', with args beginning with: 'a' '{token}' 'NX' \r\n",
+        b"-ERR unknown command 'SET', with args beginning with: 'a' '{lock_value}' 'NX' \r\n",
         "unknown command 'SET'",
     ),
-    unclear("an error that repeats the token", b"-ERR what is {token} to you\r\n", "what is ..."),
     unclear(
-        "an error that repeats the token where it is too long to be shown",
+        "an error that echoes the lock value",
+        b"-ERR what is {lock_value} to you\r\n",
+        "what is ...",
+    ),
+    unclear(
+        "an error that echoes the lock value where the message is truncated",
         b"-ERR 1234567890123456789012345678901234567890123456789012345678901234567890123456789012\
-          345678901234567890123456789012345678901234567890 {token}\r\n",
+          345678901234567890123456789012345678901234567890 {lock_value}\r\n",
         "ERR 1234567890",
     ),
-    unclear("a code that is new", b"-NEWCODE of another time\r\n", "NEWCODE of another time"),
+    unclear("an unknown error code", b"-NEWCODE of another time\r\n", "NEWCODE of another time"),
     unclear(
-        "an error inside of a script",
+        "an error inside a script",
         b"-OOM command not allowed script: abc, on @user_script:7.\r\n",
         "OOM command not allowed script: abc",
     ),
     unclear("a number", b":1\r\n", "a number"),
     unclear("another status", b"+QUEUED\r\n", "a status"),
-    unclear("the right word as a string", b"$2\r\nOK\r\n", "a string"),
-    unclear("the right word in a list", b"*1\r\n+OK\r\n", "a list"),
-    unclear("the token as a string", b"$69\r\n{token}\r\n", "a string"),
-    unclear("the token as a status", b"+{token}\r\n", "a status"),
-    unclear("the token in a list", b"*2\r\n+OK\r\n$69\r\n{token}\r\n", "a list"),
+    unclear("OK as a string", b"$2\r\nOK\r\n", "a string"),
+    unclear("OK in a list", b"*1\r\n+OK\r\n", "a list"),
+    unclear("the lock value as a string", b"$69\r\n{lock_value}\r\n", "a string"),
+    unclear("the lock value as a status", b"+{lock_value}\r\n", "a status"),
+    unclear("the lock value in a list", b"*2\r\n+OK\r\n$69\r\n{lock_value}\r\n", "a list"),
     Row {
         name: "a string of 64 MiB",
         manner: Huge(64 << 20),
-        // Read to its end, or not.
+        // The kind depends on whether the client reads the whole reply.
         class: Unknown(&[Unclear, Disconnected]),
-        says: "",
+        text: "",
     },
     broken("another protocol", Says(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")),
     broken("random bytes", Says(b"\xff\xfe\x00\x80garbage\r\n\r\n")),
-    broken("a length that is no number", Says(b"$many\r\n")),
-    broken("the token as a length", Says(b"${token}\r\n")),
-    broken("the token as a number", Says(b":{token}\r\n")),
-    broken("the token as a decimal number", Says(b",{token}\r\n")),
-    broken("the token as nothing that there is", Says(b"?{token}\r\n")),
-    broken("half a reply and the end", Closes(b"+O")),
-    broken("half a string and the end", Closes(b"$100\r\nhalf")),
-    broken("the end", Closes(b"")),
-    silent("half a reply and silence", b"+O"),
-    silent("a whole reply but its last byte", b"+OK\r"),
-    silent("half a string and silence", b"$100\r\nhalf"),
+    broken("a non-numeric length", Says(b"$many\r\n")),
+    broken("the lock value as a length", Says(b"${lock_value}\r\n")),
+    broken("the lock value as a number", Says(b":{lock_value}\r\n")),
+    broken("the lock value as a double", Says(b",{lock_value}\r\n")),
+    broken("the lock value as an unknown type", Says(b"?{lock_value}\r\n")),
+    broken("half a reply, then EOF", Closes(b"+O")),
+    broken("half a string, then EOF", Closes(b"$100\r\nhalf")),
+    broken("EOF", Closes(b"")),
+    silent("half a reply, then silence", b"+O"),
+    silent("a reply without its last byte", b"+OK\r"),
+    silent("half a string, then silence", b"$100\r\nhalf"),
     silent("silence", b""),
 ];
