@@ -194,7 +194,7 @@ async fn g1_two_clients_take_turns_on_an_even_number_of_nodes() {
             for _ in 0..10 {
                 let guard =
                     redlock.lock("even").wait_for(BOUND).await.expect("the lock is acquired");
-                assert!(!inside.replace(true), "two holders at once on {nodes} nodes");
+                assert!(!inside.replace(true), "two concurrent holders on {nodes} nodes");
                 tokio::task::yield_now().await;
                 inside.set(false);
                 guard.release().await.expect("all nodes are up");

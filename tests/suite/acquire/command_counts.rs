@@ -269,7 +269,7 @@ async fn the_quarantine_check_adds_no_round_trip_to_an_acquire() {
         let [plain, without, fenced] = medians(&handles).await.map(|median| median.as_secs_f64());
         let (quarantine, fencing) = (plain / without, fenced / plain);
         eprintln!(
-            "acquire: {:.0} us; with/without quarantine: {quarantine:.2}; fenced/plain: {fencing:.2}",
+            "acquire: {:.0} us; quarantine on/off: {quarantine:.2}; fenced/plain: {fencing:.2}",
             plain * 1e6
         );
         best = best.min(quarantine);

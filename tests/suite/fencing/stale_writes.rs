@@ -47,8 +47,8 @@ async fn written(process: &mut OtherProcess) -> u64 {
     }
 }
 
-/// Injects a fault that depends on `iteration`. The cycle is: no fault, one frozen node, one node that
-/// restarts empty, and two unavailable nodes.
+/// Injects a fault that depends on `iteration`. The cycle is: no fault, one frozen node, one node
+/// that restarts empty, and two unavailable nodes.
 async fn inject_fault(iteration: usize, cluster: &Cluster) {
     let nodes: [&Node; 2] =
         [&cluster.nodes()[iteration % NODES], &cluster.nodes()[(iteration + 2) % NODES]];

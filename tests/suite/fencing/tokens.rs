@@ -177,7 +177,7 @@ async fn repairing_a_lock_restores_its_counters() {
     eventually("the lock is repaired", async || nodes[1].run(&["EXISTS", "a"]).int() == Some(1))
         .await;
     assert_eq!([counter(&nodes[1], "a"), counter(&nodes[1], "b")], [token.clone(), token.clone()]);
-    // An extend also restores a counter if the lock key itself was not lost.
+    // A renewal also restores a counter when only the counter was lost.
     forget_counter(&nodes[0], "a");
     guard.extend().await.unwrap();
     assert_eq!(counter(&nodes[0], "a"), token);
