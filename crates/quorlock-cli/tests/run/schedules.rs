@@ -1,13 +1,17 @@
-//! The jobs of `docs/command.md`, started as cron, systemd and Kubernetes start them.
+//! Runs the cron, systemd and Kubernetes examples in `docs/scheduling.md`.
 
 use crate::support::{Nodes, text};
 
-const MANUAL: &str = include_str!("../../../../docs/command.md");
+const MANUAL: &str = include_str!("../../../../docs/scheduling.md");
 
-/// The command in a line of the manual, as its scheduler reads it.
+/// Returns the command that a scheduler would run for this line of the page, if the line is a
+/// crontab entry, a systemd `ExecStart=` or a Kubernetes `command`.
 fn command(line: &str) -> Option<String> {
     if let Some((_, command)) = line.split_once(" root ") {
-        assert!(!command.replace("\\%", "").contains('%'), "cron cuts this line: {line}");
+        assert!(
+            !command.replace("\\%", "").contains('%'),
+            "cron would cut this line at `%`: {line}"
+        );
         return Some(command.replace("\\%", "%"));
     }
     if let Some(command) = line.strip_prefix("ExecStart=") {
@@ -18,7 +22,7 @@ fn command(line: &str) -> Option<String> {
 }
 
 #[test]
-fn each_job_of_the_manual_runs_once_although_two_machines_start_it() {
+fn each_documented_job_runs_once_when_two_hosts_start_it() {
     let nodes = Nodes::shared();
     let mut count = 0;
     for (index, command) in MANUAL.lines().filter_map(command).enumerate() {
@@ -29,5 +33,5 @@ fn each_job_of_the_manual_runs_once_although_two_machines_start_it() {
         assert_eq!([start(), start()], ["ran\n", ""], "{command}");
         count += 1;
     }
-    assert!(count >= 5, "the manual has jobs for cron, systemd and Kubernetes");
+    assert!(count >= 5, "expected examples for cron, systemd and Kubernetes");
 }
