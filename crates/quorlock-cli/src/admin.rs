@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{Cluster, ClusterArgs};
 use crate::failure::{Code, Failure, with_login_advice, without_node};
-use crate::nodes::on_nodes;
-use crate::print::{plain, print, say};
+use crate::nodes::with_handle;
+use crate::print::{escape_controls, print, say};
 use crate::status::show_nodes;
 
 #[derive(Args, Debug)]
@@ -37,7 +37,7 @@ impl ConfirmArgs {
             let warning = warning.replace('\n', " ");
             return Err(format!("{warning} Pass --yes to confirm").into());
         }
-        let warning: Vec<_> = warning.lines().map(plain).collect();
+        let warning: Vec<_> = warning.lines().map(escape_controls).collect();
         write!(stderr(), "{}\nContinue? [y/N] ", warning.join("\n"))?;
         // Read on a separate thread, so that Ctrl-C is still handled.
         let answer = tokio::task::spawn_blocking(|| {
@@ -82,7 +82,7 @@ fn is_starting(error: &Error) -> bool {
 
 pub(crate) fn bootstrap(cluster: &ClusterArgs, args: &BootstrapArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
-    on_nodes(&cluster, async |redlock| {
+    with_handle(&cluster, async |redlock| {
         args.confirm.confirm(BOOTSTRAP_WARNING).await?;
         let started = Instant::now();
         while let Err(error) = redlock.bootstrap().await {
@@ -111,7 +111,7 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// client still holds the lock afterward.
 pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
     let key = cluster.key(name);
-    on_nodes(cluster, async |redlock| {
+    with_handle(cluster, async |redlock| {
         let holders = redlock.holders(name).await?;
         let found: Vec<&Holder> = holders.by_quorum.iter().chain(&holders.by_fewer).collect();
         if found.iter().any(|holder| holder.left.is_none()) {

@@ -199,6 +199,6 @@ impl fmt::Display for Failure {
 }
 
 /// Prints the failure, if there is one, and returns the exit status for `outcome`.
-pub(crate) fn end(outcome: Result<(), Failure>) -> ExitCode {
+pub(crate) fn finish(outcome: Result<(), Failure>) -> ExitCode {
     outcome.map_or_else(Failure::report, |()| Code::Success as u8).into()
 }

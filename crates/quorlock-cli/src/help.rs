@@ -197,7 +197,7 @@ pub(crate) fn sections() -> [Section; 5] {
 }
 
 /// Returns the sections that follow the options in `quorlock run --help`.
-pub(crate) fn sections_of_run() -> [Section; 4] {
+pub(crate) fn run_sections() -> [Section; 4] {
     [
         Section { title: "Examples", intro: "", rows: term_rows(&RUN_EXAMPLES) },
         Section {
@@ -294,7 +294,7 @@ pub(crate) fn man(command: Command) -> Result<(), Failure> {
         render_subcommand(command.clone(), &mut out)?;
     }
     render_heading("SH", "MORE ABOUT QUORLOCK RUN", &mut out)?;
-    for section in sections_of_run() {
+    for section in run_sections() {
         render_section("SS", section.title, &section, &mut out)?;
     }
     for section in reference {
@@ -346,7 +346,7 @@ mod tests {
 
     #[test]
     fn preformatted_help_fits_in_80_columns() {
-        for help in [SHORT_FOOTER.to_owned(), text(&sections()), text(&sections_of_run())] {
+        for help in [SHORT_FOOTER.to_owned(), text(&sections()), text(&run_sections())] {
             for line in help.lines() {
                 assert!(line.is_ascii() && line.len() <= 80, "{line}");
             }

@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::config::ClusterArgs;
-use crate::failure::{end, report_usage};
+use crate::failure::{finish, report_usage};
 
 /// Run commands under a distributed lock on Redis or Valkey
 ///
@@ -74,13 +74,13 @@ fn main() -> ExitCode {
     print::set_format(log_format);
     match command {
         Command::Run(args) => run::run(&cluster, &args),
-        Command::Status(args) => end(status::status(&cluster, &args)),
-        Command::Hold(args) => end(lease::hold(&cluster, args)),
-        Command::Extend(args) => end(lease::extend(&cluster, args)),
-        Command::Release(args) => end(lease::release(&cluster, args)),
-        Command::Bootstrap(args) => end(admin::bootstrap(&cluster, &args)),
+        Command::Status(args) => finish(status::status(&cluster, &args)),
+        Command::Hold(args) => finish(lease::hold(&cluster, args)),
+        Command::Extend(args) => finish(lease::extend(&cluster, args)),
+        Command::Release(args) => finish(lease::release(&cluster, args)),
+        Command::Bootstrap(args) => finish(admin::bootstrap(&cluster, &args)),
         Command::Doctor(args) => doctor::doctor(&cluster, &args),
-        Command::Completions(args) => end(help::completions(Cli::command(), &args)),
-        Command::Man => end(help::man(Cli::command())),
+        Command::Completions(args) => finish(help::completions(Cli::command(), &args)),
+        Command::Man => finish(help::man(Cli::command())),
     }
 }

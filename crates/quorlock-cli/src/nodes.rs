@@ -13,12 +13,12 @@ use tokio::time::sleep;
 
 use crate::config::{Cluster, ClusterArgs, duration, environment};
 use crate::failure::{Failure, Signal, describe_status};
-use crate::print::{PROGRESS_DELAY, is_read, say};
+use crate::print::{PROGRESS_DELAY, is_stderr_watched, say};
 #[cfg(unix)]
 use crate::unix::lock_info::withheld;
 
 /// How long to wait on exit for pending releases to reach the slowest nodes.
-pub(crate) const LAST_RELEASES: Duration = Duration::from_millis(500);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ClusterArgs {
     /// Loads and validates the settings, and prints warnings about any that are ignored or look
@@ -46,7 +46,7 @@ impl ClusterArgs {
 /// # Errors
 ///
 /// Fails if `work` fails or is canceled, or if the handle or the runtime cannot be built.
-pub(crate) fn on_nodes(
+pub(crate) fn with_handle(
     cluster: &Cluster,
     work: impl AsyncFnOnce(&Redlock) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -65,7 +65,7 @@ pub(crate) fn on_nodes(
             _ = terminated.recv() => Err(Failure::signal(Signal::Terminate)),
         };
         // This fails only if a node is unavailable. The keys on that node will expire.
-        let _ = redlock.close(LAST_RELEASES).await;
+        let _ = redlock.close(CLOSE_TIMEOUT).await;
         outcome
     });
     // Do not let a stalled DNS lookup or an unanswered prompt delay the exit.
@@ -95,13 +95,13 @@ impl WaitArgs {
 
 /// Awaits `lock`. If that takes long and [someone is likely to read](is_read) standard error,
 /// prints one message that names the lock's holder or the unavailable nodes.
-pub(crate) async fn told<T>(
+pub(crate) async fn with_progress<T>(
     redlock: &Redlock,
     names: &[String],
     lock: impl Future<Output = T>,
 ) -> T {
     let report_progress = async {
-        while is_read() {
+        while is_stderr_watched() {
             sleep(PROGRESS_DELAY).await;
             if let Some(reason) = wait_reason(redlock, names).await {
                 say(format_args!("waiting: {reason}"));

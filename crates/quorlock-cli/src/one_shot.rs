@@ -8,7 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::print::{PROGRESS_DELAY, is_read, say};
+use crate::print::{PROGRESS_DELAY, is_stderr_watched, say};
 
 /// The interval at which [`wait_for`] checks for signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -50,7 +50,9 @@ pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> 
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             #[cfg(target_os = "linux")]
             signals.iter().for_each(|signals| signals.exit_if_pending());
-            if start.take_if(|start| start.elapsed() > PROGRESS_DELAY).is_some() && is_read() {
+            if start.take_if(|start| start.elapsed() > PROGRESS_DELAY).is_some()
+                && is_stderr_watched()
+            {
                 say(format_args!("waiting for another process to open or close {file}"));
             }
         }

@@ -20,7 +20,7 @@ pub(crate) const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 ///
 /// Fails if standard output is closed or the disk is full.
 pub(crate) fn print(line: &str) -> Result<()> {
-    writeln!(stdout(), "{}", plain(line))
+    writeln!(stdout(), "{}", escape_controls(line))
 }
 
 /// Prints a JSON value to standard output on a single line.
@@ -34,11 +34,11 @@ pub(crate) fn print_json(value: &serde_json::Value) -> Result<()> {
 
 /// Escapes control characters, which a terminal would interpret, and bidirectional formatting
 /// characters, which would reorder the text.
-pub(crate) fn plain(text: &str) -> String {
+pub(crate) fn escape_controls(text: &str) -> String {
     escaped(text, |char| char.escape_default().to_string())
 }
 
-/// Serializes `value` and escapes the same characters as [`plain`], using JSON escapes so that the
+/// Serializes `value` and escapes the same characters as [`escape_controls`], using JSON escapes so that the
 /// value is unchanged. JSON itself requires escapes only for control characters below U+0020.
 pub(crate) fn plain_json(value: &serde_json::Value) -> String {
     escaped(&value.to_string(), |char| format!("\\u{:04x}", u32::from(char)))
@@ -86,7 +86,7 @@ pub(crate) fn say(text: impl Display) {
             let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
             plain_json(&json!({ "time": time, "message": text }))
         }
-        LogFormat::Text => format!("quorlock: {}", plain(&text)),
+        LogFormat::Text => format!("quorlock: {}", escape_controls(&text)),
     };
     let _ = writeln!(stderr(), "{line}");
 }
@@ -95,7 +95,7 @@ pub(crate) fn say(text: impl Display) {
 /// container log.
 ///
 /// Informational messages are printed only in these cases, because cron would email them.
-pub(crate) fn is_read() -> bool {
+pub(crate) fn is_stderr_watched() -> bool {
     #[cfg(windows)]
     let is_journal = || Some(false);
     #[cfg(unix)]
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn characters_that_could_control_a_terminal_are_escaped() {
         let text = "Käse\x1b[2J\n\u{9b}1m\u{202e}x";
-        assert_eq!(plain(text), r"Käse\u{1b}[2J\n\u{9b}1m\u{202e}x");
+        assert_eq!(escape_controls(text), r"Käse\u{1b}[2J\n\u{9b}1m\u{202e}x");
         let json = plain_json(&text.into());
         assert_eq!(json, r#""Käse\u001b[2J\n\u009b1m\u202ex""#);
         assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);

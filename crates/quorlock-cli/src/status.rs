@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use crate::config::{Cluster, ClusterArgs};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, describe_status, without_node};
-use crate::nodes::on_nodes;
+use crate::nodes::with_handle;
 use crate::print::{print, print_json, say};
 use crate::run::{OnceArgs, time_of, when_and_where};
 
@@ -46,7 +46,7 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
-    on_nodes(&cluster, async |redlock| match args.names.as_slice() {
+    with_handle(&cluster, async |redlock| match args.names.as_slice() {
         [] => show_nodes(&cluster, redlock, args.json).await,
         names if args.watch => watch(redlock, names, args).await,
         names => show(redlock, names, args).await,

@@ -88,7 +88,7 @@ impl fmt::Display for ReleaseReport {
                 NodeRelease::Shared => {
                     write!(f, "{node}: still held by other readers on this handle")
                 }
-                NodeRelease::Unreachable(error) => write!(f, "{error}"),
+                NodeRelease::Unreachable(error) => write!(f, "{error:?}"),
                 NodeRelease::Pending => write!(f, "{node}: no reply yet"),
             }?;
         }

@@ -101,7 +101,7 @@ async fn the_only_free_lock_is_found_with_a_single_scan() {
 async fn a_free_lock_is_found_by_polling_if_tracking_is_refused() {
     let (nodes, net, _) = pipes(3);
     nodes.iter().for_each(EmbeddedNode::refuse_tracking);
-    let redlock = crate::waiting::notifications::waiting_as(
+    let redlock = crate::waiting::notifications::handle_with_retry(
         quorlock::Retry::between(MS, 9 * MS),
         &nodes,
         &net,

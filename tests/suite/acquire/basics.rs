@@ -67,7 +67,7 @@ async fn g8_dead_nodes_are_tolerated_in_a_minority_and_reported_in_a_majority() 
             _ => cluster.node(changed).restart().await.unwrap(),
         }
         dead = set;
-        events.until_only_gone(&cluster, dead).await;
+        events.until_only_down(&cluster, dead).await;
         try_with_dead_nodes(&cluster, &redlock, dead).await;
     }
 }

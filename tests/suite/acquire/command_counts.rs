@@ -4,8 +4,8 @@
 //! otherwise.
 
 use crate::support::{
-    BOUND, MINUTE, assert_no_residue, builder, cluster, cluster_in_plain, connected, delete,
-    eventually, occupy, of_user, on, owners, patient, pipes, proxied, set_user,
+    BOUND, MINUTE, assert_no_residue, builder, cluster, connected, delete, eventually, occupy, on,
+    owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
 use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
 use quorlock_testkit::{Backend, Cluster, Node};
@@ -166,7 +166,7 @@ async fn a_key_of_another_type_is_reported_as_held_by_another_after_a_native_rel
 
 #[tokio::test]
 async fn a_user_without_permission_for_the_native_command_releases_by_script() {
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
         return eprintln!(
             "skipped: embedded nodes have no ACL users; the next test covers the fallback"
@@ -177,7 +177,7 @@ async fn a_user_without_permission_for_the_native_command_releases_by_script() {
     };
     set_user(&cluster, "limited", &["~*", "+@all", &format!("-{native}")]).await;
     let before = [runs(&cluster, native).await, runs(&cluster, "evalsha").await];
-    let redlock = of_user(&cluster, "limited");
+    let redlock = redlock_as(&cluster, "limited");
     cycle(&redlock, ["a"], async || holding(&cluster).await).await;
     assert_eq!(runs(&cluster, native).await, before[0]);
     assert_eq!(runs(&cluster, "evalsha").await - before[1], 5 * CYCLES);

@@ -140,7 +140,7 @@ async fn foreign_keys_are_not_reported_unless_they_alone_prevent_a_quorum() {
     let tried = redlock.try_lock("report").await;
     assert!(matches!(tried, Ok(None)), "one of the three keys will expire: {tried:?}");
     cluster.node(0).crash().await.unwrap();
-    events.until_only_gone(&cluster, 0b00001).await;
+    events.until_only_down(&cluster, 0b00001).await;
     let tried = redlock.try_lock("report").await;
     assert!(
         matches!(tried, Err(Error::NoQuorum { .. }) | Ok(None)),

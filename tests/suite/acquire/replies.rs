@@ -1,7 +1,7 @@
 //! Tests how the client handles each possible reply to an acquire, using fake nodes.
 //!
 //! Only a grant counts toward the quorum, and an error names each failed node along with its reply.
-//! The client sends a release unless the reply proves that the command had no effect (H26 in
+//! The client sends a release unless the reply proves that the command had no effect (H12 in
 //! `docs/how-it-works.md`). `real_replies.rs` runs similar checks against real servers.
 
 mod table;
@@ -14,8 +14,8 @@ use quorlock_testkit::Cluster;
 use tokio::time::Instant;
 
 use self::table::{Class, Row, TABLE};
-use crate::support::fake_node::{FakeNode, Manner, PASSWORD, Scope, Verb};
-use crate::support::{BOUND, Events, MINUTE, cluster_in_plain, connected, eventually};
+use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
+use crate::support::{BOUND, Events, MINUTE, connected, eventually, plaintext_cluster};
 
 /// The request timeout in tests where a node does not reply.
 const LIMIT: Duration = Duration::from_millis(250);
@@ -51,12 +51,12 @@ impl Setup {
 
     async fn for_row(row: &Row, others: &Cluster) -> Self {
         let setup = Self::new(others, if row.is_silent() { LIMIT } else { BOUND }).await;
-        setup.answers(Scope::Acquires, row.manner);
+        setup.answers(Scope::Acquires, row.behavior);
         setup
     }
 
-    fn answers(&self, scope: Scope, manner: Manner) {
-        self.fakes.iter().for_each(|fake| fake.answers(scope, manner));
+    fn answers(&self, scope: Scope, behavior: Behavior) {
+        self.fakes.iter().for_each(|fake| fake.answers(scope, behavior));
     }
 
     fn counts(&self, verb: Verb, key: &str) -> Vec<usize> {
@@ -123,12 +123,12 @@ impl Setup {
 
 #[tokio::test]
 async fn a_majority_counts_only_if_it_grants_and_its_failures_are_reported_per_node() {
-    let others = cluster_in_plain(2).await;
+    let others = plaintext_cluster(2).await;
     for row in TABLE {
         let mut setup = Setup::for_row(row, &others).await;
         let outcome = setup.redlock.try_lock(row.name).await;
         assert_outcome(row, &mut setup, outcome);
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         setup.until_used_again(row.name).await;
         let fakes = setup.finish(row.name).await;
         for fake in &fakes {
@@ -161,14 +161,14 @@ fn assert_outcome(row: &Row, setup: &mut Setup, outcome: Result<Option<Guard>, E
 
 #[tokio::test]
 async fn a_minority_cannot_block_the_lock_or_its_release_regardless_of_its_reply() {
-    let others = cluster_in_plain(3).await;
+    let others = plaintext_cluster(3).await;
     for row in TABLE {
         let setup = Setup::for_row(row, &others).await;
         let acquired = setup.redlock.lock(row.name).wait_for(BOUND).await;
         let guard = acquired.unwrap_or_else(|error| panic!("{}: {error}", row.name));
         // A renewal also needs three nodes, regardless of how the fakes replied to the acquire.
         guard.extend().await.unwrap_or_else(|error| panic!("{}: {error}", row.name));
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         let report = guard.release().await;
         let deleted = report.unwrap_or_else(|error| panic!("{}: {error}", row.name)).deleted();
         assert!(deleted > 0, "{}", row.name);
@@ -188,7 +188,7 @@ async fn a_minority_cannot_block_the_lock_or_its_release_regardless_of_its_reply
 /// out.
 #[tokio::test]
 async fn a_permanent_error_fails_immediately_and_other_errors_wait_for_the_timeout() {
-    let others = cluster_in_plain(2).await;
+    let others = plaintext_cluster(2).await;
     for row in TABLE {
         let mut setup = Setup::for_row(row, &others).await;
         let is_final = matches!(row.class, Class::NotApplied(NodeErrorKind::Misconfigured));
@@ -221,20 +221,20 @@ async fn a_permanent_error_fails_immediately_and_other_errors_wait_for_the_timeo
             }
             (class, outcome) => panic!("{}: expected {class:?}, got {outcome:?}", row.name),
         }
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         setup.finish(row.name).await;
     }
 }
 
 #[tokio::test]
 async fn replies_have_the_same_meaning_in_resp3() {
-    let others = cluster_in_plain(2).await;
+    let others = plaintext_cluster(2).await;
     for row in TABLE.iter().filter(|row| !row.is_silent()) {
         let mut setup = Setup::with_protocol("/?protocol=resp3", &others, BOUND).await;
-        setup.answers(Scope::Acquires, row.manner);
+        setup.answers(Scope::Acquires, row.behavior);
         let outcome = setup.redlock.try_lock(row.name).await;
         assert_outcome(row, &mut setup, outcome);
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         setup.finish(row.name).await;
     }
 }
@@ -260,18 +260,18 @@ async fn a_script_reply_counts_only_if_it_is_a_grant() {
         // The node sends this reply to both `EVALSHA` and `EVAL`.
         (b"-NOSCRIPT No matching script.\r\n", Err(Refused), "NOSCRIPT No matching"),
     ];
-    let others = cluster_in_plain(2).await;
+    let others = plaintext_cluster(2).await;
     for (bytes, expected, text) in table {
         let mut setup = Setup::new(&others, BOUND).await;
         let name = bytes.escape_ascii().to_string();
-        setup.answers(Scope::Acquires, Manner::Says(bytes));
+        setup.answers(Scope::Acquires, Behavior::Sends(bytes));
         let outcome = setup.redlock.try_lock([name.as_str(), "~"]).await;
         match (expected, outcome) {
             (Ok(granted), Ok(guard)) if guard.is_some() == granted => {}
             (Err(kind), Err(error)) => setup.assert_reported(&name, &error, &[kind], text),
             (expected, outcome) => panic!("{name}: expected {expected:?}, got {outcome:?}"),
         }
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         setup.until_used_again(&name).await;
         for fake in &setup.finish(&name).await {
             assert_eq!(fake.count(Verb::Release, &name) > 0, expected != Err(Refused), "{name}");
@@ -282,18 +282,18 @@ async fn a_script_reply_counts_only_if_it_is_a_grant() {
 /// A release can fail too. It counts as confirmed only after the node has executed it.
 #[tokio::test]
 async fn a_release_is_resent_until_it_gets_a_valid_reply() {
-    let others = cluster_in_plain(2).await;
-    for (name, manner) in [
-        ("refused", Manner::Says(b"-READONLY You can't write against a read only replica.\r\n")),
-        ("refused permanently", Manner::Says(b"-NOPERM this user has no permissions\r\n")),
-        ("unclear", Manner::Says(b"+OK\r\n")),
-        ("broken", Manner::Says(b"garbage\r\n")),
-        ("closed", Manner::Closes(b"*3\r\n:1\r\n")),
-        ("silent", Manner::Hangs(b"*3\r\n:1\r\n")),
+    let others = plaintext_cluster(2).await;
+    for (name, behavior) in [
+        ("refused", Behavior::Sends(b"-READONLY You can't write against a read only replica.\r\n")),
+        ("refused permanently", Behavior::Sends(b"-NOPERM this user has no permissions\r\n")),
+        ("unclear", Behavior::Sends(b"+OK\r\n")),
+        ("broken", Behavior::Sends(b"garbage\r\n")),
+        ("closed", Behavior::Closes(b"*3\r\n:1\r\n")),
+        ("silent", Behavior::Hangs(b"*3\r\n:1\r\n")),
     ] {
         let mut setup = Setup::new(&others, LIMIT).await;
         let guard = setup.redlock.lock(name).await.unwrap();
-        setup.answers(Scope::Locks, manner);
+        setup.answers(Scope::Locks, behavior);
         let report = guard.release().await.unwrap();
         assert!(!report.is_confirmed(), "{name}: {report}");
         setup.record(&report);
@@ -304,7 +304,7 @@ async fn a_release_is_resent_until_it_gets_a_valid_reply() {
             setup.counts(Verb::Release, name).iter().all(|count| *count > 1)
         })
         .await;
-        setup.answers(Scope::Locks, Manner::Well);
+        setup.answers(Scope::Locks, Behavior::Normal);
         setup.finish(name).await;
     }
 }
@@ -313,11 +313,11 @@ async fn a_release_is_resent_until_it_gets_a_valid_reply() {
 #[tokio::test]
 async fn g7_an_oversized_reply_closes_the_connection() {
     const BUFFERS: u64 = 16 << 20;
-    let others = cluster_in_plain(3).await;
-    for (name, manner) in [("endless", Manner::Endless), ("huge", Manner::Huge(1 << 40))] {
+    let others = plaintext_cluster(3).await;
+    for (name, behavior) in [("endless", Behavior::Endless), ("huge", Behavior::Huge(1 << 40))] {
         // Use a long request timeout, so that a timeout cannot be what closes the connections.
         let setup = Setup::new(&others, BOUND).await;
-        setup.answers(Scope::Acquires, manner);
+        setup.answers(Scope::Acquires, behavior);
         let guard = setup.redlock.lock(name).await.unwrap();
         let is_replaced = async || setup.fakes.iter().all(|fake| fake.accepted() > 1);
         eventually("the connections are replaced", is_replaced).await;
@@ -327,7 +327,7 @@ async fn g7_an_oversized_reply_closes_the_connection() {
             .iter()
             .for_each(|fake| assert!(fake.filler_bytes() < BUFFERS, "{}", fake.filler_bytes()));
         guard.release().await.unwrap();
-        setup.answers(Scope::Acquires, Manner::Well);
+        setup.answers(Scope::Acquires, Behavior::Normal);
         setup.until_used_again(name).await;
         setup.finish(name).await;
     }

@@ -60,7 +60,7 @@ async fn g8_no_quorum_names_the_nodes_that_do_not_reply() {
         &["report", "3 of 5", "no reply within the request timeout"],
     );
     // The client soon drops the silent connections, and then sends nothing more to those nodes.
-    events.until_only_gone(&cluster, MAJORITY).await;
+    events.until_only_down(&cluster, MAJORITY).await;
     let down = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &down, &[NodeErrorKind::Down; 3]);
     assert_mentions(&down.unwrap_err(), &["not connected", "no reply within the request timeout"]);
@@ -72,7 +72,7 @@ async fn g8_no_quorum_names_the_nodes_that_are_down() {
     for index in 0..3 {
         cluster.node(index).crash().await.unwrap();
     }
-    events.until_only_gone(&cluster, MAJORITY).await;
+    events.until_only_down(&cluster, MAJORITY).await;
     let down = redlock.try_lock("report").await;
     assert_no_quorum(&cluster, &down, &[NodeErrorKind::Down; 3]);
     let waited = redlock.lock("report").wait_for(50 * MS).await;
@@ -112,7 +112,7 @@ async fn g8_no_quorum_reports_a_separate_failure_for_each_node() {
     use NodeErrorKind::{Down, NoAnswer, Refused};
     let (cluster, redlock, events) = setup().await;
     cluster.node(0).crash().await.unwrap();
-    events.until_only_gone(&cluster, 0b00001).await;
+    events.until_only_down(&cluster, 0b00001).await;
     refuse(&cluster, 2).await;
     cluster.node(1).pause().await.unwrap();
     let mixed = redlock.try_lock("report").await;

@@ -28,7 +28,7 @@ async fn the_acquired_event_reports_how_many_more_nodes_could_have_failed() {
             cluster.node(next).crash().await.unwrap();
         }
         let gone = (0..dead).fold(0, |gone, index| gone | 1 << index);
-        events.until_only_gone(&cluster, gone).await;
+        events.until_only_down(&cluster, gone).await;
         redlock.lock("a").await.unwrap().release().await.unwrap();
         assert_eq!(margins(&events).last(), Some(&(2 - dead)), "{dead} nodes are down");
     }

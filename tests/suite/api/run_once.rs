@@ -8,7 +8,7 @@ use quorlock_testkit::Backend;
 use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{sleep, timeout};
 
-use crate::support::{BOUND, cluster_in_plain, of_user, pipes, set_user};
+use crate::support::{BOUND, pipes, plaintext_cluster, redlock_as, set_user};
 
 /// Enough time for the client to reconnect.
 const RECONNECT_TIME: Duration = Duration::from_secs(3);
@@ -73,13 +73,13 @@ async fn g9_a_record_on_one_node_is_enough_and_is_copied_to_the_others() {
 
 #[tokio::test]
 async fn g9_a_user_without_permission_for_the_record_fails_before_the_work_starts() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     if cluster.backend() != Backend::Processes {
         eprintln!("skipped: this test needs ACL users on the processes backend");
         return;
     }
     set_user(&cluster, "locker", &["~a", "&*", "+@all"]).await;
-    let redlock = of_user(&cluster, "locker");
+    let redlock = redlock_as(&cluster, "locker");
     redlock.lock("a").run(async {}).await.expect("the user may lock");
     let _held = redlock.lock("a").await.expect("the user may lock");
     // The call fails immediately, even though the lock is held.

@@ -8,10 +8,10 @@ use quorlock::Event;
 use quorlock_testkit::{Backend, Cluster, Node, USER};
 
 use crate::faults::processes::OtherProcess;
-use crate::support::intermediaries::Forwarding;
+use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    MINUTE, assert_no_residue, by, cluster, cluster_in_plain, connected, eventually, holders,
-    node_names, on, open_cluster, patient,
+    MINUTE, assert_no_residue, by, cluster, connected, eventually, holders, node_names, on,
+    open_cluster, patient, plaintext_cluster,
 };
 
 async fn query(node: &Node, command: &[&str]) -> String {
@@ -33,7 +33,7 @@ async fn assert_locks(cluster: &Cluster, urls: Vec<String>) {
 /// Starts a cluster of server processes. With any other backend, prints `why` the test is skipped
 /// and returns `None`.
 async fn process_cluster(size: usize, why: &str) -> Option<Cluster> {
-    let cluster = cluster_in_plain(size).await;
+    let cluster = plaintext_cluster(size).await;
     if cluster.backend() != Backend::Processes {
         eprintln!("skipped: {why}");
         return None;
@@ -80,7 +80,7 @@ async fn locks_work_over_ipv6() {
 
 #[tokio::test]
 async fn locks_in_different_databases_are_independent() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     if cluster.backend() == Backend::Processes {
         for node in cluster.nodes() {
             node.command(&["ACL", "SETUSER", USER, "+select"]).await.unwrap();
@@ -107,7 +107,7 @@ async fn locks_in_different_databases_are_independent() {
 /// mark and CRLF line endings.
 #[tokio::test]
 async fn a_single_string_can_list_all_nodes() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     let text = format!("\u{feff}{}\r\n", cluster.urls().join(",\r\n"));
     assert_locks(&cluster, vec![text]).await;
 }
@@ -133,7 +133,7 @@ async fn a_user_without_a_password_can_log_in() {
 
 #[tokio::test]
 async fn spelling_a_node_differently_reports_both_spellings_and_the_fix() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     let here = patient(&cluster).build().unwrap();
     drop(here.lock("a").await.unwrap());
     let names = node_names(&cluster);
@@ -155,7 +155,7 @@ async fn spelling_a_node_differently_reports_both_spellings_and_the_fix() {
 
 #[tokio::test]
 async fn locks_work_over_resp2_and_resp3() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     for protocol in ["resp2", "resp3"] {
         let urls = cluster.urls().into_iter().map(|url| format!("{url}/?protocol={protocol}"));
         assert_locks(&cluster, urls.collect()).await;
@@ -204,15 +204,15 @@ async fn a_held_lock_follows_a_host_name_to_its_new_address() {
     if !probe.is_ok_and(|status| status.success()) {
         return eprintln!("skipped: cannot give a process a private /etc/hosts here");
     }
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     if cluster.backend() == Backend::Containers {
         return eprintln!("skipped: a container's address cannot be reused on this machine");
     }
-    let spare = cluster_in_plain(1).await;
+    let spare = plaintext_cluster(1).await;
     let mut urls = cluster.urls();
     let port: u16 = urls[0].rsplit(':').next().unwrap().parse().unwrap();
     urls[0] = urls[0].replace("127.0.0.1", "node-1.test");
-    let _moved = Forwarding::from(&format!("127.0.0.2:{port}"), spare.node(0).addr()).await;
+    let _moved = Forwarder::from(&format!("127.0.0.2:{port}"), spare.node(0).addr()).await;
 
     let names = node_names(&cluster).join(",");
     let options = [("--resource", "a"), ("--ttl", "2000"), ("--names", &*names)];
@@ -222,7 +222,7 @@ async fn a_held_lock_follows_a_host_name_to_its_new_address() {
     cluster.nodes()[0].crash().await.unwrap();
     point_to("127.0.0.2");
     eventually("the new host has the key", async || holders(&spare, "a").await == "1").await;
-    client.tell("release").await;
+    client.send_line("release").await;
     client.expect("released").await;
     client.end().await;
     eventually("the new host releases the key", async || holders(&spare, "a").await == "0").await;

@@ -1,10 +1,10 @@
 //! Tests connection setup: the node statuses that `connect` reports, servers that misbehave during
 //! the login, and connections that close unexpectedly.
 
-use crate::support::fake_node::{FakeNode, Manner, PASSWORD, Scope, Verb};
+use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, TTL, all_vote, by, cluster, cluster_in_plain, connected,
-    eventually, node_names, pipes, proxied, redlock,
+    BOUND, Events, MAX_TTL, MINUTE, TTL, all_vote, by, cluster, connected, eventually, node_names,
+    pipes, plaintext_cluster, proxied, redlock,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::Cluster;
@@ -149,31 +149,34 @@ async fn the_settings_of_a_handle_apply_unless_a_request_overrides_them() {
 
 /// The ways in which a login can fail. Each entry has a name, the server's behavior, and a string
 /// that the error must contain.
-const LOGIN_FAILURES: &[(&str, Manner, &str)] = &[
-    ("silent", Manner::Hangs(b""), "no reply within the request timeout"),
-    ("partial reply, then silence", Manner::Hangs(b"+O"), "no reply within the request timeout"),
-    ("closed", Manner::Closes(b""), "not connected ("),
+const LOGIN_FAILURES: &[(&str, Behavior, &str)] = &[
+    ("silent", Behavior::Hangs(b""), "no reply within the request timeout"),
+    ("partial reply, then silence", Behavior::Hangs(b"+O"), "no reply within the request timeout"),
+    ("closed", Behavior::Closes(b""), "not connected ("),
     (
         "too many clients",
-        Manner::Closes(b"-ERR max number of clients reached\r\n"),
+        Behavior::Closes(b"-ERR max number of clients reached\r\n"),
         "max number of clients",
     ),
     (
         "echoed password",
-        Manner::Says(b"-ERR what is open-sesame\r\n"),
+        Behavior::Sends(b"-ERR what is open-sesame\r\n"),
         "the error message is hidden because it contains the password",
     ),
-    ("wrong reply type", Manner::Says(b":1\r\n"), "unexpected reply: received a number"),
-    ("partial reply, then closed", Manner::Closes(b"+O"), "not connected ("),
-    ("HTTP", Manner::Says(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not connected ("),
-    ("64 MiB string", Manner::Huge(64 << 20), "not connected ("),
+    ("wrong reply type", Behavior::Sends(b":1\r\n"), "unexpected reply: received a number"),
+    ("partial reply, then closed", Behavior::Closes(b"+O"), "not connected ("),
+    ("HTTP", Behavior::Sends(b"HTTP/1.1 400 Bad Request\r\n\r\n"), "not connected ("),
+    ("64 MiB string", Behavior::Huge(64 << 20), "not connected ("),
 ];
 
 /// Builds an unconnected handle for five nodes: the nodes of `others`, and fake nodes that reply in
-/// the given `manner`.
-async fn handle_with_fakes(others: &Cluster, manner: Manner) -> (Vec<FakeNode>, Redlock, Events) {
+/// the given `behavior`.
+async fn handle_with_fakes(
+    others: &Cluster,
+    behavior: Behavior,
+) -> (Vec<FakeNode>, Redlock, Events) {
     let fakes = FakeNode::start_some(5 - others.len()).await;
-    fakes.iter().for_each(|fake| fake.answers(Scope::Everything, manner));
+    fakes.iter().for_each(|fake| fake.answers(Scope::Everything, behavior));
     let urls = fakes.iter().map(FakeNode::url).chain(others.urls());
     let events = Events::default();
     let builder = Redlock::builder(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
@@ -184,7 +187,7 @@ async fn handle_with_fakes(others: &Cluster, manner: Manner) -> (Vec<FakeNode>, 
 /// Makes the fake nodes behave normally, and asserts that the handle starts using them and that no
 /// event contains the password.
 async fn assert_recovers(name: &str, fakes: &[FakeNode], redlock: &Redlock, events: &Events) {
-    fakes.iter().for_each(|fake| fake.answers(Scope::Everything, Manner::Well));
+    fakes.iter().for_each(|fake| fake.answers(Scope::Everything, Behavior::Normal));
     eventually(&format!("{name}: the fake nodes are used"), async || {
         drop(redlock.try_lock("used").await);
         fakes.iter().all(|fake| fake.count(Verb::Acquire, "used") > 0)
@@ -196,9 +199,9 @@ async fn assert_recovers(name: &str, fakes: &[FakeNode], redlock: &Redlock, even
 
 #[tokio::test]
 async fn failed_logins_on_a_majority_are_reported_and_retried() {
-    let others = cluster_in_plain(2).await;
-    for (name, manner, expected) in LOGIN_FAILURES {
-        let (fakes, redlock, events) = handle_with_fakes(&others, *manner).await;
+    let others = plaintext_cluster(2).await;
+    for (name, behavior, expected) in LOGIN_FAILURES {
+        let (fakes, redlock, events) = handle_with_fakes(&others, *behavior).await;
         let error = redlock.try_lock(*name).await.unwrap_err();
         let Error::NoQuorum { failures, .. } = &error else { panic!("{name}: {error:?}") };
         for fake in &fakes {
@@ -217,9 +220,9 @@ async fn failed_logins_on_a_majority_are_reported_and_retried() {
 
 #[tokio::test]
 async fn failed_logins_on_a_minority_do_not_block_a_lock() {
-    let others = cluster_in_plain(3).await;
-    for (name, manner, _) in LOGIN_FAILURES {
-        let (fakes, redlock, events) = handle_with_fakes(&others, *manner).await;
+    let others = plaintext_cluster(3).await;
+    for (name, behavior, _) in LOGIN_FAILURES {
+        let (fakes, redlock, events) = handle_with_fakes(&others, *behavior).await;
         let guard = redlock.lock(*name).await.unwrap();
         let is_connected = |fake: &FakeNode| events.is_connected(&fake.name());
         assert!(!fakes.iter().any(is_connected), "{name}");
@@ -231,13 +234,13 @@ async fn failed_logins_on_a_minority_do_not_block_a_lock() {
 /// The node may be a server or a proxy that supports only RESP2.
 #[tokio::test]
 async fn a_node_that_rejects_hello_is_used_over_resp2() {
-    for manner in [
-        Manner::Closes(b""),
-        Manner::Says(b"-ERR unknown command 'HELLO', with args beginning with: '3' \r\n"),
-        Manner::Says(b"-NOPROTO unsupported protocol version\r\n"),
+    for behavior in [
+        Behavior::Closes(b""),
+        Behavior::Sends(b"-ERR unknown command 'HELLO', with args beginning with: '3' \r\n"),
+        Behavior::Sends(b"-NOPROTO unsupported protocol version\r\n"),
     ] {
         let fakes = FakeNode::start_some(3).await;
-        fakes.iter().for_each(|fake| fake.answers(Scope::Greetings, manner));
+        fakes.iter().for_each(|fake| fake.answers(Scope::Hello, behavior));
         let builder = Redlock::builder(fakes.iter().map(FakeNode::url)).without_quarantine();
         let redlock = builder.time_limit(BOUND).build().unwrap();
         drop(redlock.try_lock("a").await.unwrap().expect("the lock should be free"));

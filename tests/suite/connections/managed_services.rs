@@ -13,10 +13,10 @@ use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, Role};
 use redis::Script;
 
-use crate::support::intermediaries::Forwarding;
-use crate::support::intermediaries::{Act, InBetween, in_front_of_last};
+use crate::support::intermediaries::Forwarder;
+use crate::support::intermediaries::{Action, Interceptor, intercept_last};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, by, cluster_in_plain, eventually,
+    BOUND, Events, MAX_TTL, MINUTE, assert_no_residue, by, eventually, plaintext_cluster,
 };
 
 fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
@@ -25,9 +25,9 @@ fn handle_via(cluster: &Cluster, urls: Vec<String>) -> Redlock {
 
 /// Returns the error from `lock` when two of three nodes follow `rule`. The call must fail early
 /// despite its long wait timeout.
-async fn lock_error(rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static) -> String {
-    let cluster = cluster_in_plain(3).await;
-    let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
+async fn lock_error(rule: impl Fn(&[String]) -> Action + Clone + Send + Sync + 'static) -> String {
+    let cluster = plaintext_cluster(3).await;
+    let (_services, urls) = intercept_last(&cluster, 2, rule).await;
     let redlock = handle_via(&cluster, urls);
     let request = redlock.lock("a").wait_for(10 * MINUTE);
     let refused = tokio::time::timeout(BOUND, async { request.await }).await;
@@ -38,44 +38,44 @@ fn is_one_of(words: &[String], names: &[&str]) -> bool {
     words.first().is_some_and(|word| names.contains(&word.as_str()))
 }
 
-fn error_reply(line: &str) -> Act {
-    Act::Says(format!("-{line}\r\n").into_bytes())
+fn error_reply(line: &str) -> Action {
+    Action::Sends(format!("-{line}\r\n").into_bytes())
 }
 
 #[tokio::test]
 async fn a_connection_loads_missing_scripts_or_all_if_script_exists_is_denied() {
-    let cluster = cluster_in_plain(1).await;
-    let scripts_loaded = async |rule: fn(&[String]) -> Act| {
-        let (services, urls) = in_front_of_last(&cluster, 1, rule).await;
+    let cluster = plaintext_cluster(1).await;
+    let scripts_loaded = async |rule: fn(&[String]) -> Action| {
+        let (services, urls) = intercept_last(&cluster, 1, rule).await;
         let redlock = handle_via(&cluster, urls);
         redlock.lock("a").await.expect("lock failed").release().await.expect("release failed");
         redlock.close(BOUND).await.expect("every release should be confirmed");
-        let commands = services[0].heard();
+        let commands = services[0].received();
         commands.iter().filter(|command| command.starts_with("SCRIPT LOAD")).count()
     };
     let all = scripts_loaded(|words| match words {
         [_, exists, ..] if exists == "EXISTS" => error_reply("NOPERM no permissions to run it"),
-        _ => Act::HandOn,
+        _ => Action::Forward,
     });
     let all = all.await;
     assert!(all > 1);
-    assert_eq!(scripts_loaded(|_| Act::HandOn).await, 0);
+    assert_eq!(scripts_loaded(|_| Action::Forward).await, 0);
     for command in [&["SCRIPT", "FLUSH"][..], &["SCRIPT", "LOAD", text::EXTEND]] {
         cluster.node(0).command(command).await.expect("the command should succeed");
     }
-    assert_eq!(scripts_loaded(|_| Act::HandOn).await, all - 1);
+    assert_eq!(scripts_loaded(|_| Action::Forward).await, all - 1);
 }
 
 /// This imitates a proxy whose server is down. The failed node check must not be mistaken for the
 /// reply to an acquire, which was never sent.
 #[tokio::test]
 async fn a_node_that_received_no_acquire_gets_no_release() {
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     let rule = |words: &[String]| match words {
-        [] => Act::HandOn,
+        [] => Action::Forward,
         _ => error_reply("ERR no backend"),
     };
-    let (services, urls) = in_front_of_last(&cluster, 2, rule).await;
+    let (services, urls) = intercept_last(&cluster, 2, rule).await;
     let redlock = handle_via(&cluster, urls);
     for _ in 0..10 {
         redlock
@@ -90,7 +90,7 @@ async fn a_node_that_received_no_acquire_gets_no_release() {
     redlock.close(BOUND).await.expect("no release should be pending");
     for service in &services {
         let mentions_lock = |command: &&String| command.contains("invoice");
-        let commands = service.heard();
+        let commands = service.received();
         assert_eq!(commands.iter().find(mentions_lock), None);
     }
 }
@@ -101,12 +101,14 @@ async fn g7_an_oversized_handshake_reply_closes_the_connection() {
     let string = format!("${}\r\n{}\r\n", 200_000, "x".repeat(200_000));
     let list = format!("*10000\r\n{}", ":1\r\n".repeat(10_000));
     for long in [string, list] {
-        let cluster = cluster_in_plain(3).await;
+        let cluster = plaintext_cluster(3).await;
         let rule = move |words: &[String]| match words {
-            words if is_one_of(words, &["EVAL", "EVALSHA"]) => Act::Says(long.clone().into_bytes()),
-            _ => Act::HandOn,
+            words if is_one_of(words, &["EVAL", "EVALSHA"]) => {
+                Action::Sends(long.clone().into_bytes())
+            }
+            _ => Action::Forward,
         };
-        let (_services, urls) = in_front_of_last(&cluster, 2, rule).await;
+        let (_services, urls) = intercept_last(&cluster, 2, rule).await;
         let refused =
             handle_via(&cluster, urls).try_lock("a").await.expect_err("two nodes should fail");
         assert!(refused.to_string().contains("more than it was asked for"), "{refused}");
@@ -125,7 +127,7 @@ async fn permanent_server_errors_are_reported_immediately() {
     ] {
         let rule = move |words: &[String]| match words {
             words if is_one_of(words, &["EVAL", "EVALSHA"]) => error_reply(reply),
-            _ => Act::HandOn,
+            _ => Action::Forward,
         };
         let message = lock_error(rule).await;
         assert!(message.contains(reply), "{message}");
@@ -137,8 +139,10 @@ async fn permanent_server_errors_are_reported_immediately() {
 #[tokio::test]
 async fn the_reason_a_server_gives_before_hanging_up_is_reported() {
     let rule = |words: &[String]| match words {
-        [] => Act::HangsUp(b"-DENIED Redis is running in protected mode because no password\r\n"),
-        _ => Act::HandOn,
+        [] => {
+            Action::HangsUp(b"-DENIED Redis is running in protected mode because no password\r\n")
+        }
+        _ => Action::Forward,
     };
     let message = lock_error(rule).await;
     assert!(message.contains("DENIED Redis is running in protected mode"), "{message}");
@@ -149,12 +153,12 @@ async fn a_sentinel_is_identified_in_the_error() {
     let rule = |words: &[String]| match words {
         [info, ..] if info == "INFO" => {
             let info = "# Server\r\nredis_version:7.0.15\r\nredis_mode:sentinel\r\nrun_id:0a\r\n";
-            Act::Says(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
+            Action::Sends(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
         }
         [name, ..] if ["EVAL", "EVALSHA", "SCRIPT", "COMMAND", "GET"].contains(&name.as_str()) => {
             error_reply(&format!("ERR unknown command '{name}', with args beginning with: "))
         }
-        _ => Act::HandOn,
+        _ => Action::Forward,
     };
     let message = lock_error(rule).await;
     assert!(message.contains("a Sentinel: use the fixed address of one server"), "{message}");
@@ -162,9 +166,9 @@ async fn a_sentinel_is_identified_in_the_error() {
 
 /// Returns the error from `try_lock` when the node's URL has the given `scheme` and the server
 /// responds to everything with `act`.
-async fn handshake_error(scheme: &str, act: Act) -> String {
-    let cluster = cluster_in_plain(1).await;
-    let service = InBetween::start(cluster.node(0).addr(), move |_| act.clone()).await;
+async fn handshake_error(scheme: &str, act: Action) -> String {
+    let cluster = plaintext_cluster(1).await;
+    let service = Interceptor::start(cluster.node(0).addr(), move |_| act.clone()).await;
     let key = rcgen::KeyPair::generate().expect("failed to generate a key");
     let certificate =
         rcgen::CertificateParams::new(["localhost".to_owned()]).expect("the name should be valid");
@@ -184,13 +188,13 @@ async fn handshake_error(scheme: &str, act: Act) -> String {
 
 #[tokio::test]
 async fn a_tls_mismatch_suggests_the_other_url_scheme() {
-    let alert = Act::Says(b"\x15\x03\x03\x00\x02\x02\x46".to_vec());
-    for act in [Act::HangsUp(b""), alert] {
+    let alert = Action::Sends(b"\x15\x03\x03\x00\x02\x02\x46".to_vec());
+    for act in [Action::HangsUp(b""), alert] {
         let message = handshake_error("redis", act.clone()).await;
         assert!(message.contains("`rediss://`"), "{act:?}: {message}");
     }
-    let unknown = Act::Says(b"-ERR unknown command\r\n".to_vec());
-    for act in [Act::HangsUp(b""), unknown, Act::Silence] {
+    let unknown = Action::Sends(b"-ERR unknown command\r\n".to_vec());
+    for act in [Action::HangsUp(b""), unknown, Action::Silence] {
         let message = handshake_error("rediss", act.clone()).await;
         assert!(message.contains("`redis://`"), "{act:?}: {message}");
     }
@@ -201,7 +205,7 @@ async fn a_tls_mismatch_suggests_the_other_url_scheme() {
 #[tokio::test]
 async fn a_port_that_accepts_and_hangs_up_is_reported_as_a_server_that_may_be_down() {
     for scheme in ["redis", "rediss"] {
-        let message = handshake_error(scheme, Act::HangsUp(b"")).await;
+        let message = handshake_error(scheme, Action::HangsUp(b"")).await;
         assert!(message.contains("the server may be down behind a proxy"), "{scheme}: {message}");
     }
 }
@@ -253,7 +257,7 @@ async fn the_client_reconnects_to_the_new_primary_after_a_failover() {
                 .parse()
                 .expect("the URL should be a socket address")
         };
-        let endpoint = Forwarding::from("127.0.0.1:0", address(&nodes[0])).await;
+        let endpoint = Forwarder::from("127.0.0.1:0", address(&nodes[0])).await;
         let builder = Redlock::builder([format!("redis://{}", endpoint.address)]).max_ttl(MAX_TTL);
         let redlock = builder.ttl(MINUTE).time_limit(BOUND).build().unwrap();
         drop(redlock.lock("a").await.expect("the node should not be quarantined"));
@@ -264,7 +268,7 @@ async fn the_client_reconnects_to_the_new_primary_after_a_failover() {
             let is_refused = || matches!(redlock.nodes()[0].1, NodeStatus::Refused(_));
             eventually("the node is refused as a replica", async || is_refused()).await;
         }
-        endpoint.leads_to(address(&nodes[1]));
+        endpoint.redirect_to(address(&nodes[1]));
         eventually("the client connects to the new primary", async || {
             drop(redlock.try_lock("b").await);
             nodes[1].accepted() > 0
@@ -276,14 +280,14 @@ async fn the_client_reconnects_to_the_new_primary_after_a_failover() {
 /// The proxy closes the connection on any command that it cannot parse or that has no key.
 #[tokio::test]
 async fn locks_work_through_a_proxy_that_hangs_up_on_unknown_commands() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     let known = ["AUTH", "PING", "GET", "SET", "DEL", "EVAL", "EVALSHA"];
     let rule = move |words: &[String]| match words {
-        [] => Act::HandOn,
-        words if is_one_of(words, &known) => Act::HandOn,
-        _ => Act::HangsUp(b""),
+        [] => Action::Forward,
+        words if is_one_of(words, &known) => Action::Forward,
+        _ => Action::HangsUp(b""),
     };
-    let (_services, urls) = in_front_of_last(&cluster, 3, rule).await;
+    let (_services, urls) = intercept_last(&cluster, 3, rule).await;
     let redlock = handle_via(&cluster, urls);
     for _ in 0..3 {
         let guard = redlock.lock("a").await.expect("every node should be usable");
@@ -311,9 +315,9 @@ fn calls_info(words: &[String]) -> bool {
     }
 }
 
-fn info(fields: &str) -> Act {
+fn info(fields: &str) -> Action {
     let info = format!("# Server\r\nuptime_in_seconds:9\r\n{fields}");
-    Act::Says(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
+    Action::Sends(format!("${}\r\n{info}\r\n", info.len()).into_bytes())
 }
 
 const FORBIDDEN_IN_SCRIPTS: &str =
@@ -323,7 +327,7 @@ const FORBIDDEN_IN_SCRIPTS: &str =
 /// client connections open while its server restarts.
 #[tokio::test]
 async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     let has_restarted = Arc::new(AtomicBool::new(false));
     let restarts = Arc::clone(&has_restarted);
     let rule = move |words: &[String]| match words {
@@ -331,18 +335,21 @@ async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
         words if is_one_of(words, &["INFO"]) && restarts.load(Ordering::SeqCst) => {
             info("run_id:0a1b\r\nrole:master\r\nmaster_replid:2c3d\r\n")
         }
-        _ => Act::HandOn,
+        _ => Action::Forward,
     };
-    let (services, urls) = in_front_of_last(&cluster, 3, rule).await;
+    let (services, urls) = intercept_last(&cluster, 3, rule).await;
     let redlock = handle_via(&cluster, urls);
     drop(redlock.lock("a").await.expect("a single-key lock should work"));
     drop(redlock.lock(["a", "b"]).await.expect("a multi-key lock should work"));
     drop(redlock.lock("a").fenced().await.expect("a fenced lock should work"));
     let is_followed_by_info = |command: &&String| command.contains("behind");
     assert!(
-        services
+        services.iter().all(|service| service
+            .received()
             .iter()
-            .all(|service| service.heard().iter().filter(is_followed_by_info).count() >= 3)
+            .filter(is_followed_by_info)
+            .count()
+            >= 3)
     );
     has_restarted.store(true, Ordering::SeqCst);
     let refused = redlock.try_lock("c").await.expect_err("the restart should start a quarantine");
@@ -358,7 +365,7 @@ async fn a_missing_info_field_is_named_in_the_error() {
         let rule = move |words: &[String]| match words {
             words if calls_info(words) => error_reply(FORBIDDEN_IN_SCRIPTS),
             words if is_one_of(words, &["INFO"]) => info(fields),
-            _ => Act::HandOn,
+            _ => Action::Forward,
         };
         let message = lock_error(rule).await;
         assert!(message.contains(missing), "{message}");

@@ -11,8 +11,8 @@ use quorlock::{Error, Event, NodeErrorKind, Redlock};
 use quorlock_testkit::{Backend, Cluster, USER, rights};
 
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, cluster, cluster_in_plain, delete, eventually, node_name, occupy,
-    owners, patient, proxied,
+    BOUND, Events, MINUTE, TTL, cluster, delete, eventually, node_name, occupy, owners, patient,
+    plaintext_cluster, proxied,
 };
 
 const SERVERS: &str = include_str!("../../../docs/servers.md");
@@ -283,7 +283,7 @@ async fn a_missing_permission_is_reported_immediately() {
 
 #[tokio::test]
 async fn a_rejected_database_number_is_reported_immediately() {
-    let Some(cluster) = if_acl_supported(cluster_in_plain(3).await) else { return };
+    let Some(cluster) = if_acl_supported(plaintext_cluster(3).await) else { return };
     let refused = async |database: u8| {
         let urls = cluster.urls().into_iter().map(|url| format!("{url}/{database}"));
         let redlock = Redlock::builder(urls).time_limit(BOUND).build().unwrap();

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::faults::processes::OtherProcess;
 use crate::support::{
-    BOUND, Events, MINUTE, TTL, assert_no_residue, builder, cluster, cluster_in_plain, connected,
-    eventually, holders, node_name, patient, pipes, proxied,
+    BOUND, Events, MINUTE, TTL, assert_no_residue, builder, cluster, connected, eventually,
+    holders, node_name, patient, pipes, plaintext_cluster, proxied,
 };
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
@@ -420,7 +420,7 @@ async fn a_process_exits_promptly_and_releases_its_lock_while_nodes_are_frozen()
     // Avoid TLS, where a server reads one record at a time. It may reply to the acquire, find that
     // the client has gone, and discard the release that follows. The key would then remain for its
     // TTL.
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     let options = [("--resource", "a"), ("--ttl", "2000")];
     let mut process = OtherProcess::start("hold", &cluster.urls(), &options);
     process.expect("acquired").await;

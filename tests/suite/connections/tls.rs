@@ -17,7 +17,7 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::faults::processes::OtherProcess;
-use crate::support::{MAX_TTL, by, cluster, cluster_in_plain, eventually, holders, node_names};
+use crate::support::{MAX_TTL, by, cluster, eventually, holders, node_names, plaintext_cluster};
 
 /// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
 /// client certificate. The files that the client needs are written to disk.
@@ -122,19 +122,19 @@ fn client(cluster: &Cluster, urls: &[String], trusted: &Path) -> OtherProcess {
 
 #[tokio::test]
 async fn locks_work_over_tls_if_the_client_trusts_the_ca() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let mut client = client(&cluster, &urls, ca.root.path());
     client.expect("acquired").await;
     eventually("every node has the key", || async { holders(&cluster, "secret").await == "111" })
         .await;
-    client.tell("release").await;
+    client.send_line("release").await;
     client.end().await;
 }
 
 #[tokio::test]
 async fn an_untrusted_certificate_is_reported_and_no_lock_is_requested() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let other_ca = TestCa::new();
     let mut client = client(&cluster, &urls, other_ca.root.path());
@@ -148,7 +148,8 @@ async fn an_untrusted_certificate_is_reported_and_no_lock_is_requested() {
 
 #[tokio::test]
 async fn mutual_tls_works_only_with_a_client_certificate() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::with_client_auth(ClientAuth::Required));
+    let (cluster, ca) =
+        (plaintext_cluster(3).await, TestCa::with_client_auth(ClientAuth::Required));
     let urls = ca.in_front_of(&cluster).await;
     let authenticated = by(&cluster, urls.clone())
         .tls_roots(ca.root.path())
@@ -168,7 +169,7 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
 /// The certificate is for `localhost` but the URL has an IP address, as it would with a tunnel.
 #[tokio::test]
 async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let by_address = |query: &str| {
         let urls = urls.iter().map(|url| url.replace("localhost", "127.0.0.1") + query);
@@ -184,7 +185,7 @@ async fn tls_server_name_sets_the_name_expected_in_the_certificate() {
 
 #[tokio::test]
 async fn an_invalid_certificate_file_is_named_in_the_error() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     for text in
         ["", "no certificate", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----"]
@@ -200,7 +201,7 @@ async fn an_invalid_certificate_file_is_named_in_the_error() {
 /// The file is read again for every connection, so that certificates can be renewed.
 #[tokio::test]
 async fn a_corrected_certificate_file_is_used_without_a_new_handle() {
-    let (cluster, ca) = (cluster_in_plain(3).await, TestCa::new());
+    let (cluster, ca) = (plaintext_cluster(3).await, TestCa::new());
     let urls = ca.in_front_of(&cluster).await;
     let file = temp_file("not yet");
     let redlock = by(&cluster, urls).tls_roots(file.path()).build().unwrap();

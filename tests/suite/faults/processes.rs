@@ -2,7 +2,7 @@
 //! lock. A client that resumes must never interfere with the next holder.
 
 use crate::support::{
-    BOUND, MAX_TTL, TTL, by, cluster, cluster_in_plain, eventually, holders, proxied, pttls,
+    BOUND, MAX_TTL, TTL, by, cluster, eventually, holders, plaintext_cluster, proxied, pttls,
     redlock,
 };
 use futures::future::join_all;
@@ -32,14 +32,14 @@ async fn g1_a_lock_held_in_one_process_is_denied_in_another_until_it_is_released
     for _ in 0..5 {
         let mut holder = start("hold", &urls, &[]);
         holder.expect("acquired").await;
-        contender.tell("try").await;
+        contender.send_line("try").await;
         contender.expect("denied").await;
-        holder.tell("release").await;
+        holder.send_line("release").await;
         holder.expect("released").await;
         assert!(holder.end().await.is_empty());
-        contender.tell("try").await;
+        contender.send_line("try").await;
         contender.expect("acquired").await;
-        contender.tell("release").await;
+        contender.send_line("release").await;
         contender.expect("released").await;
     }
     assert!(contender.end().await.is_empty());
@@ -77,7 +77,7 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guar
     let mut client = start("acquire", &cluster.urls(), &limits);
     client.expect("ready").await;
     let nodes_with_requests = buffer_traffic(&cluster).await;
-    client.tell("try").await;
+    client.send_line("try").await;
     eventually("a majority has been sent the acquire", async || nodes_with_requests(&cluster) >= 3)
         .await;
     client.stall();
@@ -90,7 +90,7 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guar
         holders(&cluster, RESOURCE).await == "11111" && all_replied(&cluster)
     })
     .await;
-    client.go_on();
+    client.resume();
     client.expect(TOO_LATE).await;
     eventually("the keys are released", async || holders(&cluster, RESOURCE).await == "00000")
         .await;
@@ -109,11 +109,11 @@ async fn g5_a_holder_stalled_beyond_its_ttl_is_notified_as_soon_as_it_resumes() 
     let guard = redlock.lock(RESOURCE).await.unwrap();
     let ours = values(&cluster).await;
 
-    holder.go_on();
+    holder.resume();
     holder.expect("lost Expired").await;
-    holder.tell("extend").await;
+    holder.send_line("extend").await;
     holder.expect(LOST).await;
-    holder.tell("release").await;
+    holder.send_line("release").await;
     holder.expect(LOST).await;
     assert!(holder.end().await.is_empty());
     assert!(guard.is_valid());
@@ -139,7 +139,7 @@ async fn g5_a_holder_whose_machine_was_suspended_loses_its_lock_when_it_resumes(
     set_clock(before);
     let variables = [("QUORLOCK_CLOCK", &clock_file), ("LD_PRELOAD", &clock)];
     let variables = variables.map(|(name, path)| format!("{name}={}", path.display()));
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     // Disable automatic renewal, because the renewal task would also notice the clock change.
     let options = [("--resource", RESOURCE), ("--ttl", "8000"), ("--keeper", "off")];
     let program = ["env", &variables[0], &variables[1]];
@@ -149,19 +149,19 @@ async fn g5_a_holder_whose_machine_was_suspended_loses_its_lock_when_it_resumes(
     // request that is still in flight when the lease expires is rolled back.
     eventually("every node has the key", async || holders(&cluster, RESOURCE).await == "11111")
         .await;
-    holder.tell("extend").await;
+    holder.send_line("extend").await;
     holder.expect("extended").await;
 
     set_clock(before + HOUR);
-    holder.tell("extend").await;
-    let lines = [holder.hear().await, holder.hear().await];
+    holder.send_line("extend").await;
+    let lines = [holder.read_line().await, holder.read_line().await];
     assert!(lines.iter().any(|line| line.starts_with(LOST)), "{lines:?}");
     assert!(lines.iter().any(|line| line.starts_with("lost Expired")), "{lines:?}");
     // The loss was detected long before the deadline timer would have fired, which is only shortly
     // before the keys expire.
     let left = pttls(&cluster, RESOURCE).await;
     assert!(left.iter().all(|left| *left > 1_000), "{left:?}");
-    holder.tell("release").await;
+    holder.send_line("release").await;
     holder.expect(LOST).await;
     assert!(holder.end().await.is_empty());
     eventually("the keys are released", async || holders(&cluster, RESOURCE).await == "00000")
@@ -186,7 +186,7 @@ async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock()
     let mut holder = start("hold", &cluster.urls(), &limits);
     holder.expect("acquired").await;
     let nodes_with_requests = buffer_traffic(&cluster).await;
-    holder.tell("extend").await;
+    holder.send_line("extend").await;
     eventually("the extension is in flight", async || nodes_with_requests(&cluster) == 5).await;
     holder.stall();
     eventually("the keys expire", async || holders(&cluster, RESOURCE).await == "00000").await;
@@ -200,8 +200,8 @@ async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock()
     let before = pttls(&cluster, RESOURCE).await;
     (0..5).for_each(|index| cluster.proxy(index).release());
     eventually("the extension has arrived", async || all_replied(&cluster)).await;
-    holder.go_on();
-    let lines = [holder.hear().await, holder.hear().await];
+    holder.resume();
+    let lines = [holder.read_line().await, holder.read_line().await];
     assert!(lines.iter().any(|line| line.starts_with("lost ")), "{lines:?}");
     assert!(lines.iter().any(|line| line.starts_with(LOST)), "{lines:?}");
     assert!(holder.end().await.is_empty());
@@ -312,13 +312,13 @@ impl OtherProcess {
     }
 
     /// Writes `line` to the client's standard input.
-    pub(crate) async fn tell(&mut self, line: &str) {
+    pub(crate) async fn send_line(&mut self, line: &str) {
         let stdin = self.stdin.as_mut().expect("stdin should be open");
         stdin.write_all(format!("{line}\n").as_bytes()).await.expect("failed to write to stdin");
     }
 
     /// Returns the next line of the client's output.
-    pub(crate) async fn hear(&mut self) -> String {
+    pub(crate) async fn read_line(&mut self) -> String {
         let line =
             timeout(BOUND, self.lines.next_line()).await.expect("timed out waiting for output");
         line.expect("failed to read stdout").expect("the client exited unexpectedly")
@@ -329,7 +329,7 @@ impl OtherProcess {
     pub(crate) fn expect<'a>(&'a mut self, prefix: &'a str) -> impl Future<Output = String> + 'a {
         let caller = std::panic::Location::caller();
         async move {
-            let line = self.hear().await;
+            let line = self.read_line().await;
             assert!(line.starts_with(prefix), "{caller}: expected `{prefix}`, got `{line}`");
             line
         }
@@ -341,7 +341,7 @@ impl OtherProcess {
     }
 
     /// Resumes the process with `SIGCONT`.
-    pub(crate) fn go_on(&self) {
+    pub(crate) fn resume(&self) {
         self.signal(Signal::SIGCONT);
     }
 
@@ -382,20 +382,20 @@ async fn a_forked_child_can_neither_release_nor_acquire_the_lock_of_its_parent()
     for _ in 0..3 {
         eventually("every node has the key", async || holders(&cluster, "report").await == "11111")
             .await;
-        parent.tell("fork").await;
-        let lines = [parent.hear().await, parent.hear().await, parent.hear().await];
+        parent.send_line("fork").await;
+        let lines = [parent.read_line().await, parent.read_line().await, parent.read_line().await];
         parent.expect("child ended true").await;
         assert_eq!(holders(&cluster, "report").await, "11111", "{lines:?}");
         let [holds, takes, own] = &lines;
         assert_eq!(holds, "child holds false, lost Some(Forked)");
         assert!(takes.contains("connected before this process was forked"), "{takes}");
         assert_eq!(own, "child with its own handle true");
-        parent.tell("extend").await;
+        parent.send_line("extend").await;
         parent.expect("extended").await;
-        parent.tell("again").await;
+        parent.send_line("again").await;
         parent.expect("acquired").await;
     }
-    parent.tell("release").await;
+    parent.send_line("release").await;
     parent.expect("released").await;
     assert!(parent.end().await.is_empty());
     eventually("no key is left", async || holders(&cluster, "report").await == "00000").await;

@@ -39,7 +39,7 @@ fn start(cluster: &Cluster, fenced: &str) -> OtherProcess {
 /// Returns the token that `process` writes with, skipping any `acquired` and `lost` lines.
 async fn written(process: &mut OtherProcess) -> u64 {
     loop {
-        let line = process.hear().await;
+        let line = process.read_line().await;
         if let Some(token) = line.strip_prefix("write ") {
             return token.parse().expect("the token is a number");
         }
@@ -88,13 +88,13 @@ async fn stale_write(iteration: usize, cluster: &Cluster, fenced: &str, store: &
     inject_fault(iteration, cluster).await;
     let mut later = start(cluster, fenced);
     later.expect("acquired").await;
-    later.tell("write").await;
+    later.send_line("write").await;
     store.write("later holder", written(&mut later).await);
-    stale.tell("write").await;
-    stale.go_on();
+    stale.send_line("write").await;
+    stale.resume();
     store.write("stale holder", written(&mut stale).await);
     heal(iteration, cluster).await;
-    later.tell("release").await;
+    later.send_line("release").await;
     later.end().await;
     stale.end().await;
     eventually("no key remains", async || holders(cluster, RESOURCE).await == "00000").await;

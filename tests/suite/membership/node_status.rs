@@ -10,10 +10,10 @@ use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Role};
 
-use crate::support::intermediaries::Forwarding;
+use crate::support::intermediaries::Forwarder;
 use crate::support::{
-    Events, MAX_TTL, MINUTE, TTL, cluster, cluster_in_plain, eventually, node_name, on, patient,
-    pipes,
+    Events, MAX_TTL, MINUTE, TTL, cluster, eventually, node_name, on, patient, pipes,
+    plaintext_cluster,
 };
 
 /// Returns the status of the last node.
@@ -208,10 +208,10 @@ async fn a_node_that_may_evict_locks_is_reported_but_still_votes() {
 
 #[tokio::test]
 async fn g1_a_server_with_two_addresses_votes_only_once() {
-    let cluster = cluster_in_plain(3).await;
+    let cluster = plaintext_cluster(3).await;
     // Configure three servers as four nodes, in a way that cannot be detected from the URLs.
     let server = cluster.node(0).addr();
-    let other = Forwarding::from("127.0.0.1:0", server).await;
+    let other = Forwarder::from("127.0.0.1:0", server).await;
     let mut urls = cluster.urls();
     urls.push(urls[0].replace(&server.to_string(), &other.address.to_string()));
     let redlock = on(urls).prefix("four/").ttl(MINUTE).build().unwrap();

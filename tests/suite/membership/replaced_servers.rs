@@ -12,8 +12,8 @@ use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::task::JoinSet;
 
-use crate::support::intermediaries::Forwarding;
-use crate::support::{Events, MAX_TTL, MINUTE, cluster_in_plain, eventually, holders, on, pipes};
+use crate::support::intermediaries::Forwarder;
+use crate::support::{Events, MAX_TTL, MINUTE, eventually, holders, on, pipes, plaintext_cluster};
 
 const NODES: usize = 5;
 const TTL: Duration = Duration::from_secs(2);
@@ -41,10 +41,10 @@ async fn contend(redlock: Redlock, inside: Arc<AtomicUsize>, is_running: Arc<Ato
 
 #[tokio::test]
 async fn a_held_lock_survives_replacing_every_server_under_load() {
-    let old = cluster_in_plain(NODES).await;
+    let old = plaintext_cluster(NODES).await;
     let new = Cluster::builder(NODES).least_rights_in_plain().start().await.unwrap();
     let names = futures::future::join_all(
-        old.nodes().iter().map(|node| Forwarding::from("127.0.0.1:0", node.addr())),
+        old.nodes().iter().map(|node| Forwarder::from("127.0.0.1:0", node.addr())),
     )
     .await;
     let urls: Vec<_> = std::iter::zip(old.nodes(), &names)
@@ -74,7 +74,7 @@ async fn a_held_lock_survives_replacing_every_server_under_load() {
         let is_connect = |event: &Event| matches!(event, Event::NodeConnected { node: connected, .. } if **connected == **node);
         let before = events.count(is_connect);
         old.node(index).crash().await.unwrap();
-        name.leads_to(new.node(index).addr());
+        name.redirect_to(new.node(index).addr());
         eventually("the new server is connected", async || events.count(is_connect) > before).await;
         let status = || redlock.nodes()[index].1.clone();
         eventually("the new server votes", async || matches!(status(), NodeStatus::Voting)).await;

@@ -95,7 +95,7 @@ async fn a_writer_never_overlaps_with_another_holder() {
         let state = Arc::new(AtomicIsize::new(0));
         let retry = quorlock::Retry::between(MS, 20 * MS);
         let tasks = (seed..seed + 10).map(|task| {
-            let redlock = crate::waiting::notifications::waiting_as(retry, &nodes, &net);
+            let redlock = crate::waiting::notifications::handle_with_retry(retry, &nodes, &net);
             tokio::spawn(read_and_write(redlock, task, Arc::clone(&state)))
         });
         let writes: usize = join_all(tasks).await.into_iter().map(Result::unwrap).sum();

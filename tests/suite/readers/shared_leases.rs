@@ -16,7 +16,7 @@ use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::MS;
 use crate::support::{BOUND, MINUTE, TTL, builder, cluster, patient, pipes, redlock};
-use crate::waiting::notifications::{commands, handle, waiting_as};
+use crate::waiting::notifications::{commands, handle, handle_with_retry};
 
 /// Returns the number of readers that `node` has recorded for the lock `r`.
 fn readers(node: &EmbeddedNode) -> usize {
@@ -112,7 +112,7 @@ async fn a_shared_attempt_is_too_late_for_a_task_polled_after_a_third_of_the_ttl
 async fn tasks_waiting_for_a_writer_share_one_request_but_time_out_separately() {
     let (nodes, net, _) = pipes(3);
     let retry = Retry::between(MS, 20 * MS);
-    let (redlock, writer) = (waiting_as(retry, &nodes, &net), handle(&nodes, &net));
+    let (redlock, writer) = (handle_with_retry(retry, &nodes, &net), handle(&nodes, &net));
     let writing = writer.lock("r").await.unwrap();
     let waiting: Vec<JoinHandle<_>> = (0..100u32)
         .map(|task| {
@@ -168,7 +168,7 @@ async fn a_writer_waits_for_at_most_two_reads_even_if_other_writers_give_up() {
             sleep(2 * span).await;
             // These writers use the default retry interval, so their writer-intent keys expire
             // quickly.
-            let default_handle = || waiting_as(Retry::DEFAULT, &nodes, &net);
+            let default_handle = || handle_with_retry(Retry::DEFAULT, &nodes, &net);
             tasks.extend((0..others).map(|_| spawn_impatient_writer(default_handle())));
             sleep(70 * MS).await;
             let (writer, begun) = (handle(&nodes, &net), Instant::now());

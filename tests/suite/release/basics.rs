@@ -3,8 +3,9 @@
 
 use crate::acquire::command_counts::{count, native, runs};
 use crate::support::{
-    BOUND, Events, SOMEBODY, TTL, assert_no_residue, cluster, cluster_in_plain, delete, eventually,
-    gray_code, has, node_name, occupy, of_user, owners, patient, pattern, pipes, proxied, set_user,
+    BOUND, Events, SOMEBODY, TTL, assert_no_residue, cluster, delete, eventually, gray_code, has,
+    node_name, occupy, owners, patient, pattern, pipes, plaintext_cluster, proxied, redlock_as,
+    set_user,
 };
 use futures::FutureExt;
 use futures::future::join_all;
@@ -136,7 +137,7 @@ async fn release_without(dead: usize, expected_owners: &str) -> ReleaseReport {
     for index in (0..5).filter(|index| has(dead, *index)) {
         cluster.node(index).crash().await.expect("the node should stop");
     }
-    events.until_only_gone(&cluster, dead).await;
+    events.until_only_down(&cluster, dead).await;
     let released =
         tokio::time::timeout(BOUND, guard.release()).await.expect("the release should return");
     eventually(expected_owners, async || {
@@ -418,7 +419,7 @@ async fn releases_are_sent_individually_once_a_node_lacks_the_batch_script() {
 /// A server rejects the whole command if the user lacks permission for any one of its keys.
 #[tokio::test]
 async fn a_release_that_a_node_rejects_does_not_block_the_rest_of_its_batch() {
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
         return eprintln!(
             "skipped: embedded nodes do not support ACL users; see the previous test"
@@ -426,7 +427,7 @@ async fn a_release_that_a_node_rejects_does_not_block_the_rest_of_its_batch() {
     }
     let allow = async |keys| set_user(&cluster, "some", &["resetkeys", keys, "+@all"]).await;
     allow("~*").await;
-    let redlock = of_user(&cluster, "some");
+    let redlock = redlock_as(&cluster, "some");
     let names = ["a-1", "a-2", "a-3", "b"];
     let mut guards = hold_all(&cluster, &redlock, names).await;
     allow("~a-*").await;

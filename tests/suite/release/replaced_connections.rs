@@ -20,7 +20,7 @@ use quorlock_testkit::{Backend, Cluster, Node};
 use tokio::net::TcpStream;
 
 use crate::support::{
-    BOUND, Dice, Events, TTL, cluster, cluster_in_plain, connected, eventually, node_name, on,
+    BOUND, Dice, Events, TTL, cluster, connected, eventually, node_name, on, plaintext_cluster,
     proxied,
 };
 
@@ -230,7 +230,7 @@ impl Connector for Detour {
 /// long after the new connection has delivered the release.
 #[tokio::test]
 async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leaves_no_key() {
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     let node = cluster.node(0).addr();
     let proxy = Proxy::start(node).await.unwrap();
     let detour = || Detour { proxy: proxy.addr(), node, taken: Mutex::default() };
@@ -259,7 +259,7 @@ async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leav
 /// had time to arrive, and before their key would expire.
 #[tokio::test]
 async fn g4_without_client_kill_permission_a_late_acquire_is_released_again() {
-    let cluster = cluster_in_plain(5).await;
+    let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
         return eprintln!("skipped: embedded nodes do not support ACL users");
     }
@@ -327,7 +327,7 @@ impl Connector for FlakyConnector {
 #[tokio::test]
 async fn a_brief_hang_up_does_not_downgrade_the_handshake() {
     for hang_ups in [1, 2] {
-        let cluster = cluster_in_plain(1).await;
+        let cluster = plaintext_cluster(1).await;
         let proxy = Proxy::start(cluster.node(0).addr()).await.unwrap();
         let connections = AtomicUsize::new(0);
         let connector = Arc::new(FlakyConnector { proxy: proxy.addr(), hang_ups, connections });

@@ -126,7 +126,7 @@ async fn g4_commands_delivered_after_their_connection_was_abandoned_leave_no_key
     redlock.connect().await.unwrap();
     (0..5).for_each(|index| cluster.proxy(index).hold());
     assert!(redlock.try_lock("invoice:42").await.is_err());
-    events.until_only_gone(&cluster, 0b1_1111).await;
+    events.until_only_down(&cluster, 0b1_1111).await;
     (0..5).for_each(|index| cluster.proxy(index).release());
     assert_no_residue(&redlock, &cluster).await;
     let with_pending_releases = |index| {

@@ -169,7 +169,7 @@ async fn g6_no_node_is_repaired_until_a_majority_confirms_the_lock() {
     let guard = held_by_all(&cluster, &redlock, "invoice:42").await;
     let until = guard.valid_until();
     cluster.node(4).crash().await.unwrap();
-    events.until_only_gone(&cluster, 0b1_0000).await;
+    events.until_only_down(&cluster, 0b1_0000).await;
     delete(&cluster, 0b0_0011, "invoice:42").await;
     // Two nodes have the key, two have lost it, and one is unreachable.
     let extended = guard.extend().await;
@@ -178,7 +178,7 @@ async fn g6_no_node_is_repaired_until_a_majority_confirms_the_lock() {
     assert_eq!(guard.valid_until(), until);
     assert_eq!(owners(&cluster, "invoice:42", 0b1_0000).await, "--oo!");
     cluster.node(4).restart().await.unwrap();
-    events.until_only_gone(&cluster, 0).await;
+    events.until_only_down(&cluster, 0).await;
     assert!(is_lost(&guard.extend().await, LostReason::MajorityGone));
     settle(&cluster, &redlock, 0).await;
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "--oo-");
@@ -288,7 +288,7 @@ async fn g6_a_restarted_majority_does_not_bring_a_lock_back() {
     for index in 0..3 {
         cluster.node(index).crash().await.unwrap();
     }
-    events.until_only_gone(&cluster, 0b0_0111).await;
+    events.until_only_down(&cluster, 0b0_0111).await;
     let extended = guard.extend().await;
     assert!(matches!(extended, Err(Error::NoQuorum { needed: 3, total: 5, .. })), "{extended:?}");
     assert_eq!(
@@ -299,7 +299,7 @@ async fn g6_a_restarted_majority_does_not_bring_a_lock_back() {
     for index in 0..3 {
         cluster.node(index).restart().await.unwrap();
     }
-    events.until_only_gone(&cluster, 0).await;
+    events.until_only_down(&cluster, 0).await;
     assert!(is_lost(&guard.extend().await, LostReason::MajorityGone));
     settle(&cluster, &redlock, 0).await;
     assert_eq!(owners(&cluster, "invoice:42", 0).await, "---oo");

@@ -28,11 +28,11 @@ const TRICKLE_DELAY: Duration = Duration::from_millis(1);
 
 /// How a fake node replies.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Manner {
+pub(crate) enum Behavior {
     /// Grants every lock and confirms every release.
-    Well,
+    Normal,
     /// Sends these bytes.
-    Says(&'static [u8]),
+    Sends(&'static [u8]),
     /// Sends these bytes one at a time.
     Trickles(&'static [u8]),
     /// Sends these bytes, then never replies on this connection again.
@@ -45,13 +45,13 @@ pub(crate) enum Manner {
     Endless,
 }
 
-/// The commands that a [`Manner`] applies to. All other commands get a normal reply.
+/// The commands that a [`Behavior`] applies to. All other commands get a normal reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// Commands that acquire a lock.
     Acquires,
     /// The `HELLO` command, which negotiates RESP3.
-    Greetings,
+    Hello,
     /// Commands that acquire, extend, repair or release a lock.
     Locks,
     /// All commands, including the login. `Hangs` and `Closes` take effect as soon as a connection
@@ -92,7 +92,7 @@ struct Shared {
 }
 
 struct State {
-    manner: (Scope, Manner),
+    behavior: (Scope, Behavior),
     received: Vec<LockCommand>,
     scripts: HashMap<String, Verb>,
     accepted: u64,
@@ -100,8 +100,8 @@ struct State {
 
 impl Default for State {
     fn default() -> Self {
-        let manner = (Scope::Everything, Manner::Well);
-        Self { manner, received: Vec::new(), scripts: HashMap::new(), accepted: 0 }
+        let behavior = (Scope::Everything, Behavior::Normal);
+        Self { behavior, received: Vec::new(), scripts: HashMap::new(), accepted: 0 }
     }
 }
 
@@ -128,8 +128,8 @@ impl FakeNode {
     }
 
     /// Sets how the node replies to the commands in `scope`, replacing the previous setting.
-    pub(crate) fn answers(&self, scope: Scope, manner: Manner) {
-        self.shared.state().manner = (scope, manner);
+    pub(crate) fn answers(&self, scope: Scope, behavior: Behavior) {
+        self.shared.state().behavior = (scope, behavior);
     }
 
     /// Returns the lock commands received so far.
@@ -171,7 +171,7 @@ impl Shared {
 
     /// Records a command. Returns how to reply to it, its normal reply, and its lock value (empty
     /// if it has none).
-    fn receive(&self, words: &[String]) -> (Manner, Vec<u8>, String) {
+    fn receive(&self, words: &[String]) -> (Behavior, Vec<u8>, String) {
         let mut state = self.state();
         let is = |index: usize, word: &str| {
             words.get(index).is_some_and(|it| it.eq_ignore_ascii_case(word))
@@ -181,14 +181,14 @@ impl Shared {
             state.scripts.extend(verb_of(&words[2]).map(|verb| (hash, verb)));
         }
         let received = state.lock_command(words);
-        let (scope, manner) = state.manner;
+        let (scope, behavior) = state.behavior;
         let is_in_scope = match received.as_ref().map(|received| received.verb) {
-            Some(Verb::Acquire) => scope != Scope::Greetings,
+            Some(Verb::Acquire) => scope != Scope::Hello,
             Some(_) => matches!(scope, Scope::Locks | Scope::Everything),
-            None if is(0, "HELLO") => matches!(scope, Scope::Greetings | Scope::Everything),
+            None if is(0, "HELLO") => matches!(scope, Scope::Hello | Scope::Everything),
             None => scope == Scope::Everything,
         };
-        let manner = if is_in_scope { manner } else { Manner::Well };
+        let behavior = if is_in_scope { behavior } else { Behavior::Normal };
         let normal_reply = match &received {
             Some(LockCommand { verb: Verb::Release, .. }) if state.denies() => {
                 HELD_BY_ANOTHER.to_vec()
@@ -199,15 +199,18 @@ impl Shared {
         let lock_value =
             received.as_ref().map(|received| received.lock_value.clone()).unwrap_or_default();
         state.received.extend(received);
-        (manner, normal_reply, lock_value)
+        (behavior, normal_reply, lock_value)
     }
 }
 
 impl State {
     /// Returns whether the node is set to deny every acquire, as if another client held the lock.
     fn denies(&self) -> bool {
-        let (Manner::Says(bytes) | Manner::Trickles(bytes)) = self.manner.1 else { return false };
-        self.manner.0 == Scope::Acquires && [&b"$-1\r\n"[..], b"_\r\n", b":0\r\n"].contains(&bytes)
+        let (Behavior::Sends(bytes) | Behavior::Trickles(bytes)) = self.behavior.1 else {
+            return false;
+        };
+        self.behavior.0 == Scope::Acquires
+            && [&b"$-1\r\n"[..], b"_\r\n", b":0\r\n"].contains(&bytes)
     }
 
     fn lock_command(&self, words: &[String]) -> Option<LockCommand> {
@@ -292,17 +295,17 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> io::Result<
     stream.set_nodelay(true)?;
     let (read, write) = stream.into_split();
     let mut responder = Responder { write, shared: Arc::clone(&shared), hangs: false };
-    let (scope, manner) = shared.state().manner;
+    let (scope, behavior) = shared.state().behavior;
     if scope == Scope::Everything
-        && matches!(manner, Manner::Hangs(_) | Manner::Closes(_))
-        && !responder.respond(manner, &[], "").await?
+        && matches!(behavior, Behavior::Hangs(_) | Behavior::Closes(_))
+        && !responder.respond(behavior, &[], "").await?
     {
         return Ok(());
     }
     let mut read = BufReader::new(read);
     while let Some(words) = read_command(&mut read).await? {
-        let (manner, normal_reply, lock_value) = shared.receive(&words);
-        if !responder.respond(manner, &normal_reply, &lock_value).await? {
+        let (behavior, normal_reply, lock_value) = shared.receive(&words);
+        if !responder.respond(behavior, &normal_reply, &lock_value).await? {
             return Ok(());
         }
     }
@@ -320,39 +323,39 @@ impl Responder {
     /// Writes one reply, and returns whether the connection stays open.
     async fn respond(
         &mut self,
-        manner: Manner,
+        behavior: Behavior,
         normal_reply: &[u8],
         lock_value: &str,
     ) -> io::Result<bool> {
         if self.hangs {
             return Ok(true);
         }
-        match manner {
-            Manner::Well => self.write.write_all(normal_reply).await?,
-            Manner::Says(bytes) => {
+        match behavior {
+            Behavior::Normal => self.write.write_all(normal_reply).await?,
+            Behavior::Sends(bytes) => {
                 self.write.write_all(&with_lock_value(bytes, lock_value)).await?
             }
-            Manner::Trickles(bytes) => {
+            Behavior::Trickles(bytes) => {
                 for byte in with_lock_value(bytes, lock_value) {
                     self.write.write_all(&[byte]).await?;
                     tokio::time::sleep(TRICKLE_DELAY).await;
                 }
             }
-            Manner::Hangs(bytes) => {
+            Behavior::Hangs(bytes) => {
                 self.write.write_all(bytes).await?;
                 self.hangs = true;
             }
-            Manner::Closes(bytes) => {
+            Behavior::Closes(bytes) => {
                 self.write.write_all(bytes).await?;
                 self.write.shutdown().await?;
                 return Ok(false);
             }
-            Manner::Huge(length) => {
+            Behavior::Huge(length) => {
                 self.write.write_all(format!("${length}\r\n").as_bytes()).await?;
                 self.write_filler(length).await?;
                 self.write.write_all(b"\r\n").await?;
             }
-            Manner::Endless => {
+            Behavior::Endless => {
                 self.write.write_all(b"+").await?;
                 self.write_filler(usize::MAX).await?;
             }

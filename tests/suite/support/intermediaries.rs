@@ -1,6 +1,6 @@
 //! TCP servers that sit between a client and a node.
 //!
-//! [`InBetween`] replies to some commands itself, like a proxy or a managed service. [`Forwarding`]
+//! [`Interceptor`] replies to some commands itself, like a proxy or a managed service. [`Forwarder`]
 //! can be pointed at a different server, like a host name whose address changes.
 
 use quorlock_testkit::Cluster;
@@ -12,13 +12,13 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// How an [`InBetween`] handles a command.
+/// How an [`Interceptor`] handles a command.
 #[derive(Clone, Debug)]
-pub(crate) enum Act {
+pub(crate) enum Action {
     /// Forwards the command to the node and relays the reply.
-    HandOn,
+    Forward,
     /// Replies with these bytes.
-    Says(Vec<u8>),
+    Sends(Vec<u8>),
     /// Replies with these bytes, then closes the connection.
     HangsUp(&'static [u8]),
     /// Never replies to this command or to any later command on the connection.
@@ -28,46 +28,46 @@ pub(crate) enum Act {
 /// Chooses the action for a command.
 ///
 /// The rule is also called with an empty slice when a connection opens, so that it can act before
-/// the first command. In that case `HandOn` does nothing.
-type Rule = dyn Fn(&[String]) -> Act + Send + Sync;
+/// the first command. In that case `Forward` does nothing.
+type Rule = dyn Fn(&[String]) -> Action + Send + Sync;
 
 /// A proxy that applies a [`Rule`] to each command. Dropping it closes all of its connections.
-pub(crate) struct InBetween {
+pub(crate) struct Interceptor {
     pub(crate) address: SocketAddr,
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
     _serving: JoinSet<()>,
 }
 
-impl InBetween {
+impl Interceptor {
     pub(crate) async fn start(
         node: SocketAddr,
-        rule: impl Fn(&[String]) -> Act + Send + Sync + 'static,
+        rule: impl Fn(&[String]) -> Action + Send + Sync + 'static,
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port is free");
         let address = listener.local_addr().expect("the listener is bound");
-        let heard = Arc::<Mutex<Vec<String>>>::default();
+        let received = Arc::<Mutex<Vec<String>>>::default();
         let mut serving = JoinSet::new();
-        serving.spawn(serve(listener, node, Arc::new(rule), Arc::clone(&heard)));
-        Self { address, heard, _serving: serving }
+        serving.spawn(serve(listener, node, Arc::new(rule), Arc::clone(&received)));
+        Self { address, received, _serving: serving }
     }
 
     /// Returns the commands received so far, each joined with its arguments by spaces.
-    pub(crate) fn heard(&self) -> Vec<String> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn received(&self) -> Vec<String> {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
-/// Puts an [`InBetween`] in front of each of the last `count` nodes. Returns them along with the
+/// Puts an [`Interceptor`] in front of each of the last `count` nodes. Returns them along with the
 /// URLs to use for all nodes.
-pub(crate) async fn in_front_of_last(
+pub(crate) async fn intercept_last(
     cluster: &Cluster,
     count: usize,
-    rule: impl Fn(&[String]) -> Act + Clone + Send + Sync + 'static,
-) -> (Vec<InBetween>, Vec<String>) {
+    rule: impl Fn(&[String]) -> Action + Clone + Send + Sync + 'static,
+) -> (Vec<Interceptor>, Vec<String>) {
     let (mut all, mut urls) = (Vec::new(), cluster.urls());
     for (node, url) in cluster.nodes().iter().zip(&mut urls).skip(cluster.len() - count) {
         let node = node.addr();
-        let proxy = InBetween::start(node, rule.clone()).await;
+        let proxy = Interceptor::start(node, rule.clone()).await;
         *url = url.replace(&node.to_string(), &proxy.address.to_string());
         all.push(proxy);
     }
@@ -78,14 +78,14 @@ async fn serve(
     listener: TcpListener,
     node: SocketAddr,
     rule: Arc<Rule>,
-    heard: Arc<Mutex<Vec<String>>>,
+    received: Arc<Mutex<Vec<String>>>,
 ) {
     let mut connections = JoinSet::new();
     while let Ok((client, _)) = listener.accept().await {
-        let (rule, heard) = (Arc::clone(&rule), Arc::clone(&heard));
+        let (rule, received) = (Arc::clone(&rule), Arc::clone(&received));
         connections.spawn(async move {
             // An error means that the client or the node has disconnected.
-            drop(relay(client, node, &*rule, &heard).await);
+            drop(relay(client, node, &*rule, &received).await);
         });
     }
 }
@@ -94,7 +94,7 @@ async fn relay(
     client: TcpStream,
     node: SocketAddr,
     rule: &Rule,
-    heard: &Mutex<Vec<String>>,
+    received: &Mutex<Vec<String>>,
 ) -> io::Result<()> {
     let (client_read, mut client) = client.into_split();
     let (server_read, mut server) = TcpStream::connect(node).await?.into_split();
@@ -103,18 +103,18 @@ async fn relay(
     let mut bytes = Vec::new();
     loop {
         match rule(&words) {
-            Act::HandOn if words.is_empty() => {}
-            Act::HandOn => {
+            Action::Forward if words.is_empty() => {}
+            Action::Forward => {
                 server.write_all(&bytes).await?;
                 client.write_all(&read_reply(&mut replies).await?).await?;
             }
-            Act::Says(reply) => client.write_all(&reply).await?,
-            Act::HangsUp(reply) => return client.write_all(reply).await,
-            Act::Silence => std::future::pending().await,
+            Action::Sends(reply) => client.write_all(&reply).await?,
+            Action::HangsUp(reply) => return client.write_all(reply).await,
+            Action::Silence => std::future::pending().await,
         }
         bytes = read_value(&mut commands).await?;
         words = parse_command(&bytes);
-        heard.lock().unwrap_or_else(PoisonError::into_inner).push(words.join(" "));
+        received.lock().unwrap_or_else(PoisonError::into_inner).push(words.join(" "));
     }
 }
 
@@ -167,13 +167,13 @@ fn parse_command(command: &[u8]) -> Vec<String> {
 }
 
 /// A TCP forwarder whose target can be changed. Dropping it closes all of its connections.
-pub(crate) struct Forwarding {
+pub(crate) struct Forwarder {
     pub(crate) address: SocketAddr,
     target: Arc<Mutex<SocketAddr>>,
     _serving: JoinSet<()>,
 }
 
-impl Forwarding {
+impl Forwarder {
     /// Listens on `address` and forwards each connection to `server`. Port 0 selects a free port.
     pub(crate) async fn from(address: &str, server: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.expect("the address is available");
@@ -185,7 +185,7 @@ impl Forwarding {
     }
 
     /// Forwards new connections to `server`. Existing connections are not affected.
-    pub(crate) fn leads_to(&self, server: SocketAddr) {
+    pub(crate) fn redirect_to(&self, server: SocketAddr) {
         *self.target.lock().unwrap_or_else(PoisonError::into_inner) = server;
     }
 }

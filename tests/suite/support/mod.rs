@@ -34,7 +34,7 @@ pub(crate) async fn cluster(size: usize) -> Cluster {
 }
 
 /// Like [`cluster`], but never uses TLS. This is for tests that handle the byte stream themselves.
-pub(crate) async fn cluster_in_plain(size: usize) -> Cluster {
+pub(crate) async fn plaintext_cluster(size: usize) -> Cluster {
     start_and_bootstrap(Cluster::builder(size).least_rights_in_plain()).await
 }
 
@@ -120,7 +120,7 @@ pub(crate) async fn set_user(cluster: &Cluster, name: &str, rules: &[&str]) {
 
 /// Returns a handle that logs in as a user created by [`set_user`]. It has the same timing as
 /// [`patient`], and no quarantine.
-pub(crate) fn of_user(cluster: &Cluster, name: &str) -> Redlock {
+pub(crate) fn redlock_as(cluster: &Cluster, name: &str) -> Redlock {
     let urls = cluster.nodes().iter().map(|node| format!("redis://{name}:secret@{}", node.addr()));
     let builder = Redlock::builder(urls).without_quarantine().ttl(MINUTE).time_limit(BOUND);
     builder.build().expect("the settings are valid")
@@ -304,7 +304,7 @@ impl Events {
 
     /// Waits until the handle considers the nodes in `dead` disconnected and all other nodes
     /// connected.
-    pub(crate) async fn until_only_gone(&self, cluster: &Cluster, dead: usize) {
+    pub(crate) async fn until_only_down(&self, cluster: &Cluster, dead: usize) {
         let knows = |index| self.is_connected(&node_name(cluster, index)) != has(dead, index);
         eventually("the handle knows which nodes are up", async || (0..cluster.len()).all(knows))
             .await;

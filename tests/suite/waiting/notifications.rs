@@ -19,11 +19,11 @@ pub(crate) const FALLBACK_POLL: [Duration; 2] =
 /// Creates another handle for the same nodes. Its retry delay is one minute, so a test would notice
 /// if it relied on retries instead of notifications.
 pub(crate) fn handle(nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
-    waiting_as(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
+    handle_with_retry(Retry::between(60_000 * MS, 60_000 * MS), nodes, net)
 }
 
 /// Creates another handle for the same nodes, with the given retry policy.
-pub(crate) fn waiting_as(retry: Retry, nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
+pub(crate) fn handle_with_retry(retry: Retry, nodes: &[EmbeddedNode], net: &PipeNet) -> Redlock {
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
     let builder = Redlock::builder(urls).max_ttl(MAX_TTL).ttl(TTL).connector(Arc::new(net.clone()));
     builder.retry(retry).build().expect("the settings should be valid")
@@ -137,7 +137,7 @@ async fn g7_a_waiter_falls_back_to_polling_if_the_notifying_node_is_paused() {
     for frozen in 0..5 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
-        let other = waiting_as(Retry::DEFAULT, &nodes, &net);
+        let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
         let guard = holder.lock("r").await.unwrap();
         let waiting = spawn_waiter(&other);
         sleep(MS).await;
@@ -189,7 +189,7 @@ async fn g7_a_node_that_is_paused_before_it_confirms_a_watch_delays_no_waiter() 
     for frozen in 0..5 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
-        let other = waiting_as(Retry::DEFAULT, &nodes, &net);
+        let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
         drop(other.lock("warm-up").await.unwrap());
         let guard = holder.lock("r").await.unwrap();
         let first = spawn_waiter(&other);
@@ -247,7 +247,7 @@ async fn a_waiter_does_not_read_a_large_value_stored_under_the_lock_name() {
 #[tokio::test(start_paused = true)]
 async fn a_key_that_changes_constantly_does_not_cause_constant_attempts() {
     let (nodes, net, _) = pipes(5);
-    let (holder, other) = (handle(&nodes, &net), waiting_as(Retry::DEFAULT, &nodes, &net));
+    let (holder, other) = (handle(&nodes, &net), handle_with_retry(Retry::DEFAULT, &nodes, &net));
     let guard = holder.lock("a").await.unwrap();
     let waiting = tokio::spawn(async move { other.lock(["a", "b"]).await.unwrap() });
     sleep(MS).await;

@@ -3,7 +3,7 @@
 
 use crate::support::{BOUND, MS, TTL, cluster, patient, pipes};
 use crate::waiting::notifications::{
-    FALLBACK_POLL, commands, contended_lock, handle, rounds, spawn_waiter, waiting_as,
+    FALLBACK_POLL, commands, contended_lock, handle, handle_with_retry, rounds, spawn_waiter,
 };
 use futures::FutureExt;
 use futures::future::join_all;
@@ -57,7 +57,7 @@ async fn waiters_on_one_handle_are_served_in_order_and_only_the_first_sends_requ
 async fn waiters_in_a_long_queue_do_not_poll_while_it_keeps_moving() {
     const WAITERS: usize = 200;
     let (nodes, net, _) = pipes(3);
-    let redlock = waiting_as(Retry::DEFAULT, &nodes, &net);
+    let redlock = handle_with_retry(Retry::DEFAULT, &nodes, &net);
     let guard = redlock.lock("r").await.unwrap();
     let mut waiting = Vec::new();
     for _ in 0..WAITERS {
@@ -98,7 +98,7 @@ async fn unpolled_waiters_delay_the_others_only_briefly() {
     for stuck in 1..=3_u32 {
         let (nodes, net, _) = pipes(5);
         let holder = handle(&nodes, &net);
-        let other = waiting_as(Retry::DEFAULT, &nodes, &net);
+        let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
         let guard = holder.lock("r").await.unwrap();
         let mut ahead: Vec<_> =
             (0..stuck).map(|_| Box::pin(other.lock("r").into_future())).collect();
@@ -123,7 +123,7 @@ async fn unpolled_waiters_delay_the_others_only_briefly() {
 async fn the_delay_behind_unpolled_waiters_depends_on_the_current_queue_position() {
     let (nodes, net, _) = pipes(5);
     let holder = handle(&nodes, &net);
-    let other = waiting_as(Retry::DEFAULT, &nodes, &net);
+    let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
     let guard = holder.lock("r").await.unwrap();
     let ahead: Vec<_> = (0..48).map(|_| spawn_waiter(&other)).collect();
     sleep(MS).await;
@@ -165,7 +165,7 @@ async fn the_first_waiter_sends_nothing_when_others_leave_the_queue() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_that_times_out_behind_others_reports_the_lock_as_held() {
     let (nodes, net, _) = pipes(5);
-    let (holder, other) = (handle(&nodes, &net), waiting_as(Retry::DEFAULT, &nodes, &net));
+    let (holder, other) = (handle(&nodes, &net), handle_with_retry(Retry::DEFAULT, &nodes, &net));
     let _guard = holder.lock("r").await.unwrap();
     let _first = spawn_waiter(&other);
     sleep(MS).await;
@@ -268,7 +268,7 @@ async fn a_call_with_a_short_wait_timeout_makes_an_attempt_although_competitors_
 async fn queued_waiters_time_out_concurrently_if_all_nodes_fail() {
     const WAITERS: usize = 50;
     let (nodes, net, _) = pipes(5);
-    let redlock = waiting_as(Retry::DEFAULT, &nodes, &net);
+    let redlock = handle_with_retry(Retry::DEFAULT, &nodes, &net);
     let guard = redlock.lock("r").await.unwrap();
     let waits: Vec<_> = (0..WAITERS)
         .map(|_| {
@@ -526,7 +526,7 @@ async fn g7_waiting_handles_do_not_depend_on_the_node_that_stores_their_queue() 
     for down in 0..5 {
         for is_frozen in [true, false] {
             let (nodes, net, _) = pipes(5);
-            let guard = waiting_as(Retry::DEFAULT, &nodes, &net).lock("r").await.unwrap();
+            let guard = handle_with_retry(Retry::DEFAULT, &nodes, &net).lock("r").await.unwrap();
             let mut crowd = Crowd::wait(10, &nodes, &net).await;
             if is_frozen {
                 nodes[down].pause()

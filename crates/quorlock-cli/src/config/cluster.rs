@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Returns the name and source of each setting that is defined.
-    pub(crate) fn places(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn sources(&self) -> Vec<(&'static str, String)> {
         let source = |name| {
             let source = &self.settings.get(name)?.source;
             // The source of a setting in a file ends with the setting's name, which is redundant

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::doctor::facts::{Facts, Node};
-use crate::print::{plain, print_json};
+use crate::print::{escape_controls, print_json};
 
 type Text = Cow<'static, str>;
 
@@ -103,7 +103,7 @@ const MARGIN: &str = "  ";
 pub(crate) fn show_text(facts: &Facts, findings: &[Finding], sources: &Sources) -> Result<()> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let use_color = stdout().is_terminal() && !no_color;
-    let settings = wrap(&plain(&settings(sources)), "").join("\n");
+    let settings = wrap(&escape_controls(&settings(sources)), "").join("\n");
     let report = report(facts, findings, use_color);
     stdout().write_all(format!("{report}{settings}\n").as_bytes())
 }
@@ -147,8 +147,8 @@ fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec
     let style = if use_color { color.on_default().bold() } else { Style::new() };
     let mut lines = Vec::new();
     let mut add = |node: &str, detail: &str| {
-        let headline = plain(&format!("{node} {what}"));
-        let detail = plain(detail);
+        let headline = escape_controls(&format!("{node} {what}"));
+        let detail = escape_controls(detail);
         let fits = label.len() + headline.len() + detail.len() + ": ()".len() < WIDTH;
         match (detail.is_empty(), fits) {
             (true, _) => lines.push(format!("{style}{label}{style:#}: {headline}")),
@@ -165,7 +165,7 @@ fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec
     } else {
         nodes.iter().for_each(|node| add(&node.node, &node.detail));
     }
-    lines.extend(wrap(&plain(why), MARGIN));
+    lines.extend(wrap(&escape_controls(why), MARGIN));
     // Do not wrap the fix, because it may contain commands for the user to copy.
     for (index, line) in fix.lines().enumerate() {
         let label = match (index, is_redis_commands(fix)) {
@@ -174,7 +174,7 @@ fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec
             (_, true) => "                  ",
             (_, false) => "    ",
         };
-        lines.push(format!("{MARGIN}{label} {}", plain(line)));
+        lines.push(format!("{MARGIN}{label} {}", escape_controls(line)));
     }
     lines
 }

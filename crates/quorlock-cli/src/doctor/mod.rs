@@ -13,8 +13,8 @@ use clap::Args;
 pub(crate) use self::facts::refusals;
 use self::findings::{Severity, show_json, show_text};
 use crate::config::ClusterArgs;
-use crate::failure::{Failure, end};
-use crate::nodes::on_nodes;
+use crate::failure::{Failure, finish};
+use crate::nodes::with_handle;
 
 /// Check the nodes for problems and suggest fixes
 ///
@@ -43,7 +43,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> ExitCode {
             Some(Severity::Warning) => 1,
             Some(Severity::Note) | None => 0,
         }),
-        Err(failure) => end(Err(failure)),
+        Err(failure) => finish(Err(failure)),
     }
 }
 
@@ -51,12 +51,12 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> ExitCode {
 fn diagnose(cluster: &ClusterArgs, args: &DoctorArgs) -> Result<Option<Severity>, Failure> {
     let cluster = cluster.resolve()?;
     let mut worst = None;
-    on_nodes(&cluster, async |redlock| {
+    with_handle(&cluster, async |redlock| {
         let facts = facts::collect(redlock, &cluster).await?;
         let findings = rules::evaluate(&facts);
         worst = findings.first().map(|finding| finding.problem.severity);
         let show = if args.json { show_json } else { show_text };
-        Ok(show(&facts, &findings, &cluster.places())?)
+        Ok(show(&facts, &findings, &cluster.sources())?)
     })?;
     Ok(worst)
 }

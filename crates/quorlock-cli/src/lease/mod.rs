@@ -19,7 +19,7 @@ use self::origin::{Match, Origin};
 use crate::admin::{ConfirmArgs, force};
 use crate::config::{Cluster, ClusterArgs, duration, set_some, warn_about_names};
 use crate::failure::{Code, Failure};
-use crate::nodes::{WaitArgs, on_nodes, told};
+use crate::nodes::{WaitArgs, with_handle, with_progress};
 #[cfg(unix)]
 use crate::unix::lock_info::{callers, check_not_nested};
 
@@ -93,7 +93,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
     let cluster = cluster.resolve()?;
     // Open the destination first, so that an unwritable file does not leave a lock behind.
     let destination = Destination::open(lease)?;
-    on_nodes(&cluster, async |redlock| {
+    with_handle(&cluster, async |redlock| {
         #[cfg(unix)]
         check_not_nested(redlock, &names, &callers()).await?;
         // Try to acquire the lock on every node, not just on the first quorum to connect. The next
@@ -104,7 +104,7 @@ pub(crate) fn hold(cluster: &ClusterArgs, args: HoldArgs) -> Result<(), Failure>
         let request = set_some(request, ttl, LockRequest::ttl);
         let limit = wait.limit().map(|limit| limit.saturating_sub(started.elapsed()));
         let request = set_some(request, limit, LockRequest::wait_for);
-        let lease = match told(redlock, &names, request.into_future()).await {
+        let lease = match with_progress(redlock, &names, request.into_future()).await {
             Err(Error::Held { .. }) if wait.no_wait => return Err(Failure::new(Code::Held, "")),
             guard => guard?.into_lease()?,
         };
@@ -121,7 +121,7 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
     let cluster = cluster.resolve()?;
     let mut stored = StoredLease::read(args.lease)?;
     let settings = check_settings(&stored.record, &cluster)?;
-    on_nodes(&cluster, async |redlock| {
+    with_handle(&cluster, async |redlock| {
         let guard = match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard,
             Err(error) => {
@@ -143,7 +143,7 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
     let stored = StoredLease::read(args.lease)?;
     let settings = check_settings(&stored.record, &cluster)?;
     let mut may_be_held = false;
-    let released = on_nodes(&cluster, async |redlock| {
+    let released = with_handle(&cluster, async |redlock| {
         match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard.release().await?,
             Err(error) => {

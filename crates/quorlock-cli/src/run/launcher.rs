@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::Code;
-use crate::nodes::LAST_RELEASES;
+use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::{format, say};
 use crate::run::link::{Link, Notice, Outcome, Report, send_setup};
 use crate::run::shutdown::{LAUNCHER_MARGIN, pause_message, time_to_kill};
@@ -80,7 +80,7 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     });
     // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
     let limit =
-        SUPERVISOR_EXIT_TIMEOUT + if getpid().is_init() { LAST_RELEASES } else { Duration::ZERO };
+        SUPERVISOR_EXIT_TIMEOUT + if getpid().is_init() { CLOSE_TIMEOUT } else { Duration::ZERO };
     let waiting_since = Instant::now();
     while waiting_since.elapsed() < limit && matches!(supervisor.try_wait(), Ok(None)) {
         std::thread::sleep(Duration::from_micros(200));

@@ -59,7 +59,7 @@ const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// the command runs. If it cannot be renewed in time, the command and every process it started are
 /// terminated before another client can acquire the lock.
 #[derive(Args, Debug, Deserialize, Serialize)]
-#[command(after_long_help = help::text(&help::sections_of_run()))]
+#[command(after_long_help = help::text(&help::run_sections()))]
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) once: OnceArgs,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::failure::{Code, Failure};
-use crate::print::is_read;
+use crate::print::is_stderr_watched;
 use crate::run::RunArgs;
 
 /// The longest name of a program that the library accepts, in bytes.
@@ -118,7 +118,7 @@ pub(crate) fn done(success: &Success, args: &RunArgs) -> Failure {
                 "{text}, but with a different program, `{program}`; give each job its own lock name"
             ),
         ),
-        _ if is_read() => Failure::new(Code::Success, text + &when_and_where(success)),
+        _ if is_stderr_watched() => Failure::new(Code::Success, text + &when_and_where(success)),
         _ => Failure::new(Code::Success, ""),
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::{Code, Failure, describe};
-use crate::nodes::{LAST_RELEASES, told};
+use crate::nodes::{CLOSE_TIMEOUT, with_progress};
 use crate::print::{say, set_format};
 use crate::run::command::Children;
 use crate::run::link::{Link, Outcome, Report, receive_descriptors};
@@ -103,13 +103,13 @@ impl Supervisor {
         let acquired = async {
             check_not_nested(&redlock, &self.args.locks().concat(), &self.callers).await?;
             let lock = Lock::acquire(&redlock, &self.args, events, valid_until);
-            told(&redlock, &self.args.names, lock).await
+            with_progress(&redlock, &self.args.names, lock).await
         };
         let outcome = tokio::select! {
             biased;
             outcome = self.listener.cancelled() => {
                 // Release any keys that were already granted before the shell shows its prompt.
-                let _ = redlock.close(LAST_RELEASES).await;
+                let _ = redlock.close(CLOSE_TIMEOUT).await;
                 outcome
             }
             (lock, children) = async { tokio::join!(acquired, prepared) } => match lock {
@@ -123,7 +123,7 @@ impl Supervisor {
         self.listener.report(Report::Done(outcome));
         // The launcher exits now, but the slowest nodes may still need to receive the release.
         close_stderr()?;
-        let _ = redlock.close(LAST_RELEASES).await;
+        let _ = redlock.close(CLOSE_TIMEOUT).await;
         Ok(())
     }
 

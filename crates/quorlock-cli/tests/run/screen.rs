@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use nix::pty::{Winsize, openpty};
 use rustix::termios::tcgetpgrp;
 
-use crate::support::{in_time, until};
+use crate::support::{try_until, until};
 
 pub(crate) struct Screen {
     program: Child,
@@ -64,7 +64,7 @@ impl Screen {
     /// Waits until `text` appears after the previous match.
     #[track_caller]
     pub(crate) fn wait_for(&mut self, text: &str) {
-        let found = in_time(|| {
+        let found = try_until(|| {
             let shown = self.text();
             shown[self.seen..].find(text).map(|at| self.seen + at + text.len())
         });

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, in_time, rounds, text, until};
+use crate::support::{Nodes, Started, rounds, text, try_until, until};
 
 /// The `INFO` fields that must not grow at all.
 const COUNTS: [&str; 3] =
@@ -32,7 +32,7 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
     assert!(!has_grown, "{COUNTS:?} of each node went from {counts_before:?} to {counts:?}");
     // A server frees closed connections and shrinks its buffers in the background.
     let is_back = || used_memory(&nodes).iter().zip(&memory).all(|(now, then)| *now < then + NOISE);
-    let settled = in_time(|| is_back().then_some(()));
+    let settled = try_until(|| is_back().then_some(()));
     assert!(settled.is_some(), "from {memory:?} to {:?}", used_memory(&nodes));
 }
 
@@ -40,9 +40,9 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
 fn used_memory(nodes: &Nodes) -> Vec<u64> {
     // On Redis 8, `used_memory` includes the Lua heap, which varies by more than 100 kB between
     // collections. This command resets that heap.
-    nodes.type_into(5, &["SCRIPT", "FLUSH", "SYNC"]);
+    nodes.send_to_first(5, &["SCRIPT", "FLUSH", "SYNC"]);
     // This frees the latency histograms, which take 24 kB for each command that was ever used.
-    nodes.type_into(5, &["CONFIG", "RESETSTAT"]);
+    nodes.send_to_first(5, &["CONFIG", "RESETSTAT"]);
     let samples = (0..5).map(|_| nodes.info("used_memory"));
     let lowest = |a: Vec<u64>, b: Vec<u64>| a.into_iter().zip(b).map(|(a, b)| a.min(b)).collect();
     samples.reduce(lowest).expect("there are samples")
@@ -83,6 +83,6 @@ fn round(nodes: &Nodes, number: usize) {
     let queue = format!("quorlock:queue:{name}:");
     let entries: Vec<_> = (1..=16).map(|entry| format!("{queue}{entry}")).collect();
     let keys = ["DEL", &name, &queue].into_iter().chain(entries.iter().map(String::as_str));
-    nodes.type_into(5, &keys.collect::<Vec<_>>());
+    nodes.send_to_first(5, &keys.collect::<Vec<_>>());
     succeeds(&["status"]);
 }

@@ -82,7 +82,7 @@ fn status_shows_why_nodes_would_refuse_a_lock_and_exits_like_run() {
     ] {
         let [inject, undo] = [inject, undo].map(|line| line.split(' ').collect::<Vec<_>>());
         for (count, code) in [(2, 0), (3, 69)] {
-            nodes.type_into(count, &inject);
+            nodes.send_to_first(count, &inject);
             let (ended, printed) = status();
             assert_eq!((ended, printed.matches(reason).count()), (Some(code), count), "{printed}");
             if reason != "NOPERM" {
@@ -90,10 +90,10 @@ fn status_shows_why_nodes_would_refuse_a_lock_and_exits_like_run() {
                 assert_eq!(lock.0, Some(code), "{}", lock.1);
             }
         }
-        nodes.type_into(3, &undo);
+        nodes.send_to_first(3, &undo);
     }
     // A user whose ACL allows only some lock names can still lock those names.
-    nodes.type_into(5, &["ACL", "SETUSER", "default", "resetkeys", "~a", "~quorlock:*"]);
+    nodes.send_to_first(5, &["ACL", "SETUSER", "default", "resetkeys", "~a", "~quorlock:*"]);
     assert_eq!(status().1.matches(": voting\n").count(), 5);
     assert_eq!(exit_code_and_output(&mut nodes.run(["a", "--", "true"])).0, Some(0));
 }

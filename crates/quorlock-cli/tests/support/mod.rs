@@ -122,11 +122,11 @@ impl Nodes {
 
     /// Deletes the key of the lock `name` from a majority of the nodes.
     pub(crate) fn delete(&self, name: &str) {
-        self.type_into(3, &["DEL", name]);
+        self.send_to_first(3, &["DEL", name]);
     }
 
     /// Sends a command to the first `count` nodes.
-    pub(crate) fn type_into(&self, count: usize, command: &[&str]) {
+    pub(crate) fn send_to_first(&self, count: usize, command: &[&str]) {
         self.runtime.block_on(async {
             for node in &self.cluster.nodes()[..count] {
                 node.command(command).await.unwrap();
@@ -253,11 +253,11 @@ pub(crate) fn rounds(default: usize) -> usize {
 /// Polls `check` until it returns a value. Panics after [`TIMEOUT`], naming the condition `what`.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
-    in_time(check).unwrap_or_else(|| panic!("timed out waiting until {what}"))
+    try_until(check).unwrap_or_else(|| panic!("timed out waiting until {what}"))
 }
 
 /// Polls `check` until it returns a value. Returns `None` after [`TIMEOUT`].
-pub(crate) fn in_time<T>(mut check: impl FnMut() -> Option<T>) -> Option<T> {
+pub(crate) fn try_until<T>(mut check: impl FnMut() -> Option<T>) -> Option<T> {
     let started = Instant::now();
     while started.elapsed() < TIMEOUT {
         if let Some(found) = check() {

@@ -143,7 +143,7 @@ fn only_in(names: &[&str], others: &[&str]) -> String {
 /// What happens to a node's keys when it restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// Some keys may be lost while others survive, so every restart requires a quarantine (H8,
+    /// Some keys may be lost while others survive, so every restart requires a quarantine (H7,
     /// power failure).
     MayForget,
     /// Either all keys survive or none do, so a surviving membership record proves that the locks
@@ -151,7 +151,7 @@ pub(crate) enum Durability {
     AllOrNothing,
 }
 
-/// How to treat a node that may evict locks to free memory (H9, eviction).
+/// How to treat a node that may evict locks to free memory (H8, eviction).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Eviction {
     /// Use the node, and emit an event to warn about the risk.

@@ -13,7 +13,7 @@ use crate::runtime::clock::{millis, saturating_add};
 /// Lua scripts use doubles, which cannot represent every whole millisecond above this limit.
 const MAX_TTL_MILLIS: u128 = 1 << 53;
 /// The fixed part of the drift allowance. It covers the nodes' rounding of expiry times to whole
-/// milliseconds (H36, rounded expiry).
+/// milliseconds (H13, rounded expiry).
 const DRIFT_FLOOR: Duration = Duration::from_millis(2);
 /// The fraction of the TTL by which clocks may drift apart. The published algorithm uses 1%.
 pub(crate) const DEFAULT_DRIFT_FACTOR: f64 = 0.01;

@@ -27,7 +27,7 @@ const SEARCH_INTERVAL: u64 = MAX_IN_FLIGHT / 4;
 /// The capacity that the outbox keeps when it shrinks after a burst.
 const RETAINED_CAPACITY: usize = 256;
 /// A margin added to expiry times. Redis keeps a key for up to a millisecond longer than its TTL
-/// (H36, rounded expiry), and clocks run at slightly different speeds.
+/// (H13, rounded expiry), and clocks run at slightly different speeds.
 pub(crate) const EXPIRY_SLACK: Duration = Duration::from_millis(100);
 
 /// The pending releases of one node.

@@ -458,7 +458,7 @@ pub(crate) fn text(value: &Value) -> Option<String> {
 }
 
 /// The server `run_id` of each node of a handle, by node index. It detects two addresses that lead
-/// to the same server, which would otherwise vote twice (H12).
+/// to the same server, which would otherwise vote twice (H11).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 

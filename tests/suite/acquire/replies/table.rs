@@ -4,7 +4,7 @@
 use quorlock::NodeErrorKind::{self, Disconnected, Misconfigured, NoAnswer, Refused, Unclear};
 
 use self::Class::{Denied, Granted, NotApplied, Unknown};
-use crate::support::fake_node::Manner::{self, Closes, Hangs, Huge, Says, Trickles};
+use crate::support::fake_node::Behavior::{self, Closes, Hangs, Huge, Sends, Trickles};
 
 /// What a reply reveals about the outcome of the request.
 #[derive(Clone, Copy, Debug)]
@@ -25,7 +25,7 @@ pub(crate) enum Class {
 pub(crate) struct Row {
     /// Identifies the row in failure messages, and is also used as the lock name.
     pub(crate) name: &'static str,
-    pub(crate) manner: Manner,
+    pub(crate) behavior: Behavior,
     pub(crate) class: Class,
     /// Text that the error message must contain.
     pub(crate) text: &'static str,
@@ -35,7 +35,7 @@ impl Row {
     /// Returns whether the reply is never completed, so that only the request timeout ends the
     /// wait.
     pub(crate) fn is_silent(&self) -> bool {
-        matches!(self.manner, Hangs(_))
+        matches!(self.behavior, Hangs(_))
     }
 
     /// Returns whether the client must replace the connection after this reply.
@@ -54,37 +54,37 @@ impl Row {
 }
 
 const fn refused(name: &'static str, line: &'static [u8], text: &'static str) -> Row {
-    Row { name, manner: Says(line), class: NotApplied(Refused), text }
+    Row { name, behavior: Sends(line), class: NotApplied(Refused), text }
 }
 
 const fn misconfigured(name: &'static str, line: &'static [u8], text: &'static str) -> Row {
-    Row { name, manner: Says(line), class: NotApplied(Misconfigured), text }
+    Row { name, behavior: Sends(line), class: NotApplied(Misconfigured), text }
 }
 
 const fn unclear(name: &'static str, bytes: &'static [u8], text: &'static str) -> Row {
-    Row { name, manner: Says(bytes), class: Unknown(&[Unclear]), text }
+    Row { name, behavior: Sends(bytes), class: Unknown(&[Unclear]), text }
 }
 
-const fn broken(name: &'static str, manner: Manner) -> Row {
-    Row { name, manner, class: Unknown(&[Disconnected]), text: "disconnected before it replied" }
+const fn broken(name: &'static str, behavior: Behavior) -> Row {
+    Row { name, behavior, class: Unknown(&[Disconnected]), text: "disconnected before it replied" }
 }
 
 const fn silent(name: &'static str, half: &'static [u8]) -> Row {
     let text = "no reply within the request timeout";
-    Row { name, manner: Hangs(half), class: Unknown(&[NoAnswer]), text }
+    Row { name, behavior: Hangs(half), class: Unknown(&[NoAnswer]), text }
 }
 
 /// The replies to `SET key value NX PX ttl`.
 pub(crate) const TABLE: &[Row] = &[
-    Row { name: "granted", manner: Says(b"+OK\r\n"), class: Granted, text: "" },
-    Row { name: "granted byte by byte", manner: Trickles(b"+OK\r\n"), class: Granted, text: "" },
-    Row { name: "denied", manner: Says(b"$-1\r\n"), class: Denied, text: "" },
-    Row { name: "denied byte by byte", manner: Trickles(b"$-1\r\n"), class: Denied, text: "" },
-    Row { name: "denied in RESP3", manner: Says(b"_\r\n"), class: Denied, text: "" },
+    Row { name: "granted", behavior: Sends(b"+OK\r\n"), class: Granted, text: "" },
+    Row { name: "granted byte by byte", behavior: Trickles(b"+OK\r\n"), class: Granted, text: "" },
+    Row { name: "denied", behavior: Sends(b"$-1\r\n"), class: Denied, text: "" },
+    Row { name: "denied byte by byte", behavior: Trickles(b"$-1\r\n"), class: Denied, text: "" },
+    Row { name: "denied in RESP3", behavior: Sends(b"_\r\n"), class: Denied, text: "" },
     refused("oom", b"-OOM command not allowed when used memory > 'maxmemory'.\r\n", "OOM command"),
     Row {
         name: "oom byte by byte",
-        manner: Trickles(b"-OOM command not allowed.\r\n"),
+        behavior: Trickles(b"-OOM command not allowed.\r\n"),
         class: NotApplied(Refused),
         text: "OOM command not allowed",
     },
@@ -140,18 +140,18 @@ pub(crate) const TABLE: &[Row] = &[
     unclear("the lock value in a list", b"*2\r\n+OK\r\n$69\r\n{lock_value}\r\n", "a list"),
     Row {
         name: "a string of 64 MiB",
-        manner: Huge(64 << 20),
+        behavior: Huge(64 << 20),
         // The kind depends on whether the client reads the whole reply.
         class: Unknown(&[Unclear, Disconnected]),
         text: "",
     },
-    broken("another protocol", Says(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")),
-    broken("random bytes", Says(b"\xff\xfe\x00\x80garbage\r\n\r\n")),
-    broken("a non-numeric length", Says(b"$many\r\n")),
-    broken("the lock value as a length", Says(b"${lock_value}\r\n")),
-    broken("the lock value as a number", Says(b":{lock_value}\r\n")),
-    broken("the lock value as a double", Says(b",{lock_value}\r\n")),
-    broken("the lock value as an unknown type", Says(b"?{lock_value}\r\n")),
+    broken("another protocol", Sends(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n")),
+    broken("random bytes", Sends(b"\xff\xfe\x00\x80garbage\r\n\r\n")),
+    broken("a non-numeric length", Sends(b"$many\r\n")),
+    broken("the lock value as a length", Sends(b"${lock_value}\r\n")),
+    broken("the lock value as a number", Sends(b":{lock_value}\r\n")),
+    broken("the lock value as a double", Sends(b",{lock_value}\r\n")),
+    broken("the lock value as an unknown type", Sends(b"?{lock_value}\r\n")),
     broken("half a reply, then EOF", Closes(b"+O")),
     broken("half a string, then EOF", Closes(b"$100\r\nhalf")),
     broken("EOF", Closes(b"")),

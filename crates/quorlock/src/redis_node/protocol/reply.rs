@@ -411,7 +411,7 @@ fn truncated(failure: Failure) -> Failure {
 }
 
 /// Classifies an error, and records whether the node may have applied part of the command before it
-/// failed (H26, partially executed script).
+/// failed (H12, partially executed script).
 fn classify(error: RedisError) -> Failure {
     if error.kind() == ErrorKind::Parse {
         // The parser's own message spans several lines and is of no use to an operator.
