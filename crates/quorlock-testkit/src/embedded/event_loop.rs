@@ -192,7 +192,13 @@ async fn read(server: Shared, key: ConnectionId, wire: Wire) {
     let mut bytes = Vec::new();
     loop {
         match wire.read(&mut buf).await {
-            Ok(0) | Err(_) => return lock(&server).hung_up(key),
+            Ok(0) => return lock(&server).hung_up(key),
+            Err(_) => {
+                // A paused node keeps the client until it resumes. Clients may reconnect hundreds
+                // of times until then, so free the file descriptor now.
+                wire.close();
+                return lock(&server).hung_up(key);
+            }
             Ok(n) => bytes.extend_from_slice(&buf[..n]),
         }
         if take_commands(&server, key, &mut bytes).is_none() {

@@ -3,6 +3,7 @@
 
 use std::process::Command;
 
+use quorlock_testkit::embedded::EmbeddedNode;
 use quorlock_testkit::{Backend, Cluster};
 
 use crate::cleanup::text;
@@ -65,4 +66,23 @@ fn tests_take_turns_under_a_low_hard_limit() {
         assert!(started.elapsed().as_secs() < 200, "the tests waited for the shared cluster");
         drop(shared);
     });
+}
+
+#[test]
+fn a_paused_node_does_not_accumulate_connections_that_were_reset() {
+    #[tokio::main(flavor = "current_thread")]
+    async fn reconnect_often() {
+        let node = EmbeddedNode::tcp().await.expect("failed to start a node");
+        node.pause();
+        let address = node.url().replace("redis://", "");
+        for _ in 0..400 {
+            let stream = tokio::net::TcpStream::connect(&address).await.expect("failed to connect");
+            stream.set_zero_linger().expect("failed to set the linger time");
+            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        }
+        let files: Result<Vec<_>, _> = (0..100).map(|_| std::fs::File::open("/dev/null")).collect();
+        assert!(files.is_ok(), "{files:?}");
+    }
+    let name = "a_paused_node_does_not_accumulate_connections_that_were_reset";
+    with_limit(name, "-n 256", reconnect_often);
 }
