@@ -1,6 +1,8 @@
-"""Shows that aioredlock leaves keys behind by itself: a denied lock is undone in the background, after `lock` has failed,
-and a program that ends then does not undo it. Exits with 1 if it is so. Nobody but aioredlock takes a lock here; a plain
-key on three nodes is what it is denied for.
+"""Shows that aioredlock leaves keys behind even when quorlock is not involved.
+
+aioredlock rolls back a denied attempt in the background, after `lock` has failed. If the program
+exits at that point, the rollback never happens. This script causes a denial by setting a plain key
+on three nodes, and exits with status 1 if a key is left on the other two.
 
     cargo run -p quorlock-testkit --bin nodes -- 5 target/compat/aioredlock/bin/python tests/compat/aioredlock_leaves_keys.py
 """
@@ -25,7 +27,7 @@ async def be_denied():
         await Aioredlock(URLS).lock("resource", lock_timeout=10)
     except LockError:
         return
-    raise RuntimeError("it got the lock")
+    raise RuntimeError("aioredlock unexpectedly acquired the lock")
 
 
 def main():
@@ -34,7 +36,7 @@ def main():
     asyncio.run(be_denied())
     left = [(redis_cli(url, "get", "resource"), redis_cli(url, "pttl", "resource")) for url in URLS[3:]]
     for value, milliseconds in left:
-        print(f"{value or 'nothing'}, for {milliseconds} ms more")
+        print(f"{value}, expires in {milliseconds} ms" if value else "no key")
     sys.exit(any(value for value, _ in left))
 
 

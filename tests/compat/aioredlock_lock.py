@@ -1,35 +1,35 @@
-"""Takes aioredlock's locks."""
+"""A contender that uses aioredlock."""
 
 import asyncio
 
 from aioredlock import Aioredlock, LockError
-from contest import Contest
+from contender import Contender
 
 
-async def acquire(manager, contest):
+async def acquire(manager, contender):
     while True:
         try:
-            lock = await manager.lock(contest.resource, lock_timeout=contest.ttl_ms / 1000)
-            if contest.extends():
-                # Before anybody relies on the lock: where it fails, aioredlock gives it back.
+            lock = await manager.lock(contender.resource, lock_timeout=contender.ttl_ms / 1000)
+            if contender.should_renew():
+                # Renew before using the lock, because aioredlock releases it if renewal fails.
                 await manager.extend(lock)
             return lock
         except LockError:
-            await asyncio.sleep(contest.pause())
+            await asyncio.sleep(contender.pause())
 
 
 async def main():
-    contest = Contest()
-    manager = Aioredlock(contest.urls, retry_delay_min=0.001, retry_delay_max=0.02)
-    while contest.goes_on():
-        lock = await acquire(manager, contest)
-        if contest.enter():
-            await asyncio.sleep(contest.hold_time())
-            contest.leave()
+    contender = Contender()
+    manager = Aioredlock(contender.urls, retry_delay_min=0.001, retry_delay_max=0.02)
+    while contender.has_rounds_left():
+        lock = await acquire(manager, contender)
+        if contender.enter():
+            await asyncio.sleep(contender.hold_time())
+            contender.leave()
         await manager.unlock(lock)
-        await asyncio.sleep(contest.pause())
+        await asyncio.sleep(contender.pause())
     await manager.destroy()
-    contest.say("done")
+    contender.say("done")
 
 
 asyncio.run(main())

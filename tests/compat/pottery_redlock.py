@@ -1,34 +1,34 @@
-"""Takes pottery's `Redlock`. It puts `redlock:` before the name to make the key."""
+"""A contender that uses pottery's `Redlock`, which prefixes its keys with `redlock:`."""
 
 import time
 
-from contest import Contest
+from contender import Contender
 from pottery import Redlock
 from redis import Redis
 
 
 class Impatient(Redlock):
-    """Asks again sooner than after up to 200 ms, or it would rarely be its turn."""
+    """Retries quickly. With the default delay of up to 200 ms, pottery would rarely win."""
 
     _RETRY_DELAY = 0.02
 
 
 def main():
-    contest = Contest()
-    masters = {Redis.from_url(url) for url in contest.urls}
+    contender = Contender()
+    masters = {Redis.from_url(url) for url in contender.urls}
     lock = Impatient(
-        key=contest.resource, masters=masters, auto_release_time=contest.ttl_ms / 1000
+        key=contender.resource, masters=masters, auto_release_time=contender.ttl_ms / 1000
     )
-    while contest.goes_on():
+    while contender.has_rounds_left():
         lock.acquire()
-        if contest.enter():
-            time.sleep(contest.hold_time())
-            if contest.extends():
+        if contender.enter():
+            time.sleep(contender.hold_time())
+            if contender.should_renew():
                 lock.extend()
-            contest.leave()
+            contender.leave()
         lock.release()
-        time.sleep(contest.pause())
-    contest.say("done")
+        time.sleep(contender.pause())
+    contender.say("done")
 
 
 main()

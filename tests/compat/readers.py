@@ -45,7 +45,7 @@ def command(program: str, mode: str) -> list[str]:
 
 
 def check(first: Client, second: Client, writers: list[Client]) -> None:
-    """The readers of `first` come and go before those of `second`."""
+    """Checks exclusion when the `first` readers acquire and release before the `second` ones."""
 
     def writers_are_denied() -> None:
         for writer in writers:
@@ -55,13 +55,13 @@ def check(first: Client, second: Client, writers: list[Client]) -> None:
         readers.ask("try", f"acquired {READERS}")
         writers_are_denied()
     for readers in first, second:
-        # Only their renewals keep the readers in for this long.
+        # Wait longer than the TTL, so that the readers keep their locks only by renewing them.
         time.sleep(1.2 * TTL_MS / 1000)
         writers_are_denied()
         readers.ask("extend", "extended")
         readers.ask("release", "released")
     for writer in writers:
-        # The releases reach the nodes outside of the quorum.
+        # Give the releases time to reach the nodes outside the quorum.
         time.sleep(0.5)
         writer.ask("try", "acquired")
         for readers in first, second:

@@ -1,9 +1,9 @@
-"""Takes redis-py's `Lock`: on one node as it is, on several as a majority of one lock per node."""
+"""A contender that uses one redis-py `Lock` per node, and needs a majority of them."""
 
 import time
 
 import redis
-from contest import Contest
+from contender import Contender
 
 
 def acquire(locks):
@@ -12,7 +12,7 @@ def acquire(locks):
         if len(held) > len(locks) // 2:
             return held
         release(held)
-        time.sleep(Contest.pause())
+        time.sleep(Contender.pause())
 
 
 def release(held):
@@ -21,21 +21,21 @@ def release(held):
 
 
 def main():
-    contest = Contest()
-    nodes = [redis.Redis.from_url(url) for url in contest.urls]
+    contender = Contender()
+    nodes = [redis.Redis.from_url(url) for url in contender.urls]
     waits = {"blocking": True, "sleep": 0.005} if len(nodes) == 1 else {"blocking": False}
-    locks = [node.lock(contest.resource, timeout=contest.ttl_ms / 1000, **waits) for node in nodes]
-    while contest.goes_on():
+    locks = [node.lock(contender.resource, timeout=contender.ttl_ms / 1000, **waits) for node in nodes]
+    while contender.has_rounds_left():
         held = acquire(locks)
-        if contest.enter():
-            time.sleep(contest.hold_time())
-            if contest.extends():
+        if contender.enter():
+            time.sleep(contender.hold_time())
+            if contender.should_renew():
                 for lock in held:
-                    lock.extend(contest.ttl_ms / 1000, replace_ttl=True)
-            contest.leave()
+                    lock.extend(contender.ttl_ms / 1000, replace_ttl=True)
+            contender.leave()
         release(held)
-        time.sleep(contest.pause())
-    contest.say("done")
+        time.sleep(contender.pause())
+    contender.say("done")
 
 
 main()

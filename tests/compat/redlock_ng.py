@@ -1,25 +1,25 @@
-"""Takes redlock-ng's `Redlock`."""
+"""A contender that uses redlock-ng's `Redlock`."""
 
 import time
 
-from contest import Contest
+from contender import Contender
 from redlock import Redlock
 
 
 def main():
-    contest = Contest()
-    redlock = Redlock(contest.urls, retry_delay_min=0.001, retry_delay_max=0.02)
-    while contest.goes_on():
-        lock = redlock.acquire(contest.resource, contest.ttl_ms, blocking=True)
-        if contest.enter():
-            time.sleep(contest.hold_time())
-            if contest.extends():
-                # Where it fails, the lock is held for as long as it was before.
-                redlock.extend(lock, contest.ttl_ms)
-            contest.leave()
+    contender = Contender()
+    redlock = Redlock(contender.urls, retry_delay_min=0.001, retry_delay_max=0.02)
+    while contender.has_rounds_left():
+        lock = redlock.acquire(contender.resource, contender.ttl_ms, blocking=True)
+        if contender.enter():
+            time.sleep(contender.hold_time())
+            if contender.should_renew():
+                # If renewal fails, the lock remains valid until its previous deadline.
+                redlock.extend(lock, contender.ttl_ms)
+            contender.leave()
         redlock.release(lock)
-        time.sleep(contest.pause())
-    contest.say("done")
+        time.sleep(contender.pause())
+    contender.say("done")
 
 
 main()

@@ -1,22 +1,25 @@
-"""Takes redlock-ng's `AsyncRedlock`, which asks all nodes at once. It cannot extend."""
+"""A contender that uses redlock-ng's `AsyncRedlock`.
+
+That class sends its requests to all nodes concurrently, and cannot renew a lock.
+"""
 
 import asyncio
 
-from contest import Contest
+from contender import Contender
 from redlock import AsyncRedlock
 
 
 async def main():
-    contest = Contest()
-    redlock = AsyncRedlock(contest.urls, retry_delay_min=0.001, retry_delay_max=0.02)
-    while contest.goes_on():
-        lock = await redlock.acquire(contest.resource, contest.ttl_ms, blocking=True)
-        if contest.enter():
-            await asyncio.sleep(contest.hold_time())
-            contest.leave()
+    contender = Contender()
+    redlock = AsyncRedlock(contender.urls, retry_delay_min=0.001, retry_delay_max=0.02)
+    while contender.has_rounds_left():
+        lock = await redlock.acquire(contender.resource, contender.ttl_ms, blocking=True)
+        if contender.enter():
+            await asyncio.sleep(contender.hold_time())
+            contender.leave()
         await redlock.release(lock)
-        await asyncio.sleep(contest.pause())
-    contest.say("done")
+        await asyncio.sleep(contender.pause())
+    contender.say("done")
 
 
 asyncio.run(main())

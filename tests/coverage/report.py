@@ -1,7 +1,7 @@
 """Summarizes the line coverage that `tests/coverage/run` has recorded.
 
-    report.py objects BUILD_JSON           prints an llvm-cov option for each executable that was built
-    report.py summary DIRECTORY TITLE      prints the totals and writes DIRECTORY/missed.txt
+    report.py objects BUILD_JSON           Print an llvm-cov option for each built executable.
+    report.py summary DIRECTORY TITLE      Print the totals and write DIRECTORY/missed.txt.
 """
 
 import json
@@ -11,7 +11,7 @@ from pathlib import Path
 
 LIBRARY = Path("crates/quorlock/src")
 
-# For each executable line of each file, whether it was executed.
+# Records whether each executable line of each file was executed.
 Coverage = dict[Path, dict[int, bool]]
 
 
@@ -43,12 +43,12 @@ def rust_coverage(lcov: Path) -> Coverage:
 
 
 def is_lua_code(line: str) -> bool:
-    """Whether the interpreter has an instruction for this line."""
+    """Returns whether Lua generates any instructions for this line."""
     return not re.fullmatch(r"\s*(--.*|end\)?|else|local function .*|local \w+(, \w+)*)?\s*", line)
 
 
 def lua_coverage(recorded: Path) -> Coverage:
-    """Maps the lines of the recorded scripts, each made of several files, back to those files."""
+    """Returns the coverage of each Lua file. A recorded script concatenates several files."""
     scripts = {path.stem: path.read_text(errors="replace") for path in recorded.glob("*.lua")}
     coverage: Coverage = {}
     for path in LIBRARY.rglob("*.lua"):

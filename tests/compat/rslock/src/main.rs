@@ -1,5 +1,6 @@
-//! A contender that takes rslock's locks. What it has in common with the others: see
-//! `tests/compat/contest.py`.
+//! A contender that uses rslock.
+//!
+//! `tests/compat/contender.py` describes the arguments and the check for mutual exclusion.
 
 use std::error::Error;
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 use rslock::LockManager;
 use tokio::time::sleep;
 
-/// Its command line.
+/// The command-line options.
 #[derive(Default)]
 struct Options {
     urls: Vec<String>,
@@ -31,7 +32,7 @@ impl Options {
                 options.urls.push(arg);
                 continue;
             }
-            let value = args.next().ok_or("an option needs a value")?;
+            let value = args.next().ok_or("missing value for the last option")?;
             match arg.as_str() {
                 "--name" => options.name = value,
                 "--resource" => options.resource = value,
@@ -39,7 +40,7 @@ impl Options {
                 "--rounds" => options.rounds = value.parse()?,
                 "--inside" => options.inside = value.into(),
                 "--log" => options.log = value.into(),
-                _ => return Err(format!("what is `{arg}`?").into()),
+                _ => return Err(format!("unknown option `{arg}`").into()),
             }
         }
         Ok(options)
@@ -70,13 +71,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn hold_once(manager: &LockManager, options: &Options) -> Result<(), Box<dyn Error>> {
     let mut lock = manager.acquire_no_guard(options.resource.as_str(), options.ttl).await?;
     if one_in_three() {
-        // Before anybody relies on the lock: where it fails, rslock gives it back.
+        // Renew before using the lock, because rslock releases it if renewal fails.
         match manager.extend(&lock, options.ttl).await {
             Ok(extended) => lock = extended,
             Err(_) => return Ok(()),
         }
     }
-    // Later than when the round began, so half of what is left is trusted, and no more.
+    // The validity started to run before this point, so rely on only half of it.
     let (held, trusted) = (Instant::now(), Duration::from_millis(lock.validity_time as u64) / 2);
     match File::create_new(&options.inside) {
         Ok(mut file) => writeln!(file, "{}", options.name)?,
@@ -91,7 +92,7 @@ async fn hold_once(manager: &LockManager, options: &Options) -> Result<(), Box<d
     writeln!(OpenOptions::new().append(true).create(true).open(&options.log)?, "{}", options.name)?;
     sleep(up_to(3)).await;
     if held.elapsed() > trusted {
-        return Err("held for too long: nothing can be said of exclusion".into());
+        return Err("the lock was held for too long to verify mutual exclusion".into());
     }
     fs::remove_file(&options.inside)?;
     lock.release().await;

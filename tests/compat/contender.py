@@ -1,8 +1,10 @@
-"""What every contender does, whatever library it takes its locks from: hold, and show that nobody else does.
+"""Shared code for the contenders, the programs that compete for a lock using another library.
 
-A contender is called as `CONTENDER URL.. --name NAME --resource NAME --ttl MS --rounds N --inside PATH --log PATH`.
-While it holds the lock, and only then, a file of its making is at `--inside`; a file that is there already is a
-violation, whatever any clock or node says. Each hold is a line in `--log`; it goes on until there are N, of all.
+    CONTENDER URL... --name NAME --resource NAME --ttl MS --rounds N --inside PATH --log PATH
+
+A contender creates the `--inside` file after it acquires the lock, and deletes it before releasing.
+If the file already exists, mutual exclusion has been violated. This check relies on neither clocks
+nor nodes. Each acquisition appends a line to `--log`, and all contenders stop once it has N lines.
 """
 
 import argparse
@@ -11,8 +13,8 @@ import random
 import time
 
 
-class Contest:
-    """One contender's side of it."""
+class Contender:
+    """A contender's options, and its checks for mutual exclusion."""
 
     def __init__(self):
         parser = argparse.ArgumentParser()
@@ -27,8 +29,8 @@ class Contest:
         self.ttl_ms = self.options.ttl
         self.entered = 0.0
 
-    def goes_on(self):
-        """Whether there are not enough holds yet."""
+    def has_rounds_left(self):
+        """Returns whether the log still has fewer than `--rounds` lines."""
         try:
             with open(self.options.log, encoding="utf-8") as log:
                 return sum(1 for _ in log) < self.options.rounds
@@ -36,7 +38,11 @@ class Contest:
             return True
 
     def enter(self):
-        """The lock is held. Returns whether nobody else was inside; only then `leave` has to be called."""
+        """Enters the critical section. Call this after acquiring the lock.
+
+        Returns False if another contender is already inside. Otherwise, the caller must call
+        `leave` later.
+        """
         try:
             inside = os.open(self.options.inside, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
         except FileExistsError:
@@ -49,10 +55,10 @@ class Contest:
         return True
 
     def leave(self):
-        """The lock is about to be released."""
-        # The lock is older than that, but by less than the other half of its time.
+        """Leaves the critical section. Call this before releasing the lock."""
+        # Allow only half of the TTL, because the lock was acquired some time before `enter`.
         if time.monotonic() - self.entered > self.ttl_ms / 2000:
-            raise TimeoutError("held for too long: nothing can be said of exclusion")
+            raise TimeoutError("the lock was held for too long to verify mutual exclusion")
         os.unlink(self.options.inside)
 
     def who_is_inside(self):
@@ -67,13 +73,13 @@ class Contest:
         return random.uniform(0, 0.003)
 
     @staticmethod
-    def extends():
-        """Whether to extend the lock this time: every library can, and each does it in its own way."""
+    def should_renew():
+        """Randomly decides whether to renew the lock, which each library does differently."""
         return random.random() < 1 / 3
 
     @staticmethod
     def pause():
-        """Else whoever polls more often than the others would never let them in."""
+        """Returns a random delay, which keeps the fastest contender from starving the others."""
         return random.uniform(0, 0.01)
 
     @staticmethod
