@@ -1,6 +1,7 @@
 //! The supervisor: holds the lock, starts the command, and terminates it before the lock expires.
 //!
-//! Signals from the terminal reach this process but do not stop or kill it.
+//! The supervisor is a child of the *launcher*, the `quorlock run` process that the user started
+//! (see `mod.rs`). Signals from the terminal reach the supervisor but do not stop or kill it.
 
 use std::ffi::OsString;
 use std::io;
@@ -28,8 +29,8 @@ use crate::unix::{close_stderr, prepare};
 
 /// The maximum `--hold-at-least` time for a command that failed.
 ///
-/// Hosts with synchronized clocks start a scheduled job within this time of each other, so they do
-/// not repeat the failed run. A host that starts later retries it.
+/// Hosts with synchronized clocks start a scheduled job within this time of each other. They find
+/// the lock still held, and so do not repeat the failed run. A host that starts later retries it.
 const HOLD_AFTER_FAILURE: Duration = Duration::from_secs(3);
 
 /// The supervisor's process name on Linux. It does not contain `quorlock`, so that a search for
@@ -93,10 +94,12 @@ impl Supervisor {
                 return Ok(());
             }
         };
-        // Failure is not fatal. It only prevents a nested `quorlock` from querying this process.
+        // Let a nested `quorlock` ask this process for its client ID and settings. If this fails,
+        // the command can still run, so ignore the error.
         let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
         let prepared = async {
-            // Let the connections to the nodes start first, so that they overlap with the spawn.
+            // Start connecting to the nodes first, so that connecting overlaps with spawning the
+            // command's process.
             yield_now().await;
             Children::prepare(&self.args.command)
         };
@@ -108,7 +111,8 @@ impl Supervisor {
         let outcome = tokio::select! {
             biased;
             outcome = self.listener.cancelled() => {
-                // Release any keys that were already granted before the shell shows its prompt.
+                // Some nodes may already have granted the lock. Release those keys now, before the
+                // shell shows its prompt.
                 let _ = redlock.close(CLOSE_TIMEOUT).await;
                 outcome
             }
@@ -146,7 +150,8 @@ impl Supervisor {
             Err(error) => Err(error),
         };
         self.listener.report(Report::Finished);
-        // Show any surviving daemons that the lock is not held anymore.
+        // Daemons started by the command may still be running. Tell them that the lock is no longer
+        // held.
         let _ = lock.valid_until.write(Duration::ZERO);
         match run.map(|shutdown| shutdown.outcome()) {
             Ok(Ok(exit @ (CommandExit::Exited(1..) | CommandExit::Killed(_))))
@@ -181,8 +186,8 @@ impl Supervisor {
         }
     }
 
-    /// Writes the completion record of a run-once job. A failure to write it does not change the
-    /// exit status, because a scheduler would then repeat the job.
+    /// Writes the completion record of a run-once job. If the write fails, the exit status still
+    /// reports success, because a failure status would make a scheduler repeat the job.
     async fn record(&mut self, guard: &Guard) {
         let Some(label) = self.args.once.label() else { return };
         let why = tokio::select! {
@@ -203,8 +208,8 @@ impl Supervisor {
 
 /// Makes the lock expire at `until` instead of at the end of `--hold-at-least`.
 ///
-/// The lock is left to expire on the nodes. This process cannot wait and release it later, because
-/// all processes in a container are killed when PID 1 exits.
+/// The lock is left to expire on the nodes. This process cannot stay behind to release it later: in
+/// a container the launcher may be PID 1, and all other processes are killed when it exits.
 async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
     // A lock that was lost in the meantime is released when its guard is dropped.
     if let Ok(lease) = guard.into_lease() {
@@ -217,7 +222,8 @@ async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
 async fn release(guard: Guard, exit: CommandExit) -> Outcome {
     let released = match exit {
         CommandExit::Exited(0) => guard.release().await,
-        // Ignore `--hold-at-least` after a failure, so that another host can retry.
+        // Release immediately after a failure, so that another host can retry. `run_under` has
+        // already dealt with the case in which `HOLD_AFTER_FAILURE` keeps the lock held.
         _ => guard.release_now().await,
     };
     match (released, exit) {

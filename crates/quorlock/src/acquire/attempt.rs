@@ -1,7 +1,8 @@
 //! Makes one attempt to acquire a lock, turning a validated request into a guard or a failure.
 //!
-//! An attempt is normally a single round (`round.rs`). If that round finds no quorum for a reason
-//! that may already have passed, `repeat.rs` runs another round within the same request timeout.
+//! An attempt is normally a single round (`round.rs`), which sends a request to every node and
+//! counts the replies. If the round finds no quorum because of a transient problem, such as a
+//! closed idle connection, `repeat.rs` runs another round within the same request timeout.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,9 +36,9 @@ impl Client {
     /// Makes one attempt that is not shared with other tasks.
     ///
     /// Every round uses a new lock value. Otherwise the delayed rollback of one round could delete
-    /// the keys of the next (H1, late release).
-    // This is not an `async fn`, because its future would then store the arguments twice.
-    // Allocators are fastest for small sizes, so the future of a lock is kept small and its rare
+    /// the keys of the next (hazard H1 in `docs/how-it-works.md`).
+    // This is not an `async fn`, because its future would then store the arguments twice. Small
+    // allocations are the fastest, so the `Future` that acquires a lock is kept small and its rare
     // paths are boxed.
     pub(crate) fn attempt_direct(
         &self,

@@ -5,10 +5,12 @@
 //!   finishes the call when its time is up.
 //! - [`Client::try_lock`] makes one attempt. If that is denied, `split_vote.rs` determines whether
 //!   another client holds the lock or merely requested it at the same time.
-//! - For `any_of`, [`Client::choose`] picks the lock that each attempt requests.
+//! - An `any_of` call accepts any one of several locks. [`Client::choose`] picks the lock that each
+//!   attempt requests.
 //!
-//! To learn the algorithm, start with `round.rs`, which follows the published Redlock steps.
-//! `attempt.rs` runs a round and passes the outcome to `guards.rs` or `failure.rs`.
+//! To learn the algorithm, start with `round.rs`, which follows the published Redlock steps. A
+//! *round* sends a request to every node and counts the replies. An *attempt* (`attempt.rs`)
+//! normally runs one round, and passes the outcome to `guards.rs` or `failure.rs`.
 
 mod attempt;
 mod connect;
@@ -68,7 +70,7 @@ impl LockParams {
 struct Waiting<'a> {
     /// The call's queue entry, while another client holds the lock.
     waiter: Option<Waiter<'a>>,
-    /// The event that prompted the last attempt.
+    /// The event that prompted the most recent attempt.
     trigger: Trigger,
 }
 
@@ -81,8 +83,8 @@ impl Client {
         let started = self.nodes.clock.now();
         self.check_open()?;
         let limit = WaitLimit::new(started, params.wait_for);
-        // Read the average before the first attempt. On a new handle, it would otherwise consist of
-        // that one slow attempt.
+        // Read the average round-trip time before the first attempt updates it. A new handle's
+        // first attempt is slow, and would be the only sample in the average.
         let round_trip = self.round_trip.average();
         let is_reader = params.spec.access == Access::Shared;
         let is_contended =
@@ -122,8 +124,9 @@ impl Client {
 
     /// Returns `true` if the wait timeout is long enough to join the queue.
     ///
-    /// The call needs half of the minimum time for queueing and half for the request that follows,
-    /// which `Pacing::plan` reserves. A call with less time sends its only request immediately.
+    /// `Pacing::plan` reserves time for the request that follows the wait. Queueing needs as much
+    /// time again, so the timeout must exceed twice that reserve. A call with less time sends its
+    /// only request immediately.
     fn has_time_to_queue(&self, params: &LockParams, round_trip: Duration) -> bool {
         let reserve = self.settings.retry.delays(round_trip, &self.entropy).shortest();
         let least = reserve.saturating_mul(2).max(slot(round_trip).saturating_mul(6));
@@ -239,11 +242,11 @@ impl Client {
         self.closing.unless(work).await.ok_or(Error::Closed)
     }
 
-    /// Waits until the wait timeout expires at `end`, then returns the error for the call that
-    /// began at `started`.
+    /// Finishes a call that began at `started`: waits until its wait timeout expires at `end`, and
+    /// then usually returns an error.
     ///
-    /// If the lock was denied although no client holds it, other clients are competing for it at
-    /// the same time. In that case the split vote is resolved first, and this call may still win.
+    /// If the lock was denied but no client holds it, the denial came from a split vote. The call
+    /// then makes one last try, which resolves the split vote and may still acquire the lock.
     async fn last_try_or_error(
         self: &Arc<Self>,
         params: &LockParams,
@@ -281,12 +284,12 @@ impl Client {
         Err(error)
     }
 
-    /// Returns the deadline for the nodes to explain a denial. This is the end of the wait timeout
-    /// (`end`), or later if that would leave them no time to reply.
+    /// Returns the deadline for the nodes to report whose keys caused a denial. This is the end of
+    /// the wait timeout (`end`), or later if that would leave the nodes no time to reply.
     fn report_deadline(&self, params: &LockParams, end: Instant) -> Instant {
         let timeout = slot(self.round_trip.average().saturating_mul(REPORT_ROUND_TRIPS));
-        // The average may come from locks with a much longer TTL and request timeout, at a time
-        // when the nodes were slower.
+        // Never allow more than this lock's request timeout. The average can exceed it if it was
+        // measured while the nodes were slow, by locks with a much longer TTL and request timeout.
         let timeout = timeout.min(params.spec.time_limit);
         saturating_add(self.nodes.clock.now(), timeout).max(end)
     }
@@ -317,7 +320,7 @@ impl Client {
         let now = self.nodes.clock.now();
         match self.attempt(params, params.spec.time_limit, now).await {
             Ok(guard) => Ok(Some(guard)),
-            // This was a shared attempt by readers, which has already handled its rollback.
+            // Readers make one joint attempt (`shared_read.rs`), which handles its own rollback.
             Err(AcquireFailure::Denied { undo: None, .. }) => Ok(None),
             // Boxed because most locks are uncontended.
             Err(failure) => {
@@ -343,8 +346,8 @@ impl Client {
     /// Returns the index of the `any_of` lock that this handle tries first.
     ///
     /// The index is derived from the client ID, so it is constant for a handle and usually differs
-    /// between handles. A free lock therefore takes one round trip, however many locks there are to
-    /// choose from.
+    /// between handles. If the lock at that index is free, the call takes one round trip, however
+    /// many locks there are to choose from.
     pub(crate) fn default_choice(&self, params: &LockParams) -> Option<usize> {
         let count = u128::try_from(params.choice.as_deref()?.len()).ok()?;
         usize::try_from(self.id.as_u128().checked_rem(count)?).ok()
@@ -369,7 +372,7 @@ impl Client {
         // If the nodes do not report the holders in time, try every lock.
         let held = self.holders_by(&params.spec, end).await;
         let held = held.map(|holders| holders.by_quorum).unwrap_or_default();
-        // The default choice comes up again last, because its denial may have been a split vote.
+        // Retry the default choice last, because its denial may have been a split vote.
         for index in (1..=choice.len()).map(|offset| (first + offset) % choice.len()) {
             let Some(one) =
                 self.choose(params, Some(index)).filter(|one| !is_held(&one.spec.keys, &held))
@@ -377,7 +380,8 @@ impl Client {
                 continue;
             };
             match self.try_connected(&one).await {
-                // A foreign key only makes this one lock unavailable.
+                // A foreign key (one that never expires, and so is not a lock) rules out only this
+                // choice.
                 Ok(None) | Err(Error::ForeignKey { .. }) => {}
                 outcome => return outcome,
             }

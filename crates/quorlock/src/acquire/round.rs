@@ -6,17 +6,19 @@
 //! 1. Read the clock.
 //! 2. Try to set the keys on every node. quorlock contacts all nodes concurrently, with a single
 //!    request timeout.
-//! 3. The lock is acquired if a majority has set the keys in time. quorlock allows a third of the
-//!    TTL, because in a longer round a node could grant the lock, lose its data and still be
-//!    counted (H2).
+//! 3. The lock is acquired if a majority has set the keys in time. quorlock requires the *verdict*
+//!    (the outcome of the vote) within a third of the TTL. In a longer round, a node could grant
+//!    the lock, lose its data and still be counted (hazard H2 in `docs/how-it-works.md`).
 //! 4. Count the validity from step 1, because no key can have been set before then.
 //! 5. If the lock was not acquired, roll back by deleting the keys on every node.
 //!
-//! A fenced attempt may need a second request. Each node that grants the lock raises a counter, and
-//! the highest counter becomes the fencing token. Nodes that returned a lower value are then asked
-//! to raise their counters to the token, which they do unless they have granted the lock to another
-//! client in the meantime. The next holder's quorum shares a node with this one, so it gets a
-//! larger token. The proof is in `how-it-works.md`, and `crates/quorlock-model` checks it.
+//! A *fenced* attempt, which also obtains a fencing token, may need a second request. Each node
+//! that grants the lock increases its counter, usually to the client's wall-clock time, and the
+//! highest counter becomes the token. If some counters are lower, the second request asks those
+//! nodes to raise them to the token. A node does so unless it has granted the lock to another
+//! client in the meantime. The next holder's quorum shares a node with the current holder's quorum,
+//! so the next token is larger. The proof is in `docs/how-it-works.md`, and `crates/quorlock-model`
+//! checks it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -49,9 +51,10 @@ pub(crate) enum AcquireFailure {
     },
     /// Too few nodes were able to vote.
     NoQuorum(Vec<NodeError>),
-    /// So many nodes have a key without an expiry that no client can acquire the lock.
+    /// So many nodes have a *foreign key* under the lock's name that no client can acquire the
+    /// lock. A foreign key has no expiry, so it is not a lock and waiting for it is pointless.
     ForeignKey(Vec<NodeError>),
-    /// A quorum granted the lock, but the round took too long for the verdict to count.
+    /// A quorum granted the lock, but not within the time that step 3 allows.
     TooLate { took: Duration },
 }
 
@@ -110,7 +113,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Counts one node's reply. Returns `Break` once the verdict is known.
+    /// Counts one node's reply. Returns `Break` once the replies so far decide the round.
     fn record(&mut self, index: usize, reply: Reply) -> ControlFlow<Verdict> {
         let failure = match reply {
             Reply::Granted if self.fence.is_none() => None,
@@ -135,8 +138,8 @@ impl Attempt<'_> {
         self.ballot.record(index, failure)
     }
 
-    /// Performs steps 3 to 5. `time_limit_end` is the deadline for the replies, and `latest` is the
-    /// deadline for the verdict.
+    /// Performs steps 3 to 5. `time_limit_end` is when the request timeout expires, and `latest` is
+    /// the end of the time that step 3 allows for the whole round.
     fn conclude(
         mut self,
         start: Instant,
@@ -180,7 +183,7 @@ impl Attempt<'_> {
 /// Rolls back an attempt (step 5) by deleting the keys on every node that may have set them.
 ///
 /// This is created before the first request is sent and also runs on drop, so an attempt that is
-/// canceled at any await point leaves no keys behind (G4).
+/// canceled at any await point leaves no keys behind (G4 in `docs/guarantees.md`).
 struct Undo<'a> {
     nodes: &'a Arc<Nodes>,
     spec: &'a LockSpec,
@@ -203,8 +206,8 @@ impl<'a> Undo<'a> {
         std::mem::replace(&mut self.touched, NodeSet::EMPTY)
     }
 
-    /// Queues the delete request for each node. The lock value is retired first, so that no request
-    /// that sets a key to it can be sent afterward.
+    /// Queues the delete request for each node. The lock value is first *retired*: from then on, no
+    /// request that could store this value in a key is sent.
     fn send(&mut self) -> Broadcast {
         let touched = std::mem::replace(&mut self.touched, NodeSet::EMPTY);
         self.lock_value.retire();
@@ -217,8 +220,8 @@ impl Drop for Undo<'_> {
     fn drop(&mut self) {
         if !self.touched.is_empty() {
             drop(self.send());
-            // The requests are only queued, and the caller may block this thread next. Make sure
-            // that the task that sends them can still run.
+            // The requests are only queued so far, and the caller may block this thread next. Make
+            // sure that this does not stall the task that sends them.
             self.nodes.spawner.let_run();
         }
     }
@@ -244,8 +247,8 @@ impl AcquireFailure {
         matches!(self, Self::NoQuorum(failures) if failures.iter().any(is_connection_error))
     }
 
-    /// Returns the nodes that may grant the lock after reconnecting, which is every node that did
-    /// not fail for some other reason.
+    /// Returns the nodes that may grant the lock once connections are restored. Only nodes that
+    /// failed with something other than a connection error are left out.
     pub(crate) fn granted_or_disconnected(&self, nodes: &Nodes) -> NodeSet {
         let Self::NoQuorum(failures) = self else { return nodes.all() };
         let others = failures.iter().filter(|failure| !is_connection_error(failure));
@@ -260,11 +263,11 @@ impl AcquireFailure {
         matches!(self, Self::NoQuorum(failures) if rules_out_quorum(failures, needed, nodes.len()))
     }
 
-    /// Returns `true` if the previous failure is a better one to report than this failure, which
-    /// comes from an attempt with a shortened request timeout.
+    /// Returns `true` if the call should report its previous failure instead of `self`, where
+    /// `self` comes from an attempt whose request timeout was shortened.
     ///
-    /// `is_untried` means that there was no previous attempt because other calls were waiting. This
-    /// failure is then ignored only if it consists of timeouts and denials.
+    /// `is_untried` means that the call made no earlier attempt, because other calls were waiting.
+    /// In that case, `self` is discarded only if every node error in it is a timeout or a denial.
     pub(crate) fn is_less_informative(&self, is_untried: bool) -> bool {
         let Self::NoQuorum(failures) = self else { return false };
         let is_expected = |failure: &NodeError| {
@@ -299,8 +302,8 @@ impl CounterRaise<'_> {
     /// Raises the lower counters to `highest`, and waits until the outcome is decided, the request
     /// timeout expires or `latest` is reached.
     ///
-    /// Late grants of the first request count too, unless the node's counter is above the token.
-    /// Such a node may have granted the lock to a later holder.
+    /// A node whose grant arrives during this wait also counts, unless its counter is above the
+    /// token. Such a node may have granted the lock to a later holder.
     pub(crate) async fn certify(
         self,
         highest: FencingToken,

@@ -1,14 +1,15 @@
-//! Renews a held lease and repairs it on nodes that have lost its keys.
+//! Renews a held lock (a *lease*), and restores the lock's keys on nodes that have lost them.
 //!
 //! A renewal asks every node to extend the keys, and the deadline moves only if a quorum does so in
-//! time. `audit.rs` decides which replies count as votes. There are three entry points, each of
-//! which runs one [`extend_round`]: `extend` for a guard, `extend_on_quorum` for a resumed lease,
-//! and `extend_and_repair` for the renewal task.
+//! time. The *audit* (`audit.rs`) discards a node's vote if its keys expire too early or may have
+//! been set too late. There are three entry points, each of which runs one [`extend_round`]:
+//! `extend` for a guard, `extend_on_quorum` for a resumed lease, and `extend_and_repair` for the
+//! renewal task.
 //!
 //! A *gap* is a node that does not have the keys although a quorum does. Gaps are recorded in the
 //! [`LockValue`], and cause the renewal task to renew the lease early. Once that renewal has
 //! confirmed the quorum, a *repair* sets the keys on the node again. No caller waits for a repair:
-//! its replies are handled by the task that reads them.
+//! a callback handles its replies, on the task that reads from the connections.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -31,9 +32,9 @@ use crate::quorum::{Ballot, Broadcast, Nodes};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
 
-/// The delay between finding a gap and renewing the lease to repair it. It doubles after each
-/// failed repair. Most gaps exist because another client's release has not reached the node yet,
-/// and it usually arrives within this time.
+/// The delay between finding a gap and renewing the lease to repair it. The delay doubles after
+/// each failed repair. Most gaps exist because another client's release has not reached the node
+/// yet, and that release usually arrives within this time.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 
 /// The bounds on the reconnect interval while renewals are failing. Within them, the interval is a
@@ -42,7 +43,7 @@ const RECONNECT_INTERVAL: [Duration; 2] = [Duration::from_millis(10), Duration::
 
 impl HeldLease {
     /// Renews the lease on behalf of its guard. Does nothing if the deadline has already reached
-    /// the end of `max_hold`.
+    /// the limit on how long the lock may be held (`max_hold`).
     ///
     /// # Errors
     ///
@@ -82,7 +83,7 @@ impl HeldLease {
             Some(until) if now < until => until,
             _ => return Err(self.life.lost_error()),
         };
-        // Even a short renewal must cover the old deadline, because repairs use the same TTL.
+        // Even a short renewal must last until the old deadline, because repairs use the same TTL.
         let validity = validity.covering(old_deadline.saturating_duration_since(now));
         let spec = LockSpec { validity, hold_at_least: self.free_in(), ..self.spec.clone() };
         self.note_key_ttl(spec.key_ttl());
@@ -99,10 +100,12 @@ impl HeldLease {
             }
             Ok(mut extended) if life.move_deadline(extended.until) => {
                 if validity.ttl() <= self.spec.validity.third() * 2 {
-                    // Do not repair with a TTL this short. Another client may have got a grant from
-                    // the node before it lost its data, and may still be waiting for the other
-                    // nodes' keys to expire. The next audit could not tell that such a short-lived
-                    // key was set late, and would count it.
+                    // Do not repair with a TTL this short. The node may have granted the lock to
+                    // another client and then lost its data, and that client may still be waiting
+                    // for our keys on the other nodes to expire. A key that is set late must
+                    // therefore not count as a vote. The next renewal recognizes such a key by its
+                    // long remaining time (`audit.rs`), so it would wrongly count a short-lived
+                    // one.
                     extended.missing = NodeSet::EMPTY;
                 }
                 if !extended.missing.is_empty() {
@@ -171,11 +174,12 @@ pub(crate) enum ExtendFailure {
 /// Asks every node to extend the keys, and waits for the verdict.
 ///
 /// The wait ends at `old_deadline` at the latest. Another client may hold the lock after that, so a
-/// later reply must not revive the lease (G6, no revival). The new deadline counts from `start`,
-/// which the caller must read before this call.
+/// later reply must not revive the lease (G6 in `docs/guarantees.md`). The new deadline counts from
+/// `start`, which the caller must read before this call.
 ///
 /// `gaps` is the set of nodes that are known to lack the keys. The round waits for their replies
-/// even after the verdict, because only nodes that reply before it returns are repaired.
+/// even after the verdict, because a node is repaired only if it replies before this function
+/// returns.
 pub(crate) async fn extend_round(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -257,7 +261,8 @@ impl Votes<'_> {
             Verdict::Pending if tally.granted() + self.unchecked.len() >= tally.needed() => {
                 ControlFlow::Break(Verdict::Won)
             }
-            // After a failed round, the remaining replies may still prove that the lease is lost.
+            // Even if the round can no longer be won, keep waiting until the replies prove that the
+            // lease is lost.
             verdict if tally.is_definitely_denied() => ControlFlow::Break(verdict),
             _ => ControlFlow::Continue(()),
         }
@@ -308,9 +313,9 @@ pub(crate) struct Extended {
 /// replies reveal.
 ///
 /// A repair requires a renewal that a quorum has just granted, and never counts as a vote. It
-/// therefore cannot bring back a lease that has lost its majority (G6, no revival). For the same
-/// reason, a node that replies late is left for the next renewal, because the majority may be gone
-/// by the time its reply arrives.
+/// therefore cannot bring back a lease that has lost its majority (G6 in `docs/guarantees.md`). For
+/// the same reason, a node that replies late is left for the next renewal, because the majority may
+/// be gone by the time its reply arrives.
 pub(crate) fn repair(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
@@ -321,8 +326,8 @@ pub(crate) fn repair(
     if missing.is_empty() && late.is_done() {
         return;
     }
-    // The nodes own the requests that own these callbacks, so a strong reference would form a
-    // cycle. If the nodes have been dropped, so has the lease.
+    // The callbacks below hold `nodes` weakly. The nodes own the requests, which own the callbacks,
+    // so a strong reference would form a cycle. If the nodes have been dropped, so has the lease.
     let lease = Arc::new((Arc::downgrade(nodes), spec.clone(), Arc::clone(lock_value), audit));
     if !missing.is_empty() {
         let request = spec.request(Verb::Repair, lock_value, nodes.clock.now());

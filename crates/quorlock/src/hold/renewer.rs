@@ -1,5 +1,5 @@
-//! Renews each lease in the background while it has a guard, and reports a loss before the
-//! deadline.
+//! Renews each held lock in the background for as long as its guard exists, and reports a loss
+//! before the deadline. In this module, a *lease* is a held lock ([`HeldLease`]).
 //!
 //! One renewal task serves all leases that a handle has acquired on one runtime. Each runtime gets
 //! its own task because runtimes shut down independently. A task per lease would cost more and
@@ -7,8 +7,9 @@
 //!
 //! 1. [`Renewer::register`] adds a new lease to the runtime's [`Schedule`] and returns a
 //!    [`Registration`] for its guard.
-//! 2. The schedule orders leases by when they next need attention: at their next renewal, or at the
-//!    notice time when their loss must be reported, whichever comes first.
+//! 2. The schedule orders leases by when they next need attention: at their next renewal or at
+//!    their *notice time*, whichever comes first. The notice time is shortly before the deadline,
+//!    and is when a lease that has not been renewed is reported as lost.
 //! 3. [`RenewalTask`] sleeps until the earliest of those times, renews the leases that are due, and
 //!    reschedules each lease when its renewal has finished.
 //! 4. A lease leaves the schedule when it is lost or its last registration is dropped.
@@ -138,8 +139,9 @@ impl Drop for Renewer {
 
 opaque_debug!(Renewer);
 
-/// A guard's link to its scheduled lease. The lease stays in the schedule until its last guard has
-/// left.
+/// A guard's link to its scheduled lease. Readers can share a lease, so it may have several guards.
+/// A guard *leaves* the lease when it is done with the lock, and the lease stays in the schedule
+/// until its last guard has left.
 pub(crate) struct Registration {
     pub(crate) held: Arc<HeldLease>,
     schedule: Arc<Schedule>,
@@ -195,7 +197,8 @@ impl Registration {
             let task = RenewalTask { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
             spawner.spawn(Box::pin(task.run()));
         }
-        // This must follow `add`, or a gap that is reported concurrently could be missed.
+        // This must follow `add`. Otherwise a concurrent report that a node lacks the keys
+        // (`on_gap`) could be missed.
         schedule.repair_soon(&held, now);
         if added != Added::Nothing {
             // The task was woken on this thread, which the caller may block next.
@@ -273,7 +276,8 @@ impl RenewalTask {
             let is_full_batch = due.len() >= MAX_BATCH_SIZE;
             extends.extend(due.into_iter().map(extend_due));
             if is_full_batch {
-                // After a suspend, every lease is due. Let other tasks run between batches.
+                // When the host resumes from a suspend, every lease is due. Let other tasks run
+                // between batches.
                 tokio::task::yield_now().await;
             }
         }
@@ -304,7 +308,7 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
 
 /// Returns when to renew after a successful renewal: soon if there are nodes to repair, and
 /// otherwise after the usual interval. Returns `None` if there is nothing to repair and the
-/// deadline cannot move.
+/// deadline cannot move, because `max_hold` has been reached or automatic renewal is off.
 fn after_success(held: &HeldLease, now: Instant) -> Option<Instant> {
     let can_move = !held.life.is_at_hold_end() && !held.is_repair_only();
     let next = can_move.then(|| after_interval(held, now));
@@ -321,8 +325,8 @@ fn after_interval(held: &HeldLease, now: Instant) -> Instant {
 /// Returns when to retry a failed renewal, which is after a fortieth to a thirtieth of the TTL.
 ///
 /// That is frequent enough to renew the lease after an outage that ends shortly before the
-/// deadline. Over a shorter delay, the error of a node's fast clock would stay within the drift
-/// allowance and go undetected.
+/// deadline. A shorter delay would hide a node whose clock runs fast. `audit.rs` detects such a
+/// clock only if it gains more than the drift allowance between two renewals.
 fn after_failure(held: &HeldLease, now: Instant) -> Instant {
     let delay = |divisor| (held.spec.validity.ttl() / divisor).max(Duration::from_millis(1));
     saturating_add(now, jittered(delay(40), delay(30), &held.entropy))

@@ -48,10 +48,11 @@ pub(crate) struct Nodes {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) spawner: Arc<dyn Spawner>,
     pub(crate) events: EventSink,
-    /// Batches the writes of concurrent rounds. It is shared with the event loop.
+    /// Batches the writes of concurrent rounds. It is shared with the task that drives the handle's
+    /// connections (`runtime/event_loop.rs`).
     pub(crate) coalescer: WriteCoalescer,
     pub(crate) names: Arc<[Arc<str>]>,
-    /// Tells the renewal task to repair a lease on the nodes that do not hold it.
+    /// Tells the renewal task to restore the keys of a held lock on the nodes that lack them.
     pub(crate) on_gap: Option<OnGap>,
 }
 
@@ -79,7 +80,7 @@ impl Nodes {
         NodeSet::first(self.list.len())
     }
 
-    /// Reports a gap: node `index` does not hold the lease of `lock_value`, although a quorum does.
+    /// Reports a *gap*: node `index` lacks the keys with `lock_value`, although a quorum has them.
     pub(crate) fn report_gap(&self, lock_value: &LockValue, index: usize) {
         lock_value.note_gap(index);
         if let Some(OnGap(notify)) = &self.on_gap {
@@ -89,8 +90,8 @@ impl Nodes {
 
     /// Starts a round by queuing `request` for each node in `which`.
     ///
-    /// The request is queued before this method returns, not when a future is polled. This keeps a
-    /// release after its acquire on the connection, and lets `Drop` send requests.
+    /// The request is queued before this method returns, not when a future is polled. A release
+    /// therefore cannot overtake its acquire on the connection, and `Drop` can send requests.
     pub(crate) fn ask(
         self: &Arc<Self>,
         which: NodeSet,
@@ -130,7 +131,8 @@ impl Nodes {
             tokio::select! {
                 biased;
                 _ = self.connected(self.all(), needed, end) => {}
-                // A node that is reconnecting counts toward `needed`, but is not waited for.
+                // Wait only for first connection attempts, not for reconnects. A node that does
+                // reconnect in time still counts toward `needed`.
                 _ = first_attempts => {}
             }
         }
@@ -260,7 +262,7 @@ impl Broadcast {
         let Self { nodes, inbox, .. } = &*self;
         let mut timer = None;
         // This is not an `async fn`, which would store each captured value twice. These values make
-        // up most of the size of a lock's future.
+        // up most of the size of the `Future` that acquires a lock.
         poll_fn(move |cx| {
             loop {
                 let Poll::Ready(reply) = inbox.poll_next(cx) else {
@@ -376,8 +378,8 @@ impl Ballot {
     /// the node list. `end` is the time at which the round was due to time out.
     pub(crate) fn errors(self, nodes: &Nodes, end: Instant) -> Vec<NodeError> {
         let late = nodes.clock.now().saturating_duration_since(end);
-        // If this process was paused, a silent node's reply may be waiting unread. Mention the
-        // pause.
+        // If this process was paused, a node that seems to have timed out may have sent a reply
+        // that is still unread. Mention the pause in that node's error.
         let silence = pause(late).map_or_else(
             || NodeErrorKind::NoAnswer.into(),
             |span| Failure::with_source(NodeErrorKind::NoAnswer, describe_pause(span)),

@@ -10,13 +10,15 @@
 //! - The *outbox* (`outbox.rs`) holds every release that the node has not confirmed yet, each under
 //!   a sequence number. Writing a completion record (the key that marks a job as done) also has to
 //!   be confirmed, so "release" includes those writes wherever the outbox is concerned.
+//! - The *node check* (`quarantine.rs`) examines the server and its membership record to decide
+//!   whether the node may grant new locks.
 //!
 //! # The life of a request
 //!
 //! 1. [`NodeCore::submit`] queues the request on the session, after adding it to the outbox if it
-//!    is a release. The request fails immediately if the node is down, is overloaded, or may not
-//!    serve it (see `quarantine.rs`). As an exception, acquires wait for the first connection
-//!    attempt.
+//!    is a release. The request fails immediately if the node is down or overloaded, or if the
+//!    node check forbids it. As an exception, an acquire request is held until the first connection
+//!    attempt has finished.
 //! 2. The connection task (`connection.rs`) writes the command and reads the server's reply.
 //! 3. [`NodeCore::receive`] updates the node's state and the outbox from the reply.
 //! 4. [`NodeCore::respond`] passes the reply to the caller. If the server could not handle the
@@ -33,10 +35,10 @@
 //! - The connection was down or broke. The next connection starts by sending the whole outbox.
 //! - The server replied with an error. [`NodeCore::resend_due`] retries after a random delay, until
 //!   the keys must have expired anyway.
-//! - The server confirmed the release during an *overlap*. A new connection normally kills the
-//!   previous one on the server. If it cannot, an acquire that is still buffered on the old
-//!   connection may run after its release and set the keys again. The two connections are then
-//!   assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
+//! - The server confirmed the release during an *overlap*. A new connection normally closes the
+//!   previous one with `CLIENT KILL`. If that is not possible, an acquire that is still buffered on
+//!   the old connection may run after its release and set the keys again. The two connections are
+//!   then assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
 //!   later.
 //!
 //! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
@@ -84,7 +86,7 @@ impl NodeCore {
     pub(crate) fn submit(&self, to: ReplyTo, submission: Submission) {
         let mut state = lock(&self.state);
         let request = to.request();
-        // The lock is already being released, so this request must not set its keys (invariant 2).
+        // The lock is already being released, so its keys must not be set again (invariant 2).
         if request.is_revoked() {
             drop(state);
             return to.send(Reply::Failed(NodeErrorKind::Down.into()));
@@ -268,8 +270,8 @@ impl NodeState {
     /// Updates the node's state from the reply to a request that is not a release.
     ///
     /// A success proves that this handle has the ACL permissions that locks need. A granted acquire
-    /// also proves that this server was still acting as the node, which `quarantine.rs` uses to
-    /// detect that the node's name has switched between servers.
+    /// also proves that the node's address still led to this server. `quarantine.rs` uses that fact
+    /// to detect that the address has been moved from one server to another.
     fn note_reply(&mut self, origin: &Origin, sent: &InFlight, reply: &mut Reply) {
         let request = sent.to.request();
         // Reading a completion record and joining a wait queue need separate ACL permissions, so
@@ -279,7 +281,7 @@ impl NodeState {
         }
         if let Reply::Failed(failure) = reply {
             // If the node has served this handle before, it may do so again, so mark the failure as
-            // temporary. The exception is a fence counter that another program has overwritten.
+            // temporary. The exception is a fencing counter that another program has overwritten.
             if !is_invalid_fence_counter(failure) {
                 *failure = self.furthest_step.classify(Step::Request, failure.clone());
             }
@@ -292,13 +294,14 @@ impl NodeState {
             && self.link.session(origin).is_some()
             && let Some(server) = &mut self.last_server
         {
-            // Use `max` because an acquire that waited for the connection was made before the node
-            // check that first set this time.
+            // Never move `active_at` back. If the acquire had to wait for the connection,
+            // `request.asked` is earlier than the node check that initialized `active_at`.
             server.active_at = server.active_at.max(request.asked);
         }
     }
 
-    /// Switches later plain releases to another form, because the server does not support `form`.
+    /// Switches later plain releases (those of an exclusive lock on a single resource) to another
+    /// form, because the server does not support `form`.
     fn note_refused_form(&mut self, origin: &Origin, form: Form) {
         if let Some(session) = self.link.session(origin).filter(|it| it.plain_release == form) {
             session.plain_release = form.after_refusal();
@@ -356,11 +359,11 @@ pub(crate) struct Session {
     /// The form used for plain releases, which release an exclusive lock on a single resource.
     plain_release: Form,
     /// The membership record (`quarantine.rs`), if this handle wrote it on its first connection to
-    /// the node. It allows the handle to request once that the quarantine be measured from the
-    /// start of the server process. Later connections do not qualify, because a handle that knew
-    /// the node earlier cannot be sure that its name still leads to the same server.
+    /// the node. The handle can use it, only once, to ask for the quarantine to be measured from
+    /// the start of the server process. Later connections do not qualify, because the node's
+    /// address may have led to a different server when the handle was connected before.
     pub(crate) own_record: Option<String>,
-    /// Whether `own_record` was ever set. It stays `true` after the record has been taken.
+    /// Whether `own_record` was ever set. It stays `true` after `own_record` is used and cleared.
     pub(crate) wrote_record: bool,
     /// The number of requests queued on this connection.
     sent: u64,
@@ -399,8 +402,9 @@ impl Session {
 
     /// Stores the result of a node check, unless a newer result is already stored.
     ///
-    /// Two checks can run concurrently and finish out of order. If the older result won, no further
-    /// notification would arrive to correct it.
+    /// Two checks can run concurrently and finish out of order. If the older result replaced the
+    /// newer one, nothing would correct it, because the server has already reported the change to
+    /// the membership record.
     pub(crate) fn update(&mut self, check: NodeCheck) {
         if check.view.changes >= self.check.view.changes {
             self.check = check;
@@ -408,8 +412,9 @@ impl Session {
         }
     }
 
-    /// Returns whether a caller that is waiting for a lock can rely on this node for notifications.
-    /// The node must be eligible to grant locks, support key tracking and not be overloaded.
+    /// Returns whether a caller that is waiting for a lock can rely on this node to report changes
+    /// to the lock's keys. The node must be eligible to grant locks, support key tracking and not
+    /// be overloaded.
     pub(crate) fn reports_changes(&self) -> bool {
         self.connection.can_track()
             && !self.check.view.is_untracked()

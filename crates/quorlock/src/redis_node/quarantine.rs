@@ -13,9 +13,9 @@
 //! identify the server process and its data set. `SINCE` is the time since which the data has been
 //! *intact*, meaning that no lock has been forgotten.
 //!
-//! If the record is missing or has other IDs, it is rewritten with the current time as `SINCE`.
-//! (With `durable_nodes()`, a plain restart keeps the old time.) The node is in quarantine until
-//! its data has been intact for `max_ttl`.
+//! If the record is missing or its IDs are not the server's, it is rewritten with the current time
+//! as `SINCE`. (With `durable_nodes()`, a plain restart keeps the old time.) The node is in
+//! quarantine until its data has been intact for `max_ttl`.
 //!
 //! # The node check
 //!
@@ -24,30 +24,32 @@
 //! 1. It runs `join.lua`, which compares the record with the server and rewrites it if necessary.
 //!    The script is atomic, so two clients cannot start two different quarantines.
 //! 2. It *tracks* the record (`CLIENT TRACKING`), so that the server reports the next change, such
-//!    as a flush. A later grant counts only if no change was reported before it. If the server does
-//!    not support tracking, every acquire compares the record instead (`same_process.lua`).
+//!    as a flush. From then on, a grant counts only if it arrives before any such report. Without
+//!    support for tracking, every acquire compares the record instead (`same_process.lua`).
 //! 3. It turns the script's [`JoinReply`] into an [`Eligibility`]. The node is eligible to grant
-//!    locks, in quarantine, or refused (for example, because it is a replica or its record has
-//!    other settings).
+//!    locks, in quarantine, or refused (for example, because it is a replica or the settings in its
+//!    record differ from the client's).
 //!
 //! # Claims
 //!
 //! Some changes to the record depend on facts that only the client knows. The client passes such a
 //! fact to the script as a [`Claim`], running the script a second time if necessary.
 //!
-//! - `Own` shortens a quarantine. The client that wrote the record makes this claim when so many
-//!   nodes are in quarantine that nobody can get a lock. If the server's statistics show that it
-//!   has lost nothing since it started, `SINCE` moves back to that start.
-//! - `Unused` changes `max_ttl`. The record has a different value than this client, and no
-//!   connected client uses that value. The record is replaced after the old `max_ttl`, when all old
-//!   locks have expired (`takeover.rs`).
-//! - `Outdated` restarts the quarantine. A node's name can lead to server A, then to B, and then
-//!   back to A, which never stopped. A's record still looks valid, but A has none of the locks that
-//!   B granted. Only a client that used B can notice this ([`LastServer::came_after`]).
-//! - `NewTracker` cleans up. The server keeps a tracking entry until the key is written, even after
-//!   the entry's connection has closed. So a new connection lets the script *sweep* accumulated
-//!   entries by rewriting the record unchanged. For the same reason, a client tracks only a record
-//!   that will be rewritten or will expire.
+//! - `Own` says that this client wrote the record, and asks to shorten the quarantine. The client
+//!   makes this claim when so many nodes are in quarantine that nobody can get a lock. If the
+//!   server's statistics show no data loss since it started, `SINCE` moves back to its start time.
+//! - `Unused` says that the record's `max_ttl` differs from this client's, and that no connected
+//!   client uses the recorded value. The record is replaced once the old `max_ttl` has elapsed,
+//!   when all old locks have expired (`takeover.rs`).
+//! - `Outdated` says that a different server has acted as this node, and restarts the quarantine. A
+//!   node's address can lead to server A, then to B, and then back to A, which never stopped. A's
+//!   record still looks valid, but A has none of the locks that B granted. Only a client that used
+//!   B can notice this ([`LastServer::came_after`]).
+//! - `NewTracker` says that a new connection is about to track the record. The server stores a
+//!   *tracking entry* for each connection that tracks a key, and keeps it until the key is written,
+//!   even if the connection has closed. This claim lets the script *sweep* (free) stale entries by
+//!   rewriting the record unchanged. To avoid leaking entries, a client tracks only a record that
+//!   will be rewritten or will expire.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -74,7 +76,7 @@ use crate::runtime::lock;
 /// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
 
-/// The prefix of the script's last reply field if the node may have forgotten locks.
+/// The prefix that `join.lua` adds to its last reply field if the node may have forgotten locks.
 const FORGOT_PREFIX: &str = "forgot ";
 
 /// Checks one node against this client's settings.
@@ -89,7 +91,8 @@ pub(crate) struct Checker {
     pub(crate) db: i64,
 }
 
-/// The result of a node check. The default is an eligible node, for handles without quarantine.
+/// The result of a node check. The default value describes an eligible node, and is used by handles
+/// that have the quarantine disabled.
 #[derive(Debug, Default)]
 pub(crate) struct NodeCheck {
     pub(crate) eligibility: Eligibility,
@@ -99,7 +102,8 @@ pub(crate) struct NodeCheck {
     pub(crate) eviction_policy: Option<String>,
     /// Whether this check wrote the record's `SINCE` time, from which the quarantine is measured.
     pub(crate) wrote_record: bool,
-    /// Whether this check found evidence of data loss: an outdated record, or one with other IDs.
+    /// Whether this check found evidence of data loss: a record that is outdated, or whose IDs are
+    /// not the server's.
     pub(crate) has_forgotten: bool,
     /// The server that was checked, if its record matches this client's settings.
     pub(crate) server: Option<Box<LastServer>>,
@@ -119,8 +123,8 @@ enum Tracking {
     Active,
     /// The record is not tracked, so each acquire compares it.
     Unsupported,
-    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends it after each
-    /// acquire.
+    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends its own `INFO`
+    /// after each acquire.
     UnsupportedWithoutInfo,
     /// The record changed after the script ran but before tracking began, so the result is stale.
     Late,
@@ -131,9 +135,11 @@ enum Tracking {
 struct Findings {
     /// The claim to pass to the next run.
     claim: Option<Claim>,
-    /// Whether other clients still use a record with a different `max_ttl`, once that is looked up.
+    /// Whether other clients still use the record's `max_ttl`, if it differs from this client's.
+    /// This is `None` until the other clients have been looked up.
     users: Option<OtherClients>,
-    /// The record, if an earlier run set its `SINCE` time. Later runs report it as unchanged.
+    /// The record, if an earlier run set its `SINCE` time. It is saved here because later runs only
+    /// report that the record is unchanged.
     written: Option<String>,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
@@ -177,7 +183,7 @@ impl Checker {
     }
 
     /// Runs the script, and runs it again if the reply gives this client a [`Claim`] to make.
-    /// Returns the result, and `true` if that is already stale ([`Tracking::Late`]).
+    /// Returns the result of the check and whether it is already stale ([`Tracking::Late`]).
     ///
     /// The loop terminates because other clients are looked up only once, and because the
     /// `Outdated` claim replaces the outdated record.
@@ -211,7 +217,8 @@ impl Checker {
                 continue;
             }
             findings.note(&joined);
-            // Keep the connection's name in step with any change of `max_ttl` (`takeover.rs`).
+            // Update the connection's name, which shows other clients whether this client is
+            // waiting to replace the record's `max_ttl` (`takeover.rs`).
             if joined.is_accepted() {
                 note_takeover(connection, node, |_| Takeover::NotNeeded);
             } else if joined.replaced_in.is_some() {
@@ -242,8 +249,9 @@ impl Checker {
 
     /// Runs `join.lua`, and then tracks the record if it is accepted or about to be replaced.
     ///
-    /// Tracking has to wait for the script's reply, because nothing would ever remove the tracking
-    /// entry on a refused node such as a replica. Refused nodes are checked periodically instead.
+    /// Tracking starts only after the script's reply shows that the node is not refused. On a
+    /// refused node, such as a replica, nothing would ever rewrite the record and free the tracking
+    /// entry. Refused nodes are checked periodically instead.
     async fn run_script(
         &self,
         connection: &Connection,
@@ -299,7 +307,8 @@ impl Checker {
     fn decide(&self, joined: &JoinReply, users: Option<OtherClients>, now: Instant) -> Eligibility {
         let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
         let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
-        // This test comes first because it is the only refusal that also blocks renewals.
+        // Look for a duplicate server first, because it is the only refusal that also blocks
+        // renewals.
         if !joined.run_id.is_empty() && !self.servers.register(self.index, &joined.run_id) {
             return refused(NodeErrorKind::SameServer);
         }
@@ -372,14 +381,16 @@ struct JoinReply {
     has_forgotten: bool,
 }
 
-/// What a run of the script reports about the start of the quarantine.
+/// The point from which the quarantine can be measured, according to one run of the script.
 #[derive(PartialEq, Eq)]
 enum Start {
     /// The run kept the `SINCE` time that it found.
     Unchanged,
-    /// The server has provably lost nothing since it started, so `Claim::Own` can count from then.
+    /// The server has provably lost nothing since it started, so `Claim::Own` can move `SINCE` back
+    /// to the start of the server process.
     OfProcess,
-    /// The quarantine must count from the first client's check, for the given reason.
+    /// The quarantine must be measured from when a client first checked the node. The string
+    /// explains why.
     FirstClient(String),
 }
 
@@ -457,8 +468,9 @@ pub(crate) fn text(value: &Value) -> Option<String> {
     }
 }
 
-/// The server `run_id` of each node of a handle, by node index. It detects two addresses that lead
-/// to the same server, which would otherwise vote twice (H11).
+/// The server `run_id` of each node of a handle, by node index. Equal IDs reveal that two addresses
+/// lead to the same server, which would otherwise vote twice (hazard H11 in
+/// `docs/how-it-works.md`).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 
@@ -485,13 +497,15 @@ impl Servers {
 pub(crate) struct LastServer {
     /// The server's membership record.
     pub(crate) record: String,
-    /// When this client made the latest check or granted acquire that the server handled.
+    /// The latest time at which this server is known to have acted as the node. This is when the
+    /// client last started a node check on it, or requested a lock that it granted.
     pub(crate) active_at: Instant,
 }
 
 impl LastServer {
-    /// Returns whether this server (B) acted as the node during the period that the current server
-    /// (A) considers intact. If so, A may be missing locks that B granted.
+    /// Returns whether server A, which is now at the node's address, may be missing locks that were
+    /// granted by server B, which `self` describes. That is the case if B acted as the node during
+    /// the period in which A considers its data intact.
     ///
     /// `record` and `intact_for` are from A's reply, which arrived before `now`. The servers'
     /// clocks may differ, so this compares durations: `intact_for` and the time since B was last
@@ -516,8 +530,8 @@ impl LastServer {
     }
 }
 
-/// Returns whether a node may have forgotten locks between having the membership record `before`
-/// and having `record`. That is the case if the IDs differ or `SINCE` has moved forward.
+/// Returns whether a node may have forgotten locks, given that its membership record has changed
+/// from `before` to `record`. That is the case if the IDs differ or `SINCE` has moved forward.
 pub(crate) fn names_other_data(before: &str, record: &str) -> bool {
     match (parse_record(before), parse_record(record)) {
         // An earlier `SINCE` only means that the quarantine was shortened.
@@ -532,7 +546,8 @@ fn parse_record(record: &str) -> Option<(&str, u64)> {
     Some((words.next()?, words.next()?.parse().ok()?))
 }
 
-/// Strips the replication ID, which also changes when the server gets its first replica.
+/// Returns the `RUN_ID` of a `RUN_ID:REPLICATION_ID` pair. The replication ID does not identify a
+/// server, because it can change without a restart when the server gets its first replica.
 fn run_id(process: &str) -> Option<&str> {
     process.split(':').next()
 }

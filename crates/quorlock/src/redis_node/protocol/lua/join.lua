@@ -13,10 +13,11 @@
 -- ARGV[3]  `durable` if the server is known to keep all of its data across restarts, `outdated`
 --          (see ARGV[4]), or empty
 -- ARGV[4]  empty, `track`, or a record that the client has read earlier. `track` marks a new
---          connection that is about to track the record (see `should_sweep`). A record has an
---          effect only if it is still the stored one:
---          - If its `max_ttl` differs from ARGV[2], the client has found no connected client that
---            might use it. It is replaced once all locks of its former users have expired.
+--          connection that is about to watch the record with `CLIENT TRACKING` (see
+--          `should_sweep`). A record has an effect only if it equals the stored record:
+--          - If the record's `max_ttl` differs from ARGV[2], the client has found no connected
+--            client that might use that value. The record is replaced once all locks of its former
+--            users have expired.
 --          - If ARGV[3] is `outdated`, a different server has acted as this node since the record
 --            was written. The quarantine starts again now.
 --          - Otherwise this client wrote the record and wants to shorten the quarantine. If the
@@ -33,12 +34,12 @@
 --   span    for `joined`, the milliseconds since `SINCE`. The quarantine lasts until this reaches
 --           `max_ttl`. For `expiring`, the milliseconds until the record can be replaced.
 --   uptime  the uptime of the server process in seconds
---   from    the starting point of the quarantine, or empty unless `state` is `joined`:
---           - `known` if it is the time in the existing record, as it is after a durable restart
---           - `start` if the quarantine can be counted from the start of the server process
---           - otherwise a message that explains why it cannot
---           The last two have the prefix `forgot ` if the record named a different process or was
---           outdated.
+--   from    where the quarantine can be counted from. Empty unless `state` is `joined`.
+--           - `known`: from `SINCE` in the existing record, for example after a durable restart
+--           - `start`: from the start of the server process
+--           - any other text: the reason why the start of the server process cannot be used
+--           `start` or the reason has the prefix `forgot ` if the record named a different process
+--           or was outdated.
 
 local info = ARGV[5] or redis.call('INFO')
 local function field(name)
@@ -103,20 +104,21 @@ local function start()
   if cycles and hz and cycles < hz * math.min(uptime, max_ttl / 1000) / 2 then
     return nil, 'the clock was set forward after the server started'
   end
-  -- Add a safety margin of two seconds. Both ends of the uptime are truncated to whole seconds, and
-  -- the uptime starts before the server accepts connections.
+  -- Add a safety margin of two seconds. The server computes its uptime from two timestamps that are
+  -- each truncated to whole seconds, and starts counting before it accepts connections.
   return math.min(now, now - uptime * 1000 + 2000)
 end
 
--- Returns whether to rewrite the record with its current value. The server keeps the tracking entry
--- of a closed connection until the tracked key is written, so every connection would otherwise leak
--- one entry (redis/redis#13867).
+-- Returns whether to rewrite the record with its current value, in order to free stale tracking
+-- entries. The server stores an entry for each connection that tracks a key, and keeps it until the
+-- key is written, even if the connection has closed. Without these rewrites, every connection would
+-- leak one entry (redis/redis#13867).
 --
--- A write makes every connected client check the node again. If no client is tracking keys, the
--- record is rewritten whenever an entry exists. Otherwise a few stale entries are tolerated, and
--- beyond that about one in `clients` new connections rewrites the record. On average this costs
--- less than one check per connection, which also limits the cost if the entries belong to another
--- application.
+-- A rewrite is costly, because it makes every connected client check the node again. If no client
+-- is tracking keys, the record is rewritten whenever an entry exists. Otherwise a few stale entries
+-- are tolerated. Once there are more, each new connection rewrites the record with a probability of
+-- about 1 / `clients`. On average this costs less than one check per connection, which also limits
+-- the cost if the entries belong to another application.
 local function should_sweep()
   local tolerated = 16
   local clients, entries = tonumber(field('tracking_clients')), tonumber(field('tracking_total_items'))
@@ -136,10 +138,11 @@ local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+)
 local from = 'known'
 if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2] then
   -- Replace a record that has a different `max_ttl`. Locks of its former users can last for the old
-  -- `max_ttl`, so first mark the record with a leading zero and an expiry, and wait that long. If
-  -- one of those clients returns in the meantime, whatever its version, it rewrites the record
-  -- without the zero, which also clears the expiry. If no client comes at all, the record expires
-  -- and the next client starts a new one.
+  -- `max_ttl`, so first mark the record and wait that long. The mark is a leading zero on `SINCE`,
+  -- and an expiry of twice the old `max_ttl`. If a former user returns in the meantime, it cancels
+  -- the replacement: every version of quorlock rewrites the record without the zero, which also
+  -- clears the expiry. If no client returns at all, the record expires and the next client writes a
+  -- new one.
   local left = redis.call('PTTL', KEYS[1])
   if left < 0 then
     left = 2 * old_max_ttl
@@ -154,15 +157,15 @@ end
 if old and (not old_process or nodes ~= ARGV[1] or old_max_ttl ~= ARGV[2]) then
   return result('mismatch', old, 0, '')
 elseif old_process ~= process then
-  -- Durable storage covers a restart, but not data that came from another server. A promoted
-  -- replica has its master's record, and reports its master's replication ID as `master_replid2`.
-  -- After a restart from an append-only file, that field is all zeros.
+  -- `durable` waives the quarantine after a restart, but not if the data came from another server.
+  -- A promoted replica has its master's record, and reports its master's replication ID as
+  -- `master_replid2`. After a restart from an append-only file, that field is all zeros.
   local promoted = string.find(field('master_replid2'), '[^0]')
   local restarted = old_process and string.match(old_process, '^[^:]*') ~= field('run_id') and not promoted
   if ARGV[3] ~= 'durable' or not restarted then
     -- The server is new, or was restarted or flushed, so it may have lost locks. The quarantine
-    -- starts now even if this process has lost nothing, because only the clients know whether a
-    -- different process acted as this node before.
+    -- starts now even if this process has lost nothing, because a different process may have acted
+    -- as this node before. Only the clients can know that.
     since = now
     local started, reason = start()
     from = (old_process and 'forgot ' or '') .. (started and 'start' or reason)
@@ -181,16 +184,18 @@ local record = string.format('1 %s %.0f %s %s', process, math.max(since, 0), ARG
 if record ~= old then
   redis.call('SET', KEYS[1], record)
 elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
-  -- The server may be out of memory because of these very entries. It still accepts `DEL`, and then
-  -- lets the script finish its writes. The deleted key never exists, because it would be the queue
-  -- of a lock with an empty name.
+  -- The write may have failed because the stale entries have used up the server's memory. Such a
+  -- server still accepts `DEL`, and once a script has run one write command, it may run others. So
+  -- run a `DEL` that has no effect, and try again. Its key never exists, because it would be the
+  -- queue of a lock with an empty name.
   redis.pcall('DEL', (string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:queue:')))
   redis.pcall('SET', KEYS[1], record)
 end
 if string.find(from, '^forgot ') then
-  -- The new record does not reveal that an earlier one existed, so leave a key for `bootstrap.lua`
-  -- to find. The key is named like a completion record, so that the same ACL permissions cover it,
-  -- but has an empty run ID, so that it cannot collide with one. If the write is not permitted,
+  -- The new record does not reveal that an earlier one existed, so leave a key that tells
+  -- `bootstrap.lua` that this server is not new. The key is named like a job's completion record,
+  -- so that the same ACL permissions cover it. The part of the name that identifies the job's run
+  -- is empty, so it cannot collide with a real completion record. If the write is not permitted,
   -- only this client knows about the data loss.
   redis.pcall('SET', string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' ', '', 'PX', ARGV[2])
 end
