@@ -2,6 +2,9 @@
 //!
 //! Two clients take turns holding a lock while the main script runs. The failover happens at the
 //! script's first fault.
+//!
+//! The clients use lock-lab's `replica` recipe, a single-server `SET NX` lock with a compare-and-
+//! delete script.
 
 use std::time::Duration;
 

@@ -30,6 +30,11 @@ use crate::run::{OnceArgs, time_of, when_and_where};
 /// The output may be out of date by the time you read it. To run a command only if the lock is
 /// free, use `quorlock run --no-wait`.
 #[derive(Args, Debug)]
+// These options are shared with `quorlock run`, where their help describes running a command.
+#[command(
+    mut_arg("once", |arg| arg.help(ONCE_HELP).long_help(None)),
+    mut_arg("once_since", |arg| arg.help(ONCE_SINCE_HELP).long_help(None))
+)]
 pub(crate) struct StatusArgs {
     /// Print one JSON object per line
     #[arg(long)]
@@ -52,6 +57,9 @@ pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Fai
         names => show(redlock, names, args).await,
     })
 }
+
+const ONCE_HELP: &str = "Exit with status 1 unless the run with this run ID has succeeded";
+const ONCE_SINCE_HELP: &str = "Check the most recent scheduled run, given as for `quorlock run`";
 
 /// The ACL permissions that a client needs to acquire and renew a lock.
 const REQUIRED_PERMISSIONS: [&str; 3] = ["+set", "+pexpire", "+pttl"];

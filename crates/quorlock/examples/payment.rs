@@ -160,11 +160,7 @@ mod scenario {
         let charges: BTreeSet<_> = requests.iter().collect();
         println!("{} charges resulted from {} requests to the bank", charges.len(), requests.len());
         assert_eq!(charges.len(), AMOUNTS.len(), "each invoice should have one idempotency key");
-        assert_eq!(
-            requests.len(),
-            AMOUNTS.len() + 2,
-            "both interrupted payments should be retried"
-        );
+        assert_eq!(requests.len(), AMOUNTS.len() + 2, "two payments should be retried");
         assert_eq!(
             lines_with("paid")?.len(),
             AMOUNTS.len(),

@@ -19,8 +19,8 @@ fn statements() -> Vec<&'static str> {
 #[test]
 fn recipes_that_need_servers_match_the_examples_that_ci_runs() {
     let examples = [
-        ("serve", include_str!("../examples/payment.rs")),
         ("start", include_str!("../examples/nightly.rs")),
+        ("serve", include_str!("../examples/payment.rs")),
     ];
     let programs = blocks(RECIPES, "```rust,no_run\n");
     assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");

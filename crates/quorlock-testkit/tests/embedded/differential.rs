@@ -238,19 +238,7 @@ fn random_command(rng: &mut StdRng, shas: &[String]) -> Vec<String> {
             let script = rng.random_range(0..shas.len());
             let numbers = ["1", "2", "3", "1700000000000000", "9007199254740990", "x"];
             let (one, two) = (pick(rng, &numbers), pick(rng, &numbers));
-            let [lock, counter] = [key, other];
-            vec![
-                "EVALSHA",
-                &shas[script],
-                "2",
-                lock,
-                counter,
-                lock_value,
-                ttl,
-                one,
-                two,
-                "86400000",
-            ]
+            vec!["EVALSHA", &shas[script], "2", key, other, lock_value, ttl, one, two, "86400000"]
         }
         22 => vec![pick(rng, &["SETNX", "GETSET"]), key, lock_value],
         24 => vec![

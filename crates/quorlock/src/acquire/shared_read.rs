@@ -1,9 +1,9 @@
 //! Lets the tasks of one handle share a read lock by joining its current lease or attempt.
 //!
-//! A lease accepts new tasks only for a short time, and only until the first task leaves it. After
-//! that, the next task must contact the nodes again, and they deny it if a writer is waiting. A
-//! stream of readers therefore cannot starve a writer, which waits for at most two reads: those
-//! already in progress, and those that joined them.
+//! A lease accepts new tasks for at most one request timeout, and only until the first task leaves
+//! it. After that, the next task must contact the nodes again, and they deny it if a writer is
+//! waiting. A stream of readers therefore cannot starve a writer, which waits for at most two
+//! reads: those already in progress, and those that joined them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -8,6 +8,9 @@
 //!
 //! Delays are measured in multiples of the slowest round trip. A client cannot learn anything
 //! faster than that, and the time depends on its distance from the nodes.
+//!
+//! Keys that remain on a minority of the nodes do no harm, because the other nodes can still form a
+//! quorum.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

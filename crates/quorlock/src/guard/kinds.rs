@@ -21,6 +21,9 @@ use crate::resources::Resources;
 /// ([`Redlock::fenced`](crate::Redlock::fenced)) acquires locks that have one. `Fenced<T>`
 /// dereferences to `T`.
 ///
+/// A fenced guard is a separate type so that a function can require a token by taking a
+/// `&Fenced<Guard>`, and never has to handle a missing one.
+///
 /// Acquiring a fenced lock normally takes one round trip, like any other lock. It takes a second if
 /// the nodes' fencing counters disagree, which usually means that other clients requested the lock
 /// at the same time. The call may then exceed [`wait_for`](crate::LockRequest::wait_for) by up to

@@ -253,6 +253,8 @@ impl Guard {
     /// Extends the lock to `ttl` from now, instead of using the TTL that it was requested with.
     ///
     /// This never shortens the lock, even if `ttl` is less than the remaining validity.
+    /// If `ttl` is longer than the lock's own TTL, later renewals and repairs still keep the keys
+    /// on the nodes for at least as long as the guard is valid.
     ///
     /// # Errors
     ///

@@ -64,6 +64,9 @@ impl HeldLease {
     }
 
     /// Renews the lease on behalf of the renewal task, and repairs its known gaps.
+    ///
+    /// A lock that was requested `without_auto_renew` is repaired too, but only in the first third
+    /// of its TTL, and its deadline does not move.
     pub(crate) async fn extend_and_repair(&self) -> Result<(), Error> {
         let validity = self.spec.validity;
         let validity = if self.is_repair_only() { validity.zero() } else { validity };

@@ -30,7 +30,7 @@ async fn a_release_returns_when_a_quorum_has_replied_and_reports_each_node() {
     assert_eq!(
         report.to_string(),
         "node-0: already gone; node-1: held by another client; node-2: deleted; \
-         node-3: not answered yet; node-4: not answered yet"
+         node-3: no reply yet; node-4: no reply yet"
     );
     assert_eq!(report.deleted(), 1);
     assert!(report.is_confirmed());

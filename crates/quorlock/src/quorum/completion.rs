@@ -4,6 +4,9 @@
 //! because only a successful run writes one. Concluding that there is no record requires replies
 //! from a quorum. The client also waits for the remaining nodes until the request timeout, because
 //! some nodes may have lost the record.
+//!
+//! Requiring the record on a quorum would hide a success if, of three nodes, one was down during
+//! the job and another has since restarted without its data.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

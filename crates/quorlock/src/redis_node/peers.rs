@@ -76,6 +76,10 @@ impl<'a> Peer<'a> {
     /// version of quorlock keeps the `:other:new` suffix even after it has written its own
     /// `max_ttl`, so such a peer may be that client and has to block the change. Otherwise, the two
     /// clients would overwrite each other's record indefinitely.
+    ///
+    /// In general, a peer blocks the change if it uses the record's value, or if it uses a third
+    /// value and may hold a lock. An older version does not show its value, so it blocks the change
+    /// unless its name ends in `:other:new`.
     pub(crate) fn blocks_change(self, from: &str, to: &str, was_restored: bool) -> bool {
         match self.max_ttl {
             Some(max_ttl) => max_ttl == from || (self.may_hold && max_ttl != to),

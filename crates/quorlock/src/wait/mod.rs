@@ -49,8 +49,9 @@ use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{CloseSignal, Entropy};
 
-/// A handle that has waited for less takes no place in the queue of a node: few wait then, and they
-/// are faster without it.
+/// How long a handle waits before it joins a node's queue. Shorter waits mean that few clients are
+/// waiting, and those are faster without the queue. A handle joins immediately if it had to sleep
+/// in the queue the previous time.
 const JOIN_QUEUE_AFTER: Duration = Duration::from_millis(100);
 
 /// Why the next request is sent.

@@ -24,7 +24,8 @@ use crate::settings::NO_QUORUM_LIMIT;
 const SHORTEST_SLOT: Duration = Duration::from_millis(1);
 /// After this many acquires without a competitor, none is expected any more.
 const CALM: u32 = 16;
-/// After this long without the lock, a handle expects no competitor either.
+/// A handle forgets its competitors after this long without the lock. Two handles therefore keep
+/// alternating only if each acquires the lock at least once a minute.
 const MEMORY: Duration = Duration::from_secs(60);
 /// The most slots that one collision adds, as a power of two.
 const MAX_COLLISIONS: u32 = 3;

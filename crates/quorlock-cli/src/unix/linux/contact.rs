@@ -59,6 +59,9 @@ impl Contact {
     }
 
     /// Returns the environment variables that tell the command about both channels.
+    ///
+    /// The deadline is passed as a path, so every descendant of the command can read it without
+    /// inheriting a file descriptor.
     pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
         let path = match self {
             Self::ThreadName { path, .. } => path,

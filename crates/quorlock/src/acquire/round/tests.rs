@@ -209,7 +209,7 @@ async fn a_fenced_attempt_requests_a_counter_from_every_node() {
 #[tokio::test(start_paused = true)]
 async fn nodes_are_not_blamed_when_the_process_was_paused() {
     for (paused_for, expected) in
-        [(Duration::ZERO, "no answer"), (7_050 * MS, "paused for at least 7.0s")]
+        [(Duration::ZERO, "no reply"), (7_050 * MS, "paused for at least 7.0s")]
     {
         let (nodes, scripted) = nodes(3);
         scripted.iter().for_each(|node| node.plan(Verb::Acquire, [None]));

@@ -120,7 +120,7 @@ async fn fast_clocks_on_a_majority_fail_the_renewal_without_losing_the_lease() {
         let (ahead, others) = errors.split_at(3);
         assert_eq!(kinds(ahead), [NodeErrorKind::ClockRanAhead; 3]);
         assert_eq!(kinds(others), vec![NodeErrorKind::KeyGone; gone]);
-        assert!(errors[0].to_string().contains("check the clock"), "{}", errors[0]);
+        assert!(errors[0].to_string().contains("check this node's clock"), "{}", errors[0]);
     }
 }
 

@@ -168,7 +168,9 @@ impl Worker {
             Err(Error::TooLate { .. }) => "too late",
             Err(Error::Lost { .. }) => "lost",
             Err(error) => {
-                return self.store.report_unexpected(format!("{}: {operation}: {error}", self.name));
+                return self
+                    .store
+                    .report_unexpected(format!("{}: {operation}: {error}", self.name));
             }
         };
         self.store.count(format!("{operation}: {what}"));

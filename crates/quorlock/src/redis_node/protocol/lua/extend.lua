@@ -13,6 +13,9 @@
 --   { 0, -2 }    At least one key is missing, and none holds a different value. Nothing was
 --                changed.
 --   { -1, -2 }   At least one key holds a different value. Nothing was changed.
+--
+-- `SET IFEQ` cannot replace this script, because it could shorten the TTL that another renewal has
+-- set, and it does not report the remaining time.
 
 local locks = ARGV[3] and #KEYS / 2 or #KEYS
 local missing = false

@@ -115,10 +115,10 @@ end
 -- leak one entry (redis/redis#13867).
 --
 -- A rewrite is costly, because it makes every connected client check the node again. If no client
--- is tracking keys, the record is rewritten whenever an entry exists. Otherwise a few stale entries
--- are tolerated. Once there are more, each new connection rewrites the record with a probability of
--- about 1 / `clients`. On average this costs less than one check per connection, which also limits
--- the cost if the entries belong to another application.
+-- is tracking keys, the record is rewritten whenever an entry exists. Otherwise up to 16 stale
+-- entries are tolerated. Once there are more, each new connection rewrites the record with a
+-- probability of about 1 / `clients`. On average this costs less than one check per connection,
+-- which also limits the cost if the entries belong to another application.
 local function should_sweep()
   local tolerated = 16
   local clients, entries = tonumber(field('tracking_clients')), tonumber(field('tracking_total_items'))

@@ -18,6 +18,9 @@
 --   { 0, -2 }    `extend` only: the lease is missing on at least one key.
 --   { -1, -2 }   At least one key holds something other than a read lock.
 --   { -2, 0 }    The membership record or the server process has changed.
+--
+-- A request that arrives after its release leaves an entry for at most one TTL, which delays
+-- writers but admits nobody.
 
 local is_new = ARGV[3] == 'acquire'
 local locks = (ARGV[4] and #KEYS - 1 or #KEYS) / (is_new and 2 or 1)
