@@ -212,8 +212,8 @@
 
 // This is the path of an uncontended lock through the source, from the call to the socket:
 //
-// 1. `redlock/`: `Redlock::lock` creates a request.
-// 2. `request/`: awaiting the request validates its options.
+// 1. `redlock.rs`: `Redlock::lock` creates a request.
+// 2. `request.rs`: awaiting the request validates its options (`request/options.rs`).
 // 3. `acquire/mod.rs`: `Client::lock` makes an attempt. If the attempt fails, it waits (`wait/`)
 //    and tries again.
 // 4. `acquire/attempt.rs`: the attempt generates a lock value and starts a round.

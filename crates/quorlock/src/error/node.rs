@@ -146,7 +146,8 @@ pub enum NodeErrorKind {
     /// The connection broke before the reply arrived. The node may have executed the command.
     Disconnected,
     /// The node rejected the command for a temporary reason, for example because it is out of
-    /// memory, loading its data or read-only. The command had no effect.
+    /// memory, loading its data or read-only. The command had no effect, unless a script
+    /// failed partway through.
     Refused,
     /// The node rejected the command, and will keep doing so until its configuration or this
     /// client's changes.
