@@ -93,8 +93,8 @@ impl WaitArgs {
     }
 }
 
-/// Awaits `lock`. If that takes long and [someone is likely to read](is_read) standard error,
-/// prints one message that names the lock's holder or the unavailable nodes.
+/// Awaits `lock`. If that takes long and [someone is likely to read](is_stderr_watched) standard
+/// error, prints one message that names the lock's holder or the unavailable nodes.
 pub(crate) async fn with_progress<T>(
     redlock: &Redlock,
     names: &[String],

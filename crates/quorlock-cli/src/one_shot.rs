@@ -35,8 +35,8 @@ pub(crate) fn is_descriptor(path: &Path) -> bool {
 /// Runs `operation`, which may block on `file` until another process acts. A termination signal
 /// ends the wait by terminating this process, so call this only while no lock is held.
 ///
-/// If the wait is long and [someone is likely to read](is_read) standard error, prints what it is
-/// waiting for.
+/// If the wait is long and [someone is likely to read](is_stderr_watched) standard error, prints
+/// what it is waiting for.
 pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> T + Send) -> T {
     #[cfg(target_os = "linux")]
     let signals = crate::unix::signals::InitSignals::catch();

@@ -38,8 +38,9 @@ pub(crate) fn escape_controls(text: &str) -> String {
     escaped(text, |char| char.escape_default().to_string())
 }
 
-/// Serializes `value` and escapes the same characters as [`escape_controls`], using JSON escapes so that the
-/// value is unchanged. JSON itself requires escapes only for control characters below U+0020.
+/// Serializes `value` and escapes the same characters as [`escape_controls`], using JSON escapes so
+/// that the value is unchanged. JSON itself requires escapes only for control characters below
+/// U+0020.
 pub(crate) fn plain_json(value: &serde_json::Value) -> String {
     escaped(&value.to_string(), |char| format!("\\u{:04x}", u32::from(char)))
 }

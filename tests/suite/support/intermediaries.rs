@@ -1,7 +1,7 @@
 //! TCP servers that sit between a client and a node.
 //!
-//! [`Interceptor`] replies to some commands itself, like a proxy or a managed service. [`Forwarder`]
-//! can be pointed at a different server, like a host name whose address changes.
+//! [`Interceptor`] replies to some commands itself, like a proxy or a managed service.
+//! [`Forwarder`] can be pointed at a different server, like a host name whose address changes.
 
 use quorlock_testkit::Cluster;
 use std::io;

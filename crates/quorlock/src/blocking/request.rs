@@ -108,7 +108,7 @@ impl BlockingLockRequest {
     /// Takes part in a leader election with the settings of this request, and calls `work` whenever
     /// this process is the leader.
     ///
-    /// This behaves like the handle's [`lead`](super::BlockingRedlock::lead) method. See
+    /// This behaves like the handle's [`lead`](super::Redlock::lead) method. See
     /// [`LockRequest::lead`](crate::LockRequest::lead) for the effect of each setting.
     ///
     /// # Errors

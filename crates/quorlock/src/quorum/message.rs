@@ -228,8 +228,8 @@ pub enum Reply {
         /// How many keys contain a different value.
         others: usize,
     },
-    /// A rollback ([`Verb::Undo`]) found no keys from its attempt, and another client holds at least
-    /// one of them.
+    /// A rollback ([`Verb::Undo`]) found no keys from its attempt, and another client holds at
+    /// least one of them.
     Occupied {
         /// The holder of the first such key, identified by the part of its value before the secret.
         by: Vec<u8>,
