@@ -117,7 +117,7 @@ impl Counters {
 ///
 /// impl Store {
 ///     /// Returns whether the write was accepted. The comparison and the write must be
-///     /// atomic, so put a shared store with_prefix a mutex or in its own task.
+///     /// atomic, so put a shared store behind a mutex or in its own task.
 ///     fn write(&mut self, value: &str, token: FencingToken) -> bool {
 ///         if self.highest.is_some_and(|highest| token < highest) {
 ///             return false;
