@@ -56,7 +56,8 @@ impl ConfirmArgs {
 ///
 /// A server that has just started may have lost locks that clients still hold. It therefore refuses
 /// new locks until those have expired, which takes 60 seconds by default (the max_ttl setting).
-/// This command skips that quarantine by declaring that the servers have never held a lock.
+/// This command skips that quarantine by declaring that the servers have never held a lock. It
+/// then prints each node's status, which is `voting` if the node grants new locks.
 ///
 /// Run it once, after starting new servers for the first time. Never put it in a script that also
 /// runs after a restart or power failure, because two clients could then hold the same lock. If in

@@ -133,11 +133,18 @@ pub(crate) fn describe(error: &Error) -> String {
     }
 }
 
+/// Replaces the library's advice that locks are renewed automatically, which is not true of `hold`.
+const TTL_ADVICE: &str = "Use a shorter TTL. The work can outlast it, because `quorlock run` \
+     renews its own lock, and `quorlock extend` renews a lock from `quorlock hold`";
+
 /// Returns the message for invalid input, in terms of the CLI's options and settings.
 pub(crate) fn describe_input(error: &InvalidInput) -> String {
     match error {
-        InvalidInput::TtlAboveMax { .. } | InvalidInput::TtlTooLong { .. } => {
-            format!("{error}. Only `quorlock hold` needs manual renewal, with `quorlock extend`")
+        InvalidInput::TtlAboveMax { ttl, max_ttl } => {
+            format!("a TTL of {ttl:?} exceeds `max_ttl`, which is {max_ttl:?}. {TTL_ADVICE}")
+        }
+        InvalidInput::TtlTooLong { ttl } => {
+            format!("a TTL of {ttl:?} is too long: the maximum is 2^53 ms. {TTL_ADVICE}")
         }
         InvalidInput::MaxHoldTooShort { max_hold } => {
             format!("a `--max-hold` of {max_hold:?} is too short: the minimum is 1 ms")
@@ -186,7 +193,8 @@ pub(crate) fn with_login_advice<'a>(
             && ["NOAUTH", "WRONGPASS"].iter().any(|code| without_node(error).contains(code))
     };
     if errors.into_iter().any(is_failed_login) {
-        message + ". The CLI's settings are `username` and `password_file`"
+        message
+            + ". To log in with the CLI, you can use the `username` and `password_file` settings"
     } else {
         message
     }

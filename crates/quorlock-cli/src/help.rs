@@ -318,7 +318,10 @@ fn render_section(kind: &str, title: &str, section: &Section, out: &mut Vec<u8>)
 /// Renders the usage, description and options of a subcommand, leaving out the global options.
 fn render_subcommand(mut command: Command, out: &mut Vec<u8>) -> io::Result<()> {
     let usage = command.render_usage().to_string();
-    render_heading("SS", usage.trim_start_matches("Usage: "), out)?;
+    // A roff heading cannot span lines, so each form of the usage gets its own heading.
+    for form in usage.trim_start_matches("Usage: ").lines() {
+        render_heading("SS", form.trim(), out)?;
+    }
     let page = Man::new(command.mut_args(|arg| {
         let is_common = arg.is_global_set() || arg.get_id() == "help";
         arg.hide(is_common)

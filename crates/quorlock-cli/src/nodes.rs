@@ -82,6 +82,9 @@ pub(crate) struct WaitArgs {
     ///
     /// By default, quorlock waits indefinitely while another client holds the lock, but gives up
     /// after 10 seconds if too few nodes are available.
+    ///
+    /// If the lock is still held after DURATION, quorlock exits with status 75. `quorlock run`
+    /// prints no error message in that case, because cron would email it.
     #[arg(short, long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
 }
@@ -126,7 +129,14 @@ async fn wait_reason(redlock: &Redlock, names: &[String]) -> Option<String> {
             .iter()
             .map(|(node, status)| format!("{node}: {}", describe_status(status)))
             .collect();
-        return Some(format!("too few nodes grant locks. Failures: {}", missing.join("; ")));
+        let is_only_quarantine =
+            nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }));
+        let summary = if is_only_quarantine {
+            "a quarantine is normal after a server is started or flushed"
+        } else {
+            "too few nodes are ready to grant locks"
+        };
+        return Some(format!("{summary} ({})", missing.join("; ")));
     }
     let holders = redlock.holders(names).await.ok()?.by_quorum;
     let held = holders.iter().map(|holder| format!("`{}` is held by {holder}", holder.resource));

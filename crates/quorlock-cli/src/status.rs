@@ -20,7 +20,8 @@ use crate::run::{OnceArgs, time_of, when_and_where};
 /// Show lock holders, completed jobs, or the status of the nodes
 ///
 /// For each NAME, shows who holds the lock, for how much longer, and on how many nodes. Without a
-/// NAME, shows whether each node grants new locks, and fails if too few do.
+/// NAME, shows each node's status, which is `voting` if the node grants new locks, and fails if too
+/// few nodes do.
 ///
 /// For jobs started with `quorlock run --once` or `--once-since`, it also shows the most recent
 /// date for which the job succeeded. With --json, it lists every such date in the last 35 days. To

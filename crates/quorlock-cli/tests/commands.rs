@@ -139,6 +139,18 @@ async fn a_lost_lock_is_reported_once_and_its_lease_removed() {
 }
 
 #[tokio::test]
+async fn an_expired_lease_is_reported_as_expired() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--ttl", "1s", "--lease", "a.lease", "a"]).await, success(""));
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    for subcommand in ["extend", "release"] {
+        let (code, _, err) = host.run(&[subcommand, "--lease", "a.lease"]).await;
+        assert!(code == 124 && err.contains("was lost: its lease expired"), "{err}");
+    }
+    assert!(!host.directory.path().join("a.lease").exists());
+}
+
+#[tokio::test]
 async fn a_lease_is_kept_when_it_is_used_with_other_settings() {
     let (host, other) = (Host::ready().await, Host::ready().await);
     assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
@@ -382,7 +394,7 @@ async fn without_a_quorum_commands_exit_with_69_and_keep_the_lease() {
         &["release", "--lease", "a.lease"],
     ] {
         let (code, _, err) = host.run(args).await;
-        assert!(code == 69 && err.contains("2 of 3 nodes are needed. Check the nodes"), "{err}");
+        assert!(code == 69 && err.contains("at least 2 of 3 nodes. Check the nodes"), "{err}");
     }
     assert!(host.directory.path().join("a.lease").exists());
 }
@@ -444,6 +456,10 @@ async fn the_manual_and_the_completions_are_complete() {
         let heading = heading.to_uppercase();
         let is_there = |line: &str| line.replace('"', "") == format!(".SH {heading}");
         assert!(page.lines().any(is_there), "{heading}: {page}");
+    }
+    // A quoted roff argument cannot span lines.
+    for heading in page.lines().filter(|line| line.starts_with(".SS")) {
+        assert_eq!(heading.starts_with(".SS \""), heading.ends_with('"'), "{heading}");
     }
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         assert!(printed(&["completions", shell]).await.contains("bootstrap"), "{shell}");

@@ -161,7 +161,7 @@ fn format_finding(finding: &Finding, total_nodes: usize, use_color: bool) -> Vec
     };
     let has_same_detail = nodes.iter().all(|node| node.detail == nodes[0].detail);
     if has_same_detail && nodes.len() == total_nodes && total_nodes > 1 {
-        add("each node", &nodes[0].detail);
+        add("every node", &nodes[0].detail);
     } else {
         nodes.iter().for_each(|node| add(&node.node, &node.detail));
     }

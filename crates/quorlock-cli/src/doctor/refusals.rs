@@ -280,8 +280,9 @@ pub(crate) fn access_denied(message: &str, node: &Node, facts: &Facts) -> Option
     let contains_any = |parts: &[&str]| parts.iter().any(|part| message.contains(part));
     if contains_any(&["WRONGPASS", "NOAUTH"]) {
         let has_password = node.access.has_password;
-        let what = if has_password { "rejects the password" } else { "requires a password" };
-        let why = "Clients cannot use the node unless they log in.";
+        let what =
+            if has_password { "rejected the username or password" } else { "requires a password" };
+        let why = "A node does not count toward the quorum if the client cannot log in to it.";
         let fix = "check the `username` and `password_file` settings, or the node's URL";
         return Some(Problem::new("password", Severity::Error, what, why, fix));
     }

@@ -49,9 +49,9 @@ fn on_one_host(node: &Node, facts: &Facts) -> Option<Problem> {
     (nodes_on_host > 1 && loses_quorum).then(|| {
         // Several nodes on localhost are normal during development.
         let severity = if is_loopback(own) { Severity::Note } else { Severity::Warning };
-        let why = "If that host fails, too few nodes remain to form a quorum.";
+        let why = "A failure of the shared host would leave too few nodes for a quorum.";
         let fix = "in production, run each node on a separate host";
-        Problem::new("one-host", severity, "shares a host with other nodes", why, fix)
+        Problem::new("one-host", severity, "is on the same host as another node", why, fix)
     })
 }
 

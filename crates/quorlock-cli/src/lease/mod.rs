@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use quorlock::{Error, LockRequest};
+use quorlock::{Error, LockRequest, LostReason};
 use tokio::time::timeout;
 
 use self::file::{Destination, Record, StoredLease};
@@ -125,13 +125,13 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
         let guard = match redlock.resume_lease(&stored.record.lease).await {
             Ok(guard) => guard,
             Err(error) => {
-                return Err(
-                    mismatch(&error, &stored.record, &settings).unwrap_or_else(|| error.into())
-                );
+                return Err(mismatch(&error, &stored.record, &settings)
+                    .unwrap_or_else(|| lease_failure(error)));
             }
         };
-        guard.extend().await?;
-        stored.replace(&Record { lease: guard.into_lease()?, origin: stored.record.origin.clone() })
+        guard.extend().await.map_err(lease_failure)?;
+        let lease = guard.into_lease().map_err(lease_failure)?;
+        stored.replace(&Record { lease, origin: stored.record.origin.clone() })
     })
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
     let mut may_be_held = false;
     let released = with_handle(&cluster, async |redlock| {
         match redlock.resume_lease(&stored.record.lease).await {
-            Ok(guard) => guard.release().await?,
+            Ok(guard) => guard.release().await.map_err(lease_failure)?,
             Err(error) => {
                 if let Some(failure) = mismatch(&error, &stored.record, &settings) {
                     may_be_held = true;
@@ -153,7 +153,7 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
                 }
                 // Delete the key from any reachable nodes instead of leaving it to expire.
                 redlock.release_lease(&stored.record.lease).await?;
-                return Err(error.into());
+                return Err(lease_failure(error));
             }
         };
         Ok(())
@@ -164,6 +164,22 @@ pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Fa
         stored.remove()?;
     }
     released
+}
+
+/// Converts an error from `extend` or `release`. The library describes an expired lock as a failed
+/// renewal, which would be misleading here because nothing renews a lease automatically.
+fn lease_failure(error: Error) -> Failure {
+    match &error {
+        Error::Lost { resources, reason: LostReason::Expired, .. } => Failure::new(
+            Code::Lost,
+            format!(
+                "the lock on {resources} was lost: its lease expired. Stop the work, and check \
+                 what it has already done before you retry. Next time, run `quorlock extend` \
+                 sooner, or pass a longer `--ttl` to `quorlock hold`"
+            ),
+        ),
+        _ => error.into(),
+    }
 }
 
 const RETRY_ADVICE: &str =

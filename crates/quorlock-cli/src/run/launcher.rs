@@ -20,7 +20,7 @@ use crate::failure::Code;
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::{format, say};
 use crate::run::link::{Link, Notice, Outcome, Report, send_setup};
-use crate::run::shutdown::{LAUNCHER_MARGIN, pause_message, time_to_kill};
+use crate::run::shutdown::{LAUNCHER_MARGIN, LOSS_ADVICE, pause_message, time_to_kill};
 use crate::run::{RunArgs, supervisor};
 use crate::unix::lock_info::{ValidUntil, callers};
 use crate::unix::signals::{self, boot_time};
@@ -168,7 +168,9 @@ impl Launcher {
     fn kill_and_report(&self, tree: Tree, why: &str) -> Outcome {
         tree.kill_all(|| all_exited(tree));
         let names = &self.names;
-        say(format_args!("{names}: terminated the command because the lock was lost: {why}"));
+        say(format_args!(
+            "{names}: terminated the command because the lock was lost: {why}. {LOSS_ADVICE}"
+        ));
         Outcome::Terminated(Code::Lost as u8)
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct Lock {
     pub(crate) events: EventWatcher,
     /// The most recently published deadline.
     deadline: Option<Instant>,
-    /// Why the lock could not be renewed, for the error message.
+    /// Why the lock could not be renewed, as a suffix for the error message.
     pub(crate) loss_reason: Option<String>,
 }
 
@@ -173,16 +173,17 @@ impl EventWatcher {
         let _ = self.subscribe().wait_for(kind).await;
     }
 
-    /// Describes why the most recent renewal failed. Returns `None` if it did not fail.
+    /// Describes why the most recent renewal failed, as a suffix that starts with punctuation.
+    /// Returns `None` if the renewal did not fail.
     pub(crate) fn failure_reason(&self) -> Option<String> {
         match &*self.0.borrow() {
             LockEvent::Failed(failures) if failures.is_empty() => {
-                Some("the nodes replied too late".to_owned())
+                Some("; the nodes replied too late".to_owned())
             }
             LockEvent::Failed(failures) => {
                 // Unlike `Display`, `Debug` includes the underlying cause, such as an I/O error.
                 let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
-                Some(with_login_advice(format!("node errors: {}", list.join("; ")), failures))
+                Some(with_login_advice(format!(". Failures: {}", list.join("; ")), failures))
             }
             _ => None,
         }

@@ -17,6 +17,9 @@ const KILL_TIME_PER_PROCESS: Duration = Duration::from_millis(1);
 /// The shortest validity that leaves enough time to start and terminate a command.
 pub(crate) const MIN_VALIDITY: Duration = Duration::from_millis(200);
 
+/// The last sentence of every message about a command that was terminated because of a lost lock.
+pub(crate) const LOSS_ADVICE: &str = "Check what the command has already done before you retry";
+
 /// How the command exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CommandExit {

@@ -21,7 +21,7 @@ use crate::run::command::Children;
 use crate::run::link::{Link, Outcome, Report, receive_descriptors};
 use crate::run::listener::Listener;
 use crate::run::lock::{EventWatcher, Lock, handle};
-use crate::run::shutdown::{Cause, CommandExit};
+use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE};
 use crate::run::{RunArgs, watch};
 use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
 use crate::unix::system::Signals;
@@ -170,8 +170,10 @@ impl Supervisor {
             }
             Ok(Ok(exit)) => release(lock.guard, exit).await,
             Ok(Err(cause)) => {
-                let why = lock.loss_reason.filter(|_| matches!(cause, Cause::Lost(_)));
-                let why = why.map(|why| format!("; {why}")).unwrap_or_default();
+                let why = match (cause, lock.loss_reason.unwrap_or_default()) {
+                    (Cause::Lost(_), why) => format!("{why}. {LOSS_ADVICE}"),
+                    _ => String::new(),
+                };
                 say(format_args!(
                     "{}: terminated the command because {cause}{why}",
                     self.args.quoted_names()

@@ -178,7 +178,7 @@ impl Watch<'_> {
     /// Saves the reason why the lock is expiring, because the nodes may recover before it is
     /// printed.
     fn record_loss(&mut self) {
-        let paused = self.shutdown.pause_message(boot_time());
+        let paused = format!("; {}", self.shutdown.pause_message(boot_time()));
         self.lock
             .loss_reason
             .get_or_insert_with(|| self.lock.events.failure_reason().unwrap_or(paused));

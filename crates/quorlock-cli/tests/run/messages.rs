@@ -7,7 +7,8 @@ use rustix::process::Signal;
 use crate::screen::Screen;
 use crate::support::{Nodes, Process, Started, text, until};
 
-/// Runs a command under a lock with a short TTL, calls `cause_loss`, and returns the error message.
+/// Runs a command under a lock with a short TTL, calls `cause_loss`, and returns the error message
+/// without the advice at its end.
 fn loss_message(nodes: &Nodes, name: &str, cause_loss: impl FnOnce(&mut Started)) -> String {
     let script =
         format!("exec \"$QUORLOCK\" run --ttl 1s {name} -- sh -c 'echo ready; sleep 60' 2>&1");
@@ -17,7 +18,8 @@ fn loss_message(nodes: &Nodes, name: &str, cause_loss: impl FnOnce(&mut Started)
     assert_eq!(run.wait().code(), Some(124));
     let message = run.line();
     assert!(message.starts_with(&format!("quorlock: `{name}`: ")), "{message}");
-    message
+    let advice = ". Check what the command has already done before you retry";
+    message.strip_suffix(advice).expect(&message).to_owned()
 }
 
 #[test]
@@ -30,6 +32,7 @@ fn the_loss_message_lists_the_error_of_each_node() {
         });
     });
     assert_eq!(deleted.matches(": the key is gone").count(), 3, "{deleted}");
+    assert!(deleted.contains(". Failures: "), "{deleted}");
     let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
     assert_eq!(frozen.matches("no reply within the request timeout").count(), 3, "{frozen}");
 }
@@ -75,7 +78,7 @@ fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
     holder.wait();
     nodes.freeze_only(&[0, 2, 4]);
     wait("\"$QUORLOCK\" run deploy -- true")
-        .wait_for("waiting: too few nodes grant locks. Failures: ");
+        .wait_for("waiting: too few nodes are ready to grant locks (");
 }
 
 #[test]

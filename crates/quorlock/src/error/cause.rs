@@ -24,7 +24,9 @@ pub(super) fn describe_no_quorum(
     total: usize,
     failures: &[NodeError],
 ) -> String {
-    let summary = format!("no quorum for {resources}: {needed} of {total} nodes are needed");
+    let summary = format!(
+        "no quorum for {resources}: the request must succeed on at least {needed} of {total} nodes"
+    );
     let other_failures = failures.iter().filter(|failure| cause(failure).is_none()).count();
     // A misconfigured node is not the cause if fixing it would still leave no quorum.
     match leading_causes(failures) {
@@ -68,7 +70,7 @@ mod tests {
         let wrong = || failure(NodeErrorKind::Misconfigured, "WRONGPASS invalid password");
         let down = || failure(NodeErrorKind::Down, "Connection refused");
         let describe = |failures: &[NodeError]| describe_no_quorum(&"a".into(), 2, 3, failures);
-        let summary = "no quorum for `a`: 2 of 3 nodes are needed";
+        let summary = "no quorum for `a`: the request must succeed on at least 2 of 3 nodes";
         for failures in [[wrong(), wrong()], [down(), wrong()]] {
             assert_eq!(describe(&failures), format!("authentication failed: {summary}"));
         }

@@ -119,9 +119,8 @@ impl ExpectedMembership {
             let (own, theirs): (Vec<_>, Vec<_>) =
                 (own.split(',').collect(), nodes.split(',').collect());
             all.push(format!(
-                "the node lists differ, with {} here and {} in its membership record: give all clients the same URLs or the same `node_names`",
-                only_in(&own, &theirs),
-                only_in(&theirs, &own)
+                "{}: give all clients the same URLs or the same `node_names`",
+                list_difference(&own, &theirs)
             ));
         }
         let delete = || {
@@ -134,10 +133,21 @@ impl ExpectedMembership {
     }
 }
 
-/// Lists the names that are in `names` but not in `others`.
-fn only_in(names: &[&str], others: &[&str]) -> String {
+/// Describes how this client's node list differs from the list in a membership record.
+fn list_difference(own: &[&str], recorded: &[&str]) -> String {
+    let difference = match (only_in(own, recorded), only_in(recorded, own)) {
+        (Some(extra), Some(missing)) => format!("has {extra} instead of {missing}"),
+        (Some(extra), None) => format!("also has {extra}"),
+        (None, Some(missing)) => format!("is missing {missing}"),
+        (None, None) => "has the same nodes in a different form".to_owned(),
+    };
+    format!("compared with the membership record, this client's node list {difference}")
+}
+
+/// Lists the names that are in `names` but not in `others`. Returns `None` if there are none.
+fn only_in(names: &[&str], others: &[&str]) -> Option<String> {
     let only: Vec<_> = names.iter().copied().filter(|name| !others.contains(name)).collect();
-    if only.is_empty() { "no additional nodes".to_owned() } else { only.join(",") }
+    (!only.is_empty()).then(|| only.join(","))
 }
 
 /// What happens to a node's keys when it restarts.
@@ -210,13 +220,18 @@ mod tests {
         for (marker, expected) in [
             (
                 "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
-                "the node lists differ, with localhost:7001/0 here and 127.0.0.1:7001/0 in its membership \
-                 record: give all clients the same URLs or the same `node_names`",
+                "compared with the membership record, this client's node list has localhost:7001/0 \
+                 instead of 127.0.0.1:7001/0: give all clients the same URLs or the same `node_names`",
             ),
             (
                 "1 run:id 5 60000 b:1/0",
-                "the node lists differ, with localhost:7001/0 here and no additional nodes in its membership \
-                 record: give all clients the same URLs or the same `node_names`",
+                "compared with the membership record, this client's node list also has \
+                 localhost:7001/0: give all clients the same URLs or the same `node_names`",
+            ),
+            (
+                "1 run:id 5 60000 b:1/0,c:1/0,localhost:7001/0",
+                "compared with the membership record, this client's node list is missing c:1/0: \
+                 give all clients the same URLs or the same `node_names`",
             ),
             (
                 "1 run:id 5 30000 b:1/0,localhost:7001/0",

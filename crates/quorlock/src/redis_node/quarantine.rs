@@ -441,7 +441,8 @@ impl JoinReply {
             _ if self.uptime < max_ttl
                 && self.uptime < self.intact_for + Duration::from_secs(5) =>
             {
-                format!("its server started {} s before the last check", self.uptime.as_secs())
+                let uptime = self.uptime.as_secs();
+                format!("its server started {uptime} s before this client last read its uptime")
             }
             _ if self.uptime < max_ttl => {
                 let unused = self.uptime.saturating_sub(self.intact_for).as_secs();
