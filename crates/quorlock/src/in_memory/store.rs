@@ -280,6 +280,7 @@ impl Keyspace {
             Verb::Dequeue { .. } => Reply::Released { deleted: 0, others: 0 },
             Verb::Look => {
                 let record = keys.first().and_then(|key| self.records.get(key));
+                let record = record.filter(|(_, until)| now <= *until);
                 Reply::Found(record.map(|(record, _)| Arc::clone(record)))
             }
             Verb::Record => {

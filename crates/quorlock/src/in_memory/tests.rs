@@ -257,3 +257,18 @@ fn a_lock_outlives_its_runtime_for_one_ttl_at_most() {
         assert!(redlock.try_lock("a").await.unwrap().is_some());
     });
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_completion_record_expires_after_35_days() -> Result<(), Error> {
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    let redlock = Redlock::in_memory();
+    let is_recorded = async || redlock.successes("a", ["1"]).await.map(|found| !found.is_empty());
+    redlock.lock("a").await?.record_success("1").await?;
+    sleep(35 * DAY - SECOND).await;
+    assert!(is_recorded().await?);
+    sleep(2 * SECOND).await;
+    assert!(!is_recorded().await?, "a lookup must not prolong the record");
+    let again = redlock.lock("a").run_once("1", async { Ok::<_, ()>(()) }).await?;
+    assert!(again.is_some() && is_recorded().await?);
+    Ok(())
+}
