@@ -11,7 +11,7 @@ use std::error::Error;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use quorlock::Redlock;
+use quorlock::{JobOutcome, Redlock};
 
 #[tokio::main]
 async fn start() -> Result<ExitCode, Box<dyn Error>> {
@@ -19,11 +19,11 @@ async fn start() -> Result<ExitCode, Box<dyn Error>> {
     let redlock =
         Redlock::builder([std::env::var("QUORLOCK_NODES")?]).program("nightly").build()?;
     let lock = redlock.lock("cron:nightly").max_hold(Duration::from_secs(3600));
-    let result = lock.run_once(&date, job(&date)).await;
+    let result = lock.run_job(&date, job(&date)).await;
     redlock.close(Duration::from_secs(10)).await.ok();
     match result {
-        Ok(None) => {} // The job has already succeeded for this date.
-        Ok(Some(output)) => output?,
+        Ok(JobOutcome::Failed(error)) => return Err(error.into()),
+        Ok(_) => {} // The job has succeeded for this date, either now or earlier.
         Err(error) if error.is_worth_retrying() => {
             eprintln!("{error}");
             return Ok(ExitCode::from(75));

@@ -271,7 +271,7 @@ impl Builder {
         self
     }
 
-    /// Sets the program name that [`run_once`](crate::LockRequest::run_once) stores in its
+    /// Sets the program name that [`run_job`](crate::LockRequest::run_job) stores in its
     /// completion records.
     ///
     /// This detects two programs that accidentally use the same job name. If one of them finds a

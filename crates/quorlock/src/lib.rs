@@ -93,19 +93,19 @@
 //!
 //! ## Run a job once across several hosts
 //!
-//! [`run_once`](LockRequest::run_once) records on the nodes that a run has succeeded, and skips
+//! [`run_job`](LockRequest::run_job) records on the nodes that a run has succeeded, and skips
 //! the work from then on. If the work fails or its host dies, another host runs it, so the work
 //! must be safe to retry.
 //!
 //! ```
-//! # #[tokio::main] async fn main() -> Result<(), quorlock::Error> {
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let redlock = quorlock::Redlock::in_memory();
 //! # async fn backup() -> std::io::Result<()> { Ok(()) }
-//! let first = redlock.lock("backup").run_once("2026-12-24", backup()).await?;
-//! assert!(matches!(first, Some(Ok(()))));
+//! // The first `?` handles errors of the lock, and the second handles errors of `backup`.
+//! redlock.lock("backup").run_job("2026-12-24", backup()).await?.into_result()?;
 //!
-//! let second = redlock.lock("backup").run_once("2026-12-24", backup()).await?;
-//! assert!(second.is_none());
+//! let again = redlock.lock("backup").run_job("2026-12-24", backup()).await?;
+//! assert!(matches!(again, quorlock::JobOutcome::AlreadyDone));
 //! # Ok(()) }
 //! ```
 //!
@@ -289,6 +289,7 @@ pub use crate::retry::Retry;
 #[deprecated(note = "renamed to `NodeStatus`")]
 pub use crate::node_status::NodeStatus as Standing;
 pub use crate::work::Term;
+pub use crate::work::outcome::JobOutcome;
 
 // The next two modules render pages of the manual. Markdown uses the first definition of a link, so
 // the definitions here replace the pages' links to files, which rustdoc cannot follow.
@@ -310,7 +311,7 @@ pub mod concepts {}
 /// [failover]: crate#the-manual
 /// [fencing]: crate::FencingToken
 /// [fencing-design]: crate#the-manual
-/// [jobs]: crate::LockRequest::run_once
+/// [jobs]: crate::LockRequest::run_job
 /// [limits]: crate#the-manual
 /// [name-returns]: crate#the-manual
 /// [one-server]: crate#the-manual

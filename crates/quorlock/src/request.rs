@@ -152,7 +152,7 @@ macro_rules! hold_at_least_setter {
         ///
         /// This is not a durable record that the job has run. A node that restarts forgets the
         /// lock, and can grant it again after one `max_ttl`. See
-        /// [`run_once`](crate::LockRequest::run_once) for jobs that should succeed only once.
+        /// [`run_job`](crate::LockRequest::run_job) for jobs that should succeed only once.
         ///
         /// Defaults to zero, which frees the lock as soon as it is released. Values above
         /// [`max_ttl`](crate::Builder::max_ttl) minus its [drift

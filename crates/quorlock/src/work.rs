@@ -1,11 +1,16 @@
 //! Run-once jobs and leader election, both built on top of a lock.
 //!
-//! `run_once` checks for a completion record, acquires the lock, checks again, runs the job, and
-//! writes the record before it releases the lock. `lead` acquires the lock in a loop, and waits for
-//! it again whenever it is lost.
+//! A job checks for a completion record, acquires the lock, checks again, runs its work, and writes
+//! the record before it releases the lock. `Once` implements these steps for all of the public
+//! methods in `work/job.rs` and `blocking/job.rs`. `lead` acquires the lock in a loop, and waits
+//! for it again whenever it is lost.
+
+mod job;
+pub(crate) mod outcome;
+pub(crate) mod quarantine;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 
@@ -14,46 +19,101 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
+use crate::observe::Event;
 use crate::quorum::completion::{Success, completion_record_key};
 use crate::quorum::fencing::FencingToken;
 use crate::quorum::spec::LockSpec;
 use crate::redlock::Redlock;
 use crate::request::{LockRequest, RequestOptions};
 use crate::resources::{Keys, Resources};
+use crate::runtime::clock::saturating_add;
+use crate::work::outcome::{JobOutcome, Skip};
+use crate::work::quarantine::{JobKind, QuarantineWait};
 
-/// The steps of `run_once` before and after the job itself, shared by its async and blocking
-/// variants.
+/// The steps of a job before and after its work, shared by the async and blocking APIs.
 pub(crate) struct Once {
     client: Arc<Client>,
     spec: LockSpec,
     label: String,
     key: Keys,
+    quarantine: QuarantineWait,
 }
 
 impl Once {
     /// Validates the request and the run ID (`label`) without contacting the nodes.
-    pub(crate) fn new(request: &RequestOptions, label: String) -> Result<Self, Error> {
+    pub(crate) fn new(
+        request: &RequestOptions,
+        label: String,
+        kind: JobKind,
+    ) -> Result<Self, Error> {
         let (client, params) = request.clone().check()?;
         let key = completion_record_key(&params.spec.keys, &label)?;
-        Ok(Self { client, spec: params.spec, label, key })
+        let quarantine = QuarantineWait::new(kind, params.wait_for, client.settings.max_ttl);
+        Ok(Self { client, spec: params.spec, label, key, quarantine })
     }
 
-    /// Acquires the lock, or returns `None` if the job has already succeeded.
-    pub(crate) async fn begin<G>(
+    /// Runs the whole job. `request` yields a guard of type `G`, or an `Option` of one.
+    async fn run<G: Into<Guard>, O: Into<Option<G>>, T, E, F: Future<Output = Result<T, E>>>(
+        self,
+        request: impl IntoFuture<Output = Result<O, Error>> + Clone,
+        work: impl FnOnce(&G) -> F,
+    ) -> Result<JobOutcome<T, E>, Error> {
+        let (running, guard) = match self.begin(request).await? {
+            Ok(started) => started,
+            Err(skip) => return Ok(skip.into()),
+        };
+        let work = work(&guard);
+        let guard = guard.into();
+        let output = guard.run(work).await?;
+        running.end(guard, output).await
+    }
+
+    /// Acquires the lock, or returns the reason why the job is skipped.
+    pub(crate) async fn begin<G, O: Into<Option<G>>>(
+        mut self,
+        request: impl IntoFuture<Output = Result<O, Error>> + Clone,
+    ) -> Result<Result<(Running, G), Skip>, Error> {
+        let clock = &self.client.nodes.clock;
+        let acquired = loop {
+            let started = clock.now();
+            let error = match self.acquire(request.clone().into_future()).await {
+                Ok(acquired) => break acquired,
+                Err(error) => error,
+            };
+            let now = clock.now();
+            let pause = self.quarantine.pause_after(&error, started, now).ok_or(error)?;
+            self.client.unless_closed(clock.sleep_until(saturating_add(now, pause))).await?;
+        };
+        let started = clock.now();
+        Ok(match acquired {
+            Ok(guard) => Ok((Running { once: self, started, is_reported: false }, guard)),
+            Err(skip) => {
+                self.emit(|resources, label| Event::JobSkipped {
+                    resources,
+                    label,
+                    is_held: skip == Skip::Held,
+                });
+                Err(skip)
+            }
+        })
+    }
+
+    /// Sends the request once, and looks for the completion record before and after it.
+    async fn acquire<G, O: Into<Option<G>>>(
         &self,
-        lock: impl Future<Output = Result<G, Error>>,
-    ) -> Result<Option<G>, Error> {
+        lock: impl Future<Output = Result<O, Error>>,
+    ) -> Result<Result<G, Skip>, Error> {
         match self.has_succeeded().await {
-            Ok(true) => return Ok(None),
+            Ok(true) => return Ok(Err(Skip::AlreadyDone)),
             Err(error) if !error.is_worth_retrying() => return Err(error),
-            // A temporary error is not fatal here, because acquiring the lock waits for the nodes
-            // to become available.
+            // A temporary error is not fatal here, because the record is looked up again under the
+            // lock.
             Ok(false) | Err(_) => {}
         }
-        let guard = lock.await?;
+        let Some(guard) = lock.await?.into() else { return Ok(Err(Skip::Held)) };
         // Another client may have completed the job while this one was waiting. If so, it wrote its
         // record before it released the lock.
-        Ok(if self.has_succeeded().await? { None } else { Some(guard) })
+        Ok(if self.has_succeeded().await? { Err(Skip::AlreadyDone) } else { Ok(guard) })
     }
 
     async fn has_succeeded(&self) -> Result<bool, Error> {
@@ -69,103 +129,72 @@ impl Once {
         }
     }
 
+    /// Emits an event that is built from the job's name and run ID.
+    fn emit(&self, event: impl FnOnce(Resources, String) -> Event) {
+        let event = || event(self.spec.keys.resources().clone(), self.label.clone());
+        self.client.nodes.events.emit(event);
+    }
+}
+
+/// A job whose work has started. It reports exactly one outcome: if it is dropped first, because
+/// the lock was lost or the work panicked or was canceled, the job has failed.
+pub(crate) struct Running {
+    once: Once,
+    started: Instant,
+    is_reported: bool,
+}
+
+impl Running {
     /// Writes a completion record if the job succeeded, and then releases the lock.
     pub(crate) async fn end<T, E>(
-        self,
+        mut self,
         guard: Guard,
         output: Result<T, E>,
-    ) -> Result<Option<Result<T, E>>, Error> {
-        if output.is_err() {
+    ) -> Result<JobOutcome<T, E>, Error> {
+        let has_failed = output.is_err();
+        let outcome = output.map_or_else(JobOutcome::Failed, JobOutcome::Succeeded);
+        if has_failed {
+            self.report_failure();
             // Ignore `hold_at_least` so that another client can retry immediately. The job's error
             // matters more to the caller than a failed release.
             let _ = guard.release_now().await;
-            return Ok(Some(output));
+            return Ok(outcome);
         }
         // If the lock expired while the job blocked this thread, another client may already be
         // running the job.
         guard.check_valid()?;
+        self.report(|resources, label, took| Event::JobSucceeded { resources, label, took });
         tokio::select! {
             biased;
             // This branch is polled first so that the record is queued before the future can be
             // dropped. Its error is ignored, because it would prompt the caller to repeat a job
             // that has succeeded.
-            _ = guard.record_success(self.label) => {}
+            _ = guard.record_success(self.once.label.as_str()) => {}
             _ = guard.lost() => {}
         }
         let _ = guard.release().await;
-        Ok(Some(output))
+        Ok(outcome)
+    }
+
+    fn report_failure(&mut self) {
+        self.report(|resources, label, took| Event::JobFailed { resources, label, took });
+    }
+
+    fn report(&mut self, event: fn(Resources, String, Duration) -> Event) {
+        if !std::mem::replace(&mut self.is_reported, true) {
+            let took = self.once.client.nodes.clock.now().saturating_duration_since(self.started);
+            self.once.emit(|resources, label| event(resources, label, took));
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.report_failure();
     }
 }
 
 impl LockRequest {
-    /// Runs `work` under the lock, unless it has already succeeded for the run ID `label` on any
-    /// host.
-    ///
-    /// Use this for a job that should succeed once per date, month or version. The lock name
-    /// identifies the job, and `label` identifies the run. Returns the output of `work`, or `None`
-    /// if the job was skipped.
-    ///
-    /// Only one host runs the job at a time. If `work` returns an error or its host dies, the next
-    /// client that is waiting for the lock runs it, so the job must be safe to retry. If `work`
-    /// returns `Ok`, a completion record is written to the nodes. Once a quorum has stored the
-    /// record, calls with the same name and run ID skip the job for the next 35 days. For that
-    /// reason, **never reuse a run ID** for a different run.
-    ///
-    /// The nodes can lose a record in some failure scenarios, which are described under G9 in
-    /// [`guarantees`](crate::guarantees). An operation such as a payment therefore also needs its
-    /// own record, written in the same transaction as the payment.
-    ///
-    /// A run ID must be 1 to 64 bytes long and must not contain whitespace or control characters.
-    ///
-    /// # Errors
-    ///
-    /// An error from `work` is nested inside the `Option`. Use `.await?.transpose()?` to propagate
-    /// it.
-    ///
-    /// - [`Error::Lost`] if the lock was lost before `work` finished. The run counts as failed even
-    ///   if `work` went on to return `Ok`, so the job will run again. Check how far it got.
-    /// - [`Error::OtherProgram`] if the completion record was written by a different
-    ///   [`program`](crate::Builder::program).
-    /// - [`Error::NoQuorum`] if too few nodes reply to determine whether the job has succeeded.
-    /// - [`Error::InvalidInput`] if the request has more than one name, or the run ID is invalid.
-    /// - Any error that [`Redlock::lock`] returns.
-    ///
-    /// Every error other than `Lost` means that `work` never started.
-    ///
-    /// If too few nodes can store the record, the call waits for them until the lock is lost, and
-    /// lists them in an [`Event::SuccessPending`](crate::Event::SuccessPending). It still returns
-    /// the output of `work`, because an error would suggest that the job should be repeated.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future while `work` is running drops `work` and releases the lock in the
-    /// background, without writing a record. Once `work` has returned `Ok`, the record is written
-    /// even if the future is dropped, and [`Redlock::close`] waits for that write.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// # async fn send_report() -> Result<u32, std::io::Error> { Ok(7) }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let redlock = quorlock::Redlock::in_memory();
-    /// let sent = redlock.lock("report").run_once("2026-12", send_report()).await?.transpose()?;
-    /// assert_eq!(sent, Some(7));
-    /// let again = redlock.lock("report").run_once("2026-12", send_report()).await?.transpose()?;
-    /// assert_eq!(again, None); // The report has already been sent.
-    /// # Ok(()) }
-    /// ```
-    pub async fn run_once<T, E>(
-        self,
-        label: impl Into<String>,
-        work: impl Future<Output = Result<T, E>>,
-    ) -> Result<Option<Result<T, E>>, Error> {
-        let once = Once::new(&self.options, label.into())?;
-        let Some(guard) = once.begin(self.into_future()).await? else { return Ok(None) };
-        let output = guard.run(work).await?;
-        once.end(guard, output).await
-    }
-
     /// Takes part in a leader election using this request's settings, and runs `work` whenever this
     /// process is the leader.
     ///
@@ -238,34 +267,6 @@ async fn serve_term<F: Future>(guard: Fenced<Guard>, work: F) -> Result<Option<F
     }
 }
 
-impl Fenced<LockRequest> {
-    /// Runs `work` with the lock's fencing token, unless it has already succeeded for the run ID
-    /// `label` on any host.
-    ///
-    /// See [`LockRequest::run_once`] for details.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`LockRequest::run_once`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancellation has the same effect as for [`LockRequest::run_once`].
-    pub async fn run_once<T, E, F>(
-        self,
-        label: impl Into<String>,
-        work: impl FnOnce(FencingToken) -> F,
-    ) -> Result<Option<Result<T, E>>, Error>
-    where
-        F: Future<Output = Result<T, E>>,
-    {
-        let once = Once::new(&self.plain.options, label.into())?;
-        let Some(guard) = once.begin(self.into_future()).await? else { return Ok(None) };
-        let output = guard.run(work(guard.fencing_token())).await?;
-        once.end(guard.into(), output).await
-    }
-}
-
 /// A leader's term, which lasts from acquiring the lock until losing or releasing it.
 ///
 /// [`Redlock::lead`] passes a new `Term` to its closure each time the process is elected.
@@ -287,7 +288,7 @@ impl Term {
 impl Redlock {
     /// Returns the completion records of the job `name` for the run IDs in `labels`.
     ///
-    /// Records are written by [`run_once`](LockRequest::run_once) and [`Guard::record_success`],
+    /// Records are written by [`run_job`](LockRequest::run_job) and [`Guard::record_success`],
     /// and are kept for 35 days. They are returned in the order of `labels`, and run IDs without a
     /// record are omitted.
     ///

@@ -10,9 +10,9 @@ use std::time::Duration;
 use quorlock::tools::Address;
 use quorlock::{
     Builder, Error, Event, Fenced, FencingToken, Guard, Holder, Holders, InMemory, InvalidInput,
-    Lease, LockRequest, Lost, LostReason, NodeError, NodeErrorKind, NodeRelease, NodeStatus,
-    Observer, ReadGuard, ReadRequest, Redlock, ReleaseReport, Request, Resources, Retry, Success,
-    Term, TryLockRequest, TryReadRequest,
+    JobOutcome, Lease, LockRequest, Lost, LostReason, NodeError, NodeErrorKind, NodeRelease,
+    NodeStatus, Observer, ReadGuard, ReadRequest, Redlock, ReleaseReport, Request, Resources,
+    Retry, Success, Term, TryLockRequest, TryReadRequest,
 };
 
 /// Evaluates to `true` if a type satisfies the bounds, and to `false` otherwise.
@@ -81,6 +81,7 @@ fn lines() -> Vec<String> {
         line!(Holders),
         line!(NodeStatus),
         line!(Success),
+        line!(JobOutcome<u8, u8>),
         line!(Resources),
         line!(Retry),
         line!(Event),
@@ -121,6 +122,7 @@ fn public_types_implement_the_expected_traits() {
         "Holders: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "NodeStatus: SEND SYNC UNPIN STATIC CLONE - DEBUG -",
         "Success: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
+        "JobOutcome<u8, u8>: SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND",
         "Resources: SEND SYNC UNPIN STATIC CLONE - DEBUG UNWIND",
         "Retry: SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND",
         "Event: SEND SYNC UNPIN STATIC CLONE - DEBUG -",
@@ -229,7 +231,20 @@ fn every_public_future_is_send() {
         spawned(guard.lost());
         spawned(redlock.lock("a").run_once("1", async { Ok::<_, Error>(()) }));
         spawned(redlock.lock("a").fenced().run_once("1", async |_| Ok::<_, Error>(())));
+        spawned(redlock.lock("a").run_job("1", async { Ok::<_, Error>(()) }));
+        spawned(redlock.try_lock("a").run_job("1", async { Ok::<_, Error>(()) }));
+        spawned(redlock.lock("a").fenced().run_job("1", async |_| Ok::<_, Error>(())));
+        spawned(redlock.try_lock("a").fenced().run_job("1", async |_| Ok::<_, Error>(())));
         let name = String::from("a");
+        // The run ID and the work can also borrow from the task that runs the job.
+        let (handle, id) = (redlock.clone(), name.clone());
+        spawned(async move {
+            let plain = async { Ok::<_, Error>(id.len()) };
+            let fenced = async |_| Ok::<_, Error>(id.len());
+            drop(handle.lock("a").run_once(&id, plain).await);
+            drop(handle.lock("a").fenced().run_once(id.as_str(), fenced).await);
+            drop(handle.try_lock("a").fenced().run_job(&id, fenced).await);
+        });
         spawned(redlock.successes(name.as_str(), [name.as_str()]));
         spawned(redlock.holders(name.as_str()));
         spawned(redlock.connect());

@@ -8,5 +8,6 @@ mod in_memory;
 mod lease_transfer;
 mod observers;
 mod run;
+mod run_job;
 mod run_once;
 mod secrets;

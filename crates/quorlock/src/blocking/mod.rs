@@ -12,6 +12,7 @@
 //! ```
 
 pub(crate) mod handle;
+mod job;
 mod request;
 
 pub use self::handle::{

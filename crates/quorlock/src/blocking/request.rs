@@ -18,7 +18,6 @@ use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
     common_setters, hold_at_least_setter, wait_for_setter,
 };
-use crate::work::Once;
 
 impl<T> Blocking<Request<T>> {
     fn options(&mut self) -> &mut RequestOptions {
@@ -72,37 +71,6 @@ impl BlockingLockRequest {
         let guard = self.acquire()?;
         let output = work(&guard);
         guard.release().map(|_| output)
-    }
-
-    /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
-    /// `label`. See [`LockRequest::run_once`](crate::LockRequest::run_once).
-    ///
-    /// `work` cannot be interrupted if the lock is lost, so long-running work should check the
-    /// guard that it receives.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`LockRequest::run_once`](crate::LockRequest::run_once). If the
-    /// lock is lost, the result is [`Error::Lost`] even if `work` goes on to return `Ok`.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # fn send_report() -> Result<(), std::io::Error> { Ok(()) }
-    /// # fn example(redlock: quorlock::blocking::Redlock) -> Result<(), Box<dyn std::error::Error>> {
-    /// redlock.lock("report").run_once("2026-12", |_guard| send_report())?.transpose()?;
-    /// # Ok(()) }
-    /// ```
-    pub fn run_once<T, E>(
-        self,
-        label: impl Into<String>,
-        work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
-    ) -> Result<Option<Result<T, E>>, Error> {
-        let once = Once::new(&self.plain.options, label.into())?;
-        let guard = self.then(|request| once.begin(request.into_future()))?;
-        let Some(guard) = guard.transpose() else { return Ok(None) };
-        let output = work(&guard);
-        wait(&guard.thread, once.end(guard.plain, output))
     }
 
     /// Takes part in a leader election with the settings of this request, and calls `work` whenever
@@ -250,25 +218,6 @@ impl Fenced<BlockingLockRequest> {
         let guard = self.acquire()?;
         let output = work(&guard);
         guard.release().map(|_| output)
-    }
-
-    /// Calls `work` with a guard that has the fencing token, unless the job has already succeeded
-    /// for the run ID `label`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as the unfenced [`run_once`](BlockingLockRequest::run_once).
-    pub fn run_once<T, E>(
-        self,
-        label: impl Into<String>,
-        work: impl FnOnce(&Fenced<BlockingGuard>) -> Result<T, E>,
-    ) -> Result<Option<Result<T, E>>, Error> {
-        let once = Once::new(&self.plain.plain.options, label.into())?;
-        let guard = self.plain.then(|request| once.begin(request.fenced().into_future()))?;
-        let Some(guard) = guard.transpose().map(Fenced::blocking) else { return Ok(None) };
-        let output = work(&guard);
-        let Blocking { plain, thread } = guard.plain;
-        wait(&thread, once.end(plain, output))
     }
 }
 

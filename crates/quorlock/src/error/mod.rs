@@ -222,7 +222,7 @@ pub enum Error {
     /// some nodes.
     ///
     /// The handle is closed, and the remaining keys expire when their TTL elapses. These nodes also
-    /// miss any [completion record](crate::LockRequest::run_once) that they have not stored yet.
+    /// miss any [completion record](crate::LockRequest::run_job) that they have not stored yet.
     /// That matters only if the record is not on a quorum of the other nodes, which is reported as
     /// [`Event::SuccessPending`](crate::Event::SuccessPending).
     #[error(

@@ -20,6 +20,9 @@ const EXTENDED: &str = "quorlock_extended_total";
 const EXTEND_FAILURES: &str = "quorlock_extend_failures_total";
 const LOST: &str = "quorlock_lost_total";
 const RELEASED: &str = "quorlock_released_total";
+const JOBS_SUCCEEDED: &str = "quorlock_jobs_succeeded_total";
+const JOBS_FAILED: &str = "quorlock_jobs_failed_total";
+const JOBS_SKIPPED: &str = "quorlock_jobs_skipped_total";
 const SUCCESSES_PENDING: &str = "quorlock_successes_pending_total";
 const HANDED_OVER: &str = "quorlock_handed_over_total";
 const TAKEN_UP: &str = "quorlock_taken_up_total";
@@ -45,6 +48,9 @@ const COUNTERS: &[(&str, &str)] = &[
     (EXTEND_FAILURES, "Renewals that failed while the lock was still valid."),
     (LOST, "Held locks that were lost, by reason."),
     (RELEASED, "Locks released, either explicitly or by dropping the guard."),
+    (JOBS_SUCCEEDED, "Run-once jobs that succeeded in this process."),
+    (JOBS_FAILED, "Run-once jobs that started in this process but did not succeed."),
+    (JOBS_SKIPPED, "Run-once jobs that this process skipped, by reason."),
     (SUCCESSES_PENDING, "Completion records that a quorum of nodes did not store in time."),
     (HANDED_OVER, "Locks transferred as a lease."),
     (TAKEN_UP, "Transferred leases resumed by this process."),
@@ -109,6 +115,8 @@ impl MetricsObserver {
             EXTENDED,
             EXTEND_FAILURES,
             RELEASED,
+            JOBS_SUCCEEDED,
+            JOBS_FAILED,
             SUCCESSES_PENDING,
             HANDED_OVER,
             TAKEN_UP,
@@ -120,6 +128,9 @@ impl MetricsObserver {
         }
         for reason in [LostReason::Expired, LostReason::MajorityGone, LostReason::MaxHold] {
             counter!(LOST, "reason" => label(reason)).increment(0);
+        }
+        for is_held in [false, true] {
+            counter!(JOBS_SKIPPED, "reason" => skip_reason(is_held)).increment(0);
         }
         gauge!(GUARDS).increment(0.0);
         Self(())
@@ -161,6 +172,11 @@ impl Observer for MetricsObserver {
                 gauge!(GUARDS).decrement(1.0);
                 histogram!(RELEASE_LEFT_SECONDS).record(*valid_for);
             }
+            Event::JobSucceeded { .. } => counter!(JOBS_SUCCEEDED).increment(1),
+            Event::JobFailed { .. } => counter!(JOBS_FAILED).increment(1),
+            Event::JobSkipped { is_held, .. } => {
+                counter!(JOBS_SKIPPED, "reason" => skip_reason(*is_held)).increment(1);
+            }
             Event::SuccessPending { failures, .. } => {
                 counter!(SUCCESSES_PENDING).increment(1);
                 count_failures(failures);
@@ -186,6 +202,10 @@ impl Observer for MetricsObserver {
             Event::OwedReleaseDropped { node } => count_for_node(FORGOTTEN_RELEASES, node),
         }
     }
+}
+
+fn skip_reason(is_held: bool) -> &'static str {
+    if is_held { "held" } else { "already_done" }
 }
 
 fn node_connected(node: &Arc<str>, pending_releases: usize) {

@@ -43,7 +43,7 @@ impl<A: Observer, B: Observer> Observer for (A, B) {
     }
 }
 
-/// Something that happened to a lock or a node.
+/// Something that happened to a lock, a job or a node.
 ///
 /// Events never contain lock values or passwords. See [`concepts`](crate::concepts) for terms such
 /// as renewal, repair and quarantine.
@@ -156,7 +156,41 @@ pub enum Event {
         /// requested with [`hold_at_least`](crate::LockRequest::hold_at_least).
         free_in: Duration,
     },
-    /// A [run-once job](crate::LockRequest::run_once) succeeded, but too few nodes stored its
+    /// The work of a [run-once job](crate::LockRequest::run_job) returned `Ok` while its lock was
+    /// valid. The completion record is written next.
+    #[non_exhaustive]
+    JobSucceeded {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The run ID.
+        label: String,
+        /// How long the work ran.
+        took: Duration,
+    },
+    /// The work of a run-once job started but did not succeed: it returned an error, panicked, was
+    /// canceled or lost its lock.
+    ///
+    /// This event is not emitted for an error that prevents the work from starting.
+    #[non_exhaustive]
+    JobFailed {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The run ID.
+        label: String,
+        /// How long the work ran.
+        took: Duration,
+    },
+    /// A run-once job was skipped, so its work did not start.
+    #[non_exhaustive]
+    JobSkipped {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The run ID.
+        label: String,
+        /// `true` if another client held the lock, and `false` if the job had already succeeded.
+        is_held: bool,
+    },
+    /// A [run-once job](crate::LockRequest::run_job) succeeded, but too few nodes stored its
     /// completion record in time.
     ///
     /// The client keeps sending the record to the remaining nodes. If the lock ends before a quorum

@@ -15,8 +15,8 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
-/// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
 /// If several consecutive renewals of a lock fail, only the first failure is logged as a warning.
@@ -53,9 +53,7 @@ impl Observer for TracingObserver {
             Event::ExtendFailed { resources, valid_for, failures } => {
                 log_failure(resources, *valid_for, failures);
             }
-            Event::Repaired { resources, node } => {
-                info!(target: "quorlock", %resources, %node, "repaired");
-            }
+            Event::Repaired { resources, node } => log_repair(resources, node),
             Event::ClockAnomaly { node, resources, missing } => {
                 warn!(target: "quorlock", %node, %resources, ?missing, "clock anomaly");
             }
@@ -63,9 +61,11 @@ impl Observer for TracingObserver {
                 log_loss(resources, *reason, *stood_still);
             }
             Event::Released { resources, valid_for, free_in } => {
-                debug!(target: "quorlock", %resources, ?valid_for, ?free_in, "released");
-                log_end_of_failures(resources);
+                log_release(resources, *valid_for, *free_in);
             }
+            Event::JobSucceeded { resources, label, took } => log_success(resources, label, *took),
+            Event::JobFailed { resources, label, took } => log_job_failure(resources, label, *took),
+            Event::JobSkipped { resources, label, is_held } => log_skip(resources, label, *is_held),
             Event::SuccessPending { resources, label, failures } => {
                 warn!(target: "quorlock", %resources, label, failures = join_failures(failures), "completion record pending");
             }
@@ -119,6 +119,27 @@ fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Durat
     let failed = Some(reset_failures(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
+}
+
+fn log_repair(resources: &Resources, node: &str) {
+    info!(target: "quorlock", %resources, %node, "repaired");
+}
+
+fn log_release(resources: &Resources, valid_for: Duration, free_in: Duration) {
+    debug!(target: "quorlock", %resources, ?valid_for, ?free_in, "released");
+    log_end_of_failures(resources);
+}
+
+fn log_success(resources: &Resources, label: &str, took: Duration) {
+    info!(target: "quorlock", %resources, label, ?took, "job succeeded");
+}
+
+fn log_job_failure(resources: &Resources, label: &str, took: Duration) {
+    warn!(target: "quorlock", %resources, label, ?took, "job failed");
+}
+
+fn log_skip(resources: &Resources, label: &str, is_held: bool) {
+    debug!(target: "quorlock", %resources, label, is_held, "job skipped");
 }
 
 fn log_transfer(resources: &Resources) {
@@ -237,6 +258,22 @@ mod tests {
             ),
             "DEBUG quorlock: transferred resources=`c`",
             "DEBUG quorlock: resumed resources=`c` valid_for=1s",
+        ];
+        assert_eq!(logged(LevelFilter::DEBUG, &events), expected);
+    }
+
+    #[test]
+    fn job_events_are_logged_with_their_level_and_fields() {
+        let (resources, took) = (|| Resources::from("j"), Duration::from_secs(1));
+        let events = [
+            Event::JobSucceeded { resources: resources(), label: "x".into(), took },
+            Event::JobFailed { resources: resources(), label: "x".into(), took },
+            Event::JobSkipped { resources: resources(), label: "x".into(), is_held: true },
+        ];
+        let expected = [
+            r#"INFO quorlock: job succeeded resources=`j` label="x" took=1s"#,
+            r#"WARN quorlock: job failed resources=`j` label="x" took=1s"#,
+            r#"DEBUG quorlock: job skipped resources=`j` label="x" is_held=true"#,
         ];
         assert_eq!(logged(LevelFilter::DEBUG, &events), expected);
     }
