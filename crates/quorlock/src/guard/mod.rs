@@ -14,6 +14,7 @@ use crate::error::{Error, LostReason};
 use crate::hold::HeldLease;
 use crate::hold::renewer::Registration;
 use crate::lease::Lease;
+use crate::quorum::completion::header;
 use crate::quorum::fencing::FencingToken;
 use crate::quorum::spec::LockSpec;
 use crate::release_report::ReleaseReport;
@@ -224,8 +225,20 @@ impl Guard {
     ///
     /// [`Redlock::successes`]: crate::Redlock::successes
     pub async fn record_success(&self, label: impl Into<String>) -> Result<(), Error> {
+        self.record_success_with(&label.into(), None, &[]).await
+    }
+
+    /// Like [`record_success`](Self::record_success), but also sets the record's lifetime and its
+    /// notes. This method exists for the CLI and is not part of the stable API.
+    #[doc(hidden)]
+    pub async fn record_success_with(
+        &self,
+        label: &str,
+        ttl: Option<Duration>,
+        notes: &[(&str, &str)],
+    ) -> Result<(), Error> {
         self.check_owner()?;
-        self.held().record_success(&label.into(), &self.settings.program).await
+        self.held().record_success(label, &header(ttl, notes), &self.settings.program).await
     }
 
     /// Extends the lock so that its TTL starts again from now.

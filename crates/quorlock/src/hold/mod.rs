@@ -322,10 +322,15 @@ impl HeldLease {
     ///
     /// The write is queued for every node before the first await. It is made even if the lease has
     /// been lost.
-    pub(crate) async fn record_success(&self, label: &str, program: &str) -> Result<(), Error> {
+    pub(crate) async fn record_success(
+        &self,
+        label: &str,
+        header: &str,
+        program: &str,
+    ) -> Result<(), Error> {
         let (nodes, spec) = (&self.nodes, &self.spec);
         let key = completion_record_key(&spec.keys, label)?;
-        let record = record(nodes.clock.wall(), &self.lock_value.owner(), program);
+        let record = record(header, nodes.clock.wall(), &self.lock_value.owner(), program);
         let recorded = nodes.record(&key, record, spec.time_limit, |failures| {
             nodes.events.emit(|| Event::SuccessPending {
                 resources: spec.keys.resources().clone(),

@@ -8,6 +8,7 @@
 //! Requiring the record on a quorum would hide a success if, of three nodes, one was down during
 //! the job and another has since restarted without its data.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -22,8 +23,13 @@ use crate::quorum::{Ballot, Nodes};
 use crate::resources::{COMPLETION_RECORD_PREFIX, Keys};
 use crate::runtime::clock::saturating_add;
 
-/// How long the nodes keep a completion record.
+/// How long the nodes keep a completion record by default.
 pub(crate) const RECORD_TTL: Duration = Duration::from_secs(35 * 24 * 60 * 60);
+
+/// The longest lifetime that a record can ask for. A server would reject an absurdly large TTL.
+const MAX_RECORD_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+/// The note that contains a record's lifetime in seconds, if it differs from [`RECORD_TTL`].
+const TTL_NOTE: &str = "ttl";
 
 /// Precedes the program name in a record. Labels cannot contain this character.
 const PROGRAM_SEPARATOR: char = '\t';
@@ -43,6 +49,10 @@ pub struct Success {
     pub by: Option<String>,
     /// The client's [program name](crate::Builder::program), if it set one.
     pub program: Option<String>,
+    /// The names and values that the CLI stored with the record. This is not part of the stable
+    /// API.
+    #[doc(hidden)]
+    pub notes: BTreeMap<String, String>,
 }
 
 impl Success {
@@ -57,15 +67,43 @@ impl Success {
         let millis = fields.next().and_then(|millis| millis.parse().ok());
         let at = millis.and_then(|millis| UNIX_EPOCH.checked_add(Duration::from_millis(millis)));
         let by = at.and_then(|_| fields.next()).map(str::to_owned);
-        Self { label, at, by, program }
+        let notes = notes(record).map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Self { label, at, by, program, notes: notes.collect() }
     }
 }
 
-/// Formats a completion record as `1 MILLISECONDS CLIENT`, where 1 is the format version. If there
-/// is a program name, it follows after a tab.
-pub(crate) fn record(at: SystemTime, by: &str, program: &str) -> Arc<String> {
+/// Returns the notes in the first word of `record`.
+fn notes(record: &str) -> impl Iterator<Item = (&str, &str)> {
+    let first_word = record.split([' ', PROGRAM_SEPARATOR]).next().unwrap_or_default();
+    first_word.split(';').skip(1).filter_map(|note| note.split_once('='))
+}
+
+/// Returns the TTL with which `record` is written. The record states it, so that a copy made by a
+/// lookup does not expire before the original.
+fn ttl_of(record: &str) -> Duration {
+    let seconds = notes(record).find(|(name, _)| *name == TTL_NOTE);
+    let seconds = seconds.and_then(|(_, seconds)| seconds.parse().ok()).filter(|it| *it > 0);
+    seconds.map_or(RECORD_TTL, Duration::from_secs).min(MAX_RECORD_TTL)
+}
+
+/// Formats the first word of a record: the format version 1, followed by `;NAME=VALUE` for each
+/// note. Older clients skip this word, whereas they would misread an additional field.
+pub(crate) fn header(ttl: Option<Duration>, notes: &[(&str, &str)]) -> String {
+    let ttl = ttl.filter(|ttl| *ttl != RECORD_TTL).map(|ttl| ttl.as_secs().to_string());
+    let is_separator = |char: char| char.is_whitespace() || matches!(char, ';' | '=');
+    let mut header = "1".to_owned();
+    for (name, value) in ttl.iter().map(|ttl| (TTL_NOTE, &**ttl)).chain(notes.iter().copied()) {
+        let [name, value] = [name, value].map(|text| text.replace(is_separator, "_"));
+        header += &format!(";{name}={value}");
+    }
+    header
+}
+
+/// Formats a completion record as `HEADER MILLISECONDS CLIENT`. If there is a program name, it
+/// follows after a tab.
+pub(crate) fn record(header: &str, at: SystemTime, by: &str, program: &str) -> Arc<String> {
     let millis = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let mut record = format!("1 {millis} {by}");
+    let mut record = format!("{header} {millis} {by}");
     if !program.is_empty() {
         record.push(PROGRAM_SEPARATOR);
         record.push_str(program);
@@ -146,8 +184,8 @@ impl Nodes {
                 let failure = match reply {
                     Reply::Found(Some(found)) => {
                         with = with.with(index);
-                        // In the standard format, the greatest string is the most recent record.
-                        record = record.take().max(Some(found));
+                        let records = record.take().into_iter().chain([found]);
+                        record = records.max_by_key(|it| Success::read(String::new(), it).at);
                         None
                     }
                     Reply::Found(None) => {
@@ -222,7 +260,7 @@ impl Nodes {
             keys: key.clone(),
             // A completion record does not belong to a lock, so this is only a placeholder.
             lock_value: Arc::new(LockValue::new(uuid::Uuid::nil(), [0; 16])),
-            ttl: RECORD_TTL,
+            ttl: record.as_ref().map_or(RECORD_TTL, |record| ttl_of(record)),
             fence: None,
             record,
             time_limit,
@@ -323,12 +361,36 @@ mod tests {
     fn a_record_is_read_as_it_was_written() {
         let at = UNIX_EPOCH + Duration::from_millis(1_798_000_000_123);
         for (by, program) in [("web 2", "/nightly.sh"), ("web-2", "")] {
-            let read = Success::read("a".to_owned(), &record(at, by, program));
+            let read = Success::read("a".to_owned(), &record("1", at, by, program));
             let program = (!program.is_empty()).then(|| program.to_owned());
             let by = Some(by.to_owned());
-            assert_eq!(read, Success { label: "a".to_owned(), at: Some(at), by, program });
+            let (label, notes) = ("a".to_owned(), BTreeMap::new());
+            assert_eq!(read, Success { label, at: Some(at), by, program, notes });
         }
-        assert_eq!(*record(at, "web-2", ""), "1 1798000000123 web-2");
+        assert_eq!(*record(&header(None, &[]), at, "web-2", ""), "1 1798000000123 web-2");
+    }
+
+    #[test]
+    fn notes_stay_within_the_first_word() {
+        let header = header(Some(Duration::from_secs(60)), &[("at", "02:00"), ("a", "b c;d=\te")]);
+        let record = record(&header, UNIX_EPOCH, "web 2", "sh");
+        assert_eq!(*record, "1;ttl=60;at=02:00;a=b_c_d__e 0 web 2\tsh");
+        let read = Success::read("a".to_owned(), &record);
+        assert_eq!((read.by.as_deref(), read.program.as_deref()), (Some("web 2"), Some("sh")));
+        assert_eq!(read.notes["at"], "02:00");
+    }
+
+    #[test]
+    fn a_record_is_written_with_the_ttl_that_it_states() {
+        for (record, ttl) in [
+            ("1;ttl=60 7 a", Duration::from_secs(60)),
+            ("1 7 a;ttl=60", RECORD_TTL),
+            ("1;ttl=0 7 a", RECORD_TTL),
+            ("1;ttl=x 7 a", RECORD_TTL),
+            ("1;ttl=18446744073709551615 7 a", MAX_RECORD_TTL),
+        ] {
+            assert_eq!(ttl_of(record), ttl, "{record}");
+        }
     }
 
     #[test]
