@@ -40,7 +40,7 @@ const EXAMPLES: [(&str, &str); 7] = [
         "Wait for the lock named backup, and hold it while the script runs",
     ),
     (
-        "quorlock run --once-since 02:00 nightly -- ./nightly.sh",
+        "quorlock run --schedule 02:00 nightly -- ./nightly.sh",
         "Run the nightly job, unless it has already succeeded on any host",
     ),
     ("quorlock status --watch nightly", "Watch which host is running the job"),
@@ -79,7 +79,7 @@ const EXIT_STATUS: [(Code, &str); 7] = [
 const RUN_EXAMPLES: [(&str, &str); 4] = [
     ("quorlock run backup -- ./backup.sh", "Run the script on one host at a time"),
     (
-        "quorlock run --once-since 02:00 nightly -- ./nightly.sh",
+        "quorlock run --schedule 02:00 nightly -- ./nightly.sh",
         "Run the nightly job, unless it has already succeeded on any host",
     ),
     (
@@ -89,7 +89,7 @@ const RUN_EXAMPLES: [(&str, &str); 4] = [
     ("quorlock run --at-most 3 upgrade -- ./upgrade.sh", "Run on up to three hosts at a time"),
 ];
 
-const RUN_ENVIRONMENT: [(&str, &str); 5] = [
+const RUN_ENVIRONMENT: [(&str, &str); 6] = [
     ("QUORLOCK_NAME", "The lock names, separated by commas"),
     (
         "QUORLOCK_VALID_UNTIL",
@@ -102,9 +102,10 @@ const RUN_ENVIRONMENT: [(&str, &str); 5] = [
     ),
     (
         "QUORLOCK_ONCE",
-        "With --once or --once-since, the run ID. A job that starts late can use it to process \
+        "With --once or --schedule, the run ID. A job that starts late can use it to process \
          the correct date",
     ),
+    ("QUORLOCK_SCHEDULED_AT", "With --schedule, the time at which the run was due, in UTC"),
     (
         "QUORLOCK_NODES",
         "The inherited value, with any passwords removed. A nested quorlock uses the settings of \

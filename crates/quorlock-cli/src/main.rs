@@ -14,6 +14,7 @@ mod nodes;
 mod one_shot;
 mod print;
 mod run;
+mod schedule;
 mod status;
 mod text_file;
 #[cfg(unix)]

@@ -10,7 +10,7 @@ use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Succe
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::config::{Cluster, ClusterArgs};
+use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, describe_status, without_node};
 use crate::nodes::with_handle;
@@ -23,9 +23,9 @@ use crate::run::{OnceArgs, time_of, when_and_where};
 /// NAME, shows each node's status, which is `voting` if the node grants new locks, and fails if too
 /// few nodes do.
 ///
-/// For jobs started with `quorlock run --once` or `--once-since`, it also shows the most recent
+/// For jobs started with `quorlock run --once` or `--schedule`, it also shows the most recent
 /// date for which the job succeeded. With --json, it lists every such date in the last 35 days. To
-/// check a specific run, pass --once or --once-since. The exit status is then 1 if that run has not
+/// check a specific run, pass --once or --schedule. The exit status is then 1 if that run has not
 /// succeeded.
 ///
 /// The output may be out of date by the time you read it. To run a command only if the lock is
@@ -34,23 +34,27 @@ use crate::run::{OnceArgs, time_of, when_and_where};
 // These options are shared with `quorlock run`, where their help describes running a command.
 #[command(
     mut_arg("once", |arg| arg.help(ONCE_HELP).long_help(None)),
-    mut_arg("once_since", |arg| arg.help(ONCE_SINCE_HELP).long_help(None))
+    mut_arg("schedule", |arg| arg.help(SCHEDULE_HELP).long_help(None))
 )]
 pub(crate) struct StatusArgs {
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
     /// Keep running, and print a line whenever the holder changes
-    #[arg(long, requires = "names", conflicts_with_all = ["once", "once_since"])]
+    #[arg(long, requires = "names", conflicts_with_all = ["once", "schedule"])]
     watch: bool,
     #[command(flatten)]
     once: OnceArgs,
+    /// Accept the previous run's success until DURATION after a run is due
+    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "schedule", conflicts_with_all = ["once", "watch"])]
+    grace: Option<Duration>,
     /// The lock names to show
     #[arg(value_name = "NAME")]
     names: Vec<String>,
 }
 
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
+    args.once.check()?;
     let cluster = cluster.resolve()?;
     with_handle(&cluster, async |redlock| match args.names.as_slice() {
         [] => show_nodes(&cluster, redlock, args.json).await,
@@ -60,7 +64,7 @@ pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Fai
 }
 
 const ONCE_HELP: &str = "Exit with status 1 unless the run with this run ID has succeeded";
-const ONCE_SINCE_HELP: &str = "Check the most recent scheduled run, given as for `quorlock run`";
+const SCHEDULE_HELP: &str = "Check the most recent scheduled run, given as for `quorlock run`";
 
 /// The ACL permissions that a client needs to acquire and renew a lock.
 const REQUIRED_PERMISSIONS: [&str; 3] = ["+set", "+pexpire", "+pttl"];
@@ -127,20 +131,28 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 ///
-/// Fails if the nodes cannot be queried, or if the run given with `--once` or `--once-since` has
+/// Fails if the nodes cannot be queried, or if the run given with `--once` or `--schedule` has
 /// not succeeded.
 async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
     let holders = redlock.holders(names).await?;
-    let successes = successes(redlock, &holders, &args.once).await?;
+    args.once.check_clock(redlock).await?;
+    let labels = args.once.labels(args.grace.unwrap_or_default())?;
+    let mut successes = successes(redlock, &holders, &labels, &args.once).await?;
+    let other_time = successes.iter().flatten().find_map(|it| args.once.other_time(it));
+    for found in &mut successes {
+        found.retain(|success| args.once.other_time(success).is_none());
+    }
     print_all(&holders, &successes, args.json)?;
     let missing = holders.resources.names().zip(&successes);
     let missing: Vec<_> =
         missing.filter(|(_, found)| found.is_empty()).map(|(name, _)| name).collect();
-    match args.once.label() {
+    match labels.last().filter(|_| args.once.is_set()) {
         Some(label) if !missing.is_empty() => {
             let mut why = format!("`{}` has not succeeded for `{label}`", missing.join("`, `"));
             let is_missing = |holder: &&Holder| missing.iter().any(|name| holder.resource == *name);
-            if let Some(holder) = holders.by_quorum.iter().find(is_missing)
+            if let Some(other_time) = other_time {
+                why += &format!(": that date has a record, but {other_time}");
+            } else if let Some(holder) = holders.by_quorum.iter().find(is_missing)
                 && let Some(client) = holder.label.as_ref().or(holder.client.as_ref())
             {
                 why += &format!(" yet: `{client}` is working on it");
@@ -156,13 +168,14 @@ async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<
 async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
     let (mut clients, mut error) = (None, None);
     loop {
+        let labels = args.once.labels(Duration::ZERO)?;
         let poll = async {
             let holders = redlock.holders(names).await?;
             let client = |holder: &Holder| (holder.resource.clone(), holder.client.clone());
             let now: Vec<_> = holders.by_quorum.iter().map(client).collect();
             let mut update = None;
             if clients.as_ref() != Some(&now) {
-                update = Some(successes(redlock, &holders, &args.once).await?);
+                update = Some(successes(redlock, &holders, &labels, &args.once).await?);
             }
             Ok::<_, Error>((holders, now, update))
         };
@@ -210,12 +223,12 @@ fn is_stdout_closed() -> bool {
 async fn successes(
     redlock: &Redlock,
     holders: &Holders,
+    labels: &[String],
     once: &OnceArgs,
 ) -> Result<Vec<Vec<Success>>, Error> {
-    let labels = once.labels();
-    let of = async |name| match redlock.successes(name, &labels).await {
+    let of = async |name| match redlock.successes(name, labels).await {
         // A user who is not allowed to read completion records has no run-once jobs.
-        Err(error) if once.label().is_none() && !error.is_worth_retrying() => Ok(Vec::new()),
+        Err(error) if !once.is_set() && !error.is_worth_retrying() => Ok(Vec::new()),
         successes => successes,
     };
     try_join_all(holders.resources.names().map(of)).await

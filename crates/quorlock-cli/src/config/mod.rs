@@ -37,11 +37,12 @@ const CONFIG_VARIABLE: &str = "QUORLOCK_CONFIG";
 
 /// The variables that `quorlock run` sets for its command. A nested `quorlock` must not mistake
 /// them for misspelled settings.
-const RUN_VARIABLES: [&str; 5] = [
+const RUN_VARIABLES: [&str; 6] = [
     "QUORLOCK_NAME",
     "QUORLOCK_VALID_UNTIL",
     "QUORLOCK_FENCING_TOKEN",
     "QUORLOCK_ONCE",
+    "QUORLOCK_SCHEDULED_AT",
     "QUORLOCK_KEEPERS",
 ];
 

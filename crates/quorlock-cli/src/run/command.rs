@@ -79,6 +79,7 @@ impl Children {
             // `None` removes a token inherited from an enclosing `quorlock run`.
             ("QUORLOCK_FENCING_TOKEN", lock.fencing_token.map(|token| token.to_string())),
             ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
+            ("QUORLOCK_SCHEDULED_AT", args.once.scheduled_at().map(|at| at.to_string())),
         ];
         let contact = lock.valid_until.command.variables().into_iter();
         let variables = contact.map(|(name, value)| (name, Some(value))).chain(variables);

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use crate::config::{Cluster, set_some};
 use crate::failure::{Code, Failure, with_login_advice};
 use crate::run::RunArgs;
-use crate::run::once::{done, program_of};
+use crate::run::program::program_of;
 use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
@@ -105,9 +105,15 @@ async fn acquire_unless_done(
 ) -> Result<(Guard, Option<u64>), Failure> {
     let start = Instant::now();
     let find_record = || args.once.success(redlock, &args.names);
-    match timeout(wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL), find_record()).await
-    {
-        Ok(Ok(Some(success))) => return Err(done(&success, args)),
+    let done = |success| args.once.done(&success, &args.quoted_names(), &args.command);
+    let limit = wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL);
+    let found = timeout(limit, find_record()).await;
+    // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
+    if matches!(found, Ok(Ok(_))) {
+        args.once.check_clock(redlock).await?;
+    }
+    match found {
+        Ok(Ok(Some(success))) => return Err(done(success)),
         Ok(Err(error)) if !error.is_worth_retrying() => return Err(error.into()),
         // If the nodes are unavailable, `acquire` waits for them.
         _ => {}
@@ -115,8 +121,11 @@ async fn acquire_unless_done(
     let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
     let granted = acquire(redlock, args, left).await?;
     loop {
-        match find_record().await {
-            Ok(Some(success)) => return Err(done(&success, args)),
+        // The nodes may have been unavailable until now, so check the clock again.
+        let (found, clock) = tokio::join!(biased; find_record(), args.once.check_clock(redlock));
+        clock?;
+        match found {
+            Ok(Some(success)) => return Err(done(success)),
             Ok(None) => return Ok(granted),
             // The lock stays valid as long as a quorum replies occasionally, so keep trying.
             Err(error) if error.is_worth_retrying() && granted.0.is_valid() => {

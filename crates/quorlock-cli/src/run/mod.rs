@@ -16,6 +16,7 @@
 //!
 //! `shutdown.rs` decides when processes must be terminated.
 
+mod clock;
 #[cfg(unix)]
 mod command;
 #[cfg(unix)]
@@ -27,6 +28,7 @@ mod listener;
 #[cfg(unix)]
 mod lock;
 mod once;
+mod program;
 #[cfg(unix)]
 mod shutdown;
 #[cfg(unix)]
@@ -66,7 +68,7 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
     /// Wait up to DURATION for a quorum of nodes, even with --no-wait [default: 10m with --once or
-    /// --once-since]
+    /// --schedule]
     ///
     /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
     /// job fails if it starts while too many nodes are in this quarantine.
@@ -102,7 +104,7 @@ pub(crate) struct RunArgs {
     ///
     /// If the command fails, DURATION is capped at 3 seconds so that a host that starts later can
     /// retry. If the command cannot be started at all, the lock is released immediately.
-    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["once", "once_since"])]
+    #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["once", "schedule"])]
     pub(crate) hold_at_least: Option<Duration>,
     /// Pass a fencing token to the command in QUORLOCK_FENCING_TOKEN
     ///
@@ -122,13 +124,13 @@ pub(crate) struct RunArgs {
 }
 
 impl RunArgs {
-    /// Rejects conflicting options that clap cannot check.
+    /// Rejects invalid options that clap cannot check.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if self.at_most > 1 && self.once.label().is_some() {
-            let message = "--at-most greater than 1 cannot be used with --once or --once-since";
+        if self.at_most > 1 && self.once.is_set() {
+            let message = "--at-most greater than 1 cannot be used with --once or --schedule";
             return Err(message.to_owned());
         }
-        Ok(())
+        self.once.check()
     }
 
     /// Returns the alternative locks that `--at-most` allows, each as a list of names.
@@ -151,7 +153,7 @@ impl RunArgs {
 
     /// Returns how long to wait for a quorum of nodes, or `None` if no separate timeout applies.
     pub(crate) fn wait_for_nodes(&self) -> Option<Duration> {
-        self.wait_for_nodes.or_else(|| self.once.label().map(|_| ONCE_NODE_TIMEOUT))
+        self.wait_for_nodes.or_else(|| self.once.is_set().then_some(ONCE_NODE_TIMEOUT))
     }
 
     /// Formats the lock names for use in a message.

@@ -1,26 +1,30 @@
-//! Jobs that have to succeed once: which run is due, and whether it has succeeded.
+//! Determines which run of a run-once job is due, and whether it has already succeeded.
 
 use std::ffi::OsString;
 use std::future::pending;
-use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use jiff::civil::{Date, Time, Weekday};
 use jiff::tz::TimeZone;
-use jiff::{SignedDuration, Timestamp, ZonedDateTime};
-use quorlock::{Error, Redlock, Success};
+use jiff::{SignedDuration, Timestamp};
+use quorlock::{Error, Guard, Redlock, Success};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::failure::{Code, Failure};
-use crate::print::is_stderr_watched;
-use crate::run::RunArgs;
+use crate::print::{is_stderr_watched, say};
+use crate::run::clock;
+use crate::run::program::{is_same_job, script_of};
+use crate::schedule::{DATE_RECORD_DAYS, Expression, Run, Schedule, Start, zone};
 
-/// The longest name of a program that the library accepts, in bytes.
-const LONGEST_PROGRAM: usize = 64;
-/// Left where a shell or a scheduler should have put a value.
+/// Characters that indicate a variable or command that the shell or scheduler did not expand.
 const NOT_REPLACED: [char; 3] = ['$', '`', '%'];
+/// The note in a completion record that contains the scheduled `HH:MM` of a daily run.
+const TIME_NOTE: &str = "at";
+/// The note in a completion record that names the script behind a wrapper or interpreter.
+const SCRIPT_NOTE: &str = "script";
+/// How often an early start reads the clock, which may be adjusted while it sleeps.
+const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct OnceArgs {
@@ -35,39 +39,99 @@ pub(crate) struct OnceArgs {
     /// record for 35 days. Never reuse a LABEL.
     #[arg(long, value_name = "LABEL", value_parser = label, requires = "names")]
     once: Option<String>,
-    /// Use the date of the most recent scheduled run as the --once LABEL
+    /// Skip the command if its most recent scheduled run has already succeeded on any host
     ///
-    /// The date is the last day on which the local time reached HH:MM, counting only DAYS if given.
-    /// Examples are "02:00", "Mon-Fri 02:00", "Sun 02:00", and "1 02:00" for the first of each
-    /// month. A day of the month must be between 1 and 28.
+    /// SCHEDULE is the schedule on which cron, systemd or Kubernetes starts the job. It can be a
+    /// cron expression such as "0 2,14 * * *" or @daily, an OnCalendar value such as "Mon..Fri
+    /// 02:00" or "*:0/15", or a time such as 02:00.
     ///
-    /// Use the same time and time zone as the scheduler that starts the job. `quorlock run` waits
-    /// for the lock until five minutes before the next scheduled run.
-    #[arg(long, value_name = "[DAYS ]HH:MM", value_parser = run_now, conflicts_with = "once", requires = "names")]
-    once_since: Option<Run>,
+    /// The run ID is the local date if the schedule has at most one run a day, and otherwise the
+    /// scheduled time in UTC. If `quorlock run` starts up to five minutes early, it sleeps until
+    /// the scheduled time, even with --no-wait. It stops waiting for the lock when the next run is
+    /// about to start.
+    #[arg(long, visible_alias = "once-since", value_parser = schedule, conflicts_with = "once", requires = "names")]
+    schedule: Option<String>,
+    /// Interpret the schedule in this time zone, such as UTC or Europe/Berlin
+    ///
+    /// The default is the zone in the schedule, then CRON_TZ, and then the system's time zone.
+    #[arg(long, value_name = "ZONE", requires = "schedule", conflicts_with = "once")]
+    timezone: Option<String>,
+    /// Use the schedule even if this host's clock is more than five minutes from the nodes' clocks
+    #[arg(long, requires = "schedule", conflicts_with = "once")]
+    no_clock_check: bool,
+    /// The scheduled run that this process attempts, once [`Self::wait_until_due`] has chosen it.
+    #[arg(skip)]
+    #[serde(skip)]
+    run: Option<Run>,
 }
 
 impl OnceArgs {
-    /// The label of the run that has to succeed once, if one has to.
+    /// Returns whether this is a run-once job.
+    pub(crate) fn is_set(&self) -> bool {
+        self.once.is_some() || self.schedule.is_some()
+    }
+
+    /// Returns the run ID. A scheduled job has none until [`Self::wait_until_due`] has returned.
     pub(crate) fn label(&self) -> Option<&str> {
-        self.once.as_deref().or_else(|| Some(self.once_since.as_ref()?.date.as_str()))
+        self.once.as_deref().or_else(|| Some(self.run.as_ref()?.id.as_str()))
     }
 
-    /// The labels for which a job may have succeeded: that of this run, else the dates that the
-    /// nodes may remember, the latest first.
-    pub(crate) fn labels(&self) -> Vec<String> {
-        self.label().map_or_else(last_dates, |label| vec![label.to_owned()])
+    /// Returns when the run was due, if the job has a schedule.
+    pub(crate) fn scheduled_at(&self) -> Option<Timestamp> {
+        self.run.as_ref().map(|run| run.at)
     }
 
-    /// Waits until the next run of the job is near. For ever if none is planned.
+    /// Rejects an unknown time zone, and warns about a doubtful one.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        self.resolve()?.and_then(|(_, warning)| warning).into_iter().for_each(say);
+        Ok(())
+    }
+
+    /// Chooses the scheduled run. If this start is early, first sleeps until that run is due.
+    pub(crate) async fn wait_until_due(&mut self) -> Result<(), String> {
+        let Some((schedule, _)) = self.resolve()? else { return Ok(()) };
+        let mut should_report = is_stderr_watched();
+        while self.run.is_none() {
+            let now = Timestamp::now();
+            match schedule.start(now)? {
+                Start::Due(run) => self.run = Some(run),
+                Start::Early(due) => {
+                    if std::mem::take(&mut should_report) {
+                        say(format_args!("waiting: the next run is due at {due}"));
+                    }
+                    sleep(due.duration_since(now).unsigned_abs().min(CLOCK_POLL_INTERVAL)).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the run IDs that `quorlock status` looks up, newest first. If no run was specified,
+    /// these are the dates that the nodes may still have records for.
+    pub(crate) fn labels(&self, grace: Duration) -> Result<Vec<String>, String> {
+        let Some((schedule, _)) = self.resolve()? else {
+            return Ok(self.once.clone().map_or_else(last_dates, |label| vec![label]));
+        };
+        Ok(schedule.runs_within(grace, Timestamp::now())?.into_iter().map(|run| run.id).collect())
+    }
+
+    /// Waits until it is too late to start this run. Never returns if the job has no schedule.
     pub(crate) async fn is_late(&self) {
-        match &self.once_since {
-            Some(run) => sleep(run.wait).await,
+        match &self.run {
+            Some(run) => sleep(run.wait_limit(Timestamp::now())).await,
             None => pending().await,
         }
     }
 
-    /// The success of this run, if the nodes have it.
+    /// Fails if the run depends on this host's clock and the connected nodes contradict that clock.
+    pub(crate) async fn check_clock(&self, redlock: &Redlock) -> Result<(), String> {
+        if self.schedule.is_none() || self.no_clock_check {
+            return Ok(());
+        }
+        clock::check(redlock).await
+    }
+
+    /// Returns the completion record of this run, if the nodes have one.
     pub(crate) async fn success(
         &self,
         redlock: &Redlock,
@@ -78,6 +142,67 @@ impl OnceArgs {
             None => Ok(None),
         }
     }
+
+    /// Writes the completion record of this run.
+    pub(crate) async fn record(&self, guard: &Guard, command: &[OsString]) -> Result<(), Error> {
+        let Some(label) = self.label() else { return Ok(()) };
+        let (run, script) = (self.run.as_ref(), script_of(command));
+        let time = run.and_then(|run| run.daily_time.as_deref()).map(|time| (TIME_NOTE, time));
+        let script = script.as_deref().map(|script| (SCRIPT_NOTE, script));
+        let notes: Vec<_> = time.into_iter().chain(script).collect();
+        let ttl = run.map(|run| run.record_ttl(Timestamp::now()));
+        guard.record_success_with(label, ttl, &notes).await
+    }
+
+    /// If `success` belongs to a run at another time on the same date, explains that and how to fix
+    /// it. A record without a time covers the whole day.
+    pub(crate) fn other_time(&self, success: &Success) -> Option<String> {
+        let expression = Expression::parse(self.schedule.as_ref()?).ok()?;
+        let own = expression.daily_time()?;
+        let other = success.notes.get(TIME_NOTE).filter(|other| *other != own)?;
+        let advice = match expression.combined_with(other) {
+            Some(both) => format!("use --schedule \"{both}\""),
+            None => "give each time its own lock name".to_owned(),
+        };
+        Some(format!(
+            "that success was for the run at {other}, not {own}. To run the job at both times, {advice}. If you moved the job to {own}, it will run again on its next date"
+        ))
+    }
+
+    /// Returns the outcome for a run that already has a completion record. `names` is the quoted
+    /// lock name.
+    pub(crate) fn done(&self, success: &Success, names: &str, command: &[OsString]) -> Failure {
+        let text = format!("{names} already succeeded for `{}`", success.label);
+        let script = success.notes.get(SCRIPT_NOTE).map(String::as_str);
+        if let Some(program) = &success.program
+            && !is_same_job(command, program, script)
+        {
+            let program = script.unwrap_or(program);
+            return Failure::from(format!(
+                "{text}, but with a different program, `{program}`. If these are two jobs, give each its own lock name. If the program was renamed, keep the lock name: this run is done, and the next one will run normally"
+            ));
+        }
+        match self.other_time(success) {
+            Some(why) => Failure::from(format!("{text}, but {why}")),
+            None if is_stderr_watched() => {
+                Failure::new(Code::Success, text + &when_and_where(success))
+            }
+            // Print nothing, because cron would email the output.
+            None => Failure::new(Code::Success, ""),
+        }
+    }
+
+    /// Returns the schedule in its time zone, and any warning about the choice of that zone.
+    fn resolve(&self) -> Result<Option<(Schedule, Option<String>)>, String> {
+        let Some(text) = &self.schedule else { return Ok(None) };
+        let expression = Expression::parse(text)?;
+        let (zone, warning) = zone::choose(self.timezone.as_deref(), &expression)?;
+        Ok(Some((Schedule::new(&expression, zone), warning)))
+    }
+}
+
+fn schedule(text: &str) -> Result<String, String> {
+    Expression::parse(text).map(|_| text.to_owned())
 }
 
 /// Checks that a label has its values. The library checks the rest.
@@ -94,35 +219,6 @@ fn label(text: &str) -> Result<String, String> {
     }
 }
 
-/// The name under which the success of `command` is recorded. None for `true`, which marks the run
-/// of any program as done.
-pub(crate) fn program_of(command: &[OsString]) -> String {
-    let program = command.first().and_then(|program| Path::new(program).file_name());
-    let name = program.unwrap_or_default().to_string_lossy();
-    let mut name: String = name.chars().filter(|char| !char.is_control()).collect();
-    while name.len() > LONGEST_PROGRAM {
-        name.pop();
-    }
-    if name == "true" { String::new() } else { name }
-}
-
-/// The end of a job that has succeeded before. Says so if somebody reads it: `cron` would send it
-/// by mail. It is a failure if another program has succeeded.
-pub(crate) fn done(success: &Success, args: &RunArgs) -> Failure {
-    let text = format!("{} already succeeded for `{}`", args.quoted_names(), success.label);
-    let own = program_of(&args.command);
-    match &success.program {
-        Some(program) if !own.is_empty() && *program != own => Failure::new(
-            Code::Misuse,
-            format!(
-                "{text}, but with a different program, `{program}`; give each job its own lock name"
-            ),
-        ),
-        _ if is_stderr_watched() => Failure::new(Code::Success, text + &when_and_where(success)),
-        _ => Failure::new(Code::Success, ""),
-    }
-}
-
 /// When a job has succeeded, if its record says it.
 pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
     Timestamp::try_from(success.at?).ok()
@@ -132,7 +228,7 @@ pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
 /// the date if the label is another one.
 pub(crate) fn when_and_where(success: &Success) -> String {
     let at = time_of(success).map(|at| {
-        let at = at.to_zoned_datetime(TimeZone::system());
+        let at = at.to_zoned_datetime(local_zone());
         let date = Some(at.date().to_string()).filter(|date| *date != success.label);
         let date = date.map(|date| format!("{date} ")).unwrap_or_default();
         format!(", at {date}{}", at.strftime("%H:%M"))
@@ -141,124 +237,17 @@ pub(crate) fn when_and_where(success: &Success) -> String {
     [at, by].map(Option::unwrap_or_default).concat()
 }
 
-/// By how much the clock of a machine may be slow, and how long before the next run nobody waits
-/// for this one any more.
-const EARLY: SignedDuration = SignedDuration::from_mins(5);
-/// For how many days the nodes remember a success.
-const REMEMBERED: usize = 35;
-/// The last day that each month has.
-const LAST_DAY: i8 = 28;
-const WEEKDAYS: [&str; 7] =
-    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-
-/// One run of a schedule.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(crate) struct Run {
-    /// The date on which it was planned.
-    pub(crate) date: String,
-    /// How long it may be waited for.
-    pub(crate) wait: Duration,
+/// Returns the dates that the nodes may still have records for, newest first.
+fn last_dates() -> Vec<String> {
+    // Another host's clock may be slightly ahead.
+    let soon = Timestamp::now() + SignedDuration::from_mins(5);
+    let today = soon.to_zoned_datetime(local_zone()).date();
+    let back = std::iter::successors(Some(today), |date| date.yesterday().ok());
+    back.take(DATE_RECORD_DAYS as usize).map(|date| date.to_string()).collect()
 }
 
-/// Reads `[DAYS ]HH:MM`, and returns the run that is due now in the time zone of this machine.
-///
-/// # Errors
-///
-/// What would be right, for the user.
-pub(crate) fn run_now(text: &str) -> Result<Run, String> {
-    run_at(text, &ZonedDateTime::now().with_time_zone(time_zone()?))
-}
-
-/// The dates of all planned runs that the nodes may remember, the latest first.
-pub(crate) fn last_dates() -> Vec<String> {
-    let soon = ZonedDateTime::now().saturating_add(EARLY).date();
-    let back = std::iter::successors(Some(soon), |date| date.yesterday().ok());
-    back.take(REMEMBERED).map(|date| date.to_string()).collect()
-}
-
-/// The local time zone. A machine without any has UTC; one whose data are missing is refused.
-fn time_zone() -> Result<TimeZone, String> {
-    TimeZone::try_system().or_else(|_| {
-        let zone = std::env::var("TZ").ok();
-        if zone.is_none() && std::fs::symlink_metadata("/etc/localtime").is_err() {
-            return Ok(TimeZone::UTC);
-        }
-        Err(format!(
-            "no data found for time zone {:?}; install `tzdata`, or set TZ=UTC if the schedule uses UTC",
-            zone.as_deref().unwrap_or("/etc/localtime")
-        ))
-    })
-}
-
-fn run_at(text: &str, now: &ZonedDateTime) -> Result<Run, String> {
-    let wrong = || {
-        format!(
-            "invalid schedule {text:?}: expected a time such as 02:00, \"Mon-Fri 02:00\", \"Sun 02:00\", or \"1 02:00\" for the first of each month (days 1 to {LAST_DAY})"
-        )
-    };
-    let text = text.trim();
-    let (days, time) = text.rsplit_once(' ').unwrap_or(("", text));
-    let time = clock_time(time).ok_or_else(wrong)?;
-    let days = days.split(',').map(str::trim).filter(|_| !days.trim().is_empty());
-    let days = days.map(Days::read).collect::<Option<Vec<_>>>().ok_or_else(wrong)?;
-    let is_planned = |date: &Date| days.is_empty() || days.iter().any(|days| days.contain(*date));
-    plan(time, is_planned, now).ok_or_else(wrong)
-}
-
-/// The date is that of the local time a little later, less the planned time, then back to a day of
-/// the plan.
-fn plan(time: Time, is_planned: impl Fn(&Date) -> bool, now: &ZonedDateTime) -> Option<Run> {
-    let soon = now.checked_add(EARLY).ok()?.datetime();
-    let since_midnight = time.duration_since(Time::midnight());
-    let latest = soon.checked_sub(since_midnight).ok()?.date();
-    let back = std::iter::successors(Some(latest), |date| date.yesterday().ok());
-    let date = back.take(31).find(&is_planned)?;
-    let mut ahead = std::iter::successors(latest.tomorrow().ok(), |date| date.tomorrow().ok());
-    let next = ahead.find(is_planned)?.to_datetime(time);
-    // An hour that comes twice may have begun already.
-    let next = now.time_zone().to_ambiguous_zoned_datetime(next).later().ok()?;
-    let wait = next.duration_since(now) - EARLY;
-    Some(Run { date: date.to_string(), wait: wait.try_into().unwrap_or_default() })
-}
-
-fn clock_time(text: &str) -> Option<Time> {
-    let (hour, minute) = text.split_once(':')?;
-    let is_number = |text: &str, least| {
-        (least..=2).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit())
-    };
-    let is_time = is_number(hour, 1) && is_number(minute, 2);
-    Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok().filter(|_| is_time)
-}
-
-/// A part of DAYS.
-enum Days {
-    /// From one to the other, maybe over the end of the week.
-    OfWeek(Weekday, Weekday),
-    OfMonth(i8),
-}
-
-impl Days {
-    fn read(text: &str) -> Option<Self> {
-        if let Ok(day) = text.parse() {
-            return (1..=LAST_DAY).contains(&day).then_some(Self::OfMonth(day));
-        }
-        let (first, last) = text.split_once('-').unwrap_or((text, text));
-        Some(Self::OfWeek(weekday(first)?, weekday(last)?))
-    }
-
-    fn contain(&self, date: Date) -> bool {
-        match self {
-            Self::OfWeek(first, last) => first.until(date.weekday()) <= first.until(*last),
-            Self::OfMonth(day) => date.day() == *day,
-        }
-    }
-}
-
-/// Reads `Mon` or `Monday`, in capitals or not.
-fn weekday(text: &str) -> Option<Weekday> {
-    let text = text.trim().to_lowercase();
-    let index = WEEKDAYS.iter().position(|name| text == *name || text == name[..3])?;
-    Weekday::from_monday_zero_offset(index.try_into().ok()?).ok()
+fn local_zone() -> TimeZone {
+    zone::system().map_or(TimeZone::UTC, |(zone, _)| zone)
 }
 
 #[cfg(test)]
@@ -279,95 +268,10 @@ mod tests {
         let job = redlock.lock("a").run_once("v2", async { Ok::<_, Error>(()) });
         job.await.unwrap();
         let mut success = redlock.successes("a", ["v2"]).await.unwrap().remove(0);
-        let at = time_of(&success).unwrap().to_zoned_datetime(TimeZone::system());
+        let at = time_of(&success).unwrap().to_zoned_datetime(local_zone());
         let (date, time) = (at.date().to_string(), at.strftime("%H:%M").to_string());
         assert_eq!(when_and_where(&success), format!(", at {date} {time} on {}", redlock.id()));
         success.label = date;
         assert_eq!(when_and_where(&success), format!(", at {time} on {}", redlock.id()));
-    }
-
-    #[test]
-    fn a_program_is_known_by_its_name_wherever_it_is_installed() {
-        for (program, name) in [
-            ("/usr/local/bin/nightly.sh", "nightly.sh"),
-            ("./nightly.sh", "nightly.sh"),
-            ("a\nb", "ab"),
-            ("/bin/true", ""),
-            ("..", ""),
-        ] {
-            assert_eq!(program_of(&[program.into(), "x".into()]), name);
-        }
-        assert_eq!(program_of(&["ü".repeat(40).into()]), "ü".repeat(32));
-    }
-
-    #[test]
-    fn a_start_belongs_to_the_last_planned_run_also_if_its_clock_is_slow() {
-        // A Wednesday.
-        for (text, now, expected) in [
-            ("02:00", "2026-12-23T02:00", "2026-12-23"),
-            ("02:00", "2026-12-23T01:55", "2026-12-23"),
-            ("02:00", "2026-12-23T01:54", "2026-12-22"),
-            ("2:00", "2026-12-24T01:00", "2026-12-23"),
-            ("23:00", "2026-12-24T00:10", "2026-12-23"),
-            ("00:00", "2026-12-23T23:56", "2026-12-24"),
-            ("Sun 02:00", "2026-12-23T02:00", "2026-12-20"),
-            ("sunday 02:00", "2026-12-20T01:00", "2026-12-13"),
-            ("Mon-Fri 02:00", "2026-12-27T12:00", "2026-12-25"),
-            ("Sat-Mon 02:00", "2026-12-23T12:00", "2026-12-21"),
-            ("Mon, Thu 02:00", "2026-12-23T12:00", "2026-12-21"),
-            ("1 02:00", "2027-01-01T01:00", "2026-12-01"),
-            ("28 02:00", "2027-03-27T12:00", "2027-02-28"),
-        ] {
-            let run = run_at(text, &format!("{now}[Europe/London]").parse().unwrap()).unwrap();
-            assert_eq!(run.date, expected, "{text} {now}");
-        }
-    }
-
-    #[test]
-    fn each_run_has_its_own_date_and_is_waited_for_until_the_next_over_daylight_saving() {
-        for zone in ["Europe/London", "America/New_York", "Australia/Lord_Howe"] {
-            for time in ["00:00", "00:30", "01:30", "02:00", "02:30", "23:59"] {
-                let zone = TimeZone::get(zone).unwrap();
-                let (hour, minute) = (time[..2].parse().unwrap(), time[3..].parse().unwrap());
-                let mut day = jiff::civil::date(2026, 1, 1);
-                while day.year() < 2028 {
-                    let planned =
-                        |day: Date| zone.to_zoned_datetime(day.at(hour, minute, 0, 0)).unwrap();
-                    let (now, next) = (planned(day), planned(day.tomorrow().unwrap()));
-                    let run = run_at(time, &now).unwrap();
-                    assert_eq!(run.date, day.to_string(), "{now}");
-                    let end = now.timestamp() + run.wait;
-                    let hour = SignedDuration::from_hours(1);
-                    // Where an hour comes twice, the second one counts.
-                    let late = end.duration_since(next.timestamp() - EARLY);
-                    assert!((SignedDuration::ZERO..=hour).contains(&late), "{now} {late:?}");
-                    day = day.tomorrow().unwrap();
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn anything_else_is_refused_with_what_would_be_right() {
-        for text in [
-            "",
-            "2",
-            "24:00",
-            "02:60",
-            "2:0",
-            "+2:00",
-            "02:00:00",
-            "Mon",
-            "Mox 02:00",
-            "0 02:00",
-            "29 02:00",
-            "1-5 02:00",
-            "* 02:00",
-            "Mon,, 02:00",
-            "Mon-Tue-Wed 02:00",
-        ] {
-            let now = "2026-12-23T02:00[UTC]".parse().unwrap();
-            assert!(run_at(text, &now).unwrap_err().contains("such as 02:00"), "{text}");
-        }
     }
 }

@@ -97,6 +97,10 @@ impl Supervisor {
         // Let a nested `quorlock` ask this process for its client ID and settings. If this fails,
         // the command can still run, so ignore the error.
         let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
+        if let Some(outcome) = self.wait_until_due().await {
+            self.listener.report(Report::Done(outcome));
+            return Ok(());
+        }
         let prepared = async {
             // Start connecting to the nodes first, so that connecting overlaps with spawning the
             // command's process.
@@ -129,6 +133,15 @@ impl Supervisor {
         close_stderr()?;
         let _ = redlock.close(CLOSE_TIMEOUT).await;
         Ok(())
+    }
+
+    /// Sleeps if a scheduled job was started early. Returns an outcome if the job must not run.
+    async fn wait_until_due(&mut self) -> Option<Outcome> {
+        tokio::select! {
+            biased;
+            due = self.args.once.wait_until_due() => due.err().map(report_failure),
+            outcome = self.listener.cancelled() => Some(outcome),
+        }
     }
 
     /// Runs the command and then releases the lock.
@@ -195,7 +208,7 @@ impl Supervisor {
         let why = tokio::select! {
             biased;
             // Polled first, so that the record is sent even if a signal is already pending.
-            recorded = guard.record_success(label) => match recorded {
+            recorded = self.args.once.record(guard, &self.args.command) => match recorded {
                 Ok(()) => return,
                 Err(error) => describe(&error),
             },

@@ -5,6 +5,7 @@
 
 mod at_most;
 mod cron;
+mod due;
 mod exit_codes;
 mod inherited;
 mod loss;

@@ -127,7 +127,7 @@ fn a_scheduled_job_uses_the_local_date_as_its_run_id() {
     let nodes = Nodes::shared();
     let run = |zone: &str| {
         let mut command =
-            nodes.script("--once-since 00:00 planned", "echo $QUORLOCK_ONCE; date -d 5min +%F");
+            nodes.script("--once-since 00:00 planned", "echo $QUORLOCK_ONCE; date +%F");
         let output = command.env("TZ", zone).output().unwrap();
         (output.status.code(), text(&output))
     };

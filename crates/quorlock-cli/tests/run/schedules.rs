@@ -18,7 +18,7 @@ fn command(line: &str) -> Option<String> {
         return Some(command.to_owned());
     }
     let list = line.trim().strip_prefix("command: [")?.strip_suffix(']')?;
-    Some(list.replace(", ", " ").replace("$(JOB)", "nightly-29707800"))
+    Some(list.replace(", ", " "))
 }
 
 #[test]

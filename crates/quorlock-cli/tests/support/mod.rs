@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use quorlock_testkit::embedded::ClockJump;
 use quorlock_testkit::{Backend, Cluster};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::runtime::{Builder, Runtime};
@@ -107,6 +108,14 @@ impl Nodes {
                 done.unwrap();
             }
         });
+    }
+
+    /// Sets the clocks of the embedded nodes with the given indices ten minutes ahead.
+    pub(crate) fn advance_clocks(&self, indices: std::ops::Range<usize>) {
+        let _runtime = self.runtime.enter();
+        for node in &self.cluster.nodes()[indices] {
+            node.embedded().unwrap().jump_clock(Duration::from_secs(600), ClockJump::Forward);
+        }
     }
 
     /// Returns the value of a numeric `INFO` field on each node.

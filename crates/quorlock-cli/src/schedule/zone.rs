@@ -1,0 +1,102 @@
+//! Chooses the time zone of a schedule.
+
+use std::path::Path;
+use std::{env, fs};
+
+use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::{SignedDuration, Timestamp};
+
+use crate::schedule::Expression;
+
+const LOCALTIME: &str = "/etc/localtime";
+
+/// A time zone, and a warning if the scheduler may be using a different one.
+type Choice = (TimeZone, Option<String>);
+
+/// Returns the zone named by `--timezone`, the expression, `CRON_TZ` or the system, in that order.
+pub(crate) fn choose(option: Option<&str>, expression: &Expression) -> Result<Choice, String> {
+    if let Some(name) = option.or(expression.zone.as_deref()) {
+        return Ok((named(name)?, None));
+    }
+    let Some(name) = env::var_os("CRON_TZ").filter(|name| !name.is_empty()) else {
+        return system();
+    };
+    let name = name.to_string_lossy();
+    let zone = named(&name).map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
+    let is_same = system().is_ok_and(|(system, _)| agree(&zone, &system, Timestamp::now()));
+    let warning = format!(
+        "the schedule uses CRON_TZ={name}, which differs from the system's time zone, but Debian's and Ubuntu's cron ignore CRON_TZ; set --timezone to the zone that your cron uses"
+    );
+    Ok((zone, (!is_same).then_some(warning)))
+}
+
+/// Looks up a zone in the system's database, and then in the one that is compiled in.
+pub(crate) fn named(name: &str) -> Result<TimeZone, String> {
+    let zone = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
+    zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
+        format!("unknown time zone {name:?}: expected a name such as UTC or Europe/Berlin")
+    })
+}
+
+/// Returns the system's time zone.
+pub(crate) fn system() -> Result<Choice, String> {
+    let variable = env::var_os("TZ");
+    if variable.is_none() && cfg!(unix) {
+        return from_file(Path::new(LOCALTIME));
+    }
+    TimeZone::try_system().map(|zone| (zone, None)).map_err(|_| {
+        format!(
+            "unknown time zone {:?} in TZ; use --timezone, or set TZ=UTC if the schedule uses UTC",
+            variable.unwrap_or_default()
+        )
+    })
+}
+
+/// Reads a zone file as the C library does. jiff would go by the name of the link's target, which
+/// is wrong in a container that has the host's file mounted over that target.
+fn from_file(path: &Path) -> Result<Choice, String> {
+    let shown = path.display();
+    let Ok(data) = fs::read(path) else {
+        let is_meant_as_utc = path.symlink_metadata().is_err()
+            || path.read_link().is_ok_and(|target| target.ends_with("UTC"));
+        let warning = format!(
+            "cannot read {shown}, so the schedule uses UTC; set --timezone to choose a zone"
+        );
+        return Ok((TimeZone::UTC, (!is_meant_as_utc).then_some(warning)));
+    };
+    let zone = TimeZone::tzif("Local", &data);
+    Ok((zone.map_err(|_| format!("{shown} is not a time zone file; use --timezone"))?, None))
+}
+
+/// Returns whether two zones have the same offset in every week of the year after `now`.
+fn agree(one: &TimeZone, other: &TimeZone, now: Timestamp) -> bool {
+    let weeks = (0..53).map(|week| now.checked_add(SignedDuration::from_hours(week * 7 * 24)));
+    weeks.flatten().all(|time| one.to_offset(time) == other.to_offset(time))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zones_that_differ_only_in_summer_do_not_agree() {
+        let winter = "2027-01-01T00:00Z".parse().unwrap();
+        let agrees = |name| agree(&named(name).unwrap(), &TimeZone::UTC, winter);
+        assert_eq!([agrees("Etc/UTC"), agrees("Europe/London")], [true, false]);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_missing_zone_file_means_utc_and_a_broken_link_is_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        assert_eq!(from_file(&path("missing")), Ok((TimeZone::UTC, None)));
+        for (name, is_reported) in [("UTC", false), ("Berlin", true)] {
+            std::os::unix::fs::symlink(path("zoneinfo").join(name), path(name)).unwrap();
+            let (zone, warning) = from_file(&path(name)).unwrap();
+            assert_eq!((zone, warning.is_some()), (TimeZone::UTC, is_reported));
+        }
+        fs::write(path("text"), "Europe/Berlin").unwrap();
+        assert!(from_file(&path("text")).is_err());
+    }
+}
