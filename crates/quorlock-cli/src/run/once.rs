@@ -205,7 +205,7 @@ fn schedule(text: &str) -> Result<String, String> {
     Expression::parse(text).map(|_| text.to_owned())
 }
 
-/// Checks that a label has its values. The library checks the rest.
+/// Rejects a run ID that contains an unexpanded variable. The library performs the other checks.
 fn label(text: &str) -> Result<String, String> {
     match text.find(NOT_REPLACED) {
         _ if text.is_empty() => {
@@ -219,13 +219,13 @@ fn label(text: &str) -> Result<String, String> {
     }
 }
 
-/// When a job has succeeded, if its record says it.
+/// Returns when a job succeeded, if its record contains the time.
 pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
     Timestamp::try_from(success.at?).ok()
 }
 
-/// The end of a sentence about a success, as far as its record says it: `, at 02:07 on web-2`, with
-/// the date if the label is another one.
+/// Formats the time and host of a success as the end of a sentence, such as `, at 02:07 on web-2`.
+/// The date is included if it differs from the run ID.
 pub(crate) fn when_and_where(success: &Success) -> String {
     let at = time_of(success).map(|at| {
         let at = at.to_zoned_datetime(local_zone());
@@ -255,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_without_its_values_is_refused() {
+    fn a_run_id_with_an_unexpanded_variable_is_rejected() {
         for text in ["", "$VERSION", "$(JOB)", "`date`", "+%F", "v-$"] {
             assert!(label(text).is_err(), "{text}");
         }
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_success_is_told_with_its_date_where_that_is_not_the_label() {
+    async fn a_success_is_shown_with_its_date_unless_that_is_the_run_id() {
         let redlock = Redlock::in_memory();
         let job = redlock.lock("a").run_once("v2", async { Ok::<_, Error>(()) });
         job.await.unwrap();

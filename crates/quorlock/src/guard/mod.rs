@@ -205,7 +205,7 @@ impl Guard {
     /// for the run ID `label`.
     ///
     /// The call returns once a quorum of nodes has stored the record. [`Redlock::successes`] reads
-    /// these records. [`LockRequest::run_once`](crate::LockRequest::run_once) uses them to skip
+    /// these records. [`LockRequest::run_job`](crate::LockRequest::run_job) uses them to skip
     /// completed runs, and calls this method for you.
     ///
     /// Call this method before you release the lock. It also works after the lock has been lost,
