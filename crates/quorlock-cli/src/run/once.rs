@@ -21,6 +21,8 @@ use crate::schedule::{DATE_RECORD_DAYS, Expression, Run, Schedule, Start, zone};
 const NOT_REPLACED: [char; 3] = ['$', '`', '%'];
 /// The note in a completion record that contains the scheduled `HH:MM` of a daily run.
 const TIME_NOTE: &str = "at";
+/// The note in a completion record that contains the instant at which a daily run was due.
+const DUE_NOTE: &str = "due";
 /// The note in a completion record that names the script behind a wrapper or interpreter.
 const SCRIPT_NOTE: &str = "script";
 /// How often an early start reads the clock, which may be adjusted while it sleeps.
@@ -149,7 +151,9 @@ impl OnceArgs {
         let (run, script) = (self.run.as_ref(), script_of(command));
         let time = run.and_then(|run| run.daily_time.as_deref()).map(|time| (TIME_NOTE, time));
         let script = script.as_deref().map(|script| (SCRIPT_NOTE, script));
-        let notes: Vec<_> = time.into_iter().chain(script).collect();
+        let due = run.filter(|run| run.daily_time.is_some()).map(|run| run.at.to_string());
+        let due = due.as_deref().map(|due| (DUE_NOTE, due));
+        let notes: Vec<_> = [time, due, script].into_iter().flatten().collect();
         let ttl = run.map(|run| run.record_ttl(Timestamp::now()));
         guard.record_success_with(label, ttl, &notes).await
     }
@@ -157,11 +161,19 @@ impl OnceArgs {
     /// If `success` belongs to a run at another time on the same date, explains that and how to fix
     /// it. A record without a time covers the whole day.
     pub(crate) fn other_time(&self, success: &Success) -> Option<String> {
+        // Hosts in different time zones can describe the same instant with different times.
+        let (schedule, _) = self.resolve().ok()??;
+        let due = success.notes.get(DUE_NOTE).and_then(|due| due.parse().ok());
+        if due.is_some_and(|due| schedule.latest(due).is_ok_and(|run| run.at == due)) {
+            return None;
+        }
         let expression = Expression::parse(self.schedule.as_ref()?).ok()?;
         let own = expression.daily_time()?;
         let other = success.notes.get(TIME_NOTE).filter(|other| *other != own)?;
         let advice = match expression.combined_with(other) {
-            Some(both) => format!("use --schedule \"{both}\""),
+            Some(both) => format!(
+                "use --schedule \"{both}\" if both run on the same days, and otherwise give each time its own lock name"
+            ),
             None => "give each time its own lock name".to_owned(),
         };
         Some(format!(
@@ -239,11 +251,12 @@ pub(crate) fn when_and_where(success: &Success) -> String {
 
 /// Returns the dates that the nodes may still have records for, newest first.
 fn last_dates() -> Vec<String> {
-    // Another host's clock may be slightly ahead.
-    let soon = Timestamp::now() + SignedDuration::from_mins(5);
-    let today = soon.to_zoned_datetime(local_zone()).date();
-    let back = std::iter::successors(Some(today), |date| date.yesterday().ok());
-    back.take(DATE_RECORD_DAYS as usize).map(|date| date.to_string()).collect()
+    // A schedule's time zone can be ahead of this host's. No zone is more than 14 hours ahead of UTC.
+    let ahead = Timestamp::now() + SignedDuration::from_hours(14);
+    let newest = ahead.to_zoned_datetime(TimeZone::UTC).date();
+    let newest = newest.max(Timestamp::now().to_zoned_datetime(local_zone()).date());
+    let back = std::iter::successors(Some(newest), |date| date.yesterday().ok());
+    back.take(DATE_RECORD_DAYS as usize + 2).map(|date| date.to_string()).collect()
 }
 
 fn local_zone() -> TimeZone {

@@ -53,9 +53,15 @@ pub(crate) fn program_of(command: &[OsString]) -> String {
 }
 
 /// Returns the name of the program or script behind the command's wrappers and interpreters, if it
-/// has any.
+/// has any. A temporary file has no such name, because each run generates a different one.
 pub(crate) fn script_of(command: &[OsString]) -> Option<String> {
-    names(command).into_iter().skip(1).last()
+    let script = names(command).into_iter().skip(1).last()?;
+    let temporary = [std::env::temp_dir(), "/tmp".into(), "/dev/fd".into()];
+    let is_temporary_script = |word: &OsString| {
+        Path::new(word).parent().is_some_and(|parent| temporary.iter().any(|it| it == parent))
+            && canonical(&file_name(&word.to_string_lossy())) == script
+    };
+    (!command.iter().any(is_temporary_script)).then_some(script)
 }
 
 /// Returns whether `command` could be the job whose record contains `program` and `script`.

@@ -136,6 +136,8 @@ fn to_cron(words: &[&str]) -> Option<String> {
     };
     let days = match rest.split_last() {
         Some((last, weekdays)) if is_date(last) => date_fields(last, &weekdays.join(" "))?,
+        // systemd reads `02:00,14:00` as 02:00 and 02:14, but the user surely means 14:00.
+        _ if words.last()?.split(',').filter(|part| part.contains(':')).count() > 1 => return None,
         _ => day_list_fields(&rest.join(" "))?,
     };
     Some(format!("{time} {days}"))

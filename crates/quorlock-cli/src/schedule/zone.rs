@@ -22,7 +22,10 @@ pub(crate) fn choose(option: Option<&str>, expression: &Expression) -> Result<Ch
         return system();
     };
     let name = name.to_string_lossy();
-    let zone = named(&name).map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
+    // cron passes the value to the C library, which also accepts `:UTC` and `JST-9`.
+    let zone = named(name.trim_start_matches(':'))
+        .or_else(|error| TimeZone::posix(&name).map_err(|_| error))
+        .map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
     let is_same = system().is_ok_and(|(system, _)| agree(&zone, &system, Timestamp::now()));
     let warning = format!(
         "the schedule uses CRON_TZ={name}, which differs from the system's time zone, but Debian's and Ubuntu's cron ignore CRON_TZ; set --timezone to the zone that your cron uses"

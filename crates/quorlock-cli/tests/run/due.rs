@@ -138,3 +138,51 @@ fn a_job_is_identified_by_its_script_behind_a_wrapper() {
     let (code, printed) = run("env id");
     assert!(code == 125 && printed.contains("`pwd`") && printed.contains("renamed"), "{printed}");
 }
+
+#[test]
+fn hosts_in_different_zones_share_a_run_that_is_due_at_the_same_instant() {
+    let (nodes, at) = (Nodes::shared(), from_now(-60));
+    let run = |time, hour| {
+        let mut run = nodes.run(["--schedule", time, "zones", "--", "echo", "ran"]);
+        finish(run.env("TZ", zone_with(hour, at)))
+    };
+    // `zone_with` wraps around at the current UTC hour, which would give the zones different dates.
+    let hour = if at.as_second() % 86_400 / 3_600 == 2 { 5 } else { 2 };
+    let times = [hour, hour + 1].map(|hour| format!("{hour:02}:00"));
+    assert_eq!(run(&times[0], hour), (0, "ran\n".to_owned()));
+    assert_eq!(run(&times[1], hour + 1), (0, String::new()));
+}
+
+#[test]
+fn status_finds_a_success_in_a_zone_whose_date_is_ahead() {
+    let nodes = Nodes::shared();
+    let schedule = from_now(14 * 3_600 - 60).strftime("%H:%M Etc/GMT-14").to_string();
+    let run = ["--schedule", &schedule, "ahead", "--", "printenv", "QUORLOCK_ONCE"];
+    let (_, date) = finish(&mut nodes.run(run));
+    let (_, printed) = finish(nodes.quorlock(["status", "ahead"]).env("TZ", "XXX12"));
+    assert!(date.starts_with("20") && printed.contains(date.trim()), "{date} {printed}");
+}
+
+#[test]
+fn generated_scripts_are_the_same_job() {
+    let nodes = Nodes::shared();
+    for _ in 0..2 {
+        let script = tempfile::NamedTempFile::new().unwrap();
+        let run = ["--once", "v1", "generated", "--", "sh", script.path().to_str().unwrap()];
+        assert_eq!(finish(&mut nodes.run(run)), (0, String::new()));
+    }
+}
+
+#[test]
+fn cron_tz_accepts_the_spellings_of_the_c_library() {
+    for zone in ["UTC0", ":UTC"] {
+        let mut status = Nodes::shared().quorlock(["status", "--schedule", "02:00", "spelling"]);
+        assert_eq!(finish(status.env("CRON_TZ", zone).env("TZ", "UTC0")).0, 1, "{zone}");
+    }
+}
+
+#[test]
+fn a_list_of_times_is_rejected_instead_of_being_read_as_minutes() {
+    let mut run = Nodes::shared().run(["--schedule", "02:00,14:00", "list", "--", "true"]);
+    assert_eq!(finish(&mut run).0, 125);
+}
