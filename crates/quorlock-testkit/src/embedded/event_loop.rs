@@ -83,7 +83,7 @@ impl Server {
         }
         let delay = self.delay;
         let Some(client) = self.clients.get_mut(&key) else { return };
-        client.send(reply.encode(session.protocol), delay);
+        client.send(reply.encode_for(args, session.protocol), delay);
         // A connection receives notifications about its own changes after the reply.
         client.send(pushes, delay);
         let has_quit = session.has_quit;
@@ -102,7 +102,12 @@ impl Server {
             return Vec::new();
         }
         let mut view = self.view(session).1;
-        let keys = args.iter().filter_map(|key| Some((key.clone(), view.entry(key)?.clone())));
+        let keys = args.iter().filter_map(|key| {
+            let entry = view.entry(key)?;
+            // Hashes and sorted sets are shared between clients, so they have no single owner.
+            let is_shared = matches!(entry.value, Value::Hash(_) | Value::SortedSet(_));
+            (!is_shared).then(|| (key.clone(), entry.clone()))
+        });
         let presents_value = |(key, entry): &(Vec<u8>, Entry)| {
             let Value::Text(text) = &entry.value else { return false };
             if text.starts_with(READERS) {

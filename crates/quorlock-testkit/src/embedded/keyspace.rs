@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::sorted_set::SortedSet;
+
 /// The default number of databases on a real server.
 pub(crate) const DATABASES: usize = 16;
 
@@ -26,6 +28,22 @@ pub(crate) enum KeyEvent {
 pub(crate) enum Value {
     Text(Vec<u8>),
     List(VecDeque<Vec<u8>>),
+    Hash(Hash),
+    SortedSet(SortedSet),
+}
+
+pub(crate) type Hash = BTreeMap<Vec<u8>, Vec<u8>>;
+
+impl Value {
+    /// Returns the name that `TYPE` reports.
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Text(_) => "string",
+            Self::List(_) => "list",
+            Self::Hash(_) => "hash",
+            Self::SortedSet(_) => "zset",
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +62,7 @@ impl Entry {
     pub(crate) fn text(&self) -> Option<String> {
         match &self.value {
             Value::Text(text) => Some(String::from_utf8_lossy(text).into_owned()),
-            Value::List(_) => None,
+            Value::List(_) | Value::Hash(_) | Value::SortedSet(_) => None,
         }
     }
 }

@@ -28,6 +28,7 @@ mod reply;
 mod script;
 mod server;
 mod session;
+mod sorted_set;
 
 use std::fmt;
 use std::io;

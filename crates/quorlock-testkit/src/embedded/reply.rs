@@ -85,6 +85,36 @@ impl Reply {
         Self::Int(i64::try_from(count).expect("an in-memory count fits in an i64"))
     }
 
+    /// Encodes the reply to the command `args`.
+    ///
+    /// Commands return scores and hashes as scripts see them, in strings and flat arrays. For RESP3,
+    /// this converts them to doubles, pairs and maps, except inside the reply to `EXEC`.
+    pub(crate) fn encode_for(&self, args: &Args, protocol: Protocol) -> Vec<u8> {
+        let is = |word: &Vec<u8>, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+        let double = |score: &Self| format!(",{}\r\n", score.text().unwrap_or_default());
+        match self {
+            _ if protocol == Protocol::Resp2 => self.encode(protocol),
+            Self::Bulk(_) if is(&args[0], "zscore") => double(self).into_bytes(),
+            Self::Array(items) if is(&args[0], "hgetall") => {
+                let mut bytes = format!("%{}\r\n", items.len() / 2).into_bytes();
+                bytes.extend(items.iter().flat_map(|item| item.encode(protocol)));
+                bytes
+            }
+            Self::Array(items)
+                if is(&args[0], "zrange") && args.iter().skip(4).any(|w| is(w, "withscores")) =>
+            {
+                let mut bytes = format!("*{}\r\n", items.len() / 2).into_bytes();
+                for [member, score] in items.as_chunks().0 {
+                    bytes.extend(b"*2\r\n");
+                    bytes.extend(member.encode(protocol));
+                    bytes.extend(double(score).into_bytes());
+                }
+                bytes
+            }
+            _ => self.encode(protocol),
+        }
+    }
+
     /// Encodes the reply in the given protocol version.
     pub(crate) fn encode(&self, protocol: Protocol) -> Vec<u8> {
         let is_resp3 = protocol == Protocol::Resp3;

@@ -33,6 +33,8 @@ pub(crate) struct Server {
     /// `None` unless a test needs it.
     pub(crate) foreign_changes: Option<Vec<String>>,
     pub(crate) scripts: Scripts,
+    /// The key at which each `SCAN` cursor continues, starting with cursor 1.
+    cursors: Vec<Vec<u8>>,
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
     /// The number of closed connections that were tracking each key. Like a real server, the node
     /// keeps these entries until the key changes.
@@ -220,7 +222,8 @@ impl Server {
         let is_read_only = self.info.role == Role::Replica && !session.observer;
         let (info, db) = (&mut self.info, session.db);
         let canned = self.canned.as_ref().filter(|_| !session.observer);
-        let view = View { keyspace, key_events, info, canned, is_read_only, db, now_us };
+        let cursors = &mut self.cursors;
+        let view = View { keyspace, key_events, cursors, info, canned, is_read_only, db, now_us };
         (&mut self.scripts, view)
     }
 
@@ -305,6 +308,8 @@ pub(crate) struct View<'a> {
     pub(crate) keyspace: &'a mut Keyspace,
     /// The list to which commands append their effects on keys.
     pub(crate) key_events: &'a mut Vec<KeyEvent>,
+    /// The key at which each `SCAN` cursor continues, starting with cursor 1.
+    pub(crate) cursors: &'a mut Vec<Vec<u8>>,
     pub(crate) info: &'a mut ServerInfo,
     pub(crate) canned: Option<&'a (&'static str, Reply)>,
     /// Whether write commands are rejected.

@@ -18,36 +18,12 @@ pub(crate) fn exists(view: &mut View<'_>, args: &Args) -> Outcome {
 }
 
 pub(crate) fn type_(view: &mut View<'_>, args: &Args) -> Outcome {
-    let name = match view.entry(&args[1]).map(|entry| &entry.value) {
-        None => "none",
-        Some(Value::Text(_)) => "string",
-        Some(Value::List(_)) => "list",
-    };
+    let name = view.entry(&args[1]).map_or("none", |entry| entry.value.kind());
     Ok(Reply::Status(name.to_owned()))
-}
-
-pub(crate) fn keys(view: &mut View<'_>, args: &Args) -> Outcome {
-    Ok(matching(view, Some(&args[1])))
 }
 
 pub(crate) fn dbsize(view: &mut View<'_>, _: &Args) -> Outcome {
     Ok(Reply::count(view.keyspace.entries(view.db, view.now_ms()).count()))
-}
-
-/// Implements `SCAN` by returning all matching keys in one reply, so the cursor is always 0.
-pub(crate) fn scan(view: &mut View<'_>, args: &Args) -> Outcome {
-    if !args[1].iter().all(u8::is_ascii_digit) {
-        return Err("ERR invalid cursor".to_owned());
-    }
-    let mut pattern = None;
-    for option in args[2..].chunks(2) {
-        match option {
-            [name, value] if name.eq_ignore_ascii_case(b"MATCH") => pattern = Some(value),
-            [name, _] if name.eq_ignore_ascii_case(b"COUNT") => {}
-            _ => return Err(SYNTAX.to_owned()),
-        }
-    }
-    Ok(Reply::Array(vec![Reply::bulk("0"), matching(view, pattern)]))
 }
 
 pub(crate) fn flushall(view: &mut View<'_>, args: &Args) -> Outcome {
@@ -68,17 +44,6 @@ fn flush(view: &mut View<'_>, args: &Args, databases: Range<usize>) -> Outcome {
     view.keyspace.0[databases].fill(BTreeMap::new());
     view.key_events.push(KeyEvent::Flushed);
     Ok(Reply::ok())
-}
-
-/// Returns the keys that match `pattern`, which must be an exact name or a prefix followed by `*`.
-fn matching(view: &View<'_>, pattern: Option<&Vec<u8>>) -> Reply {
-    let pattern = pattern.map_or(b"*".as_slice(), Vec::as_slice);
-    let fits = |key: &[u8]| match pattern.strip_suffix(b"*") {
-        Some(prefix) => key.starts_with(prefix),
-        None => key == pattern,
-    };
-    let keys = view.keyspace.entries(view.db, view.now_ms()).filter(|(key, _)| fits(key));
-    Reply::Array(keys.map(|(key, _)| Reply::Bulk(key.clone())).collect())
 }
 
 pub(crate) fn get(view: &mut View<'_>, args: &Args) -> Outcome {
@@ -281,6 +246,10 @@ pub(crate) fn expire(view: &mut View<'_>, args: &Args) -> Outcome {
 
 pub(crate) fn pexpire(view: &mut View<'_>, args: &Args) -> Outcome {
     set_expiry(view, args, Unit::Millis, "pexpire")
+}
+
+pub(crate) fn pexpireat(view: &mut View<'_>, args: &Args) -> Outcome {
+    set_expiry(view, args, Unit::UnixMillis, "pexpireat")
 }
 
 fn set_expiry(view: &mut View<'_>, args: &Args, unit: Unit, command: &str) -> Outcome {

@@ -1,9 +1,13 @@
 //! Looks up commands, checks whether the client may run them, and dispatches them.
 //!
-//! The submodules implement the key and connection commands.
+//! The submodules implement the commands for each data type and for connections.
 
+mod collection;
+mod hashes;
 mod keys;
+mod scan;
 mod session;
+mod sorted_sets;
 
 use super::keyspace::{DATABASES, KeyEvent};
 use super::reply::{Args, Outcome, Reply, SYNTAX, integer, lossy, unknown_subcommand};
@@ -62,18 +66,26 @@ const COMMANDS: &[Command] = &[
     cmd("get", 2, Read(keys::get)),
     cmd("getrange", 4, Read(keys::getrange)),
     cmd("getset", 3, Write(keys::getset)),
+    cmd("hdel", -3, Write(hashes::hdel)),
     cmd("hello", -1, Run::Session(session::hello)),
+    cmd("hget", 3, Read(hashes::hget)),
+    cmd("hgetall", 2, Read(hashes::hgetall)),
+    cmd("hlen", 2, Read(hashes::hlen)),
+    cmd("hmget", -3, Read(hashes::hmget)),
+    cmd("hset", -4, Write(hashes::hset)),
+    cmd("hsetnx", 4, Write(hashes::hsetnx)),
     cmd("incr", 2, Write(keys::incr)),
     cmd("info", -1, Plain(info)),
-    cmd("keys", 2, Read(keys::keys)),
+    cmd("keys", 2, Read(scan::keys)),
     cmd("lpush", -3, Write(keys::lpush)),
     cmd("multi", 1, Run::Session(session::multi)),
     cmd("persist", 2, Write(keys::persist)),
     cmd("pexpire", -3, Write(keys::pexpire)),
+    cmd("pexpireat", -3, Write(keys::pexpireat)),
     cmd("ping", -1, Plain(ping)),
     cmd("pttl", 2, Read(keys::pttl)),
     cmd("quit", -1, Run::Session(session::quit)),
-    cmd("scan", -2, Read(keys::scan)),
+    cmd("scan", -2, Read(scan::scan)),
     cmd("script", -2, Run::Session(script)),
     cmd("select", 2, Plain(select)),
     cmd("set", -3, Write(keys::set)),
@@ -82,6 +94,15 @@ const COMMANDS: &[Command] = &[
     cmd("time", 1, Plain(time)),
     cmd("ttl", 2, Read(keys::ttl)),
     cmd("type", 2, Read(keys::type_)),
+    cmd("zadd", -4, Write(sorted_sets::zadd)),
+    cmd("zcard", 2, Read(sorted_sets::zcard)),
+    cmd("zcount", 4, Read(sorted_sets::zcount)),
+    cmd("zrange", -4, Read(sorted_sets::zrange)),
+    cmd("zrank", 3, Read(sorted_sets::zrank)),
+    cmd("zrem", -3, Write(sorted_sets::zrem)),
+    cmd("zremrangebyrank", 4, Write(sorted_sets::zremrangebyrank)),
+    cmd("zremrangebyscore", 4, Write(sorted_sets::zremrangebyscore)),
+    cmd("zscore", 3, Read(sorted_sets::zscore)),
 ];
 
 /// Commands that only some servers support.
@@ -275,7 +296,8 @@ pub(crate) fn keys_read(args: &Args) -> &Args {
     let [name, rest @ ..] = args else { return &[] };
     match name.to_ascii_lowercase().as_slice() {
         b"get" | b"pttl" | b"ttl" | b"type" | b"exists" => rest,
-        b"getrange" => rest.get(..1).unwrap_or_default(),
+        b"getrange" | b"hget" | b"hgetall" | b"hlen" | b"hmget" | b"zcard" | b"zcount"
+        | b"zrange" | b"zrank" | b"zscore" => rest.get(..1).unwrap_or_default(),
         b"eval" | b"evalsha" => split(args).map_or(&[], |(keys, _)| keys),
         _ => &[],
     }
