@@ -11,7 +11,7 @@ pub(crate) const DATABASES: usize = 16;
 /// The maximum number of recent changes that a crash can lose.
 const MAX_CHANGES: usize = 8;
 
-/// An effect of a command on the keyspace, used for client tracking.
+/// An effect of a command that other connections may be notified of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum KeyEvent {
     /// A key was set, deleted or expired, or its expiry time changed. Tracking does not distinguish
@@ -22,6 +22,8 @@ pub(crate) enum KeyEvent {
     /// The command read its keys. A script counts as reading all of its keys as soon as it reads
     /// one.
     Read,
+    /// A message was published on a channel.
+    Published { channel: Vec<u8>, message: Vec<u8> },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -85,15 +85,24 @@ impl Reply {
         Self::Int(i64::try_from(count).expect("an in-memory count fits in an i64"))
     }
 
+    /// Encodes a RESP3 push message.
+    pub(crate) fn encode_push(items: &[Self]) -> Vec<u8> {
+        let mut bytes = format!(">{}\r\n", items.len()).into_bytes();
+        bytes.extend(items.iter().flat_map(|item| item.encode(Protocol::Resp3)));
+        bytes
+    }
+
     /// Encodes the reply to the command `args`.
     ///
     /// Commands return scores and hashes as scripts see them, in strings and flat arrays. For RESP3,
     /// this converts them to doubles, pairs and maps, except inside the reply to `EXEC`.
+    /// The reply to `SUBSCRIBE` becomes a push message.
     pub(crate) fn encode_for(&self, args: &Args, protocol: Protocol) -> Vec<u8> {
         let is = |word: &Vec<u8>, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         let double = |score: &Self| format!(",{}\r\n", score.text().unwrap_or_default());
         match self {
             _ if protocol == Protocol::Resp2 => self.encode(protocol),
+            Self::Array(items) if is(&args[0], "subscribe") => Self::encode_push(items),
             Self::Bulk(_) if is(&args[0], "zscore") => double(self).into_bytes(),
             Self::Array(items) if is(&args[0], "hgetall") => {
                 let mut bytes = format!("%{}\r\n", items.len() / 2).into_bytes();

@@ -222,13 +222,14 @@ impl Server {
         let is_read_only = self.info.role == Role::Replica && !session.observer;
         let (info, db) = (&mut self.info, session.db);
         let canned = self.canned.as_ref().filter(|_| !session.observer);
-        let cursors = &mut self.cursors;
-        let view = View { keyspace, key_events, cursors, info, canned, is_read_only, db, now_us };
+        let (cursors, clients) = (&mut self.cursors, &self.clients);
+        let view =
+            View { keyspace, key_events, cursors, clients, info, canned, is_read_only, db, now_us };
         (&mut self.scripts, view)
     }
 
-    /// Notifies all connections of changes to the keys that they track. A paused node defers this
-    /// until it resumes.
+    /// Notifies all connections of changes to the keys that they track, and of messages on their
+    /// channels. A paused node defers this until it resumes.
     pub(crate) fn notify_trackers(&mut self) {
         self.notify_trackers_except(None);
     }
@@ -243,7 +244,7 @@ impl Server {
             match event {
                 KeyEvent::Changed(key) => _ = self.stale_tracking.remove(key),
                 KeyEvent::Flushed => self.stale_tracking.clear(),
-                KeyEvent::Read => {}
+                KeyEvent::Read | KeyEvent::Published { .. } => {}
             }
         }
         for (_, client) in self.clients.iter_mut().filter(|(key, _)| Some(**key) != except) {
@@ -310,6 +311,7 @@ pub(crate) struct View<'a> {
     pub(crate) key_events: &'a mut Vec<KeyEvent>,
     /// The key at which each `SCAN` cursor continues, starting with cursor 1.
     pub(crate) cursors: &'a mut Vec<Vec<u8>>,
+    pub(crate) clients: &'a BTreeMap<ConnectionId, Client>,
     pub(crate) info: &'a mut ServerInfo,
     pub(crate) canned: Option<&'a (&'static str, Reply)>,
     /// Whether write commands are rejected.

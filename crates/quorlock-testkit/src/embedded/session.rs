@@ -1,5 +1,5 @@
-//! Holds a node's state for one client: its name, protocol, transaction, tracked keys and
-//! connection.
+//! Holds a node's state for one client: its name, protocol, transaction, tracked keys,
+//! subscriptions and connection.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,6 +20,8 @@ pub(crate) struct Session {
     pub(crate) name: Vec<u8>,
     pub(crate) authenticated: bool,
     pub(crate) tracking: Tracking,
+    /// The channels that the client has subscribed to.
+    pub(crate) channels: BTreeSet<Vec<u8>>,
     /// The open transaction, between `MULTI` and `EXEC`.
     pub(crate) transaction: Option<Transaction>,
     /// Whether the client has sent `QUIT`, after which its commands are ignored.
@@ -37,7 +39,16 @@ impl Session {
     /// Returns the encoded notifications that these events produce for this client. See
     /// [`Tracking::apply_events`].
     pub(crate) fn apply_events(&mut self, key_events: &[KeyEvent], keys: &[Vec<u8>]) -> Vec<u8> {
-        let pushes = self.tracking.apply_events(key_events, keys);
+        let mut pushes = Vec::new();
+        for event in key_events {
+            pushes.extend(match event {
+                KeyEvent::Published { channel, message } if self.channels.contains(channel) => {
+                    let parts = [b"message".as_slice(), channel, message];
+                    Reply::encode_push(&parts.map(Reply::bulk))
+                }
+                _ => self.tracking.apply_events(std::slice::from_ref(event), keys),
+            });
+        }
         // RESP2 has no push messages. Like a real server, the node tracks the keys anyway.
         if self.protocol == Protocol::Resp3 { pushes } else { Vec::new() }
     }
@@ -94,7 +105,7 @@ impl Tracking {
                     pushes.extend(self.on.then(|| push(None)).into_iter().flatten());
                 }
                 KeyEvent::Read if self.on && self.caching => self.keys.extend(keys.iter().cloned()),
-                KeyEvent::Changed(_) | KeyEvent::Read => {}
+                KeyEvent::Changed(_) | KeyEvent::Read | KeyEvent::Published { .. } => {}
             }
         }
         pushes
@@ -104,8 +115,7 @@ impl Tracking {
 /// Encodes an invalidation message for `key`, or for all keys if it is `None`.
 fn push(key: Option<&[u8]>) -> Vec<u8> {
     let keys = key.map_or(Reply::Nil, |key| Reply::Array(vec![Reply::bulk(key)]));
-    let parts = [Reply::bulk("invalidate"), keys].map(|part| part.encode(Protocol::Resp3));
-    [b">2\r\n", &*parts.concat()].concat()
+    Reply::encode_push(&[Reply::bulk("invalidate"), keys])
 }
 
 pub(super) type Outgoing = (Instant, Vec<u8>);
@@ -131,6 +141,11 @@ impl Client {
             // This fails only if the client has closed the connection.
             let _ = outbox.send((Instant::now() + delay, bytes));
         }
+    }
+
+    /// Returns whether the connection is open and has subscribed to `channel`.
+    pub(crate) fn is_subscribed(&self, channel: &[u8]) -> bool {
+        self.outbox.is_some() && self.session.channels.contains(channel)
     }
 
     /// Closes the connection once the queued replies have been sent.

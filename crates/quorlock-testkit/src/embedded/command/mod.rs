@@ -5,6 +5,7 @@
 mod collection;
 mod hashes;
 mod keys;
+mod pubsub;
 mod scan;
 mod session;
 mod sorted_sets;
@@ -84,6 +85,7 @@ const COMMANDS: &[Command] = &[
     cmd("pexpireat", -3, Write(keys::pexpireat)),
     cmd("ping", -1, Plain(ping)),
     cmd("pttl", 2, Read(keys::pttl)),
+    cmd("publish", 3, Plain(pubsub::publish)),
     cmd("quit", -1, Run::Session(session::quit)),
     cmd("scan", -2, Read(scan::scan)),
     cmd("script", -2, Run::Session(script)),
@@ -91,6 +93,7 @@ const COMMANDS: &[Command] = &[
     cmd("set", -3, Write(keys::set)),
     cmd("setnx", 3, Write(keys::setnx)),
     cmd("setrange", 4, Write(keys::setrange)),
+    cmd("subscribe", -2, Run::Session(pubsub::subscribe)),
     cmd("time", 1, Plain(time)),
     cmd("ttl", 2, Read(keys::ttl)),
     cmd("type", 2, Read(keys::type_)),
