@@ -24,7 +24,7 @@ fn show(reply: &Reply) -> String {
 
 /// Runs the commands in order on a new node and asserts each reply.
 #[track_caller]
-fn check(cases: &[(&str, &str)]) {
+pub(crate) fn check(cases: &[(&str, &str)]) {
     let node = EmbeddedNode::pipe("node");
     for (command, expected) in cases {
         let words: Vec<&str> = command.split(' ').collect();
@@ -32,7 +32,8 @@ fn check(cases: &[(&str, &str)]) {
     }
 }
 
-const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
+pub(crate) const WRONG_TYPE: &str =
+    "-WRONGTYPE Operation against a key holding the wrong kind of value";
 const NOT_AN_INTEGER: &str = "-ERR value is not an integer or out of range";
 
 #[tokio::test(start_paused = true)]

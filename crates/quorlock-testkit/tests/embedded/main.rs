@@ -4,9 +4,11 @@
 #[path = "../raw/mod.rs"]
 mod raw;
 
+mod collections;
 mod commands;
 mod connections;
 mod differential;
 mod faults;
+mod pubsub;
 mod scripts;
 mod tracking;

@@ -177,13 +177,13 @@ async fn a_restart_clears_the_tracked_keys() {
 }
 
 /// Matching connections to a real server and an embedded node, with a log of the commands sent.
-struct Pair<'a> {
+pub(crate) struct Pair<'a> {
     server: &'a RealServer,
     node: EmbeddedNode,
     connections: Vec<(Raw<UnixStream>, Raw<TcpStream>)>,
     time_us: i64,
     /// The number of invalidation messages received so far.
-    pushes: usize,
+    pub(crate) pushes: usize,
     transcript: Vec<String>,
 }
 
@@ -194,7 +194,7 @@ const MARK_REPLY: &str = "$4\r\nmark\r\n";
 
 impl<'a> Pair<'a> {
     /// Opens one pair of connections for each RESP version in `protocols`.
-    async fn new(server: &'a RealServer, protocols: &[u8]) -> Self {
+    pub(crate) async fn new(server: &'a RealServer, protocols: &[u8]) -> Self {
         let mut real = server.try_connect("").await.expect("the server should be up");
         assert_eq!(cmd("FLUSHALL").query_async(&mut real).await, Ok(Value::Okay));
         let node = EmbeddedNode::tcp().await.expect("failed to bind a loopback port");
@@ -234,7 +234,7 @@ impl<'a> Pair<'a> {
     }
 
     /// Advances both clocks by `by_ms` milliseconds.
-    fn step(&mut self, by_ms: u64) {
+    pub(crate) fn step(&mut self, by_ms: u64) {
         self.transcript.push(format!("(clock +{by_ms} ms)"));
         self.node.jump_clock(Duration::from_millis(by_ms), ClockJump::Forward);
         self.time_us += 1000 * i64::try_from(by_ms).expect("the step should fit in an i64");
@@ -243,7 +243,7 @@ impl<'a> Pair<'a> {
 
     /// Sends a command on the connection with index `sender`. Then sends [`MARK`] on every
     /// connection, and asserts that both servers produced the same bytes up to its reply.
-    async fn compare(&mut self, sender: usize, words: &[&str]) {
+    pub(crate) async fn compare(&mut self, sender: usize, words: &[&str]) {
         self.transcript.push(format!("{sender}: {}", words.join(" ")));
         send(&mut self.connections[sender], words).await;
         let order = (sender..self.connections.len()).chain(0..sender);
@@ -298,7 +298,7 @@ async fn send_words<S: AsyncRead + AsyncWrite + Unpin>(client: &mut Raw<S>, word
     client.0.write_all(&bytes).await.expect("the connection should be open");
 }
 
-fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
+pub(crate) fn pick<'a>(rng: &mut StdRng, from: &[&'a str]) -> &'a str {
     from[rng.random_range(0..from.len())]
 }
 
