@@ -6,7 +6,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use futures::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quorlock_testkit::{Backend, Cluster};
@@ -218,14 +217,21 @@ async fn a_forced_release_requires_confirmation_and_deletes_only_locks() {
     assert_eq!(released, success("`a`: held by nobody"));
     assert_eq!(host.run_with(&["release"], &lease).await.0, 124);
     // The nodes store a large number of readers in a different format, so test that too.
-    for count in [1, 2, 20] {
+    // When the first eight readers have left, the lock key itself names none of the others.
+    for (count, leaving) in [(1, 0), (2, 0), (20, 0), (12, 8)] {
         let handle = |_| quorlock::Redlock::builder(host.nodes.urls()).build().unwrap();
         let handles: Vec<_> = (0..count).map(handle).collect();
-        let reading = join_all(handles.iter().map(|it| it.read("r").into_future())).await;
+        let mut reading = Vec::new();
+        for handle in &handles {
+            reading.push(handle.read("r").await.unwrap());
+        }
+        for reader in reading.drain(..leaving) {
+            reader.release().await.unwrap();
+        }
         let released = host.run(&["release", "--force", "r", "--yes"]).await;
         assert_eq!(released, success("`r`: held by nobody"), "{count} readers");
         for reader in reading {
-            reader.unwrap().extend().await.unwrap_err();
+            reader.extend().await.unwrap_err();
         }
     }
     for node in host.nodes.nodes() {

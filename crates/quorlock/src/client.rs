@@ -16,7 +16,7 @@ use crate::error::{Error, Failure, NodeError, NodeErrorKind};
 use crate::guard::Guard;
 use crate::hold::renewer::{AutoExtend, Renewer};
 use crate::hold::{HeldLease, no_quorum};
-use crate::holders::Holders;
+use crate::holders::{Holders, Listing};
 use crate::node_status::NodeStatus;
 use crate::quorum::Nodes;
 use crate::quorum::completion::Success;
@@ -103,13 +103,24 @@ impl Client {
         let spec = self.settings.spec(resources, None)?;
         self.check_open()?;
         self.nodes.connect(self.nodes.len()).await;
-        self.holders_by(&spec, saturating_add(self.nodes.clock.now(), spec.time_limit)).await
+        let end = saturating_add(self.nodes.clock.now(), spec.time_limit);
+        self.list_holders(&spec, Listing::Complete, end).await
     }
 
-    /// Queries the holders of the keys in `spec`, waiting for replies until `end`.
+    /// Queries the holders of the keys in `spec`, waiting for replies until `end`. The result may
+    /// omit some readers, so that the query's cost on the nodes is bounded.
     pub(crate) async fn holders_by(&self, spec: &LockSpec, end: Instant) -> Result<Holders, Error> {
+        self.list_holders(spec, Listing::BOUNDED, end).await
+    }
+
+    async fn list_holders(
+        &self,
+        spec: &LockSpec,
+        listing: Listing,
+        end: Instant,
+    ) -> Result<Holders, Error> {
         let nodes = &self.nodes;
-        let reports = nodes.holders(spec.keys.as_slice(), end).await;
+        let reports = nodes.holders(spec.keys.as_slice(), listing, end).await;
         let mut reports = reports.map_err(|failures| no_quorum(nodes, spec, failures))?;
         let id = self.id.to_string();
         for holder in &mut reports.holders {

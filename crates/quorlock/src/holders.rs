@@ -5,6 +5,21 @@ use std::time::Duration;
 
 use crate::resources::Resources;
 
+/// How many of a lock's readers a node reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    /// Every reader. The cost on the node is linear in their number.
+    Complete,
+    /// The readers in the lock key itself, and this many of the others.
+    UpTo(usize),
+}
+
+impl Listing {
+    /// The listing for queries that the caller did not ask for, such as the one after a denial.
+    /// `Error::Held` documents the resulting number of readers.
+    pub(crate) const BOUNDED: Self = Self::UpTo(32);
+}
+
 /// A client that has a lock's key on at least one node.
 ///
 /// This type is returned as part of [`Holders`]. Its `Display` output names the client and shows

@@ -19,7 +19,7 @@ const SERVERS: &str = include_str!("../../../docs/servers.md");
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For each permission, the features checked by [`broken_features`] that fail without it.
-const BROKEN_WITHOUT: [(&str, &[&str]); 20] = [
+const BROKEN_WITHOUT: [(&str, &[&str]); 24] = [
     ("+set", &["any lock"]),
     ("+get", &["any lock"]),
     ("+getrange", &[]),
@@ -40,6 +40,10 @@ const BROKEN_WITHOUT: [(&str, &[&str]); 20] = [
     ("+client|tracking", &[]),
     ("+client|caching", &[]),
     ("+time", &["any lock"]),
+    ("+zadd", &[]),
+    ("+zrem", &[]),
+    ("+zrange", &[]),
+    ("+zscore", &[]),
 ];
 
 /// Starts three nodes that have the restricted ACL user, or returns `None` if the backend does not

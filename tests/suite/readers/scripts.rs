@@ -1,7 +1,7 @@
 //! Compares the reader scripts with a plain map, for random sequences of operations.
 //!
-//! The scripts take the time from an argument here, so that the test can expire a lease at an exact
-//! moment, even on a real server.
+//! The scripts run inside `harness.lua`, which sets their clock so that the test can expire a lease
+//! at an exact moment, even on a real server.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -14,6 +14,9 @@ use crate::support::{BOUND, Dice, open_cluster};
 
 const TTL_MS: u64 = 10_000;
 const LONGEST_LABEL: usize = 64;
+/// The sorted set of the lock `r`, and the lock value in the line that stands for it.
+const SET: &str = "quorlock:queue:r:reader-set";
+const SET_READER: &str = "00000000-0000-0000-0000-000000000000:00000000000000000000000000000000";
 
 /// The kind of lock values that the readers of one run use.
 #[derive(Clone, Copy, Debug)]
@@ -44,37 +47,54 @@ fn lock_value(start: u64, length: usize, dice: &mut Dice) -> String {
     format!("{client}:{secret}{}{label}", if label.is_empty() { "" } else { ":" })
 }
 
+/// The versions of quorlock that have reader scripts, by commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Version {
+    Current,
+    /// Commit 0b9621f, which keeps more than eight readers in a hash table.
+    HashTable,
+    /// Commit ebcd295, which does not support `hold_at_least` for readers.
+    First,
+}
+
 /// The hashes of the two reader scripts of one version of quorlock.
 struct Scripts {
     read: String,
     leave: String,
-    /// Whether these are the scripts of the released version, commit 0b9621f.
-    is_released: bool,
+    version: Version,
+    /// The connection that runs the scripts, which determines the ACL user.
+    server: MultiplexedConnection,
+}
+
+macro_rules! released {
+    ($commit:literal, $script:literal) => {
+        concat!(
+            include_str!("../../../crates/quorlock/src/redis_node/protocol/lua/value_of.lua"),
+            include_str!(concat!("../../compat/", $commit, "/readers.lua")),
+            include_str!(concat!("../../compat/", $commit, "/", $script, ".lua")),
+        )
+    };
 }
 
 impl Scripts {
-    async fn load(server: &mut MultiplexedConnection, [read, leave]: [&str; 2]) -> Self {
-        Self {
-            read: load(server, read).await,
-            leave: load(server, leave).await,
-            is_released: false,
-        }
+    /// Loads the scripts of `version`. The commands named in `denied` fail in these scripts.
+    async fn load(server: &MultiplexedConnection, version: Version, denied: &str) -> Self {
+        let [read, leave] = match version {
+            Version::Current => [text::READ, text::LEAVE],
+            Version::HashTable => [released!("0b9621f", "read"), released!("0b9621f", "leave")],
+            Version::First => [released!("ebcd295", "read"), released!("ebcd295", "leave")],
+        };
+        let mut server = server.clone();
+        let read = load(&mut server, read, denied).await;
+        Self { read, leave: load(&mut server, leave, denied).await, version, server }
     }
 }
 
-/// Loads a script that runs `script` at the time given in its last argument. It returns the reply,
-/// the value and the TTL of the key, and then keeps the server's own clock from expiring the key.
-async fn load(server: &mut MultiplexedConnection, script: &str) -> String {
-    let real_time = "redis.call('TIME')";
-    assert!(script.contains(real_time));
-    let script = script.replace(real_time, "{ 0, micros }");
-    let wrapped = format!(
-        "local function run(micros, ARGV) {script} end
-         local reply = run(ARGV[#ARGV], {{ unpack(ARGV, 1, #ARGV - 1) }})
-         local value, ttl = redis.call('GET', KEYS[1]) or '', redis.call('PTTL', KEYS[1])
-         redis.call('PEXPIRE', KEYS[1], 3600000)
-         return {{ reply, value, ttl }}"
-    );
+/// Loads `script`, wrapped in `harness.lua`.
+async fn load(server: &mut MultiplexedConnection, script: &str, denied: &str) -> String {
+    let harness = include_str!("harness.lua");
+    let wrapped =
+        format!("local denied = '{denied}' local function run(redis, ARGV) {script} end {harness}");
     let loaded = redis::cmd("SCRIPT").arg("LOAD").arg(wrapped).query_async(server).await;
     loaded.expect("the script compiles")
 }
@@ -94,6 +114,8 @@ struct Outcome {
     reply: Vec<i64>,
     value: String,
     ttl: i64,
+    /// The members of the sorted set, with their scores.
+    members: Vec<(String, f64)>,
     /// An upper bound for how long the script ran, in milliseconds.
     took: i64,
 }
@@ -101,7 +123,7 @@ struct Outcome {
 impl Lock {
     async fn new(server: &MultiplexedConnection, case: String) -> Self {
         let mut server = server.clone();
-        redis::cmd("DEL").arg("r").exec_async(&mut server).await.expect("the node is up");
+        redis::cmd("DEL").arg("r").arg(SET).exec_async(&mut server).await.expect("the node is up");
         Self { server, now: 1_800_000_000_000, leases: BTreeMap::new(), case }
     }
 
@@ -110,20 +132,33 @@ impl Lock {
         self.leases.retain(|_, until| *until > self.now);
     }
 
-    async fn run(&mut self, script: &str, keys: &[&str], args: impl redis::ToRedisArgs) -> Outcome {
+    fn call(&self, script: &str, keys: &[&str], args: impl redis::ToRedisArgs) -> redis::Cmd {
         let mut command = redis::cmd("EVALSHA");
         command.arg(script).arg(keys.len()).arg(keys).arg(args).arg(self.now * 1_000);
+        command
+    }
+
+    async fn run(&mut self, scripts: &Scripts, call: redis::Cmd) -> Outcome {
         let sent = Instant::now();
-        let (reply, value, ttl) =
-            command.query_async(&mut self.server).await.expect("the script runs");
+        let ((reply, value, ttl, set_ttl), _): ((_, _, _, i64), u64) =
+            call.query_async(&mut scripts.server.clone()).await.expect("the script runs");
         let took =
             i64::try_from(sent.elapsed().as_millis()).expect("the duration fits in an i64") + 1;
-        Outcome { reply, value, ttl, took }
+        let mut range = redis::cmd("ZRANGE");
+        let range = range.arg((SET, 0, -1, "WITHSCORES")).query_async(&mut self.server).await;
+        let members: Vec<(String, f64)> = range.expect("the node is up");
+        // The harness reports the set's TTL only if the script has changed it.
+        if set_ttl != 0 {
+            let last =
+                members.last().map_or(0, |(_, until)| *until as i64) - self.now.cast_signed();
+            assert_eq!(set_ttl, last, "{}: the set expires with its last member", self.case);
+        }
+        Outcome { reply, value, ttl, members, took }
     }
 
     async fn read(&mut self, scripts: &Scripts, value: &str, verb: &str, ttl: u64) {
         let keys: &[&str] = if verb == "acquire" { &["r", "bar"] } else { &["r"] };
-        let outcome = self.run(&scripts.read, keys, (value, ttl, verb)).await;
+        let outcome = self.run(scripts, self.call(&scripts.read, keys, (value, ttl, verb))).await;
         let left = self.leases.get(value).map(|until| until - self.now);
         if left.is_none() && verb == "extend" {
             assert_eq!(outcome.reply, [0, -2], "{}: {verb} {value}", self.case);
@@ -137,7 +172,8 @@ impl Lock {
 
     /// Ends a lease after `within` milliseconds, or immediately if `within` is `None`.
     async fn leave(&mut self, scripts: &Scripts, value: &str, within: Option<u64>) {
-        let outcome = self.run(&scripts.leave, &["r"], (value, within)).await;
+        let within = within.filter(|_| scripts.version != Version::First);
+        let outcome = self.run(scripts, self.call(&scripts.leave, &["r"], (value, within))).await;
         let Some(until) = self.leases.remove(value) else {
             // An expired lease may still have had its entry, so the first number is not checked.
             assert_eq!(outcome.reply[1..], [0, 0], "{}: leave {value}", self.case);
@@ -148,12 +184,18 @@ impl Lock {
         self.check_write(scripts, &outcome);
     }
 
-    /// Checks that the value has exactly one unexpired entry for each lease.
+    /// Checks that the value and the sorted set have exactly one unexpired entry for each lease.
     fn check_entries(&self, outcome: &Outcome) {
         let entries = outcome.value.lines().skip(1).filter_map(|line| line.split_once(' '));
         let entries =
             entries.map(|(until, value)| (value, until.parse::<u64>().expect("a timestamp")));
         let mut entries: Vec<_> = entries.filter(|(_, until)| *until > self.now).collect();
+        if let Some(line) = entries.iter().position(|(value, _)| *value == SET_READER) {
+            let members = outcome.members.iter().map(|(value, until)| (&**value, *until as u64));
+            let last = members.clone().map(|(_, until)| until).max();
+            assert_eq!(Some(entries.remove(line).1), last, "{}: the set's line", self.case);
+            entries.extend(members.filter(|(_, until)| *until > self.now));
+        }
         entries.sort_unstable();
         let expected: Vec<_> = self.leases.iter().map(|(value, at)| (&**value, *at)).collect();
         assert_eq!(entries, expected, "{}", self.case);
@@ -166,7 +208,8 @@ impl Lock {
         let last = self.leases.values().max().map_or(-2, |until| (until - self.now).cast_signed());
         assert!(ttl >= last - took, "{}: the TTL is {ttl}, not {last}", self.case);
         // The hash table of 0b9621f does not shorten the TTL when the last reader leaves.
-        assert!(ttl <= last || scripts.is_released, "{}: the TTL is {ttl}, not {last}", self.case);
+        let may_last_longer = scripts.version == Version::HashTable;
+        assert!(ttl <= last || may_last_longer, "{}: the TTL is {ttl}, not {last}", self.case);
     }
 
     async fn random_operation(&mut self, scripts: &Scripts, value: &str, dice: &mut Dice) {
@@ -186,9 +229,21 @@ impl Lock {
         }
     }
 
+    /// Deletes only the lock key, like `quorlock release --force`.
+    async fn force_release(&mut self) {
+        redis::cmd("DEL").arg("r").exec_async(&mut self.server).await.expect("the node is up");
+        self.leases.clear();
+    }
+
     /// Acquires a lease for every reader, runs random operations, and then releases every lease.
+    /// Before that, the readers lose their leases to a forced release.
     async fn exercise(&mut self, readers: &[(&Scripts, String)], dice: &mut Dice) {
+        for (scripts, value) in readers.iter().take(24) {
+            self.read(scripts, value, "acquire", TTL_MS).await;
+        }
+        self.force_release().await;
         for (scripts, value) in readers {
+            self.read(scripts, value, "extend", TTL_MS).await;
             self.read(scripts, value, "acquire", TTL_MS).await;
             self.read(scripts, value, "extend", 2 * TTL_MS).await;
         }
@@ -202,18 +257,18 @@ impl Lock {
     }
 }
 
-async fn connect(node: &Node) -> MultiplexedConnection {
+async fn connect(url: &str) -> MultiplexedConnection {
     let config = redis::AsyncConnectionConfig::new()
         .set_connection_timeout(Some(BOUND))
         .set_response_timeout(Some(BOUND));
-    let client = redis::Client::open(node.url()).expect("the URL is valid");
+    let client = redis::Client::open(url).expect("the URL is valid");
     client.get_multiplexed_async_connection_with_config(&config).await.expect("the node is up")
 }
 
 async fn compare_with_a_map(node: &Node) {
-    let mut server = connect(node).await;
-    let current = Scripts::load(&mut server, [text::READ, text::LEAVE]).await;
-    let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 24, 24, 40, 200];
+    let mut server = connect(&node.url()).await;
+    let current = Scripts::load(&server, Version::Current, "").await;
+    let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 40, 200];
     let cases = sizes.into_iter().flat_map(|it| [(it, Values::Random), (it, Values::Colliding)]);
     for (seed, (count, values)) in (0..).zip(cases) {
         let mut dice = Dice::new(seed);
@@ -221,32 +276,34 @@ async fn compare_with_a_map(node: &Node) {
         let mut lock = Lock::new(&server, format!("seed {seed}, {count} {values:?} readers")).await;
         lock.exercise(&readers, &mut dice).await;
     }
-    share_with_the_released_version(&mut server, &current).await;
+    for version in [Version::HashTable, Version::First] {
+        share(&server, &current, &Scripts::load(&server, version, "").await).await;
+    }
+    for denied in ["ZADD", "ZRANGE", "ZREM", "ZSCORE"] {
+        let restricted = Scripts::load(&server, Version::Current, denied).await;
+        share(&server, &current, &restricted).await;
+    }
+    read_duplicate_entries(&mut server, &current).await;
 }
 
-/// Runs the scripts of 0b9621f, which keep more than eight readers in a hash table, on the same key
-/// as the current ones.
-async fn share_with_the_released_version(server: &mut MultiplexedConnection, current: &Scripts) {
-    let shared = concat!(
-        include_str!("../../../crates/quorlock/src/redis_node/protocol/lua/value_of.lua"),
-        include_str!("../../compat/0b9621f/readers.lua"),
-    );
-    let read = [shared, include_str!("../../compat/0b9621f/read.lua")].concat();
-    let leave = [shared, include_str!("../../compat/0b9621f/leave.lua")].concat();
-    let released = Scripts { is_released: true, ..Scripts::load(server, [&read, &leave]).await };
-    for (seed, count) in (0..).zip([4, 20, 20, 40, 40]) {
+/// Runs two sets of scripts on the same key.
+async fn share(server: &MultiplexedConnection, current: &Scripts, other: &Scripts) {
+    let sizes: &[usize] = if other.version == Version::HashTable { &[4, 20, 40] } else { &[24] };
+    for (seed, &count) in (0..).zip(sizes) {
         let mut dice = Dice::new(seed);
         let mut reader = |_| {
             // All lengths are even, because 0b9621f can lose its own entry if that is exactly one
             // byte longer than the others.
             let value = lock_value(dice.draw() % 4 * 16, 2 + 2 * dice.up_to(32), &mut dice);
-            (if dice.up_to(3) == 0 { current } else { &released }, value)
+            (if dice.up_to(2) == 0 { current } else { other }, value)
         };
         let readers: Vec<_> = (0..count).map(&mut reader).collect();
         let mut lock = Lock::new(server, format!("seed {seed}, {count} mixed readers")).await;
         lock.exercise(&readers, &mut dice).await;
     }
+}
 
+async fn read_duplicate_entries(server: &mut MultiplexedConnection, current: &Scripts) {
     // After 0b9621f has lost an entry, its repair adds a second one. The longer lease counts.
     for order in [[5_000, 9_000], [9_000, 5_000]] {
         let mut lock = Lock::new(server, format!("duplicate entries {order:?}")).await;
@@ -272,4 +329,71 @@ async fn g1_the_reader_scripts_agree_with_a_map_on_a_real_server() {
         return eprintln!("skipped: no Redis or Valkey server is available");
     }
     compare_with_a_map(cluster.node(0)).await;
+}
+
+#[tokio::test]
+async fn g1_a_user_who_may_not_use_the_sorted_set_shares_a_lock_with_one_who_may() {
+    let cluster = open_cluster(1).await;
+    if cluster.backend() == Backend::Embedded {
+        return eprintln!("skipped: embedded nodes have no ACL users");
+    }
+    let (node, server) = (cluster.node(0), connect(&cluster.node(0).url()).await);
+    let current = Scripts::load(&server, Version::Current, "").await;
+    for rules in ["~* +@all -@sortedset", "~r ~bar +@all"] {
+        let user = ["ACL", "SETUSER", "restricted", "reset", "on", ">secret"];
+        let user: Vec<_> = user.into_iter().chain(rules.split(' ')).collect();
+        node.command(&user).await.unwrap();
+        let mut restricted = connect(&node.url()).await;
+        redis::cmd("AUTH")
+            .arg("restricted")
+            .arg("secret")
+            .exec_async(&mut restricted)
+            .await
+            .unwrap();
+        share(&server, &current, &Scripts::load(&restricted, Version::Current, "").await).await;
+    }
+}
+
+/// Returns the cost of each kind of request for a lock with 20 readers, plus `extra` live and
+/// `extra` expired ones.
+async fn costs(server: &MultiplexedConnection, extra: u64) -> Vec<u64> {
+    let scripts = Scripts::load(server, Version::Current, "").await;
+    let mut lock = Lock::new(server, format!("{extra} extra readers")).await;
+    let mut dice = Dice::new(0);
+    let mut value = || lock_value(0, 6, &mut dice);
+    for _ in 0..20 {
+        lock.read(&scripts, &value(), "acquire", TTL_MS).await;
+    }
+    let mut add = redis::cmd("ZADD");
+    add.arg(SET);
+    for _ in 0..extra {
+        add.arg((lock.now + 1, value())).arg((lock.now - 1, value()));
+    }
+    add.exec_async(&mut lock.server).await.expect("the node is up");
+
+    let (own, holders) = (value(), load(&mut lock.server, text::HOLDERS, "").await);
+    let mut costs = Vec::new();
+    let ttl = TTL_MS.to_string();
+    for (script, keys, args) in [
+        (&scripts.read, &["r", "bar"][..], &[&*own, &ttl, "acquire"][..]),
+        (&scripts.read, &["r"], &[&*own, &ttl, "extend"]),
+        (&scripts.leave, &["r"], &[&*own]),
+        (&holders, &["r"], &["32"]),
+    ] {
+        let call = lock.call(script, keys, args).query_async(&mut lock.server).await;
+        let (_, cost): (redis::Value, u64) = call.expect("the script runs");
+        costs.push(cost);
+    }
+    let count = redis::cmd("ZCARD").arg(SET).query_async::<u64>(&mut lock.server).await;
+    assert!(count.expect("the node is up") < 2 * extra + 12, "requests remove expired readers");
+    costs
+}
+
+/// Every command that the scripts send to the sorted set takes logarithmic time, plus time for each
+/// member that it is given or returns. It is therefore enough to count commands and bytes.
+#[tokio::test]
+async fn the_commands_and_bytes_of_a_request_do_not_grow_with_the_number_of_readers() {
+    let cluster = open_cluster(1).await;
+    let server = connect(&cluster.node(0).url()).await;
+    assert_eq!(costs(&server, 10_000).await, costs(&server, 50).await);
 }

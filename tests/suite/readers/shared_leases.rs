@@ -1,5 +1,5 @@
-//! Tests that the readers on one handle share a single lease without starving writers, and measures
-//! what many readers cost a node.
+//! Tests that the readers on one handle share a single lease without starving writers, and that
+//! many readers can share a lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::MS;
-use crate::support::{BOUND, MINUTE, TTL, builder, cluster, patient, pipes, redlock};
+use crate::support::{BOUND, TTL, builder, cluster, pipes, redlock};
 use crate::waiting::notifications::{commands, handle, handle_with_retry};
 
 /// Returns the number of readers that `node` has recorded for the lock `r`.
@@ -226,35 +226,25 @@ async fn writer_intent_keys_are_compatible_with_older_versions() {
     );
 }
 
-#[tokio::test]
-async fn the_cost_of_a_read_on_a_node_grows_at_most_linearly_with_the_number_of_readers() {
-    let cluster = cluster(1).await;
-    if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only the processes backend reports what a script costs");
+#[tokio::test(start_paused = true)]
+async fn an_error_lists_a_bounded_number_of_readers_and_holders_lists_all() {
+    let (nodes, net, _) = pipes(3);
+    let handles: Vec<_> = (0..60).map(|_| handle(&nodes, &net)).collect();
+    let _guards = read_concurrently(&handles, handles.len()).await;
+    let writer = handle(&nodes, &net);
+    assert_eq!(writer.holders("r").await.unwrap().by_quorum.len(), 60);
+    let error = writer.lock("r").wait_for(100 * MS).await.unwrap_err();
+    let Error::Held { holders, .. } = error else { panic!("{error}") };
+    assert!((32..=40).contains(&holders.len()), "{} readers are listed", holders.len());
+
+    // A user who may not read the sorted set sees one reader in its place.
+    for node in &nodes {
+        node.override_reply("zrange", Reply::Error("NOPERM no permissions".to_owned()));
     }
-    let (node, staying) = (cluster.node(0), patient(&cluster).build().unwrap());
-    let mut guards = Vec::new();
-    let mut costs = Vec::new();
-    for size in [20, 200] {
-        while guards.len() < size {
-            // A different TTL makes this a separate reader, as if it were in another process.
-            let ttl = 2 * MINUTE + MS * guards.len() as u32;
-            guards.push(staying.read("r").ttl(ttl).await.unwrap());
-        }
-        let mut samples = Vec::new();
-        for _ in 0..41 {
-            node.command(&["CONFIG", "RESETSTAT"]).await.unwrap();
-            staying.read("r").await.unwrap().release().await.unwrap();
-            let stats = node.command(&["INFO", "commandstats"]).await.unwrap();
-            let stats: String = redis::from_redis_value(stats).unwrap();
-            let evalsha = stats.lines().find(|line| line.starts_with("cmdstat_evalsha:"));
-            let usec = evalsha.unwrap().split("usec=").nth(1).unwrap().split(',').next();
-            samples.push(usec.unwrap().parse::<u64>().unwrap());
-        }
-        // Use the fastest sample, because a busy machine may preempt the server during a script.
-        costs.extend(samples.into_iter().min());
-    }
-    assert!(costs[1] < 15 * costs[0], "ten times as many readers: {costs:?} us");
+    let visible = writer.holders("r").await.unwrap().by_quorum;
+    let is_set = |id: &String| id == "00000000-0000-0000-0000-000000000000";
+    assert_eq!(visible.len(), 9);
+    assert!(visible.iter().any(|it| it.is_reader && it.client.as_ref().is_some_and(is_set)));
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::fault::Kind;
 use super::plan::{Dice, NodeStart, Plan};
 use super::route::{Disturbance, Route, later};
-use crate::embedded::{EmbeddedNode, PipeNet};
+use crate::embedded::{EmbeddedNode, PipeNet, Reply};
 use crate::proxy::wire::lock;
 use crate::proxy::{Direction, Relay};
 
@@ -55,22 +55,44 @@ pub(super) struct Key {
 
 impl Key {
     /// Parses a stored key into one entry for an exclusive lock, or one entry per reader.
-    fn all(key: &str, value: &str, left: Duration) -> Vec<Self> {
-        let key = |lock_value: &str, left| Self {
+    fn all(node: &EmbeddedNode, key: &str, value: &str, left: Duration) -> Vec<Self> {
+        let entry = |lock_value: &str, left| Self {
             key: key.to_owned(),
             lock_value: lock_value.into(),
             left,
         };
         let Some(readers) = value.strip_prefix(READ_LOCK_PREFIX) else {
-            return vec![key(value, left)];
+            return vec![entry(value, left)];
         };
         let readers: Vec<(u64, &str)> = readers.lines().filter_map(parse_reader).collect();
         // The key expires together with its last reader.
         let last = readers.iter().map(|(until, _)| *until).max().unwrap_or_default();
         let left_of = |until| left.saturating_sub(Duration::from_millis(last - until));
-        let readers = readers.iter().map(|(until, lock_value)| key(lock_value, left_of(*until)));
-        readers.filter(|reader| !reader.left.is_zero()).collect()
+        let mut entries = Vec::new();
+        for (until, lock_value) in readers {
+            if lock_value.starts_with(READ_LOCK_PREFIX) {
+                // This line stands for the sorted set, whose members are protected only while the
+                // line lasts.
+                let members = reader_set(node, key).into_iter();
+                entries.extend(members.map(|(own, value)| entry(&value, left_of(own.min(until)))));
+            } else {
+                entries.push(entry(lock_value, left_of(until)));
+            }
+        }
+        entries.retain(|reader| !reader.left.is_zero());
+        entries
     }
+}
+
+/// Returns the expiry time and lock value of each member of a read lock's sorted set.
+fn reader_set(node: &EmbeddedNode, key: &str) -> Vec<(u64, String)> {
+    let set = format!("quorlock:queue:{key}:reader-set");
+    let Reply::Array(items) = node.run(&["ZRANGE", &set, "0", "-1", "WITHSCORES"]) else {
+        return Vec::new();
+    };
+    let member =
+        |[value, until]: &[Reply; 2]| Some((until.text()?.parse().ok()?, value.text()?.to_owned()));
+    items.as_chunks().0.iter().filter_map(member).collect()
 }
 
 fn parse_reader(line: &str) -> Option<(u64, &str)> {
@@ -233,8 +255,13 @@ impl World {
             RetainedData::Empty => embedded.crash(),
             RetainedData::Intact => embedded.crash_intact(),
             RetainedData::RolledBack(changes) => {
+                let before = self.keys(node);
                 let back = embedded.crash_rolled_back(changes).into_iter();
-                let back = back.flat_map(|(key, value)| Key::all(&key, &value, Duration::MAX));
+                let back =
+                    back.flat_map(|(key, value)| Key::all(embedded, &key, &value, Duration::MAX));
+                // A sorted set of readers can change while its lock key stays the same.
+                let back =
+                    back.chain(self.keys(node).into_iter().filter(|key| !before.contains(key)));
                 lock(&self.restored).extend(back.map(|key| (node, key.key, key.lock_value)));
             }
         }
@@ -351,7 +378,9 @@ impl World {
     pub(super) fn keys(&self, node: usize) -> Vec<Key> {
         let texts = self.nodes[node].texts().into_iter();
         let locks = texts.filter(|(key, ..)| !key.starts_with(INTERNAL_PREFIX));
-        locks.flat_map(|(key, value, left)| Key::all(&key, &value, left)).collect()
+        locks
+            .flat_map(|(key, value, left)| Key::all(&self.nodes[node], &key, &value, left))
+            .collect()
     }
 
     /// Returns the lock keys that a client modified or deleted without presenting their value.

@@ -54,6 +54,8 @@ pub enum Error {
         waited: Duration,
         /// The current holders of the resources, if a quorum of nodes reported them in time. See
         /// [`Redlock::holders`](crate::Redlock::holders).
+        ///
+        /// If a resource has more than 32 readers, this list may include only some of them.
         holders: Vec<Holder>,
     },
 

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
-use crate::holders::Holder;
+use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
@@ -567,7 +567,11 @@ impl Node for MemoryNode {
         Box::pin(ready(self.store.listen(keys, self.handle)))
     }
 
-    fn holders(&self, keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
+    fn holders(
+        &self,
+        keys: &[Name],
+        _listing: Listing,
+    ) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(ready(self.store.holders(keys)))
     }
 

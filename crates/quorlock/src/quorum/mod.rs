@@ -35,7 +35,7 @@ use self::message::{NodeRequest, Reply};
 use self::node::{INITIAL_CONNECT_TIMEOUT, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
 use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
-use crate::holders::Reports;
+use crate::holders::{Listing, Reports};
 use crate::observe::EventSink;
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
@@ -170,10 +170,11 @@ impl Nodes {
     pub(crate) async fn holders(
         &self,
         keys: &[Name],
+        listing: Listing,
         end: Instant,
     ) -> Result<Reports, Vec<NodeError>> {
         let (mut ballot, mut reports) = (Ballot::new(self), Reports::default());
-        let ask = async |index: usize| (index, self.list[index].holders(keys).await);
+        let ask = async |index: usize| (index, self.list[index].holders(keys, listing).await);
         let mut replies: FuturesUnordered<_> = (0..self.len()).map(ask).collect();
         let mut timer = self.clock.sleep_until(end);
         loop {

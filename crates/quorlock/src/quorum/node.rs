@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
-use crate::holders::Holder;
+use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
@@ -78,7 +78,11 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Returns the holder of each of `keys` that exists on this node, without revealing secrets. In
     /// each [`Holder`], `resource` is the key and `nodes` is 1.
-    fn holders(&self, _keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
+    fn holders(
+        &self,
+        _keys: &[Name],
+        _listing: Listing,
+    ) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 

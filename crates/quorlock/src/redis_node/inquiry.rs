@@ -12,7 +12,7 @@ use redis::{Cmd, Value};
 use uuid::Uuid;
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::holders::Holder;
+use crate::holders::{Holder, Listing};
 use crate::quorum::lock_value::Label;
 use crate::quorum::message::Verb;
 use crate::redis_node::eligibility::Eligibility;
@@ -88,10 +88,18 @@ fn flatten(reply: Value, strings: &mut Vec<String>) {
 }
 
 /// Returns the holders of the keys in `keys` that exist on the node.
-pub(crate) async fn holders(node: &NodeCore, keys: Vec<Name>) -> Result<Vec<Holder>, Failure> {
+pub(crate) async fn holders(
+    node: &NodeCore,
+    keys: Vec<Name>,
+    listing: Listing,
+) -> Result<Vec<Holder>, Failure> {
     let clock = &node.clock;
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::HOLDERS).arg(keys.len()).arg(&keys);
+    match listing {
+        Listing::Complete => eval.arg(-1),
+        Listing::UpTo(count) => eval.arg(count),
+    };
     // Use the same rule as for renewals, which skips only a server that would be counted twice.
     let refusal = |node: &Eligibility| node.refusal(Verb::Extend, || clock.now());
     let reply = ask(node, eval, refusal).await?;

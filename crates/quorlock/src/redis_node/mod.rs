@@ -83,7 +83,7 @@ pub(crate) use self::transport::Sockets;
 pub(crate) use self::transport::tls::Certificates;
 pub use self::transport::{Abort, Connector, Wire};
 use crate::error::{Failure, NodeError, NodeErrorKind};
-use crate::holders::Holder;
+use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
@@ -242,9 +242,13 @@ impl Node for RedisNode {
         }
     }
 
-    fn holders(&self, keys: &[Name]) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
+    fn holders(
+        &self,
+        keys: &[Name],
+        listing: Listing,
+    ) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         let (core, keys) = (Arc::clone(&self.core), keys.to_vec());
-        Box::pin(async move { holders(&core, keys).await })
+        Box::pin(async move { holders(&core, keys, listing).await })
     }
 
     fn count_quarantine_from_server_start(&self) -> BoxFuture<'static, bool> {

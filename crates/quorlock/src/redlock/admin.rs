@@ -87,6 +87,10 @@ impl Redlock {
     /// The result includes each holder's [ID](Self::id) and [label](crate::Builder::label). It
     /// never includes the secret part of a lock value, or a value that another program has stored.
     ///
+    /// Every reader of a read lock is listed, so the cost on the nodes grows with their number.
+    /// Readers that this user's ACL permissions do not allow it to see are reported as one client
+    /// whose ID is the nil UUID.
+    ///
     /// The call sends one command to each node, including quarantined nodes. It returns when all of
     /// them have replied or the [request timeout](crate::Builder::time_limit) expires. A new handle
     /// [connects](Self::connect) first.

@@ -1,7 +1,9 @@
 -- Reports the holders of locks. The reply never contains the secret part of a lock value, or data
 -- that another program has written.
 --
--- KEYS  the lock keys
+-- KEYS     the lock keys
+-- ARGV[1]  how many members of each key's sorted set of readers to report, or -1 for all. Those
+--          that expire last are reported.
 --
 -- Reply: one array per key, containing these two elements for each holder:
 --   left    the remaining time in milliseconds, -1 if the key has no expiry, or -2 if the key does
@@ -10,7 +12,8 @@
 --           empty if the key does not exist or does not contain a quorlock lock value.
 --
 -- For a read lock, the array ends with the string `readers`. A client that holds several read
--- leases is listed once.
+-- leases is listed once. If this user may not read the sorted set, the set's line is listed in
+-- place of its members, so that the lock does not appear to be free.
 
 local function holder_of(lock_value)
   local client, secret, label = string.match(lock_value, '^([%x%-]+):(%x+)(.*)$')
@@ -18,14 +21,29 @@ local function holder_of(lock_value)
   return is_valid and client .. label or ''
 end
 
+-- Returns the lock value and the expiry of each unexpired reader in a key's sorted set.
+local function members_of(key, set_expiry)
+  if set_expiry <= now then
+    return {}
+  end
+  local members = redis.pcall('ZRANGE', set_of(key), '+inf', now + 1, 'BYSCORE', 'REV', 'LIMIT', 0, ARGV[1], 'WITHSCORES')
+  return members[1] and members or { SET_READER, set_expiry }
+end
+
 local found = {}
 for i = 1, #KEYS do
   local readers, value = readers_of(KEYS[i])
   if value and readers then
-    local left = {}
+    local left, members = {}, members_of(KEYS[i], readers.set_expiry)
+    local function add(lock_value, expiry)
+      local holder = holder_of(lock_value)
+      left[holder] = math.max(left[holder] or 0, expiry - now)
+    end
     for entry = 1, #readers.others, 2 do
-      local holder = holder_of(readers.others[entry + 1])
-      left[holder] = math.max(left[holder] or 0, readers.others[entry] - now)
+      add(readers.others[entry + 1], readers.others[entry])
+    end
+    for entry = 1, #members, 2 do
+      add(members[entry], members[entry + 1])
     end
     found[i] = {}
     for holder, ms in pairs(left) do
