@@ -33,6 +33,7 @@ use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::settings::{Quarantine, Settings};
+use crate::wait::local_queue::LocalQueues;
 
 impl Redlock {
     /// Returns a builder for a handle that uses the nodes at `urls`.
@@ -134,6 +135,7 @@ pub struct Builder {
     connector: Option<Arc<dyn Connector>>,
     seed: Option<u64>,
     custom_nodes: Option<Vec<Box<dyn Node>>>,
+    queues: Arc<LocalQueues>,
 }
 
 impl Builder {
@@ -151,6 +153,7 @@ impl Builder {
             connector: None,
             seed: None,
             custom_nodes: None,
+            queues: Arc::default(),
         }
     }
 
@@ -495,8 +498,8 @@ impl Builder {
         self
     }
 
-    pub(crate) fn nodes(mut self, nodes: Vec<Box<dyn Node>>) -> Self {
-        self.custom_nodes = Some(nodes);
+    pub(crate) fn nodes(mut self, nodes: Vec<Box<dyn Node>>, queues: Arc<LocalQueues>) -> Self {
+        (self.custom_nodes, self.queues) = (Some(nodes), queues);
         self
     }
 
@@ -560,7 +563,7 @@ impl Builder {
         let list = nodes.unwrap_or_else(|| own.map(connected).collect());
         settings.check_certify_on(list.len())?;
         let nodes = Nodes::new(list, clock, spawner, events, coalescer);
-        Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label)))
+        Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label, self.queues)))
     }
 }
 

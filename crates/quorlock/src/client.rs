@@ -1,8 +1,8 @@
 //! The state that all clones of a handle share.
 //!
 //! This includes the nodes, the settings, the wait queues and the shared read locks. Tasks that
-//! read the same names share a lease, the attempt to acquire it, and the wait between attempts. The
-//! nodes therefore see a single reader, no matter how many tasks are reading.
+//! read the same names share a lease and the attempt to acquire it. The nodes therefore see a
+//! single reader, no matter how many tasks are reading.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -22,12 +22,13 @@ use crate::quorum::Nodes;
 use crate::quorum::completion::Success;
 use crate::quorum::lock_value::Label;
 use crate::quorum::node::{ChangeOutcome, Mode, OnDataLoss};
+use crate::quorum::notice::Subscription;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name, Resources};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
-use crate::wait::handle_queue::Queues;
+use crate::wait::local_queue::LocalQueues;
 use crate::wait::timing::AverageRoundTrip;
 use crate::wait::waiter_keys::WaiterKeys;
 
@@ -48,8 +49,8 @@ pub(crate) struct Client {
     pub(crate) settings: Arc<Settings>,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) renewer: Renewer,
-    pub(crate) queues: Queues,
-    pub(crate) waiter_keys: Arc<WaiterKeys>,
+    pub(crate) queues: Arc<LocalQueues>,
+    pub(crate) waiter_keys: WaiterKeys,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: CloseSignal,
@@ -62,11 +63,16 @@ impl Client {
         entropy: Arc<Entropy>,
         id: Uuid,
         label: Option<Label>,
+        queues: Arc<LocalQueues>,
     ) -> Self {
         let renewer = Renewer::new(Arc::clone(&nodes.clock), Arc::clone(&nodes.spawner));
         nodes.on_gap = Some(renewer.on_gap());
         let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
         nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
+        let (receiver, clock) = (Arc::clone(&queues), Arc::clone(&nodes.clock));
+        let on_notice = Arc::new(move |notice| receiver.receive(notice, clock.now()));
+        let subscription = Subscription { client: id, on_notice };
+        nodes.list.iter().for_each(|node| node.subscribe(subscription.clone()));
         Self {
             id,
             label,
@@ -74,8 +80,8 @@ impl Client {
             settings: Arc::new(settings),
             entropy,
             renewer,
-            queues: Queues::default(),
-            waiter_keys: Arc::default(),
+            queues,
+            waiter_keys: WaiterKeys::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: CloseSignal::default(),
@@ -261,7 +267,7 @@ impl SharedGuard {
 /// The reason that a shared attempt failed, in a form that can be cloned for each waiting task.
 #[derive(Clone, Debug)]
 pub(crate) enum SharedFailure {
-    Denied { held_back: Option<Duration>, by: Option<usize> },
+    Denied { held_back: bool, by: Option<usize> },
     NoQuorum(Vec<NodeError>),
     ForeignKey(Vec<NodeError>),
     TooLate { took: Duration },
@@ -274,15 +280,13 @@ pub(crate) struct SharedRead {
     pub(crate) lease: Option<(Weak<HeldLease>, Instant)>,
     /// The attempt in progress, with its start time and the time at which it times out.
     pub(crate) attempt: Option<(WeakShared<AttemptFuture>, Instant, Instant)>,
-    /// The shared wait before the next attempt.
-    pub(crate) wait: Option<WeakShared<BoxFuture<'static, ()>>>,
 }
 
 impl SharedRead {
     fn is_unused(&self) -> bool {
         let has_lease = self.lease.as_ref().is_some_and(|(lease, _)| lease.strong_count() > 0);
         let has_attempt = self.attempt.as_ref().is_some_and(|(it, ..)| it.upgrade().is_some());
-        !has_lease && !has_attempt && self.wait.as_ref().is_none_or(|it| it.upgrade().is_none())
+        !has_lease && !has_attempt
     }
 }
 
@@ -317,7 +321,7 @@ impl Reads {
         let index = of_keys.iter().position(|reading| reading.common == common);
         let index = index.unwrap_or_else(|| {
             of_keys.retain(|reading| !reading.is_unused());
-            of_keys.push(SharedRead { common, lease: None, attempt: None, wait: None });
+            of_keys.push(SharedRead { common, lease: None, attempt: None });
             of_keys.len() - 1
         });
         f(&mut of_keys[index])

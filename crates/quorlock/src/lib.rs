@@ -231,7 +231,7 @@
 // takes over the lease and the caller receives a guard. Otherwise, or if the future is dropped,
 // step 5 rolls the attempt back by deleting its keys.
 //
-// Comments refer to the guarantees (G1 to G9) and assumptions (A1 to A7) in `docs/guarantees.md`,
+// Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A7) in `docs/guarantees.md`,
 // and to the hazards (H1, H2 and so on) in `docs/how-it-works.md`.
 
 mod acquire;
@@ -316,6 +316,7 @@ pub mod concepts {}
 /// [name-returns]: crate#the-manual
 /// [one-server]: crate#the-manual
 /// [payment]: crate#the-manual
+/// [permissions]: crate#the-manual
 /// [persistence]: crate#the-manual
 /// [quarantine]: crate::concepts#restarted-nodes-are-quarantined
 /// [replace]: crate#the-manual

@@ -103,9 +103,9 @@ impl Redlock {
     /// Locks are **not reentrant**. If a task locks a name that it already holds, it waits for its
     /// own guard, which deadlocks unless there is a timeout.
     ///
-    /// Calls that wait for the same names on the same handle (including its clones) form a queue.
-    /// If you poll a request and then stop polling it without dropping it, it delays the calls
-    /// behind it by about a second.
+    /// Calls that wait for the same names are served in the order in which they began, across all
+    /// handles and hosts. If you poll a request and then stop polling it without dropping it, it
+    /// delays the calls behind it by up to three seconds.
     ///
     /// # Errors
     ///
@@ -254,9 +254,9 @@ impl Redlock {
     /// other Redlock libraries and older versions of quorlock, act as writers and are excluded by
     /// readers too.
     ///
-    /// A waiting writer blocks new readers so that it is not starved. Existing readers keep their
-    /// locks. To go from writing to reading without releasing the lock in between, use
-    /// [`Guard::downgrade`].
+    /// Readers and writers wait in one queue and take turns, so a waiting writer blocks new readers.
+    /// Existing readers keep their locks. To go from writing to reading without releasing the lock
+    /// in between, use [`Guard::downgrade`].
     ///
     /// It is cheap to call this method from many tasks. Tasks that use the same handle, names and
     /// settings share a single lock on the nodes, which produces a single pair of `Acquired` and

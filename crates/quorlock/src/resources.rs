@@ -192,7 +192,13 @@ impl Keys {
 
     /// Returns a set that contains only `key`, an auxiliary key that belongs to the same resources.
     pub(crate) fn auxiliary_key(&self, key: Name) -> Self {
-        Self { resources: self.resources.clone(), key_mask: key_bit(&key), keys: Arc::new([key]) }
+        self.with_keys(Arc::new([key]))
+    }
+
+    /// Returns a set of other keys that belong to the same resources, in the given order.
+    pub(crate) fn with_keys(&self, keys: Arc<[Name]>) -> Self {
+        let key_mask = keys.iter().fold(0, |key_mask, key| key_mask | key_bit(key));
+        Self { resources: self.resources.clone(), key_mask, keys }
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -205,20 +211,6 @@ impl Keys {
 
     pub(crate) fn as_slice(&self) -> &[Name] {
         &self.keys
-    }
-
-    /// Returns the key of the wait queue for these keys. See `enqueue.lua` for the layout.
-    pub(crate) fn queue(&self) -> Self {
-        let names: Vec<_> = self.keys.iter().map(Name::as_bytes).collect();
-        let key = Name::from_bytes(&[QUEUE_PREFIX.as_bytes(), &names.join(&b'\0'), b":"].concat());
-        self.auxiliary_key(key)
-    }
-
-    /// Returns the key of the queue entry with the given number. `self` must be the result of
-    /// [`queue`](Self::queue).
-    pub(crate) fn place(&self, number: u64) -> Name {
-        let queue = self.keys.first().map_or(&[][..], Name::as_bytes);
-        Name::from_bytes(&[queue, number.to_string().as_bytes()].concat())
     }
 
     /// Returns a mask with one hashed bit set per key. If two masks have no bit in common, the sets

@@ -75,8 +75,10 @@ fn default(verb: Verb) -> Plan {
         }
         Verb::Look => Reply::Found(None),
         Verb::Extend => KEPT,
-        Verb::Enqueue { .. } => Reply::Queued { place: 1, ahead: 0, nearest: [0; 2] },
-        Verb::Release | Verb::Undo | Verb::Expire { .. } | Verb::Dequeue { .. } | Verb::LetIn => {
+        Verb::Enqueue { .. } => {
+            Reply::Queued { is_front: true, has_others: false, first_left: Duration::ZERO }
+        }
+        Verb::Release | Verb::Undo | Verb::Expire { .. } | Verb::Dequeue | Verb::LetIn => {
             Reply::Released { deleted: 1, others: 0 }
         }
     };

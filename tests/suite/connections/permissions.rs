@@ -19,7 +19,7 @@ const SERVERS: &str = include_str!("../../../docs/servers.md");
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For each permission, the features checked by [`broken_features`] that fail without it.
-const BROKEN_WITHOUT: [(&str, &[&str]); 24] = [
+const BROKEN_WITHOUT: [(&str, &[&str]); 27] = [
     ("+set", &["any lock"]),
     ("+get", &["any lock"]),
     ("+getrange", &[]),
@@ -40,9 +40,12 @@ const BROKEN_WITHOUT: [(&str, &[&str]); 24] = [
     ("+client|tracking", &[]),
     ("+client|caching", &[]),
     ("+time", &["any lock"]),
+    ("+subscribe", &[]),
+    ("+publish", &[]),
     ("+zadd", &[]),
     ("+zrem", &[]),
     ("+zrange", &[]),
+    ("+zrank", &[]),
     ("+zscore", &[]),
 ];
 

@@ -124,7 +124,8 @@ async fn read_reply(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Vec<u8>> 
     loop {
         let next = read_value(read).await?;
         all.extend_from_slice(&next);
-        if !next.starts_with(b">") {
+        // `SUBSCRIBE` is confirmed by a push message.
+        if !next.starts_with(b">") || next.starts_with(b">3\r\n$9\r\nsubscribe") {
             return Ok(all);
         }
     }

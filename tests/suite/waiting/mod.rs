@@ -1,6 +1,8 @@
 //! Waiting for a lock that another client holds.
 
 mod contention;
+mod dead_waiters;
 pub(crate) mod notifications;
+mod order;
 mod queues;
 mod timeouts;

@@ -1,11 +1,9 @@
-//! Tests the order in which waiters acquire a lock, and the cost of a handover when many are
-//! waiting.
+//! Tests what the wait queues cost, and that waiters leave nothing behind in them.
 
-use crate::support::{BOUND, MS, TTL, cluster, patient, pipes};
+use crate::support::{BOUND, MS, TTL, cluster, eventually, patient, pipes};
 use crate::waiting::notifications::{
     FALLBACK_POLL, commands, contended_lock, handle, handle_with_retry, rounds, spawn_waiter,
 };
-use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Error, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
@@ -14,17 +12,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
-
-/// Acquires the lock `turns` times, appending `id` to `order` each time. Each hold lasts longer
-/// than one backoff slot.
-async fn take_turns(redlock: Redlock, id: usize, order: Arc<Mutex<Vec<usize>>>, turns: usize) {
-    for _ in 0..turns {
-        let guard = redlock.lock("r").await.expect("the waiter should acquire the lock");
-        order.lock().expect("the mutex should not be poisoned").push(id);
-        sleep(5 * MS).await;
-        guard.release().await.expect("all nodes should be healthy");
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn waiters_on_one_handle_are_served_in_order_and_only_the_first_sends_requests() {
@@ -94,58 +81,6 @@ async fn a_canceled_waiter_passes_its_turn_to_the_next() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unpolled_waiters_delay_the_others_only_briefly() {
-    for stuck in 1..=3_u32 {
-        let (nodes, net, _) = pipes(5);
-        let holder = handle(&nodes, &net);
-        let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
-        let guard = holder.lock("r").await.unwrap();
-        let mut ahead: Vec<_> =
-            (0..stuck).map(|_| Box::pin(other.lock("r").into_future())).collect();
-        for waiter in &mut ahead {
-            assert!(timeout(MS, waiter).await.is_err());
-        }
-        let behind = spawn_waiter(&other);
-        sleep(MS).await;
-        let released = Instant::now();
-        guard.release().await.unwrap();
-        let (acquired_at, _guard) = behind.await.unwrap();
-        assert!(
-            acquired_at - released <= stuck * FALLBACK_POLL[1],
-            "{stuck}: {:?}",
-            acquired_at - released
-        );
-        assert!(ahead.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_delay_behind_unpolled_waiters_depends_on_the_current_queue_position() {
-    let (nodes, net, _) = pipes(5);
-    let holder = handle(&nodes, &net);
-    let other = handle_with_retry(Retry::DEFAULT, &nodes, &net);
-    let guard = holder.lock("r").await.unwrap();
-    let ahead: Vec<_> = (0..48).map(|_| spawn_waiter(&other)).collect();
-    sleep(MS).await;
-    let mut stuck: Vec<_> = (0..2).map(|_| Box::pin(other.lock("r").into_future())).collect();
-    for waiter in &mut stuck {
-        assert!(timeout(MS, waiter).await.is_err());
-    }
-    let behind = spawn_waiter(&other);
-    sleep(MS).await;
-    guard.release().await.unwrap();
-    let mut last = Instant::now();
-    for waiter in ahead {
-        let (acquired_at, guard) = waiter.await.unwrap();
-        guard.release().await.unwrap();
-        last = acquired_at;
-    }
-    let (acquired_at, _guard) = behind.await.unwrap();
-    assert!(acquired_at - last <= 4 * FALLBACK_POLL[1], "{:?}", acquired_at - last);
-    drop(stuck);
-}
-
-#[tokio::test(start_paused = true)]
 async fn the_first_waiter_sends_nothing_when_others_leave_the_queue() {
     let (nodes, net, _) = pipes(5);
     let (holder, other) = (handle(&nodes, &net), handle(&nodes, &net));
@@ -178,44 +113,23 @@ async fn a_waiter_that_times_out_behind_others_reports_the_lock_as_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_competing_handles_take_turns() {
-    const TURNS: usize = 100;
-    let (nodes, net, _) = pipes(5);
-    // Make both handles wait at first. A handle that never waits does not learn of its competitors.
-    nodes.iter().for_each(|node| drop(node.run(&["SET", "r", "somebody", "PX", "20"])));
-    let order = Arc::new(Mutex::new(Vec::new()));
-    let all = (0..2).map(|index| {
-        tokio::spawn(take_turns(handle(&nodes, &net), index, Arc::clone(&order), TURNS))
-    });
-    let begun = Instant::now();
-    join_all(all).await.into_iter().for_each(|all| all.unwrap());
-    let order = order.lock().unwrap();
-    let twice = order.windows(2).filter(|pair| pair[0] == pair[1]).count();
-    // The handles alternate only after each has seen the other hold the lock, which depends on
-    // timing, and only until one has used all of its turns.
-    assert!(twice <= TURNS, "a handle had consecutive turns {twice} times: {order:?}");
-    let idle = begun.elapsed() - 5 * MS * u32::try_from(order.len()).unwrap();
-    assert!(idle < MS * u32::try_from(TURNS).unwrap(), "the lock was idle for {idle:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_last_holder_stops_backing_off_once_its_competitors_are_gone() {
-    let (nodes, net, _) = pipes(5);
-    let (one, other) = (handle(&nodes, &net), handle(&nodes, &net));
-    let guard = one.lock("r").await.unwrap();
+async fn a_handle_stops_queueing_once_its_competitors_are_gone() {
+    let (nodes, guard, other) = contended_lock().await;
     let waiting = spawn_waiter(&other);
     sleep(5 * MS).await;
     guard.release().await.unwrap();
-    drop(waiting.await.unwrap());
-    let mut took = Vec::new();
-    for _ in 0..20 {
+    waiting.await.unwrap().1.release().await.unwrap();
+    let mut costs = Vec::new();
+    for _ in 0..3 {
         sleep(5 * MS).await;
-        let begun = Instant::now();
-        drop(other.lock("r").await.unwrap());
-        took.push(begun.elapsed());
+        let before = commands(&nodes);
+        let guard = other.lock("r").await.unwrap();
+        sleep(MS).await;
+        costs.push(commands(&nodes) - before);
+        guard.release().await.unwrap();
     }
-    assert!(took[0] > Duration::ZERO, "the handle should back off at first: {took:?}");
-    assert_eq!(took[19], Duration::ZERO, "{took:?}");
+    assert!(costs[0] > 5, "the first call should check the queue: {costs:?}");
+    assert_eq!(costs[1..], [5, 5], "the later calls should send one SET per node");
 }
 
 #[tokio::test(start_paused = true)]
@@ -288,26 +202,7 @@ async fn queued_waiters_time_out_concurrently_if_all_nodes_fail() {
     drop(guard);
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_handle_with_many_waiters_takes_turns_with_another_handle() {
-    const TURNS: usize = 60;
-    let (nodes, net, _) = pipes(5);
-    nodes.iter().for_each(|node| drop(node.run(&["SET", "r", "somebody", "PX", "20"])));
-    let order = Arc::new(Mutex::new(Vec::new()));
-    let handles = [handle(&nodes, &net), handle(&nodes, &net)];
-    // Four tasks wait on the first handle, and one on the second.
-    let all = [0, 0, 0, 0, 1].map(|index| {
-        tokio::spawn(take_turns(handles[index].clone(), index, Arc::clone(&order), TURNS))
-    });
-    join_all(all).await.into_iter().for_each(|all| all.unwrap());
-    let order = order.lock().unwrap();
-    let last = order.iter().rposition(|index| *index == 1).unwrap();
-    assert!(last < 3 * TURNS, "each handle should get about half of the turns: {order:?}");
-}
-
 const HOLD: Duration = Duration::from_millis(10);
-/// Long enough for a waiting handle to join the queue on a node.
-const JOIN_TIME: Duration = Duration::from_millis(150);
 
 /// Handles that start waiting for the lock in order of their index, each in a separate task.
 struct Crowd {
@@ -334,8 +229,6 @@ impl Crowd {
             }));
             sleep(MS).await;
         }
-        // A handle joins the queue only after it has waited for a while.
-        sleep(JOIN_TIME).await;
         crowd
     }
 
@@ -361,16 +254,11 @@ async fn the_cost_of_a_handover_does_not_grow_with_the_number_of_waiting_handles
         let before = commands(&nodes);
         guard.release().await.unwrap();
         let (order, pause) = crowd.until_served().await;
-        // The first two handles in the queue compete, and one of them may lose several times.
-        let late = (0..).zip(&order).map(|(turn, number): (usize, _)| turn.abs_diff(*number));
-        assert!(
-            late.max() <= Some(10),
-            "handles should be served roughly in order of arrival: {order:?}"
-        );
-        assert!(pause <= HOLD + 10 * MS, "{size} handles: {pause:?} between two acquisitions");
+        assert_eq!(order, (0..size).collect::<Vec<_>>());
+        assert!(pause <= HOLD + MS, "{size} handles: {pause:?} between two acquisitions");
         costs.push((commands(&nodes) - before) / size as u64);
     }
-    assert!(costs.iter().all(|cost| *cost <= 2 * costs[0]), "{costs:?} commands");
+    assert!(costs.iter().all(|cost| *cost <= 25), "{costs:?} commands");
 }
 
 #[tokio::test(start_paused = true)]
@@ -379,7 +267,7 @@ async fn g4_a_canceled_waiter_leaves_no_queue_entry() {
     let guard = handle(&nodes, &net).lock("r").await.unwrap();
     let mut crowd = Crowd::wait(20, &nodes, &net).await;
     let keys = || nodes.iter().map(|node| node.keys().len()).sum::<usize>();
-    assert!(keys() > 20, "the handles should have queue entries");
+    assert_eq!(queue_entries(&nodes), 20);
     // Cancel waiters in the middle, at the end and at the front of the queue.
     for number in (5..20).chain([0, 2]) {
         crowd.tasks[number].abort();
@@ -387,8 +275,7 @@ async fn g4_a_canceled_waiter_leaves_no_queue_entry() {
     sleep(MS).await;
     crowd.tasks.retain(|task| !task.is_finished());
     guard.release().await.unwrap();
-    let (mut order, _) = crowd.until_served().await;
-    order.sort_unstable();
+    let (order, _) = crowd.until_served().await;
     assert_eq!(order, [1, 3, 4]);
     for redlock in &crowd.handles {
         redlock.close(TTL).await.unwrap();
@@ -400,8 +287,8 @@ async fn g4_a_canceled_waiter_leaves_no_queue_entry() {
 async fn g4_a_call_dropped_while_joining_a_queue_leaves_no_entry() {
     for after in 0..40 {
         let (nodes, guard, other) = contended_lock().await;
-        nodes.iter().for_each(|node| node.slow(MS / 4));
-        let waiting = timeout(99 * MS + after * MS / 8, other.lock("r").into_future()).await;
+        nodes.iter().for_each(|node| node.slow(MS));
+        let waiting = timeout(after * MS / 2, other.lock("r").into_future()).await;
         assert!(waiting.is_err());
         guard.release().await.unwrap();
         other.close(TTL).await.unwrap();
@@ -410,34 +297,33 @@ async fn g4_a_call_dropped_while_joining_a_queue_leaves_no_entry() {
     }
 }
 
-/// Returns the keys of all wait queues and queue entries on all nodes.
-fn queue_keys(nodes: &[EmbeddedNode]) -> Vec<String> {
+/// Returns the keys of all wait queues on all nodes.
+pub(crate) fn queue_keys(nodes: &[EmbeddedNode]) -> Vec<String> {
     let keys = nodes.iter().flat_map(EmbeddedNode::keys);
     keys.filter(|key| key.starts_with("quorlock:queue:")).collect()
 }
 
-#[tokio::test(start_paused = true)]
-async fn g4_a_call_dropped_before_it_learns_its_new_queue_position_leaves_no_entry() {
-    let (nodes, net, _) = pipes(5);
-    let _guard = handle(&nodes, &net).lock("r").await.unwrap();
-    let crowd = Crowd::wait(2, &nodes, &net).await;
-    crowd.tasks[0].abort();
-    sleep(MS).await;
-    // Delete the second entry, as a restart would. Its handle moves to the first position with its
-    // next request.
-    for key in queue_keys(&nodes) {
-        nodes.iter().for_each(|node| drop(node.run(&["DEL", &key])));
-    }
-    nodes.iter().for_each(|node| net.relay(&node.name()).slow(2 * MS));
-    let has_new_entry = async {
-        while queue_keys(&nodes).is_empty() {
-            sleep(MS).await;
-        }
+/// Returns the number of entries in all wait queues on all nodes.
+pub(crate) fn queue_entries(nodes: &[EmbeddedNode]) -> i64 {
+    let of_node = |node: &EmbeddedNode| {
+        let queues = node.keys().into_iter().filter(|key| key.ends_with(":waiters"));
+        queues.filter_map(|key| node.run(&["ZCARD", &key]).int()).sum::<i64>()
     };
-    timeout(BOUND, has_new_entry).await.unwrap();
-    crowd.tasks[1].abort();
-    sleep(50 * MS).await;
-    assert_eq!(queue_keys(&nodes), [""; 0]);
+    nodes.iter().map(of_node).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_queue_stays_as_small_as_its_waiters_however_long_the_first_one_waits() {
+    let (nodes, guard, patient) = contended_lock().await;
+    let standby = spawn_waiter(&patient);
+    let other = handle_with_retry(Retry::DEFAULT, &nodes, &PipeNet::new(nodes.iter().cloned()));
+    for _ in 0..100 {
+        other.lock("r").wait_for(100 * MS).await.unwrap_err();
+    }
+    sleep(MS).await;
+    assert_eq!((queue_entries(&nodes), queue_keys(&nodes).len()), (1, 3));
+    guard.release().await.unwrap();
+    drop(standby.await.unwrap());
 }
 
 /// Changes the lock's key more often than a slow waiter can read it, so that the waiter is in the
@@ -481,7 +367,7 @@ async fn a_reader_whose_read_is_interrupted_does_not_fall_back_to_polling() {
 async fn g4_close_removes_the_queue_entry_of_a_call_that_is_still_waiting() {
     let (nodes, _guard, other) = contended_lock().await;
     let mut waiting = Box::pin(other.lock("r").into_future());
-    assert!(timeout(JOIN_TIME, &mut waiting).await.is_err());
+    assert!(timeout(MS, &mut waiting).await.is_err());
     assert!(!queue_keys(&nodes).is_empty(), "the waiter should have a queue entry");
     // The process could exit after `close`, without ever polling the call again.
     other.close(TTL).await.unwrap();
@@ -489,36 +375,6 @@ async fn g4_close_removes_the_queue_entry_of_a_call_that_is_still_waiting() {
     assert!(matches!(waiting.await, Err(Error::Closed)));
     sleep(MS).await;
     assert_eq!(queue_keys(&nodes), [""; 0], "the call should not create a new entry");
-}
-
-#[tokio::test(start_paused = true)]
-async fn stalled_handles_in_a_queue_delay_the_others_only_briefly() {
-    for frozen in 1..=4_u32 {
-        let (nodes, net, _) = pipes(5);
-        let guard = handle(&nodes, &net).lock("r").await.unwrap();
-        let handles: Vec<_> = (0..frozen).map(|_| handle(&nodes, &net)).collect();
-        let mut ahead: Vec<_> =
-            handles.iter().map(|redlock| Box::pin(redlock.lock("r").into_future())).collect();
-        for waiter in &mut ahead {
-            assert!(timeout(JOIN_TIME, waiter).await.is_err());
-        }
-        let mut crowd = Crowd::wait(10, &nodes, &net).await;
-        let released = Instant::now();
-        guard.release().await.unwrap();
-        let (order, _) = crowd.until_served().await;
-        assert_eq!(order.len(), 10);
-        let took = released.elapsed();
-        // The handles behind them notice after one poll interval for each stalled handle.
-        assert!(took <= (frozen + 1) * FALLBACK_POLL[1] + 20 * HOLD, "{frozen} frozen: {took:?}");
-        sleep(MS).await;
-        let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
-        // A single stalled handle keeps its entry. It blocks no one, because the second handle in
-        // the queue also requests the lock.
-        assert!(
-            frozen == 1 || keys.is_empty(),
-            "stale entries would delay later waiters: {keys:?}"
-        );
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -537,34 +393,73 @@ async fn g7_waiting_handles_do_not_depend_on_the_node_that_stores_their_queue() 
             guard.release().await.unwrap();
             assert_eq!(crowd.until_served().await.0.len(), 10);
             let took = released.elapsed();
-            assert!(took <= 8 * FALLBACK_POLL[1], "node {down}, frozen: {is_frozen}: {took:?}");
+            assert!(took <= 2 * FALLBACK_POLL[1], "node {down}, frozen: {is_frozen}: {took:?}");
             nodes[down].resume();
         }
     }
 }
 
-/// The ACL rules were written for a version without wait queues, so they do not cover the queue
-/// keys.
+#[tokio::test(start_paused = true)]
+async fn g10_waiters_keep_their_order_when_their_queue_moves_to_another_node() {
+    for down in 0..5 {
+        let (nodes, net, _) = pipes(5);
+        let guard = handle(&nodes, &net).lock("r").await.unwrap();
+        let mut crowd = Crowd::wait(10, &nodes, &net).await;
+        nodes[down].crash();
+        sleep(FALLBACK_POLL[1]).await;
+        guard.release().await.unwrap();
+        assert_eq!(crowd.until_served().await.0, (0..10).collect::<Vec<_>>(), "node {down}");
+    }
+}
+
+/// Each set of rules takes away something that the wait queue needs. The ACL of the released
+/// versions lacks the channels and the commands.
 #[tokio::test]
-async fn handles_acquire_the_lock_even_without_permission_for_the_queue_keys() {
-    let cluster = cluster(3).await;
-    if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only the process backend has a least-privilege user");
-    }
-    let keys = ["~lock:*", "~quorlock:fence:lock:*", "~quorlock:marker:lock:"];
-    for node in cluster.nodes() {
-        node.command(&[&["ACL", "SETUSER", USER, "resetkeys"], &keys[..]].concat()).await.unwrap();
-    }
-    let handles = || (0..8).map(|_| patient(&cluster).prefix("lock:").build().unwrap());
-    let handles: Vec<_> = handles().collect();
-    handles[0].bootstrap().await.unwrap();
-    let turns = handles.iter().map(async |redlock| {
-        for _ in 0..5 {
-            let guard = redlock.lock("a").wait_for(BOUND).await.unwrap();
-            sleep(MS).await;
-            guard.release().await.unwrap();
+async fn handles_acquire_the_lock_even_without_the_permissions_for_the_queue() {
+    let keys = ["resetkeys", "~lock:*", "~quorlock:fence:lock:*", "~quorlock:marker:lock:"];
+    for rules in [&keys[..], &["resetchannels"], &["-@sortedset"], &["-zrem"], &["-publish"]] {
+        let cluster = cluster(3).await;
+        if cluster.backend() != Backend::Processes {
+            return eprintln!("skipped: only the process backend has a least-privilege user");
         }
-        redlock.close(BOUND).await.unwrap();
-    });
-    join_all(turns).await;
+        for node in cluster.nodes() {
+            node.command(&[&["ACL", "SETUSER", USER], rules].concat()).await.unwrap();
+        }
+        let handles = || (0..8).map(|_| patient(&cluster).prefix("lock:").build().unwrap());
+        let handles: Vec<_> = handles().collect();
+        handles[0].bootstrap().await.unwrap();
+        let turns = handles.iter().map(async |redlock| {
+            for _ in 0..5 {
+                let guard = redlock.lock("a").wait_for(BOUND).await.unwrap();
+                sleep(MS).await;
+                guard.release().await.unwrap();
+            }
+            redlock.close(BOUND).await.unwrap();
+        });
+        join_all(turns).await;
+    }
+}
+
+/// Runs on the suite's configured backend, with only the documented ACL permissions.
+#[tokio::test]
+async fn g10_real_nodes_serve_waiters_in_order() {
+    let cluster = cluster(1).await;
+    let handles: Vec<_> = (0..6).map(|_| patient(&cluster).build().unwrap()).collect();
+    let guard = handles[0].lock("r").await.unwrap();
+    let entries = async || {
+        let keys = cluster.node(0).keys().await.unwrap();
+        let queue = keys.iter().find(|key| key.ends_with(":waiters"))?;
+        redis::from_redis_value(cluster.node(0).command(&["ZCARD", queue]).await.unwrap()).ok()
+    };
+    let mut waiters = Vec::new();
+    for redlock in &handles[1..] {
+        waiters.push(spawn_waiter(redlock));
+        eventually("the waiter has an entry", async || entries().await == Some(waiters.len()))
+            .await;
+    }
+    drop(guard);
+    // A waiter that acquires the lock out of turn keeps it, so the earlier one would time out.
+    for waiter in waiters {
+        drop(timeout(BOUND, waiter).await.expect("it should be this waiter's turn").unwrap());
+    }
 }

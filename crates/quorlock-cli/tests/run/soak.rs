@@ -79,10 +79,7 @@ fn round(nodes: &Nodes, number: usize) {
     (0..PLAIN_RUNS).for_each(|_| succeeds(&["run", "soak", "--", "true"]));
     let is_idle = || nodes.info("tracking_clients").iter().all(|clients| *clients == 0);
     until("all clients have disconnected", || is_idle().then_some(()));
-    // Delete the keys of the killed runs instead of waiting a minute for them to expire.
-    let queue = format!("quorlock:queue:{name}:");
-    let entries: Vec<_> = (1..=16).map(|entry| format!("{queue}{entry}")).collect();
-    let keys = ["DEL", &name, &queue].into_iter().chain(entries.iter().map(String::as_str));
-    nodes.send_to_first(5, &keys.collect::<Vec<_>>());
+    // Delete the lock of a killed run instead of waiting for it to expire.
+    nodes.send_to_first(5, &["DEL", &name]);
     succeeds(&["status"]);
 }

@@ -30,11 +30,6 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
     let all = all.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
     for read in all.into_iter().flatten() {
         let Read { verb, fenced, shared, way, reply } = read;
-        // A client without permission to use the wait queue has no entry to remove, so the library
-        // handles this error specially. The `redis` crate finds it at any position in a reply.
-        if matches!(verb, Verb::Dequeue { .. }) && contains(bytes, b"NOPERM") {
-            continue;
-        }
         let expected = match way {
             Way::Natively => expected_native(bytes),
             Way::Together => expected_batched(bytes),
@@ -52,7 +47,12 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
                 return Err(format!("{verb:?}: the script was resent without a NOSCRIPT error"));
             }
         };
-        if found != expected {
+        // A client without permission to use the wait queue has no entry to remove, so the library
+        // takes such an error as a confirmation. The `redis` crate finds it anywhere in a reply.
+        let is_excused = verb == Verb::Dequeue
+            && found == Meaning::Released
+            && bytes.iter().any(|byte| matches!(byte, b'-' | b'!'));
+        if found != expected && !is_excused {
             return Err(format!("{verb:?}: expected {expected:?}, got {found:?}"));
         }
     }
@@ -95,9 +95,11 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
             Some([-1, _]) => Meaning::HeldByAnother,
             _ => Meaning::Failed,
         },
-        (Verb::Release | Verb::Undo | Verb::LetIn, b':', Some(1)) => Meaning::Released,
-        (Verb::Enqueue { .. }, b'*', Some(4)) => match numbers::<4>(rest) {
-            Some([(1..), (0..), (0..), (0..)]) => Meaning::Queued,
+        (Verb::Release | Verb::Undo | Verb::LetIn | Verb::Dequeue, b':', Some(1)) => {
+            Meaning::Released
+        }
+        (Verb::Enqueue { .. }, b'*', Some(3)) => match numbers::<3>(rest) {
+            Some([0 | 1, 0 | 1, (0..)]) => Meaning::Queued,
             _ => Meaning::Failed,
         },
         (verb, b'*', Some(parts @ (3 | 4))) if verb.is_release() => match numbers::<3>(rest) {

@@ -186,15 +186,17 @@ pub(crate) struct FrameCounter {
     skip: u64,
     /// The number of values still missing from the current frame, or 0 between frames.
     open: u64,
-    /// Whether the current frame is a push message, which the server sends without a request.
+    /// Whether the current frame is a push message that the server sends without a request.
     push: bool,
+    /// Whether the next value is the first of a push message, which states its kind.
+    awaits_kind: bool,
     /// Whether the stream turned out not to be valid RESP. Counting stops once this is set.
     invalid: bool,
 }
 
 impl FrameCounter {
     /// Consumes `bytes` and returns the number of frames that they complete. Push messages are not
-    /// counted, because they are not replies to a request.
+    /// counted, unless they are replies to a request.
     pub(crate) fn feed(&mut self, mut bytes: &[u8]) -> u64 {
         let mut complete = 0;
         while !bytes.is_empty() && !self.invalid {
@@ -224,9 +226,15 @@ impl FrameCounter {
             self.invalid = true;
             return;
         };
+        // The confirmation of `SUBSCRIBE` is a reply. Of the kinds of push message that a client
+        // receives, it is the only one whose name has this length.
+        if std::mem::take(&mut self.awaits_kind) && length == Some("subscribe".len() as u64) {
+            self.push = false;
+        }
         if self.open == 0 {
             self.open = 1;
             self.push = *kind == b'>';
+            self.awaits_kind = self.push;
         }
         self.open -= 1;
         match (kind, length) {

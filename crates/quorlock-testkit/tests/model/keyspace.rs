@@ -31,13 +31,6 @@ pub(super) struct Entry {
     pub(super) expires_at: i64,
 }
 
-impl Entry {
-    /// Returns `true` if the key holds a read lock.
-    pub(super) fn is_read(&self) -> bool {
-        self.value.starts_with(READERS_PREFIX)
-    }
-}
-
 /// A fencing counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counter {
@@ -359,8 +352,7 @@ impl Keyspace {
         released(request.verb, deleted, &others)
     }
 
-    /// Blocks new readers of a key that currently has readers (`HoldBack`), or lifts this writer's
-    /// block (`LetIn`).
+    /// Blocks new readers (`HoldBack`), or lifts this writer's block (`LetIn`).
     pub(super) fn hold_back(&mut self, request: &Request<'_>, now: i64) -> Reply {
         let own: Vec<u8> =
             request.lock_value.bytes().rev().take(16).map(|byte| b'0' + byte % 10).collect();
@@ -368,29 +360,16 @@ impl Keyspace {
         let is_lifted = request.verb == Verb::LetIn;
         for key in request.keys {
             let intent = writer_intent_key(key);
-            let found =
-                self.get(&intent, now).map(|entry| (Arc::clone(&entry.value), entry.expires_at));
-            let (until, mut writers, expires_at) = match &found {
-                Some((value, expires_at)) => {
-                    let (until, writers) = value.split_once('.').unwrap_or((value, "0"));
-                    (until.parse().unwrap_or(now), writers.to_owned(), (*expires_at).max(now + 1))
-                }
-                None => (0, String::new(), now + 11 * request.ttl),
-            };
-            let until: i64 = match (is_lifted, writers.contains(&own)) {
-                (true, false) => continue,
-                (true, true) => {
-                    writers = writers.replacen(&own, "", 1);
-                    until
-                }
-                (false, _) if !self.get(key, now).is_some_and(Entry::is_read) => continue,
-                (false, is_there) => {
-                    writers += if is_there { "" } else { &own };
-                    until.max((now + request.ttl).min(expires_at - request.ttl))
-                }
-            };
-            let value = format!("{until}.{writers}").into();
-            self.put(&intent, (!writers.is_empty()).then_some(Entry { value, expires_at }));
+            let value = self.get(&intent, now).map(|entry| Arc::clone(&entry.value));
+            let (until, owner) =
+                value.as_ref().and_then(|it| it.split_once('.')).unwrap_or(("0", ""));
+            let expires_at = now + request.ttl;
+            if is_lifted && owner == own {
+                self.put(&intent, None);
+            } else if !is_lifted && until.parse().is_ok_and(|until: i64| expires_at >= until) {
+                let value = format!("{expires_at}.{own}").into();
+                self.put(&intent, Some(Entry { value, expires_at }));
+            }
         }
         if is_lifted { Reply::Released { deleted: 0, others: 0 } } else { Reply::Granted }
     }

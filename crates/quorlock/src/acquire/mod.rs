@@ -38,9 +38,10 @@ use crate::quorum::message::Access;
 use crate::quorum::spec::LockSpec;
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
-use crate::wait::readers::WriterIntent;
+use crate::wait::Waiter;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot};
-use crate::wait::{Trigger, Waiter, nth};
+use crate::wait::waiter_keys::Caller;
+use crate::wait::watch::nth;
 
 /// How many round trips the nodes are given to report who holds the lock, even if that exceeds the
 /// caller's wait timeout.
@@ -65,15 +66,6 @@ impl LockParams {
     }
 }
 
-/// The state that a call keeps while it waits between attempts.
-#[derive(Default)]
-struct Waiting<'a> {
-    /// The call's queue entry, while another client holds the lock.
-    waiter: Option<Waiter<'a>>,
-    /// The event that prompted the most recent attempt.
-    trigger: Trigger,
-}
-
 impl Client {
     /// Acquires a lock, waiting for as long as another client holds it.
     ///
@@ -86,9 +78,9 @@ impl Client {
         // Read the average round-trip time before the first attempt updates it. A new handle's
         // first attempt is slow, and would be the only sample in the average.
         let round_trip = self.round_trip.average();
-        let is_reader = params.spec.access == Access::Shared;
-        let is_contended =
-            !is_reader && self.queues.is_contended(&params.spec.keys, started, slot(round_trip));
+        // Readers need no such check, because a waiting writer makes the nodes deny them.
+        let is_contended = params.spec.access == Access::Exclusive
+            && self.queues.is_contended(params.locks(), started);
         if is_contended && self.has_time_to_queue(params, round_trip) {
             // An immediate attempt would overtake the callers that are already waiting.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
@@ -104,21 +96,11 @@ impl Client {
             Box::pin(self.connect_and_attempt(asked, started)).await
         };
         match first {
-            Ok(guard) => {
-                self.note_acquired(params);
-                Ok(guard)
-            }
+            Ok(guard) => Ok(guard),
             // The retry loop is boxed too, because most locks are uncontended.
             Err(failure) => {
                 Box::pin(self.wait_and_retry(params, limit, round_trip, Some(failure))).await
             }
-        }
-    }
-
-    /// Records in the lock's wait queue that this handle has acquired it. Readers do not queue.
-    fn note_acquired(&self, params: &LockParams) {
-        if params.spec.access == Access::Exclusive {
-            self.queues.acquired(&params.spec.keys, || self.nodes.clock.now());
         }
     }
 
@@ -153,88 +135,72 @@ impl Client {
             slot: slot(round_trip),
             is_untried: first.is_none(),
         };
-        let mut waiting = Waiting::default();
+        let (started, mut waiter) = (limit.started(), None);
         let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
         loop {
             if self.should_stop_retrying(params, &failure, &mut pacing.limit) {
                 return Err(self.acquire_error(params, failure, Duration::ZERO));
             }
+            // The first attempt of a new handle provides the first sample.
+            pacing.slot = slot(self.round_trip.average());
             let timing = pacing.plan(clock.now(), failure.is_denied());
             if timing.is_over {
-                drop(waiting);
-                let started = pacing.limit.started();
+                drop(waiter);
                 return Box::pin(self.last_try_or_error(params, failure, started, timing.latest))
                     .await;
             }
-            let poll_at = timing.at(timing.poll, clock.now());
+            let poll_at = saturating_add(clock.now(), timing.poll).min(timing.latest);
             if let Some(error) = self.check_foreign_key(params, &mut failure, poll_at).await {
                 return Err(error);
             }
-            self.wait(params, &failure, &timing, poll_at, &mut waiting).await?;
+            let free = if let AcquireFailure::Denied { by, .. } = failure {
+                let waiter = waiter.get_or_insert_with(|| self.waiter(params, started));
+                self.wait_for_turn(waiter, &timing, by).await?
+            } else {
+                // A call that cannot reach a quorum must not hold up the calls behind it. It
+                // regains its position if it joins the queue again.
+                waiter = None;
+                self.unless_closed(clock.sleep_until(poll_at)).await?;
+                None
+            };
             self.check_open()?;
             let now = clock.now();
             // Near the end of the wait timeout, an attempt gets only the remaining time.
             let time = pacing.limit.cut(time_limit, now);
-            let chosen = self.choose(params, waiting.waiter.as_ref().and_then(|it| it.free));
+            let chosen = self.choose(params, free);
             match self.attempt(chosen.as_deref().unwrap_or(params), time, now).await {
-                Ok(guard) => {
-                    self.note_acquired(params);
-                    return Ok(guard);
-                }
-                Err(new) => {
-                    if !new.is_denied() {
-                        waiting.trigger = Trigger::Time;
-                    }
-                    if time >= time_limit || !new.is_less_informative(pacing.is_untried) {
-                        failure = new;
-                    }
-                }
+                Ok(guard) => return Ok(guard),
+                Err(new) if time < time_limit && new.is_less_informative(pacing.is_untried) => {}
+                Err(new) => failure = new,
             }
             pacing.is_untried = false;
         }
     }
 
-    /// Waits after a failed attempt until another attempt may succeed.
-    async fn wait<'a>(
-        self: &'a Arc<Self>,
-        params: &'a LockParams,
-        failure: &AcquireFailure,
+    /// Waits until it is the call's turn, or until it is time for its last attempt. See
+    /// [`Waiter::wait`] for `denied_by` and the result.
+    async fn wait_for_turn(
+        &self,
+        waiter: &mut Waiter<'_>,
         timing: &Timing,
-        poll_at: Instant,
-        waiting: &mut Waiting<'a>,
-    ) -> Result<(), Error> {
-        let AcquireFailure::Denied { by, held_back, .. } = *failure else {
-            // The queue is only for locks that another client holds. After any other failure, leave
-            // the queue and retry after a delay.
-            waiting.waiter = None;
-            return self.unless_closed(self.nodes.clock.sleep_until(poll_at)).await;
+        denied_by: Option<usize>,
+    ) -> Result<Option<usize>, Error> {
+        let turn = async {
+            tokio::select! {
+                biased;
+                () = self.nodes.clock.sleep_until(timing.latest) => None,
+                free = waiter.wait(timing, denied_by) => free,
+            }
         };
-        if params.spec.access == Access::Shared {
-            self.wait_shared(params, timing, by, held_back).await;
-        } else {
-            let waiter = waiting.waiter.get_or_insert_with(|| self.waiter(params));
-            waiter.note_denial(by, waiting.trigger);
-            waiting.trigger = waiter.wait(timing).await;
-        }
-        Ok(())
+        self.unless_closed(turn).await
     }
 
-    /// Joins this handle's queue of calls that are waiting for the same keys.
-    pub(crate) fn waiter<'a>(&'a self, params: &'a LockParams) -> Waiter<'a> {
-        let keys = &params.spec.keys;
-        Waiter {
-            nodes: &self.nodes,
-            entropy: &self.entropy,
-            closing: &self.closing,
-            spec: &params.spec,
-            waiter_keys: &self.waiter_keys,
-            bar: WriterIntent::new(&self.nodes, &self.entropy, &self.waiter_keys),
-            choice: params.choice.as_deref().unwrap_or_default(),
-            free: None,
-            client: self.id,
-            ticket: None,
-            place: self.queues.join(keys, self.nodes.clock.now()),
-        }
+    /// Adds a call that began at `started` to the queue for its lock.
+    fn waiter<'a>(&'a self, params: &'a LockParams, started: Instant) -> Waiter<'a> {
+        let Self { nodes, entropy, waiter_keys, id: client, .. } = self;
+        let caller =
+            Caller { spec: &params.spec, started, client: *client, nodes, entropy, waiter_keys };
+        Waiter::new(caller, &self.queues, params.locks())
     }
 
     /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.
@@ -266,12 +232,10 @@ impl Client {
             }
         }
         self.unless_closed(clock.sleep_until(end)).await?;
-        // A call that never sent a request must not overtake the calls ahead of it in the handle's
-        // queue.
+        // A call that never sent a request must not overtake the calls ahead of it in the queue.
         let is_tried = matches!(failure, AcquireFailure::Denied { by: Some(_), .. });
         if is_tried && params.locks().iter().any(|lock| !is_held(lock, &found)) {
             if let Some(guard) = self.try_connected(params).await? {
-                self.note_acquired(params);
                 return Ok(guard);
             }
             found = self.holders_for_error(params, clock.now()).await;

@@ -44,8 +44,8 @@ pub(crate) enum AcquireFailure {
         took: Option<Duration>,
         /// The rollback (step 5) in progress. Its replies reveal whose keys are on each node.
         undo: Option<Broadcast>,
-        /// If a reader was denied because a writer is waiting, how long new readers are blocked.
-        held_back: Option<Duration>,
+        /// Whether a reader was denied because a writer is waiting.
+        held_back: bool,
         /// The index of the first node that denied the lock.
         by: Option<usize>,
     },
@@ -81,7 +81,7 @@ pub(crate) fn acquire(
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
         let (ballot, counters) = (Ballot::needing(needed, nodes), Counters::default());
         let mut attempt =
-            Attempt { undo, ballot, fence, counters, denied_by: None, held_back: None };
+            Attempt { undo, ballot, fence, counters, denied_by: None, held_back: false };
         let end = saturating_add(start, time_limit).min(latest);
         broadcast.until(end, |index, reply| attempt.record(index, reply)).await;
         let raising =
@@ -109,7 +109,7 @@ struct Attempt<'a> {
     fence: Option<Fence>,
     counters: Counters,
     denied_by: Option<usize>,
-    held_back: Option<Duration>,
+    held_back: bool,
 }
 
 impl Attempt<'_> {
@@ -122,9 +122,7 @@ impl Attempt<'_> {
                 None
             }
             Reply::Denied | Reply::HeldBack { .. } => {
-                if let Reply::HeldBack { left } = reply {
-                    self.held_back = self.held_back.max(Some(left));
-                }
+                self.held_back |= matches!(reply, Reply::HeldBack { .. });
                 self.denied_by.get_or_insert(index);
                 // If the lock is acquired without this node, a repair sets the key there later.
                 self.undo.lock_value.note_gap(index);
@@ -231,7 +229,7 @@ impl AcquireFailure {
     /// The initial state of a call that has not sent a request yet because other calls on its
     /// handle were already waiting.
     pub(crate) const UNKNOWN_HOLDER: Self =
-        Self::Denied { took: None, undo: None, held_back: None, by: None };
+        Self::Denied { took: None, undo: None, held_back: false, by: None };
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })

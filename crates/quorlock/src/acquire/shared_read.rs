@@ -17,8 +17,6 @@ use crate::error::{Error, NodeError, NodeErrorKind};
 use crate::guard::Guard;
 use crate::hold::{HeldLease, Joining};
 use crate::runtime::clock::saturating_add;
-use crate::wait::readers::Reader;
-use crate::wait::timing::Timing;
 
 /// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
 /// the lease was acquired, so a task that joins later loses that much of it.
@@ -172,35 +170,6 @@ impl Client {
             }
         }));
         Some(self.share_guard(held))
-    }
-
-    /// Waits until another attempt to read may succeed. All waiting readers of the handle share one
-    /// wait. See [`Reader::wait`] for the arguments.
-    pub(crate) async fn wait_shared(
-        self: &Arc<Self>,
-        params: &LockParams,
-        timing: &Timing,
-        by: Option<usize>,
-        held_back: Option<Duration>,
-    ) {
-        let wait = self.reads.with(&params.spec.keys, self.common(params), |reading| {
-            let wait = reading.wait.as_ref().and_then(|wait| wait.upgrade());
-            wait.filter(|wait| wait.peek().is_none()).unwrap_or_else(|| {
-                let (client, keys, timing) = (Arc::clone(self), params.spec.keys.clone(), *timing);
-                let wait = async move {
-                    let mut reader = Reader::new(&client.nodes, &client.closing, &keys);
-                    reader.wait(&timing, by, held_back).await;
-                };
-                let wait = wait.boxed().shared();
-                reading.wait = wait.downgrade();
-                wait
-            })
-        });
-        tokio::select! {
-            biased;
-            () = wait => {}
-            () = self.nodes.clock.sleep_until(timing.latest) => {}
-        }
     }
 }
 

@@ -176,7 +176,7 @@ impl Client {
                 .read_occupancy(params, &mut undo, saturating_add(polled_at, reply_timeout))
                 .await?;
             // A waiting writer takes priority over all new readers.
-            if occupancy.is_held() || held_back.is_some() {
+            if occupancy.is_held() || held_back {
                 return Ok(None);
             }
             let now = clock.now();

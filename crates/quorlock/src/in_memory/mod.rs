@@ -18,6 +18,7 @@ use crate::runtime::Entropy;
 use crate::runtime::clock::{SystemClock, TokioSpawner};
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::settings::Settings;
+use crate::wait::local_queue::LocalQueues;
 
 impl Redlock {
     /// Creates a handle that keeps its locks in memory and needs no servers.
@@ -71,12 +72,14 @@ impl Redlock {
 #[derive(Clone)]
 pub struct InMemory {
     store: Arc<Store>,
+    /// All handles share their local queues, so the store does not need a wait queue.
+    queues: Arc<LocalQueues>,
 }
 
 impl InMemory {
     /// Creates an empty set of locks.
     pub fn new() -> Self {
-        Self { store: Arc::new(Store::new()) }
+        Self { store: Arc::new(Store::new()), queues: Arc::default() }
     }
 
     /// Creates a handle for these locks with the default settings. Each handle acts as a separate
@@ -95,7 +98,8 @@ impl InMemory {
             EventSink::default(),
             WriteCoalescer::default(),
         );
-        Redlock::new(Client::new(nodes, Settings::default(), Arc::new(entropy), id, None))
+        let (entropy, queues) = (Arc::new(entropy), Arc::clone(&self.queues));
+        Redlock::new(Client::new(nodes, Settings::default(), entropy, id, None, queues))
     }
 
     /// Returns a builder for a handle to these locks, for example to set a client label or an
@@ -110,7 +114,7 @@ impl InMemory {
     /// # Ok(()) }
     /// ```
     pub fn builder(&self) -> Builder {
-        Redlock::builder([""; 0]).nodes(vec![self.node()])
+        Redlock::builder([""; 0]).nodes(vec![self.node()], Arc::clone(&self.queues))
     }
 
     /// Makes the current holder lose a lock, as if the servers had lost its key. Returns `true` if

@@ -1,6 +1,6 @@
 //! The storage behind `InMemory`, which behaves like a single node and supports fault injection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -26,18 +26,6 @@ use crate::runtime::lock;
 /// request has touched.
 const SWEEP_AFTER: usize = 64;
 
-/// How long a handle that has released a lock yields to other waiting handles, in milliseconds.
-/// Otherwise it would always reacquire the lock first, because it gets its reply before their tasks
-/// run.
-const YIELD_MS: i64 = 5;
-
-/// The lifetime of a writer intent, as a multiple of the TTL in the writer's request. Readers are
-/// admitted during the last of these periods.
-const INTENT_LIFETIME_IN_TTLS: i64 = 11;
-
-/// Identifies a handle. IDs are assigned in order of creation.
-pub(crate) type HandleId = usize;
-
 /// The state that all handles of one [`InMemory`](super::InMemory) share.
 pub(crate) struct Store {
     /// The creation time, as an `Instant` and in milliseconds since the Unix epoch.
@@ -56,14 +44,10 @@ struct Keyspace {
     /// The number of requests since the last sweep.
     requests: usize,
     is_down: bool,
-    /// The waiters to notify when a lock may have become free, by key and handle.
-    waiting: BTreeMap<Name, BTreeMap<HandleId, Arc<Notify>>>,
-    /// For each key, the handle that released it while others were waiting, and the time until
-    /// which that handle yields to them.
-    yielding: BTreeMap<Name, (HandleId, i64)>,
+    /// The waiters to notify when a lock may have become free, by key.
+    waiting: BTreeMap<Name, Arc<Notify>>,
     /// One callback per handle, which makes the handle renew all of its locks immediately.
     handles: Vec<Weak<dyn Fn() + Send + Sync>>,
-    last_handle: HandleId,
 }
 
 /// The state of one lock key.
@@ -83,10 +67,9 @@ struct Grant {
     is_lost: bool,
 }
 
-/// A writer intent, which blocks new readers while writers are waiting.
+/// A writer intent, which blocks new readers while a writer is waiting.
 struct StoredIntent {
-    writers: BTreeSet<Arc<str>>,
-    blocks_until: i64,
+    writer: String,
     until: i64,
 }
 
@@ -121,12 +104,6 @@ impl Store {
         Self { created, state: Mutex::default() }
     }
 
-    pub(crate) fn new_handle(&self) -> HandleId {
-        let mut state = lock(&self.state);
-        state.last_handle += 1;
-        state.last_handle
-    }
-
     /// Registers `extend_all` to be called whenever a holder loses a lock. Only a weak reference is
     /// stored, so the caller must keep the callback alive.
     pub(crate) fn subscribe(&self, extend_all: &OnDataLoss) {
@@ -141,7 +118,7 @@ impl Store {
         since_epoch.saturating_add(millis(SystemClock.now().saturating_duration_since(created)))
     }
 
-    pub(crate) fn reply(&self, request: &NodeRequest, to: HandleId) -> Reply {
+    pub(crate) fn reply(&self, request: &NodeRequest) -> Reply {
         let now = self.now();
         let mut state = lock(&self.state);
         // Releases and completion records are applied even during an outage, in place of being
@@ -149,7 +126,7 @@ impl Store {
         if request.is_revoked() || state.is_down && !request.verb.needs_confirmation() {
             return down();
         }
-        let (reply, notified) = state.execute(request, to, now);
+        let (reply, notified) = state.execute(request, now);
         let is_down = state.is_down;
         drop(state);
         // Notify after unlocking the mutex, because a woken task may use the store immediately.
@@ -157,7 +134,7 @@ impl Store {
         if is_down { down() } else { reply }
     }
 
-    pub(crate) fn listen(&self, keys: &[Name], by: HandleId) -> Option<KeyWatch> {
+    pub(crate) fn listen(&self, keys: &[Name]) -> Option<KeyWatch> {
         let now = self.now();
         let mut state = lock(&self.state);
         if state.is_down {
@@ -174,10 +151,8 @@ impl Store {
             Found::Held { by: HolderId::from_value(client.as_bytes()), left }
         };
         let found = keys.iter().map(found).collect();
-        let listen = |key: &Name| {
-            let waiting = state.waiting.entry(key.clone()).or_default();
-            Arc::clone(waiting.entry(by).or_default()).notified_owned()
-        };
+        let listen =
+            |key: &Name| Arc::clone(state.waiting.entry(key.clone()).or_default()).notified_owned();
         let mut changes: FuturesUnordered<_> = keys.iter().map(listen).collect();
         let changed = async move { changes.next().await.unwrap_or_default() };
         Some(KeyWatch { found, changed: Box::pin(changed) })
@@ -219,7 +194,7 @@ impl Store {
         state.is_down = true;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
-        waiting.values().flat_map(BTreeMap::values).for_each(|waiting| waiting.notify_waiters());
+        waiting.values().for_each(|waiting| waiting.notify_waiters());
     }
 
     pub(crate) fn come_back(&self) {
@@ -234,18 +209,13 @@ impl Store {
     #[cfg(test)]
     pub(crate) fn size(&self) -> usize {
         let state = lock(&self.state);
-        state.size() + state.waiting.len() + state.yielding.len()
+        state.size() + state.waiting.len()
     }
 }
 
 impl Keyspace {
     /// Executes `request`, and returns the reply and the waiters to notify.
-    fn execute(
-        &mut self,
-        request: &NodeRequest,
-        by: HandleId,
-        now: i64,
-    ) -> (Reply, Vec<Arc<Notify>>) {
+    fn execute(&mut self, request: &NodeRequest, now: i64) -> (Reply, Vec<Arc<Notify>>) {
         self.requests += 1;
         if self.requests > SWEEP_AFTER.max(self.size()) {
             self.sweep(now);
@@ -254,7 +224,6 @@ impl Keyspace {
         self.expire(keys, now);
         let mut changed = Vec::new();
         let reply = match request.verb {
-            Verb::Acquire if self.must_yield(keys, by, now) => Reply::Denied,
             Verb::Acquire => self.acquire(request, now),
             Verb::Extend => {
                 let access = |key| self.locks.get(key).map(|held| held.access);
@@ -266,7 +235,7 @@ impl Keyspace {
                 self.extend(request, now)
             }
             Verb::Release | Verb::Undo | Verb::Expire { .. } => {
-                return self.release(request, by, now);
+                return self.release(request, now);
             }
             verb @ (Verb::HoldBack | Verb::LetIn) => {
                 keys.iter().for_each(|key| self.update_intent(key, request, now));
@@ -277,7 +246,11 @@ impl Keyspace {
                     Reply::Released { deleted: 0, others: 0 }
                 }
             }
-            Verb::Dequeue { .. } => Reply::Released { deleted: 0, others: 0 },
+            // The handles share their local queues, so only one call at a time gets this far.
+            Verb::Enqueue { .. } => {
+                Reply::Queued { is_front: true, has_others: false, first_left: request.ttl }
+            }
+            Verb::Dequeue => Reply::Released { deleted: 0, others: 0 },
             Verb::Look => {
                 let record = keys.first().and_then(|key| self.records.get(key));
                 let record = record.filter(|(_, until)| now <= *until);
@@ -288,11 +261,8 @@ impl Keyspace {
                 keys.iter().for_each(|key| _ = self.records.insert(key.clone(), record.clone()));
                 Reply::Granted
             }
-            // These requests are only needed with several nodes. A single node keeps no wait queue,
-            // and has no peers whose keys or fencing counters could differ.
-            Verb::Enqueue { .. } | Verb::Certify | Verb::Repair => {
-                Reply::Failed(NodeErrorKind::Unclear.into())
-            }
+            // A single node has no peers whose keys or fencing counters could differ.
+            Verb::Certify | Verb::Repair => Reply::Failed(NodeErrorKind::Unclear.into()),
         };
         (reply, self.take_waiters(changed))
     }
@@ -306,7 +276,7 @@ impl Keyspace {
             return Reply::Denied;
         }
         let intents = keys.iter().filter_map(|key| self.intents.get(&writer_intent_key(key)));
-        match intents.map(|intent| intent.blocks_until - now).max() {
+        match intents.map(|intent| intent.until - now).max() {
             Some(blocked_for @ 1..) if access == Access::Shared => {
                 return Reply::HeldBack { left: left(blocked_for, 0) };
             }
@@ -357,12 +327,7 @@ impl Keyspace {
     }
 
     /// Removes the client's grants, or shortens them for `Verb::Expire`.
-    fn release(
-        &mut self,
-        request: &NodeRequest,
-        by: HandleId,
-        now: i64,
-    ) -> (Reply, Vec<Arc<Notify>>) {
+    fn release(&mut self, request: &NodeRequest, now: i64) -> (Reply, Vec<Arc<Notify>>) {
         let (keys, lock_value) = (request.keys(), &*request.lock_value());
         let (mut deleted, mut others) = (0, Vec::new());
         for key in keys {
@@ -385,14 +350,7 @@ impl Keyspace {
             }
         }
         self.expire(keys, now);
-        let mut notified = Vec::new();
-        for key in keys.iter().filter(|_| deleted > 0) {
-            let Some(waiting) = self.waiting.remove(key) else { continue };
-            if waiting.iter().any(|(handle, waiting)| *handle != by && is_awaited(waiting)) {
-                self.yielding.insert(key.clone(), (by, now + YIELD_MS));
-            }
-            notified.extend(waiting.into_values());
-        }
+        let notified = if deleted > 0 { self.take_waiters(keys.to_vec()) } else { Vec::new() };
         let reply = match others.first() {
             Some(client) if request.verb == Verb::Undo && deleted == 0 => {
                 Reply::Occupied { by: client.clone().into_bytes(), is_foreign: false }
@@ -402,42 +360,21 @@ impl Keyspace {
         (reply, notified)
     }
 
-    /// Adds a writer to the intent that blocks new readers of `key`, or removes the writer.
+    /// Sets the intent that blocks new readers of `key`, or removes it if it is this writer's.
     fn update_intent(&mut self, key: &Name, request: &NodeRequest, now: i64) {
-        let (name, lock_value, ttl) =
-            (writer_intent_key(key), request.lock_value(), millis(request.ttl));
+        let (name, writer) = (writer_intent_key(key), request.lock_value());
         if request.verb == Verb::LetIn {
-            if let Some(intent) = self.intents.get_mut(&name) {
-                intent.writers.remove(&*lock_value);
-                if intent.writers.is_empty() {
-                    self.intents.remove(&name);
-                }
+            if self.intents.get(&name).is_some_and(|intent| intent.writer == writer) {
+                self.intents.remove(&name);
             }
-        } else if self.locks.get(key).is_some_and(|held| held.access == Access::Shared) {
-            let until = now + INTENT_LIFETIME_IN_TTLS * ttl;
-            let new = || StoredIntent { writers: BTreeSet::new(), blocks_until: now, until };
-            let intent = self.intents.entry(name).or_insert_with(new);
-            intent.blocks_until = intent.blocks_until.max((now + ttl).min(intent.until - ttl));
-            intent.writers.insert(lock_value.into());
+        } else {
+            self.intents.insert(name, StoredIntent { writer, until: now + millis(request.ttl) });
         }
-    }
-
-    /// Returns `true` if handle `by` has just released one of `keys` and must yield to other
-    /// waiters.
-    fn must_yield(&mut self, keys: &[Name], by: HandleId, now: i64) -> bool {
-        let first = |key: &Name| self.yielding.get(key);
-        let must_yield =
-            keys.iter().filter_map(first).any(|(who, until)| *who == by && now <= *until);
-        if !must_yield && !self.yielding.is_empty() {
-            keys.iter().for_each(|key| _ = self.yielding.remove(key));
-        }
-        must_yield
     }
 
     /// Removes and returns the waiters for `keys`.
     fn take_waiters(&mut self, keys: Vec<Name>) -> Vec<Arc<Notify>> {
-        let waiting = keys.iter().filter_map(|key| self.waiting.remove(key));
-        waiting.flat_map(BTreeMap::into_values).collect()
+        keys.iter().filter_map(|key| self.waiting.remove(key)).collect()
     }
 
     /// Removes the expired grants and writer intents of `keys`.
@@ -463,16 +400,8 @@ impl Keyspace {
         self.locks.retain(|_, held| held.expire(now));
         self.intents.retain(|_, intent| now <= intent.until);
         self.records.retain(|_, (_, until)| now <= *until);
-        self.yielding.retain(|_, (_, until)| now <= *until);
-        self.waiting.retain(|_, waiting| {
-            waiting.retain(|_, waiting| is_awaited(waiting));
-            !waiting.is_empty()
-        });
+        self.waiting.retain(|_, waiting| Arc::strong_count(waiting) > 1);
     }
-}
-
-fn is_awaited(waiting: &Arc<Notify>) -> bool {
-    Arc::strong_count(waiting) > 1
 }
 
 fn down() -> Reply {
@@ -525,15 +454,13 @@ impl fmt::Debug for Store {
 pub(crate) struct MemoryNode {
     name: Arc<str>,
     store: Arc<Store>,
-    handle: HandleId,
     /// The node owns the callback so that the store does not keep a dropped handle alive.
     extend_all: OnceLock<OnDataLoss>,
 }
 
 impl MemoryNode {
     pub(crate) fn new(store: &Arc<Store>) -> Self {
-        let (store, handle) = (Arc::clone(store), store.new_handle());
-        Self { name: "memory".into(), store, handle, extend_all: OnceLock::new() }
+        Self { name: "memory".into(), store: Arc::clone(store), extend_all: OnceLock::new() }
     }
 }
 
@@ -543,7 +470,7 @@ impl Node for MemoryNode {
     }
 
     fn ask(&self, to: ReplyTo) {
-        let reply = self.store.reply(to.request(), self.handle);
+        let reply = self.store.reply(to.request());
         to.send(reply);
     }
 
@@ -563,8 +490,12 @@ impl Node for MemoryNode {
         }
     }
 
+    fn can_store_queues(&self) -> bool {
+        true
+    }
+
     fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
-        Box::pin(ready(self.store.listen(keys, self.handle)))
+        Box::pin(ready(self.store.listen(keys)))
     }
 
     fn holders(

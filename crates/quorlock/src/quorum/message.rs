@@ -43,25 +43,22 @@ pub enum Verb {
         // Not a `Duration`, which would make every comparison of verbs slower.
         within_ms: u64,
     },
-    /// Adds an entry to the end of a lock's wait queue, or refreshes the client's existing entry.
-    /// The request's key is the queue's key.
+    /// Adds an entry to a lock's wait queue, or refreshes it. The request's keys are the `KEYS` of
+    /// `queue.lua`.
     Enqueue {
-        /// The number of the existing queue entry, or 0 to create a new one.
-        place: u64,
+        /// How long the call has waited, in microseconds. This determines a new entry's position.
+        waited_us: u64,
+        /// Whether the call is waiting for a read lock.
+        is_reader: bool,
+        /// Whether the previous reply put the entry at the front.
+        was_front: bool,
     },
-    /// Removes the client's entry from a lock's wait queue.
-    Dequeue {
-        /// The entry's number as last reported by the node, or 0 if it is unknown. If the number is
-        /// out of date, the node finds the entry by its lock value.
-        place: u64,
-        /// Whether to remove the entries ahead of this one as well. If the client acquired the lock
-        /// while they were still queued, their clients are either gone or will retry on their own.
-        evicts_ahead: bool,
-    },
+    /// Removes an entry from a lock's wait queue.
+    Dequeue,
     /// Sets the writer-intent key, which blocks new readers for the request's TTL while a writer is
     /// waiting. The reply is ignored.
     HoldBack,
-    /// Removes this writer from the writer-intent key, because it has stopped waiting.
+    /// Deletes this writer's writer-intent key, because the writer has stopped waiting.
     LetIn,
     /// Reads a completion record with `GET key`.
     Look,
@@ -74,7 +71,7 @@ impl Verb {
     pub fn is_release(self) -> bool {
         matches!(
             self,
-            Self::Release | Self::Undo | Self::Expire { .. } | Self::Dequeue { .. } | Self::LetIn
+            Self::Release | Self::Undo | Self::Expire { .. } | Self::Dequeue | Self::LetIn
         )
     }
 
@@ -213,13 +210,12 @@ pub enum Reply {
     HeldByAnother,
     /// The client has an entry in the wait queue, in reply to [`Verb::Enqueue`].
     Queued {
-        /// The number of the client's entry.
-        place: u64,
-        /// How many entries are ahead of it. A value above two is only an upper bound.
-        ahead: u64,
-        /// The numbers of the nearest and second-nearest entries ahead, or 0 if there is no such
-        /// entry.
-        nearest: [u64; 2],
+        /// Whether the entry is first, or is a reader with no writer ahead of it.
+        is_front: bool,
+        /// Whether the queue has other entries.
+        has_others: bool,
+        /// The time until the first entry expires.
+        first_left: Duration,
     },
     /// The node processed a [release](Verb::is_release) of any kind.
     Released {

@@ -17,6 +17,7 @@ pub(crate) mod lock_value;
 pub(crate) mod membership;
 pub(crate) mod message;
 pub(crate) mod node;
+pub(crate) mod notice;
 pub(crate) mod spec;
 pub(crate) mod verdict;
 

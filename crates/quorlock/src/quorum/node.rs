@@ -14,6 +14,7 @@ use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
+use crate::quorum::notice::Subscription;
 use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
 use crate::runtime::{lock, opaque_debug};
@@ -74,6 +75,14 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// support notifications or does not reply.
     fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// Sets the recipient of the node's notices about wait queues. Call this before any request.
+    fn subscribe(&self, _subscription: Subscription) {}
+
+    /// Returns whether the node can store wait queues and send notices about them to this handle.
+    fn can_store_queues(&self) -> bool {
+        false
     }
 
     /// Returns the holder of each of `keys` that exists on this node, without revealing secrets. In
@@ -146,6 +155,11 @@ impl HolderId {
     /// the same number of leading bytes serves as the ID.
     pub(crate) fn from_value(value: &[u8]) -> Self {
         Self(value.iter().copied().take(uuid::fmt::Hyphenated::LENGTH).collect())
+    }
+
+    /// Returns the ID that the lock values of `client` start with.
+    pub(crate) fn of_client(client: uuid::Uuid) -> Self {
+        Self(client.to_string().into_bytes())
     }
 
     /// Returns `true` for the nil UUID, which marks a lock that is shared by readers. See

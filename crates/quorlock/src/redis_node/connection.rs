@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, try_join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use redis::{RedisConnectionInfo, RedisResult, Value};
@@ -24,6 +24,7 @@ use crate::redis_node::eligibility::{
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
 use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, words};
+use crate::redis_node::notices::{deliver_notice, subscribe};
 use crate::redis_node::pipeline::{
     Driver, InFlight, NodeDriver, NodePipeline, Origin, REPLIES_PER_POLL,
 };
@@ -355,7 +356,11 @@ async fn connect_and_log_in(
     let record = node.checker.as_ref().map(|checker| checker.assertion.marker.clone());
     let invalidations = Arc::new(Invalidations::new(record));
     let receiver = Receiver(Arc::clone(&invalidations));
-    let on_push = move |push| receiver.receive(&push);
+    let subscription = node.subscription.get().cloned();
+    let on_push = move |push| {
+        receiver.receive(&push);
+        deliver_notice(subscription.as_ref(), &push);
+    };
     let (pipeline, mut driver) =
         Driver::new(ReadLimited::new(wire), node.coalescer.clone(), on_push);
     let mut handshake = Box::pin(async {
@@ -368,18 +373,14 @@ async fn connect_and_log_in(
             }
             protocol => protocol?,
         };
-        let identified = match handshake {
-            // Without the `run_id` and client ID, the previous connection cannot be killed.
-            Handshake::Minimal => {
-                (Identity { handshake, run_id: None, client_id: None }, previous.is_some(), None)
-            }
-            _ => {
-                let name = node.connection_name(&lock(&node.state));
-                identify(&pipeline, &name, handshake, previous).await?
-            }
-        };
-        let connection =
-            Connection { pipeline: Arc::clone(&pipeline), invalidations, protocol, handshake };
+        let name = node.connection_name(&lock(&node.state));
+        let (identified, is_subscribed) = try_join(
+            identify(&pipeline, &name, handshake, previous),
+            subscribe(&pipeline, node.subscription.get(), protocol),
+        )
+        .await?;
+        let pipeline = Arc::clone(&pipeline);
+        let connection = Connection { pipeline, invalidations, protocol, handshake, is_subscribed };
         let check = match &node.checker {
             None => NodeCheck::default(),
             Some(checker) => checker.check(&connection, node, CheckReason::Connected).await,
@@ -414,6 +415,14 @@ async fn identify(
     handshake: Handshake,
     previous: Option<&Identity>,
 ) -> Result<(Identity, bool, Option<NativeDelete>), Failure> {
+    if handshake == Handshake::Minimal {
+        // Without the `run_id` and client ID, the previous connection cannot be killed.
+        return Ok((
+            Identity { handshake, run_id: None, client_id: None },
+            previous.is_some(),
+            None,
+        ));
+    }
     let hashes: Vec<_> = scripts::LOADED.iter().map(|script| script.1.as_str()).collect();
     let commands = [
         words(&["CLIENT", "SETNAME", client_name]),

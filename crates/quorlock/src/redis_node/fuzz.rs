@@ -89,8 +89,8 @@ pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
 pub fn replies_to_readers(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let shared = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo];
     let shared = shared.map(|verb| (verb, None, Access::Shared));
-    let dequeue = Verb::Dequeue { place: 0, evicts_ahead: false };
-    let waiting = [Verb::HoldBack, Verb::LetIn, Verb::Enqueue { place: 0 }, dequeue];
+    let enqueue = Verb::Enqueue { waited_us: 0, is_reader: false, was_front: false };
+    let waiting = [Verb::HoldBack, Verb::LetIn, enqueue, Verb::Dequeue];
     let waiting = waiting.map(|verb| (verb, None, Access::Exclusive));
     let requests = shared.into_iter().chain(waiting);
     read(bytes, both_forms(requests))

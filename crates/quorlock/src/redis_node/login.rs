@@ -31,6 +31,8 @@ pub(crate) struct Connection {
     pub(crate) invalidations: Arc<Invalidations>,
     pub(crate) protocol: ProtocolVersion,
     pub(crate) handshake: Handshake,
+    /// Whether the connection receives the handle's notices about wait queues.
+    pub(crate) is_subscribed: bool,
 }
 
 impl Connection {

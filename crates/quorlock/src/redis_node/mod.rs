@@ -39,6 +39,7 @@ pub(crate) mod fuzz;
 mod inquiry;
 mod listen;
 pub(crate) mod login;
+mod notices;
 mod outbox;
 mod peers;
 mod pipeline;
@@ -88,6 +89,7 @@ use crate::node_status::NodeStatus;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{ChangeOutcome, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency};
+use crate::quorum::notice::Subscription;
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -144,6 +146,7 @@ impl RedisNode {
             earlier_resend: Notify::new(),
             inquiry_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)),
             on_data_loss: OnceLock::new(),
+            subscription: OnceLock::new(),
         };
         let alive = watch::Sender::new(());
         Self { core: Arc::new(core), services: parts.services, alive }
@@ -242,6 +245,16 @@ impl Node for RedisNode {
         }
     }
 
+    fn subscribe(&self, subscription: Subscription) {
+        // The handle that owns the node calls this only once, so `set` cannot fail.
+        drop(self.core.subscription.set(subscription));
+    }
+
+    fn can_store_queues(&self) -> bool {
+        let state = lock(&self.core.state);
+        matches!(&state.link, Link::Up(it) if it.connection.is_subscribed && it.reports_changes())
+    }
+
     fn holders(
         &self,
         keys: &[Name],
@@ -321,6 +334,7 @@ pub(crate) struct NodeCore {
     inquiry_permits: Arc<Semaphore>,
     /// A callback that renews all held locks immediately.
     on_data_loss: OnceLock<OnDataLoss>,
+    subscription: OnceLock<Subscription>,
 }
 
 impl NodeCore {

@@ -1,226 +1,78 @@
-//! How long a call that waits for a lock pauses between two requests, and when it gives up. Pure.
-//!
-//! Handles know of each other only what a node says about the holder. After a release, which all of
-//! them are notified of, each backs off for a number of slots, and none of them sends a request at
-//! the same moment as another:
-//!
-//! - a handle that had the lock backs off for one slot for each holder that it saw while it waited;
-//! - it backs off for one slot less each time that another client has had the lock;
-//! - after a collision (the lock was free, and the request was denied) it adds a random number of
-//!   slots.
-//!
-//! All of this is a hint. A wrong guess costs one request, or a few slots.
+//! Computes how long a waiting call pauses between attempts, and when it gives up.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::quorum::node::HolderId;
 use crate::retry::{Delays, jittered};
 use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
 use crate::settings::NO_QUORUM_LIMIT;
 
-/// The runtime's timers fire at whole milliseconds, so shorter back-offs make no difference.
+/// How long a queue entry or a writer-intent key lasts unless it is refreshed. This is the longest
+/// time for which dead clients can keep others from a free lock.
+pub(crate) const ENTRY_TTL: Duration = Duration::from_secs(3);
+
+/// The bounds of the random interval at which a waiting call refreshes its entries.
+const REFRESH_INTERVAL: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
+
+/// The runtime's timers have a resolution of one millisecond, so shorter pauses make no difference.
 const SHORTEST_SLOT: Duration = Duration::from_millis(1);
-/// After this many acquires without a competitor, none is expected any more.
-const CALM: u32 = 16;
-/// A handle forgets its competitors after this long without the lock. Two handles therefore keep
-/// alternating only if each acquires the lock at least once a minute.
-const MEMORY: Duration = Duration::from_secs(60);
-/// The most slots that one collision adds, as a power of two.
-const MAX_COLLISIONS: u32 = 3;
-/// No handle backs off for more slots, or remembers more competitors.
-const MAX_SLOTS: u32 = 64;
 
-/// Bounds of the time after which the first call of a handle sends a request without a
-/// notification, since one may get lost.
-const POLL_ANYWAY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
+/// The number of collisions after which the backoff window stops doubling.
+const MAX_DOUBLINGS: u32 = 5;
 
-/// The unit of back-off: what an acquire takes, since no other client can see earlier that a lock
-/// was taken.
+/// The number of releases for which a call without a queue lets other clients go first.
+const YIELDED_RELEASES: u32 = 64;
+
+/// Returns the unit of backoff. It is one round trip, because no client can learn any sooner that
+/// another has acquired the lock.
 pub(crate) fn slot(round_trip: Duration) -> Duration {
     round_trip.max(SHORTEST_SLOT)
 }
 
-/// Whether a waiting call was notified of a change since it last read the keys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Notified {
-    Yes,
-    NotYet,
-}
-
-/// What one handle knows of the others that want one lock.
-#[derive(Debug, Default)]
-pub(crate) struct Contention {
-    competitors: Competitors,
-    /// How many slots this handle backs off after the next release.
-    slots: u32,
-    /// Collisions, less the releases after which another client had the lock.
+/// Spreads out the attempts of clients that compete for a lock instead of taking turns.
+#[derive(Debug)]
+pub(crate) struct Backoff {
+    /// The number of consecutive attempts that were denied although the lock seemed to be free.
     collisions: u32,
-    /// The last request was denied, and the keys were not read since.
-    is_denied: bool,
-    /// This wait has gone through the queue of a node.
-    is_queued: bool,
-    /// The wait before did.
-    is_crowded: bool,
-    last: Last,
+    /// The number of further releases for which the call lets others go first.
+    yields: u32,
 }
 
-/// What this handle did last.
-#[derive(Debug, Default, PartialEq, Eq)]
-enum Last {
-    /// It held the lock.
-    Held,
-    /// It backed off for all competitors, and has not seen one of them hold the lock since.
-    BackedOff,
-    #[default]
-    Waited,
-}
-
-/// The other handles, as far as this one has seen them hold the lock.
-#[derive(Debug, Default)]
-struct Competitors {
-    /// Since this handle held the lock.
-    seen: Vec<HolderId>,
-    /// How many are expected to be waiting.
-    expected: u32,
-    /// How many times in a row this handle has acquired the lock without seeing one.
-    calm: u32,
-    /// When this handle acquired the lock last.
-    acquired: Option<Instant>,
-}
-
-impl Contention {
-    /// Whether another handle is expected to wait for the lock. After a hold shorter than a slot
-    /// none is: handing the lock over would take longer than the work.
-    pub(crate) fn is_expected(&self, now: Instant, slot: Duration) -> bool {
-        let since = self.competitors.acquired.map(|then| now.saturating_duration_since(then));
-        self.competitors.expected > 0 && since.is_some_and(|since| (slot..MEMORY).contains(&since))
+impl Backoff {
+    /// `should_yield` means that the handle has recently competed for the lock. Otherwise, the
+    /// nearest clients could win every race.
+    pub(crate) fn new(should_yield: bool) -> Self {
+        Self { collisions: 0, yields: if should_yield { YIELDED_RELEASES } else { 0 } }
     }
 
-    /// Whether it can be forgotten by now.
-    pub(crate) fn is_over(&self, now: Instant) -> bool {
-        let is_old = |then| now.saturating_duration_since(then) >= MEMORY;
-        self.is_unknown() || self.competitors.acquired.is_none_or(is_old)
+    /// Records whether the lock seems to be free. If the call has to wait again after that, its
+    /// attempt has collided with another.
+    pub(crate) fn note_state(&mut self, seems_free: bool) {
+        self.collisions = if seems_free { (self.collisions + 1).min(MAX_DOUBLINGS) } else { 0 };
     }
 
-    /// Whether no competitor is expected.
-    pub(crate) fn is_unknown(&self) -> bool {
-        self.competitors.expected == 0
-    }
-
-    /// How long to leave a lock that is free, or may be, to others.
-    pub(crate) fn back_off(&mut self, now: Instant, slot: Duration) -> Duration {
-        if self.last == Last::Held && self.is_expected(now, slot) {
-            self.last = Last::BackedOff;
-            self.slots = self.competitors.expected;
+    /// Returns how long to pause before reading the lock's keys again. `is_queued` means that the
+    /// call is at the front of a queue, and `unit` is a random number in `[0, 1)`.
+    pub(crate) fn pause(&mut self, is_queued: bool, slot: Duration, unit: f64) -> Duration {
+        self.yields = if is_queued { 0 } else { self.yields.saturating_sub(1) };
+        if self.collisions == 0 && self.yields == 0 {
+            return Duration::ZERO;
         }
-        slot.saturating_mul(self.slots)
-    }
-
-    /// This handle sleeps until it comes up in the queue of a node. Then it backs off for nobody:
-    /// the others had their turns.
-    pub(crate) fn note_queued(&mut self) {
-        (self.slots, self.last, self.is_queued) = (0, Last::Waited, true);
-    }
-
-    /// Whether this handle had to sleep in the queue of a node before it had the lock last.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.is_crowded
-    }
-
-    /// Whether this handle has had the lock since it waited last.
-    pub(crate) fn has_held(&self) -> bool {
-        self.last == Last::Held
-    }
-
-    /// Whether to read the keys before the next request even without a back-off, since the last
-    /// ones collided.
-    pub(crate) fn should_probe(&self) -> bool {
-        self.collisions > 0
-    }
-
-    /// The lock was free, and the request for it was denied: another client was faster, or several
-    /// collided.
-    pub(crate) fn note_denied(&mut self) {
-        self.is_denied = true;
-    }
-
-    /// The lock is free, or was a moment ago. After a denied request that was a collision. `unit`:
-    /// random, from 0 to below 1.
-    pub(crate) fn note_free(&mut self, unit: f64) {
-        if !std::mem::take(&mut self.is_denied) {
-            return;
-        }
-        self.collisions = (self.collisions + 1).min(MAX_COLLISIONS);
-        // No more slots than there are others to let go first. At least two: two handles may split
-        // the nodes again and again.
-        let others = self.competitors.count().max(2);
-        let slots = f64::from(others.min(1 << self.collisions)) * unit;
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is 0 to 7")]
-        let slots = slots as u32;
-        self.slots = (self.slots + slots).min(MAX_SLOTS);
-    }
-
-    /// The lock is held: by another client, or, where `by` is `None`, by this handle.
-    pub(crate) fn note_held(&mut self, by: Option<HolderId>, notified: Notified) {
-        let is_notified = notified == Notified::Yes;
-        if is_notified {
-            self.collisions = self.collisions.saturating_sub(1);
-        }
-        let Some(by) = by else { return };
-        let has_backed_off = self.last == Last::BackedOff;
-        if has_backed_off {
-            self.last = Last::Waited;
-        }
-        // Another client has had the lock since this handle last waited its turn.
-        if has_backed_off || is_notified || self.is_denied {
-            self.slots = self.slots.saturating_sub(1);
-        }
-        self.competitors.note(by);
-    }
-
-    /// This handle has acquired the lock.
-    pub(crate) fn note_acquired(&mut self, now: Instant) {
-        self.competitors.acquired(now);
-        self.is_crowded = std::mem::take(&mut self.is_queued);
-        (self.slots, self.collisions, self.is_denied, self.last) = (0, 0, false, Last::Held);
+        slot.saturating_add(slot.saturating_mul(2 << self.collisions).mul_f64(unit))
     }
 }
 
-impl Competitors {
-    fn count(&self) -> u32 {
-        u32::try_from(self.seen.len()).unwrap_or(MAX_SLOTS)
-    }
-
-    fn note(&mut self, holder: HolderId) {
-        if self.count() < MAX_SLOTS && !self.seen.contains(&holder) {
-            self.seen.push(holder);
-        }
-    }
-
-    fn acquired(&mut self, now: Instant) {
-        let seen = self.count();
-        (self.calm, self.expected) = match seen {
-            0 if self.calm + 1 >= CALM => (0, 0),
-            0 => (self.calm + 1, self.expected.div_ceil(2)),
-            // Up at once and down slowly: one wait may have seen few of many.
-            _ => (0, seen.max(self.expected - self.expected.saturating_sub(seen).div_ceil(4))),
-        };
-        (self.seen, self.acquired) = (Vec::new(), Some(now));
-    }
-}
-
-/// What an acquire takes: a moving average over about eight of them.
+/// The duration of an attempt, as a moving average over about eight attempts.
 #[derive(Debug, Default)]
 pub(crate) struct AverageRoundTrip(AtomicU64);
 
 impl AverageRoundTrip {
-    /// `took` is cut to the time limit: beyond that this process stood still, which says nothing
-    /// about the nodes.
+    /// Adds a sample. It is capped at the request timeout, because a longer time means that this
+    /// process was paused, which says nothing about the nodes.
     pub(crate) fn note(&self, took: Duration, time_limit: Duration) {
         let new = u64::try_from(took.min(time_limit).as_nanos()).unwrap_or(u64::MAX);
-        // Of two notes at the same moment one may get lost, which an average can bear.
+        // One of two concurrent samples may be lost, which is harmless for an average.
         let old = self.0.load(Ordering::Relaxed);
         let average = if old == 0 { new } else { old - old / 8 + new / 8 };
         self.0.store(average, Ordering::Relaxed);
@@ -231,19 +83,18 @@ impl AverageRoundTrip {
     }
 }
 
-/// What a call does after an attempt that failed.
+/// What a call does after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
     RetryAfter(Duration),
-    /// The time left is too short for another request, so the call fails when its limit is over.
+    /// There is no time for another attempt, so the call fails when its wait timeout expires.
     GiveUpAfter(Duration),
 }
 
-/// The limit of one call.
+/// The wait timeout of one call.
 ///
-/// While another client holds the lock, a call waits as long as its caller sets, by default without
-/// end. Without a quorum it waits as long, by default for [`NO_QUORUM_LIMIT`] from the first
-/// failure in a row.
+/// Without a timeout, a call waits indefinitely for a held lock, but only for [`NO_QUORUM_LIMIT`] if
+/// consecutive attempts find no quorum.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WaitLimit {
     started: Instant,
@@ -260,17 +111,17 @@ impl WaitLimit {
         self.started
     }
 
-    /// When the caller's limit is over, if there is one.
+    /// Returns when the wait timeout expires, if there is one.
     pub(crate) fn end(&self) -> Option<Instant> {
         self.wait_for.map(|limit| saturating_add(self.started, limit))
     }
 
-    /// The time limit of another attempt: it ends when the caller's limit is over.
+    /// Shortens the request timeout of an attempt so that it ends with the wait timeout.
     pub(crate) fn cut(&self, time_limit: Duration, now: Instant) -> Duration {
         self.left(now).map_or(time_limit, |left| time_limit.min(left))
     }
 
-    /// What to do after a denied attempt. `reserve` is kept for another one.
+    /// Decides what follows a denied attempt. `reserve` is the time that another attempt needs.
     pub(crate) fn after_denial(
         &mut self,
         delay: Duration,
@@ -281,7 +132,7 @@ impl WaitLimit {
         self.left(now).map_or(Next::RetryAfter(delay), |left| next(delay, reserve, left))
     }
 
-    /// What to do after an attempt that found no quorum, or came too late.
+    /// Decides what follows an attempt that found no quorum or took too long.
     pub(crate) fn after_failure(
         &mut self,
         delay: Duration,
@@ -291,7 +142,7 @@ impl WaitLimit {
         next(delay, reserve, self.left_without_quorum(now))
     }
 
-    /// Whether the call still goes on after `span`, if no attempt finds a quorum until then.
+    /// Returns whether the call would still be waiting after `span` without a quorum.
     pub(crate) fn outlasts(&mut self, span: Duration, now: Instant) -> bool {
         self.left_without_quorum(now) > span
     }
@@ -323,69 +174,50 @@ pub(crate) struct Pacing<'a> {
     pub(crate) entropy: &'a Entropy,
     /// See [`slot`].
     pub(crate) slot: Duration,
-    /// The call has sent no request yet, since other calls of the handle were waiting.
+    /// Whether the call has yet to make an attempt, because others were already waiting.
     pub(crate) is_untried: bool,
 }
 
-/// When the next request may be sent.
+/// The plan for one pause between attempts.
 #[derive(Clone, Copy)]
 pub(crate) struct Timing {
-    /// When the call began.
-    pub(crate) started: Instant,
-    /// Not before this: the requests of one call are a slot apart.
-    pub(crate) earliest: Instant,
-    /// At this moment at the latest, so that the replies come before the limit of the caller.
+    /// The latest time for the next attempt, which lets its replies arrive before the wait timeout.
     pub(crate) latest: Instant,
-    /// Too little time is left for another request: the call fails at `latest`.
+    /// Whether there is no time for another attempt. The call then fails at `latest`.
     pub(crate) is_over: bool,
-    /// The next request is sent after this long if no node notifies of a release.
+    /// The delay before the next attempt if there is no quorum, or no node can report a release.
     pub(crate) poll: Duration,
-    /// The next request is sent after this long even if a node notifies, since a notification may
-    /// get lost.
-    pub(crate) poll_anyway: Duration,
-    /// A call that is not the first sends a request after this long for each call ahead of it,
-    /// whose task may not be running.
-    pub(crate) poll_behind: Duration,
+    /// The interval at which the call refreshes its queue entries.
+    pub(crate) refresh: Duration,
     pub(crate) slot: Duration,
     pub(crate) is_untried: bool,
 }
 
 impl Pacing<'_> {
-    /// The next pause. `is_denied`: another client holds the lock, or did.
+    /// Plans the next pause. `is_denied` means that another client holds the lock or wants it.
     pub(crate) fn plan(&mut self, now: Instant, is_denied: bool) -> Timing {
         let (slot, is_untried) = (self.slot, self.is_untried);
         let mut reserve = self.delays.shortest();
         if is_untried {
-            // This request may be the only one, so its replies need time to arrive.
+            // This attempt may be the only one, so its replies need time to arrive.
             reserve = reserve.max(slot.saturating_mul(3));
         }
         let poll = self.delays.next().unwrap_or_default();
         let next = if is_denied {
-            // As late as the limit allows: a notification ends the pause earlier.
+            // Wait as long as the timeout allows. The waiter ends the pause when its turn comes.
             self.limit.after_denial(Duration::MAX, reserve, now)
         } else {
             self.limit.after_failure(poll, reserve, now)
         };
         let (Next::RetryAfter(pause) | Next::GiveUpAfter(pause)) = next;
-        let poll_anyway = jittered(POLL_ANYWAY[0], POLL_ANYWAY[1], self.entropy);
         Timing {
-            started: self.limit.started(),
-            earliest: if is_untried { now } else { saturating_add(now, slot) },
             latest: saturating_add(now, pause),
             is_over: matches!(next, Next::GiveUpAfter(_)),
             poll,
-            poll_anyway,
-            poll_behind: poll.max(poll_anyway),
+            refresh: jittered(REFRESH_INTERVAL[0], REFRESH_INTERVAL[1], self.entropy),
             slot,
             is_untried,
         }
-    }
-}
-
-impl Timing {
-    /// The moment that is `pause` away, but never after the latest one.
-    pub(crate) fn at(&self, pause: Duration, now: Instant) -> Instant {
-        saturating_add(now, pause).min(self.latest)
     }
 }
 

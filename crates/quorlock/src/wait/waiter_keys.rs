@@ -1,58 +1,102 @@
-//! Tracks the temporary keys that waiting calls have set on the nodes, so that they can be deleted.
+//! Tracks what waiting calls have stored on the nodes, so that it is always removed.
 //!
-//! There are two kinds of waiter key: an entry in a node's wait queue, and a writer-intent key that
-//! blocks new readers. Each call deletes its own keys when it finishes. `close` deletes the keys of
-//! all calls, because the process may exit before those calls are polled again.
+//! A waiting call can store two things: an entry in a wait queue, and a writer-intent key. Each call
+//! removes its own when it finishes. `close` removes those of all calls, because the process may
+//! exit before the calls are polled again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use uuid::Uuid;
 
 use crate::quorum::Nodes;
 use crate::quorum::lock_value::LockValue;
-use crate::quorum::message::NodeRequest;
+use crate::quorum::message::{NodeRequest, Verb};
 use crate::quorum::node::WakePolicy;
+use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::NodeSet;
-use crate::runtime::{lock, opaque_debug};
+use crate::runtime::clock::saturating_add;
+use crate::runtime::{Entropy, lock, opaque_debug};
 
-/// A queue entry or writer-intent key that a call has requested.
-pub(crate) struct WaiterKey {
-    /// The nodes that may have the key.
-    pub(crate) on: NodeSet,
-    /// The request that deletes the key.
-    pub(crate) release: NodeRequest,
+/// A waiting call, together with the parts of its handle that it needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Caller<'a> {
+    pub(crate) spec: &'a LockSpec,
+    /// When the call began, which determines its position in the queue.
+    pub(crate) started: Instant,
+    pub(crate) client: Uuid,
+    pub(crate) nodes: &'a Arc<Nodes>,
+    pub(crate) entropy: &'a Entropy,
+    pub(crate) waiter_keys: &'a WaiterKeys,
 }
 
-impl WaiterKey {
-    /// Deletes the key in the background. An unreachable node receives the request when it
-    /// reconnects.
-    pub(crate) fn release(mut self, nodes: &Arc<Nodes>) {
-        // Retire the value first, so that no request that sets the key can follow the delete.
-        self.release.lock_value.retire();
-        self.release.asked = nodes.clock.now();
-        drop(nodes.ask(self.on, self.release, WakePolicy::Each));
+impl Caller<'_> {
+    pub(crate) fn now(&self) -> Instant {
+        self.nodes.clock.now()
+    }
+
+    pub(crate) fn waited(&self) -> Duration {
+        self.now().saturating_duration_since(self.started)
+    }
+
+    /// Sleeps for `span`. A span of zero does not use the timer, which would round it up.
+    pub(crate) async fn sleep(self, span: Duration) {
+        if !span.is_zero() {
+            self.nodes.clock.sleep_until(saturating_add(self.now(), span)).await;
+        }
     }
 }
 
-/// The waiter keys of a handle that have not been released yet, indexed by their lock values.
+/// A guard for a queue entry or writer-intent key. Dropping it removes the key in the background.
+pub(crate) struct WaiterKey<'a> {
+    caller: Caller<'a>,
+    /// The value that identifies the key's owner on the nodes.
+    pub(crate) value: Arc<LockValue>,
+}
+
+impl<'a> WaiterKey<'a> {
+    /// Creates the guard for a key that is about to be stored on the nodes `on`. `remove` is the verb
+    /// that removes the key.
+    pub(crate) fn register(caller: Caller<'a>, spec: &LockSpec, on: NodeSet, remove: Verb) -> Self {
+        let value = Arc::new(LockValue::new(caller.client, caller.entropy.bytes()));
+        let request = spec.request(remove, &value, caller.now());
+        lock(&caller.waiter_keys.0).insert(value.text(), Removal { on, request });
+        Self { caller, value }
+    }
+}
+
+impl Drop for WaiterKey<'_> {
+    fn drop(&mut self) {
+        let removal = lock(&self.caller.waiter_keys.0).remove(&self.value.text());
+        removal.into_iter().for_each(|removal| removal.send(self.caller.nodes));
+    }
+}
+
+/// The removals that a handle has yet to send, indexed by their lock values.
 #[derive(Default)]
-pub(crate) struct WaiterKeys(Mutex<BTreeMap<String, WaiterKey>>);
+pub(crate) struct WaiterKeys(Mutex<BTreeMap<String, Removal>>);
 
 opaque_debug!(WaiterKeys);
 
 impl WaiterKeys {
-    /// Registers a key. This must be called before the key is set on any node.
-    pub(crate) fn add(&self, key: WaiterKey) {
-        lock(&self.0).insert(key.release.lock_value.text(), key);
-    }
-
-    /// Removes and returns the key with this lock value. Returns `None` if it was never added or
-    /// `close` has already released it.
-    pub(crate) fn take(&self, lock_value: &LockValue) -> Option<WaiterKey> {
-        lock(&self.0).remove(&lock_value.text())
-    }
-
     pub(crate) fn release_all(&self, nodes: &Arc<Nodes>) {
         let all = std::mem::take(&mut *lock(&self.0));
-        all.into_values().for_each(|key| key.release(nodes));
+        all.into_values().for_each(|removal| removal.send(nodes));
+    }
+}
+
+struct Removal {
+    on: NodeSet,
+    request: NodeRequest,
+}
+
+impl Removal {
+    /// Queues the request. An unreachable node receives it when it reconnects.
+    fn send(mut self, nodes: &Arc<Nodes>) {
+        // Retire the value first, so that no request that stores the key can follow the removal.
+        self.request.lock_value.retire();
+        self.request.asked = nodes.clock.now();
+        drop(nodes.ask(self.on, self.request, WakePolicy::Each));
     }
 }

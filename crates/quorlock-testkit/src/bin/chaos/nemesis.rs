@@ -349,7 +349,9 @@ async fn run_command_fault(testbed: &Testbed, planned: PlannedFault) -> Result<(
     let (without, with) = (format!("-{command}"), format!("+{command}"));
     let replicas = "min-replicas-to-write";
     let (begin, end): (&[&str], &[&str]) = match planned.kind {
-        FaultKind::KillConnections => (&["CLIENT", "KILL", "TYPE", "normal"], &["PING"]),
+        FaultKind::KillConnections => {
+            (&["CLIENT", "KILL", "TYPE", "pubsub"], &["CLIENT", "KILL", "TYPE", "normal"])
+        }
         FaultKind::MissingPermission => {
             (&["ACL", "SETUSER", user, &without], &["ACL", "SETUSER", user, &with])
         }

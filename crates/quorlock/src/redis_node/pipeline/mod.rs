@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use futures::channel::oneshot;
 use futures::future::join_all;
 use futures::task::AtomicWaker;
-use redis::{Cmd, PushInfo, RedisError, RedisResult, Value};
+use redis::{Cmd, PushInfo, PushKind, RedisError, RedisResult, Value};
 use tokio::io::AsyncWrite;
 
 use self::batch::{Awaited, Batchable, KEPT_REPLIES, MAX_BATCH, SendQueue};
@@ -194,7 +194,7 @@ impl<R: Batchable> Driver<R> {
                     self.coalescer.note_replies();
                     return Poll::Ready(Ok(()));
                 }
-                Poll::Ready(Ok(Value::Push { kind, data })) => {
+                Poll::Ready(Ok(Value::Push { kind, data })) if !self.is_reply(&kind) => {
                     (self.on_push)(PushInfo { kind, data });
                 }
                 Poll::Ready(Ok(reply)) => match self.awaited.pop_front() {
@@ -226,6 +226,11 @@ impl<R: Batchable> Driver<R> {
             }
         }
         Poll::Ready(Err(end))
+    }
+
+    /// Returns whether a push message is the reply to a command, which is the case for `SUBSCRIBE`.
+    fn is_reply(&self, kind: &PushKind) -> bool {
+        *kind == PushKind::Subscribe && matches!(self.awaited.front(), Some(Awaited::Command(_)))
     }
 
     /// Handles one of the `count` replies to the next request. Returns 1 if this completes the

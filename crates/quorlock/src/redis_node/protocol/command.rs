@@ -274,8 +274,7 @@ fn script_for(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Optio
         Verb::Release | Verb::Undo => Some(&loaded::RELEASE),
         Verb::Expire { .. } => Some(&loaded::EXPIRE),
         Verb::HoldBack | Verb::LetIn => Some(&loaded::HOLD_BACK),
-        Verb::Enqueue { .. } => Some(&loaded::ENQUEUE),
-        Verb::Dequeue { .. } => Some(&loaded::DEQUEUE),
+        Verb::Enqueue { .. } | Verb::Dequeue => Some(&loaded::QUEUE),
     }
 }
 
@@ -318,8 +317,7 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 /// | `read` | writer-intent keys, when acquiring | TTL, operation |
 /// | `leave` | | remaining time, if the release is delayed |
 /// | `hold_back` | writer-intent keys | TTL, or 0 to admit readers again |
-/// | `enqueue` | | TTL, entry number |
-/// | `dequeue` | | entry number, whether to evict earlier entries |
+/// | `queue` | | TTL and a description of the waiter, or 0 to remove the entry |
 ///
 /// An `expected` record appends its key to `KEYS` and its value to `ARGV`. If the server forbids
 /// `INFO` in scripts, a final argument `behind` indicates that the client sends `INFO` after the
@@ -345,9 +343,10 @@ fn write_arguments(
     match request.verb {
         Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
-        Verb::Enqueue { place } => _ = cmd.arg(ttl).arg(place),
-        Verb::Dequeue { place, evicts_ahead } => _ = cmd.arg(place).arg(u8::from(evicts_ahead)),
-        Verb::LetIn => _ = cmd.arg(0),
+        Verb::Enqueue { waited_us, is_reader, was_front } => {
+            cmd.arg(ttl).arg(waited_us).arg(u8::from(is_reader)).arg(u8::from(was_front));
+        }
+        Verb::LetIn | Verb::Dequeue => _ = cmd.arg(0),
         Verb::Certify | Verb::Release | Verb::Undo | Verb::Look | Verb::Record => {}
     }
     if request.access == Access::Shared && !request.is_release() {

@@ -57,14 +57,13 @@ pub(crate) fn read(
         {
             Outcome::TryNextForm
         }
-        // A user without permission for the queue's keys cannot have an entry to remove.
-        Err(error)
-            if matches!(request.verb, Verb::Dequeue { .. }) && error.code() == Some("NOPERM") =>
-        {
-            Outcome::Reply(Reply::Released { deleted: 0, others: 0 })
-        }
         Err(error) => {
-            Outcome::Reply(Reply::Failed(request_failure(error, &request.lock_value.secret_text())))
+            let failure = request_failure(error, &request.lock_value.secret_text());
+            // A user who lacks a permission for the queue cannot have an entry to remove.
+            if request.verb == Verb::Dequeue && failure.kind() == NodeErrorKind::Misconfigured {
+                return Outcome::Reply(Reply::Released { deleted: 0, others: 0 });
+            }
+            Outcome::Reply(Reply::Failed(failure))
         }
     }
 }
@@ -121,7 +120,7 @@ fn interpret(
         (Verb::Release | Verb::Undo, Value::Int(1)) if request.keys().len() == 1 => {
             Reply::Released { deleted: 1, others: 0 }
         }
-        (Verb::LetIn, Value::Int(1)) => Reply::Released { deleted: 0, others: 0 },
+        (Verb::LetIn | Verb::Dequeue, Value::Int(1)) => Reply::Released { deleted: 0, others: 0 },
         (Verb::Look, Value::Nil) => Reply::Found(None),
         (Verb::Look, Value::BulkString(record)) => {
             Reply::Found(Some(Arc::new(String::from_utf8_lossy(record).into_owned())))
@@ -131,19 +130,11 @@ fn interpret(
     Some(reply)
 }
 
-/// Interprets the reply of `enqueue.lua`.
+/// Interprets the reply of `queue.lua` to [`Verb::Enqueue`].
 fn interpret_enqueue(parts: &[Value]) -> Option<Reply> {
-    let [
-        Value::Int(place @ 1..),
-        Value::Int(ahead @ 0..),
-        Value::Int(one @ 0..),
-        Value::Int(other @ 0..),
-    ] = parts[..]
-    else {
-        return None;
-    };
-    let [place, ahead, one, other] = [place, ahead, one, other].map(i64::unsigned_abs);
-    Some(Reply::Queued { place, ahead, nearest: [one, other] })
+    let [front @ (0 | 1), others @ (0 | 1), left] = counts(parts)? else { return None };
+    let first_left = Duration::from_millis(left as u64);
+    Some(Reply::Queued { is_front: front == 1, has_others: others == 1, first_left })
 }
 
 fn counts(parts: &[Value]) -> Option<[usize; 3]> {

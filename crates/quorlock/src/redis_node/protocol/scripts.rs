@@ -41,11 +41,9 @@ pub const READ: &str = lua!("same_process" "value_of" "readers" "read");
 /// Releases a read lock.
 pub const LEAVE: &str = lua!("value_of" "readers" "leave");
 /// Temporarily blocks new readers on behalf of a waiting writer, or lifts that block.
-pub const HOLD_BACK: &str = lua!("value_of" "readers" "hold_back");
-/// Adds a client to the wait queue of a lock, or refreshes its entry.
-pub const ENQUEUE: &str = lua!("enqueue");
-/// Removes a client from the wait queue of a lock.
-pub const DEQUEUE: &str = lua!("dequeue");
+pub const HOLD_BACK: &str = lua!("hold_back");
+/// Adds, refreshes or removes an entry in the wait queue of a lock.
+pub const QUEUE: &str = lua!("queue");
 /// Starts tracking the keys that a client is waiting for.
 pub const WATCH: &str = lua!("watch");
 /// Reports the holders of locks. This script is rarely used, so it is sent with `EVAL` instead of
@@ -76,4 +74,4 @@ macro_rules! loaded {
     };
 }
 
-loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK ENQUEUE DEQUEUE WATCH JOIN);
+loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK QUEUE WATCH JOIN);

@@ -2,46 +2,30 @@
 -- waiting. Existing readers are not affected and can still renew their leases.
 --
 -- The block is stored in a writer-intent key (`quorlock:bar:NAME`). It is separate from the lock
--- key so that it still applies after the last reader has deleted the lock key and before the writer
--- has acquired it. Its value has the form `UNTIL.WRITERS`: the Unix time in milliseconds at which
--- the block ends, then a group of digits for each waiting writer. Older versions write only
--- `UNTIL`, and can still parse the longer form as a decimal number.
+-- key so that it still applies after the last reader has left and before the writer has acquired
+-- the lock. Its value is `UNTIL.WRITER`: the Unix time in milliseconds at which the block ends, and
+-- digits that identify the writer. Older versions parse that as a decimal number.
 --
--- A waiting writer calls this script repeatedly. It can block readers for at most ten times ARGV[2]
--- in total. After that, new readers are admitted until the writer-intent key expires.
+-- Only the writer at the front of the wait queue calls this script, so the key has one owner. If
+-- there are several anyway, the last one replaces the others, and never prolongs their blocks.
 --
--- KEYS     the lock keys, then their writer-intent keys
+-- KEYS     the lock keys, which the script does not access, then their writer-intent keys
 -- ARGV[1]  a lock value that identifies this writer
 -- ARGV[2]  how long to block new readers, in milliseconds, or 0 to lift this writer's block
 --
--- Reply: always 1. No block is set for a lock key that has no readers.
+-- Reply: always 1.
 
-local locks, span = #KEYS / 2, tonumber(ARGV[2])
+local time, span = redis.call('TIME'), tonumber(ARGV[2])
+local new_end = time[1] * 1000 + math.floor(time[2] / 1000) + span
 local writer = string.gsub(string.sub(ARGV[1], -16), '.', function(char)
   return string.byte(char) % 10
 end)
-for i = 1, locks do
-  local intent_key, has_readers = KEYS[locks + i], redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS
-  local block_end, writers = string.match(redis.call('GET', intent_key) or '', '^(%d+)%.?(%d*)$')
-  if writers == '' then
-    -- An older version set this key and will delete it. The placeholder keeps this script from
-    -- doing so.
-    writers = '0'
-  end
-  local left = block_end and redis.call('PTTL', intent_key) or 11 * span
-  local first, last = string.find(writers or '', writer, 1, true)
-  if span > 0 and has_readers then
-    block_end = math.max(block_end or 0, now + math.min(span, left - span))
-    writers = (writers or '') .. (first and '' or writer)
-  elseif span == 0 and first then
-    writers = string.sub(writers, 1, first - 1) .. string.sub(writers, last + 1)
-  else
-    block_end = nil
-  end
-  if block_end and writers == '' then
-    redis.call('DEL', intent_key)
-  elseif block_end then
-    redis.call('SET', intent_key, string.format('%.0f.%s', block_end, writers), 'PX', string.format('%.0f', math.max(left, 1)))
+for _, key in ipairs({ unpack(KEYS, #KEYS / 2 + 1) }) do
+  local block_end, owner = string.match(redis.call('GET', key) or '', '^(%d*)%.?(%d*)')
+  if span == 0 and owner == writer then
+    redis.call('DEL', key)
+  elseif span > 0 and new_end >= (tonumber(block_end) or 0) then
+    redis.call('SET', key, string.format('%.0f.%s', new_end, writer), 'PX', ARGV[2])
   end
 end
 return 1

@@ -1,0 +1,75 @@
+//! Tests the order of a handle's waiting calls, and how long the handle remembers contention.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+
+use super::*;
+use crate::runtime::clock::{Clock, SystemClock};
+
+const MS: Duration = Duration::from_millis(1);
+
+fn locks(name: &str) -> [Keys; 1] {
+    [Keys::parse(name.into(), "").unwrap()]
+}
+
+fn join<'a>(queues: &'a LocalQueues, access: Access, started: Instant) -> LocalEntry<'a> {
+    queues.join(QueueId::new(&locks("a")), access, started, started)
+}
+
+fn is_woken(entry: &LocalEntry<'_>) -> bool {
+    entry.moved().now_or_never().is_some()
+}
+
+#[test]
+fn the_call_that_began_first_is_first_and_wakes_only_its_successor() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let [two, three] = [2, 3].map(|ms| join(&queues, Access::Exclusive, now + ms * MS));
+    assert_eq!(two.refresh(now), Turn::First);
+    let one = join(&queues, Access::Exclusive, now);
+    assert_eq!([&one, &two, &three].map(is_woken), [false, true, false], "`two` was displaced");
+    assert_eq!(two.refresh(now), Turn::Behind { until: now + ENTRY_TTL });
+    drop(one);
+    assert_eq!([&two, &three].map(is_woken), [true, false]);
+    drop((two, three));
+    assert!(!queues.is_used.load(Ordering::Relaxed));
+}
+
+#[test]
+fn calls_that_are_not_polled_expire_together_and_regain_their_position() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let [stuck, _also_stuck, next, last] = [(); 4].map(|()| join(&queues, Access::Exclusive, now));
+    assert_eq!(next.refresh(now + ENTRY_TTL - MS), Turn::Behind { until: now + ENTRY_TTL });
+    assert!(matches!(last.refresh(now + ENTRY_TTL), Turn::Behind { .. }));
+    assert!(is_woken(&next));
+    assert_eq!(next.refresh(now + ENTRY_TTL), Turn::First);
+    assert_eq!(stuck.refresh(now + ENTRY_TTL), Turn::First);
+}
+
+#[test]
+fn readers_are_admitted_once_and_only_up_to_the_first_writer() {
+    use Access::{Exclusive, Shared};
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let all = [Shared, Shared, Exclusive, Shared].map(|access| join(&queues, access, now));
+    let admitted = || all.each_ref().map(|entry| entry.refresh(now) == Turn::Admitted);
+    all[0].admit_readers(Admit::Adjacent);
+    assert_eq!(admitted(), [false, true, false, false]);
+    assert_eq!(admitted(), [false; 4]);
+    all[0].admit_readers(Admit::All);
+    assert_eq!(admitted(), [false, true, false, true]);
+}
+
+#[test]
+fn contention_is_remembered_until_it_expires_or_a_call_finds_none() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    queues.receive(Notice::Wanted(QueueId::new(&locks("a"))), now);
+    assert!(queues.is_contended(&locks("a"), now + ENTRY_TTL - MS));
+    assert!(!queues.is_contended(&locks("b"), now));
+    join(&queues, Access::Exclusive, now).note_contention(false, now);
+    assert!(!queues.is_contended(&locks("a"), now));
+
+    join(&queues, Access::Exclusive, now).note_contention(true, now);
+    assert!(queues.is_contended(&locks("a"), now));
+    assert!(!queues.is_contended(&locks("b"), now + ENTRY_TTL));
+    assert!(!queues.is_used.load(Ordering::Relaxed), "any call should prune expired queues");
+}

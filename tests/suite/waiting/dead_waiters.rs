@@ -1,0 +1,148 @@
+//! Tests that waiters that are killed or no longer polled delay the others only briefly (G10).
+//!
+//! To the nodes, a call that is never polled again looks like a killed client. It neither refreshes
+//! its queue entry nor removes it.
+
+use std::any::Any;
+use std::time::Duration;
+
+use quorlock::{Redlock, Retry};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::{MS, pipes};
+use crate::waiting::notifications::{handle, handle_with_retry, spawn_waiter};
+use crate::waiting::queues::{queue_entries, queue_keys};
+
+/// The documented limit on how long dead waiters keep others from a free lock.
+const LONGEST_DELAY: Duration = Duration::from_secs(3);
+
+/// Starts a call on each handle, and stops polling the calls once they are all waiting. Every third
+/// call is a reader.
+async fn abandon_calls(handles: impl Iterator<Item = Redlock>) -> impl Any {
+    let call = async |(index, redlock): (usize, Redlock)| match index % 3 {
+        2 => drop(redlock.read("r").await),
+        _ => drop(redlock.lock("r").await),
+    };
+    let mut calls = Box::pin(futures::future::join_all(handles.enumerate().map(call)));
+    assert!(timeout(10 * MS, &mut calls).await.is_err(), "the calls should be waiting");
+    calls
+}
+
+/// What other clients keep doing while a waiter is stuck behind dead ones.
+#[derive(Clone, Copy, Debug)]
+enum Traffic {
+    None,
+    ImpatientWaiters,
+    OverlappingReaders,
+    TryLock,
+    Resets,
+}
+
+impl Traffic {
+    async fn run(self, nodes: Vec<EmbeddedNode>, net: PipeNet) {
+        let redlock = handle_with_retry(Retry::DEFAULT, &nodes, &net);
+        loop {
+            match self {
+                Self::None => {}
+                Self::ImpatientWaiters => drop(tokio::spawn(
+                    handle_with_retry(Retry::DEFAULT, &nodes, &net)
+                        .lock("r")
+                        .wait_for(200 * MS)
+                        .run(sleep(MS)),
+                )),
+                Self::OverlappingReaders => {
+                    drop(tokio::spawn(redlock.read("r").run(sleep(90 * MS))))
+                }
+                Self::TryLock => drop(redlock.try_lock("r").run(sleep(90 * MS)).await),
+                Self::Resets => nodes.iter().for_each(|node| net.relay(&node.name()).reset()),
+            }
+            sleep(if matches!(self, Self::Resets) { 700 * MS } else { 40 * MS }).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_any_number_of_dead_clients_cause_the_same_delay_under_any_traffic() {
+    use Traffic::{ImpatientWaiters, OverlappingReaders, Resets, TryLock};
+    let busy = [ImpatientWaiters, OverlappingReaders, TryLock, Resets].map(|traffic| (8, traffic));
+    // One request removes at most 100 expired entries.
+    for (dead, traffic) in [(1, Traffic::None), (210, Traffic::None)].into_iter().chain(busy) {
+        let (nodes, net, _) = pipes(3);
+        let guard = handle(&nodes, &net).lock("r").await.unwrap();
+        let _dead = abandon_calls((0..dead).map(|_| handle(&nodes, &net))).await;
+        let killed = Instant::now();
+        assert_eq!(queue_entries(&nodes), dead);
+        let waiter = spawn_waiter(&handle_with_retry(Retry::DEFAULT, &nodes, &net));
+        sleep(MS).await;
+        drop(guard);
+        let others = tokio::spawn(traffic.run(nodes.clone(), net.clone()));
+        let (acquired_at, _guard) = timeout(3 * LONGEST_DELAY, waiter).await.unwrap().unwrap();
+        others.abort();
+        // When the entries expire, another client may be holding the lock.
+        let one_hold = if matches!(traffic, Traffic::None) { Duration::ZERO } else { 100 * MS };
+        let took = acquired_at - killed;
+        assert!(took <= LONGEST_DELAY + one_hold, "{dead} dead, {traffic:?}: {took:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_any_number_of_unpolled_calls_on_the_same_handle_cause_the_same_delay() {
+    for stuck in [1, 50] {
+        let (nodes, net, _) = pipes(3);
+        let guard = handle(&nodes, &net).lock("r").await.unwrap();
+        let other = handle(&nodes, &net);
+        let _stuck = abandon_calls((0..stuck).map(|_| other.clone())).await;
+        let (stopped, waiter) = (Instant::now(), spawn_waiter(&other));
+        drop(guard);
+        let (acquired_at, _guard) = timeout(3 * LONGEST_DELAY, waiter).await.unwrap().unwrap();
+        assert!(acquired_at - stopped <= LONGEST_DELAY, "{stuck}: {:?}", acquired_at - stopped);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_dead_writer_blocks_readers_only_once_although_other_writers_come_and_go() {
+    let (nodes, net, _) = pipes(3);
+    let [reader, writer] = [(); 2].map(|()| handle(&nodes, &net));
+    let reading = reader.read("r").await.unwrap();
+    let _dead = abandon_calls([handle(&nodes, &net)].into_iter()).await;
+    assert!(reader.try_read("r").ttl(LONGEST_DELAY).await.unwrap().is_none());
+    drop(reading);
+    let mut reading = timeout(LONGEST_DELAY, reader.read("r").into_future()).await.unwrap();
+    for _ in 0..10 {
+        let writing = tokio::spawn(writer.lock("r").run(sleep(10 * MS)));
+        sleep(900 * MS).await;
+        drop(reading);
+        writing.await.unwrap().unwrap();
+        reading = timeout(5 * MS, reader.read("r").into_future()).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_entries_of_dead_clients_disappear_with_or_without_a_live_waiter() {
+    for has_live_waiter in [false, true] {
+        let (nodes, net, _) = pipes(3);
+        let _guard = handle(&nodes, &net).lock("r").await.unwrap();
+        let _standby = has_live_waiter.then(|| spawn_waiter(&handle(&nodes, &net)));
+        sleep(MS).await;
+        let _dead = abandon_calls((0..5).map(|_| handle(&nodes, &net))).await;
+        sleep(LONGEST_DELAY + 1_000 * MS).await;
+        assert_eq!(queue_entries(&nodes), i64::from(has_live_waiter));
+        assert_eq!(queue_keys(&nodes).is_empty(), !has_live_waiter);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiters_recover_if_another_program_deletes_part_of_their_queue() {
+    for set in ["waiters", "writers", "expiries"] {
+        let (nodes, net, _) = pipes(1);
+        let guard = handle(&nodes, &net).lock("r").await.unwrap();
+        let _dead = abandon_calls((0..3).map(|_| handle(&nodes, &net))).await;
+        let waiter = spawn_waiter(&handle(&nodes, &net));
+        sleep(MS).await;
+        let key = queue_keys(&nodes).into_iter().find(|key| key.ends_with(set)).unwrap();
+        nodes[0].run(&["DEL", &key]);
+        drop(guard);
+        assert!(timeout(LONGEST_DELAY, waiter).await.is_ok(), "without `{set}`");
+    }
+}
