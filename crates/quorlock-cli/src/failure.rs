@@ -13,7 +13,8 @@ use crate::print::say;
 #[repr(u8)]
 pub(crate) enum Code {
     Success = 0,
-    /// The run that `quorlock status` was asked about has not succeeded.
+    /// The answer is negative: a run has not succeeded, a job has no history, or a list of locks is
+    /// incomplete.
     NotSucceeded = 1,
     /// Too few nodes are reachable, or too many are in quarantine (`EX_UNAVAILABLE`).
     NoQuorum = 69,
@@ -180,6 +181,14 @@ pub(crate) fn describe_status(status: &NodeStatus) -> String {
 /// `Display` output omits the cause.
 pub(crate) fn without_node(error: &NodeError) -> String {
     NodeStatus::Refused(error.clone()).to_string()
+}
+
+/// Returns whether `message` contains a server's reply that the user's ACL denies a command or key.
+/// The wording depends on the server's version, and on whether a script was running.
+pub(crate) fn is_denied(message: &str) -> bool {
+    ["NOPERM", "ACL failure in script", "can't run this command", "can't access at least one"]
+        .iter()
+        .any(|part| message.contains(part))
 }
 
 /// Appends the names of the login settings to `message` if any of `errors` is a failed login.

@@ -34,7 +34,7 @@ Example:
 Run `quorlock --help` for more examples, the settings and the exit statuses.
 Run `quorlock COMMAND --help` for details on a command.";
 
-const EXAMPLES: [(&str, &str); 7] = [
+const EXAMPLES: [(&str, &str); 9] = [
     (
         "quorlock run backup -- ./backup.sh",
         "Wait for the lock named backup, and hold it while the script runs",
@@ -43,6 +43,8 @@ const EXAMPLES: [(&str, &str); 7] = [
         "quorlock run --schedule 02:00 nightly -- ./nightly.sh",
         "Run the nightly job, unless it has already succeeded on any host",
     ),
+    ("quorlock jobs", "Show what ran last night, what failed and what is running"),
+    ("quorlock history nightly", "List the attempts of the nightly job"),
     ("quorlock status --watch nightly", "Watch which host is running the job"),
     (
         "quorlock hold --ttl 60s --lease deploy.lease deploy",
@@ -68,7 +70,11 @@ const MISUSE: &str = "The arguments or settings are invalid, or quorlock itself 
 
 const EXIT_STATUS: [(Code, &str); 7] = [
     (Code::Success, "Success"),
-    (Code::NotSucceeded, "`quorlock status` found that the requested run has not succeeded"),
+    (
+        Code::NotSucceeded,
+        "The requested run has not succeeded (status), the job has no history (history), or the \
+         list is incomplete (locks)",
+    ),
     (Code::NoQuorum, NO_QUORUM),
     (Code::Held, "Another client holds the lock"),
     (Code::Nested, "An enclosing `quorlock run` already holds the lock"),

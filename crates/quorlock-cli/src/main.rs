@@ -5,11 +5,14 @@
 #![cfg_attr(not(unix), allow(dead_code, reason = "`run` only parses its options on this platform"))]
 
 mod admin;
+mod clock;
 mod config;
 mod doctor;
 mod failure;
 mod help;
+mod history;
 mod lease;
+mod locks;
 mod nodes;
 mod one_shot;
 mod print;
@@ -52,6 +55,9 @@ struct Cli {
 enum Command {
     Run(run::RunArgs),
     Status(status::StatusArgs),
+    Jobs(history::JobsArgs),
+    History(history::HistoryArgs),
+    Locks(locks::LocksArgs),
     Hold(lease::HoldArgs),
     Extend(lease::ExtendArgs),
     Release(lease::ReleaseArgs),
@@ -76,6 +82,9 @@ fn main() -> ExitCode {
     match command {
         Command::Run(args) => run::run(&cluster, &args),
         Command::Status(args) => finish(status::status(&cluster, &args)),
+        Command::Jobs(args) => finish(history::jobs(&cluster, &args)),
+        Command::History(args) => finish(history::history(&cluster, &args)),
+        Command::Locks(args) => finish(locks::locks(&cluster, &args)),
         Command::Hold(args) => finish(lease::hold(&cluster, args)),
         Command::Extend(args) => finish(lease::extend(&cluster, args)),
         Command::Release(args) => finish(lease::release(&cluster, args)),

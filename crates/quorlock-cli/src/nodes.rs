@@ -73,6 +73,11 @@ pub(crate) fn with_handle(
     outcome
 }
 
+/// Returns the name of the lock for one of a job's `--at-most` slots, which count from 1.
+pub(crate) fn slot_name(name: &str, slot: u8) -> String {
+    if slot == 1 { name.to_owned() } else { format!("{name}#{slot}") }
+}
+
 #[derive(Args, Debug, Deserialize, Serialize)]
 pub(crate) struct WaitArgs {
     /// Exit silently instead of waiting if another client holds the lock

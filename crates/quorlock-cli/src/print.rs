@@ -3,7 +3,7 @@
 //! Lock names, client labels and server replies come from other programs and cannot be trusted.
 
 use std::fmt::Display;
-use std::io::{IsTerminal, Result, Write, stderr, stdout};
+use std::io::{BufWriter, IsTerminal, Result, Write, stderr, stdout};
 use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
@@ -13,6 +13,8 @@ use serde_json::json;
 
 /// How long to wait before printing a progress message, so that the CLI does not appear to hang.
 pub(crate) const PROGRESS_DELAY: Duration = Duration::from_secs(1);
+/// The widest value that the other values in its column are aligned with, in characters.
+const MAX_COLUMN_WIDTH: usize = 60;
 
 /// Prints a line to standard output.
 ///
@@ -30,6 +32,32 @@ pub(crate) fn print(line: &str) -> Result<()> {
 /// Fails if standard output is closed or the disk is full.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<()> {
     writeln!(stdout(), "{}", plain_json(value))
+}
+
+/// Prints rows in aligned columns under their titles. A missing value is shown as a dash.
+///
+/// # Errors
+///
+/// Fails if standard output is closed or the disk is full.
+pub(crate) fn print_table<const N: usize>(
+    titles: [&str; N],
+    rows: impl Iterator<Item = [Option<String>; N]>,
+) -> Result<()> {
+    let cell = |text: Option<String>| escape_controls(text.as_deref().unwrap_or("-"));
+    let rows = [titles.map(str::to_owned)].into_iter().chain(rows.map(|row| row.map(cell)));
+    let rows: Vec<_> = rows.collect();
+    // One very long value must not push the columns of every other row off the screen.
+    let width = |column: usize| {
+        let widths = rows.iter().map(|row| row[column].chars().count());
+        widths.filter(|width| *width <= MAX_COLUMN_WIDTH).max().unwrap_or_default()
+    };
+    let widths: [usize; N] = std::array::from_fn(width);
+    let mut out = BufWriter::new(stdout().lock());
+    for row in &rows {
+        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
+        writeln!(out, "{}", cells.collect::<String>().trim_end())?;
+    }
+    out.flush()
 }
 
 /// Escapes control characters, which a terminal would interpret, and bidirectional formatting

@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 const TUTORIAL: &str = include_str!("../../../docs/cli-tutorial.md");
 const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
 
-/// The ports of the tutorial's servers. The tutorial assumes that the first is already running.
-const PORTS: [&str; 3] = ["6379", "7002", "7003"];
+/// The ports of the tutorial's servers.
+const PORTS: [&str; 3] = ["7001", "7002", "7003"];
 
 /// Matches any text within a line. On a line by itself, it matches any number of lines.
 const WILDCARD: &str = "...";
@@ -80,6 +80,8 @@ fn the_tutorial_commands_print_the_documented_output() {
         .iter()
         .zip(&free)
         .fold(TUTORIAL.to_owned(), |text, (port, free)| text.replace(port, free));
+    // Move the example's time to this hour, because a start just before it would sleep.
+    let page = page.replace("\"0 2 ", &jiff::Timestamp::now().strftime("\"0 %H ").to_string());
     let steps = steps(&page);
     assert!(steps.len() > 10, "expected the tutorial's `console` blocks");
 
@@ -87,9 +89,7 @@ fn the_tutorial_commands_print_the_documented_output() {
     // The trap shuts down the servers when the shell exits, even after a failure.
     let ports = free.join(" ");
     let mut script = format!(
-        "trap 'for port in {ports}; do redis-cli -p $port shutdown nosave; done >/dev/null 2>&1' EXIT\nexec 2>&1\n\
-         mkdir node-1\nredis-server --port {} --dir node-1 --daemonize yes >log\n",
-        free[0]
+        "trap 'for port in {ports}; do redis-cli -p $port shutdown nosave; done >/dev/null 2>&1' EXIT\nexec 2>&1\n"
     );
     for step in &steps {
         script += &format!("echo '{SEPARATOR}'\n{}\n", step.command);
@@ -100,10 +100,8 @@ fn the_tutorial_commands_print_the_documented_output() {
         .args(["-c", &script])
         .current_dir(&directory)
         .env("PATH", path)
+        .env("TZ", "UTC")
         .env("HOME", directory.path())
-        // Shorten the quarantine of new servers, which lasts for a minute by default.
-        .env("QUORLOCK_MAX_TTL", "5s")
-        .env("QUORLOCK_TTL", "5s")
         .env_remove("XDG_CONFIG_HOME")
         .stdin(Stdio::null())
         .output()
@@ -115,6 +113,16 @@ fn the_tutorial_commands_print_the_documented_output() {
         assert!(matches(&lines, &step.expected), "$ {}\n{output}", step.command);
     }
     assert_eq!(steps.len(), outputs.len(), "{output}");
+}
+
+#[test]
+fn each_line_of_the_tutorials_crontab_passes_on_its_own_schedule() {
+    let lines = TUTORIAL.lines().filter_map(|line| line.split_once(" root "));
+    let jobs: Vec<_> = lines.filter(|(_, command)| command.contains("quorlock run")).collect();
+    assert_eq!(jobs.len(), 3);
+    for (fields, command) in jobs {
+        assert!(command.contains(&format!("run --schedule \"{}\" ", fields.trim())), "{command}");
+    }
 }
 
 /// Returns the name and the TOML line of each setting in the example configuration file, including

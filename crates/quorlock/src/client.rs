@@ -96,6 +96,14 @@ impl Client {
         if self.nodes.coalescer.home().is_forked_child() { Err(Error::Forked) } else { Ok(()) }
     }
 
+    /// Returns the request timeout for the default TTL.
+    pub(crate) fn time_limit(&self) -> Duration {
+        let settings = &self.settings;
+        // This cannot fail, because `build` has already validated the TTL.
+        let validity = settings.validity(settings.ttl);
+        validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
+    }
+
     /// Connects to every reachable node, and lifts the quarantine of nodes that provably have not
     /// forgotten any locks.
     pub(crate) async fn connect_all(&self) -> Result<(), Error> {
@@ -146,7 +154,7 @@ impl Client {
         label: &str,
     ) -> Result<Option<Success>, Error> {
         self.check_open()?;
-        self.nodes.connect(self.nodes.len()).await;
+        self.nodes.connect_for_lookup(spec.time_limit).await;
         let found = self.nodes.success(key, spec.time_limit).await;
         let found = found.map_err(|failures| no_quorum(&self.nodes, spec, failures))?;
         Ok(found.map(|record| Success::read(label.to_owned(), &record)))

@@ -242,6 +242,7 @@ mod client;
 mod deprecated;
 mod error;
 mod guard;
+mod history;
 mod hold;
 mod holders;
 mod in_memory;
@@ -374,11 +375,12 @@ mod manual {
     mod servers {}
 }
 
-/// Hooks with which the test kit replaces the clock, the connections and the nodes. This module is
-/// not covered by the compatibility policy.
+/// Hooks with which the test kit replaces the clock, the connections and the nodes, and internals
+/// that the CLI needs. This module is not covered by the compatibility policy.
 #[doc(hidden)]
 pub mod seam {
     pub use crate::error::Failure;
+    pub use crate::error::invalid_input::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
@@ -387,6 +389,15 @@ pub mod seam {
     pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
     pub use crate::runtime::clock::{Clock, Spawner};
     pub use crate::settings::DEFAULT_MAX_TTL;
+
+    /// The history of jobs, which the CLI reads and writes.
+    pub mod history {
+        pub use crate::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
+        pub use crate::history::{
+            Attempts, History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Recording, Replies,
+        };
+        pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
+    }
 
     /// Entry points for fuzzing the parsers of replies, URLs and names.
     pub mod fuzz {

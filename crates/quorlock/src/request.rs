@@ -10,7 +10,7 @@
 //! | Macro | Methods | Used by |
 //! |---|---|---|
 //! | `common_setters!` | `ttl`, `max_hold`, `without_auto_renew` | all requests |
-//! | `hold_at_least_setter!` | `hold_at_least` | requests for an exclusive lock |
+//! | `exclusive_setters!` | `hold_at_least`, `with_history` | requests for an exclusive lock |
 //! | `wait_for_setter!` | `wait_for` | requests that wait |
 
 mod options;
@@ -133,7 +133,7 @@ macro_rules! common_setters {
     };
 }
 
-macro_rules! hold_at_least_setter {
+macro_rules! exclusive_setters {
     () => {
         /// Sets a minimum time for which other clients cannot acquire the lock, even if it is
         /// released sooner.
@@ -162,6 +162,24 @@ macro_rules! hold_at_least_setter {
             self.options().hold_at_least = time;
             self
         }
+
+        /// Records each attempt of a [job](crate::LockRequest::run_job) on the nodes, so that
+        /// `quorlock jobs` and `quorlock history` show it.
+        ///
+        /// An attempt is stored with its run ID, [client label](crate::Builder::label), process ID,
+        /// start time, duration and outcome. The nodes keep the last 100 attempts of up to 2,000
+        /// names, for 35 days, so do not use this for generated names such as `invoice:42`.
+        ///
+        /// Recording is best effort. The job never waits for it, and runs even if the nodes reject
+        /// it. `quorlock doctor` reports any ACL permissions that are missing.
+        ///
+        /// This setting affects only `run_job` and `run_once`, which then reject a name that is not
+        /// UTF-8 or contains a control character. By default, nothing is recorded.
+        #[must_use = "a request does nothing until it is sent"]
+        pub fn with_history(mut self) -> Self {
+            self.options().has_history = true;
+            self
+        }
     };
 }
 
@@ -184,11 +202,11 @@ macro_rules! wait_for_setter {
 }
 
 #[cfg(feature = "blocking")]
-pub(crate) use {common_setters, hold_at_least_setter, wait_for_setter};
+pub(crate) use {common_setters, exclusive_setters, wait_for_setter};
 
 impl LockRequest {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
     wait_for_setter!();
 
     /// Requests a [fencing token](FencingToken) along with the lock.
@@ -250,7 +268,7 @@ impl IntoFuture for LockRequest {
 
 impl TryLockRequest {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
 
     /// Requests a [fencing token](FencingToken) along with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -378,7 +396,7 @@ impl<T> Fenced<Request<T>> {
 
 impl Fenced<LockRequest> {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
     wait_for_setter!();
 
     /// Acquires the lock, runs `work` with the fencing token, and releases the lock.
@@ -427,7 +445,7 @@ impl IntoFuture for Fenced<LockRequest> {
 
 impl Fenced<TryLockRequest> {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
 
     /// Runs `work` with the fencing token while holding the lock, if the lock is free.
     ///

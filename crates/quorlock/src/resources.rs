@@ -16,6 +16,10 @@ pub(crate) const WRITER_INTENT_PREFIX: &str = "quorlock:bar:";
 pub(crate) const QUEUE_PREFIX: &str = "quorlock:queue:";
 /// The key prefix for completion records.
 pub(crate) const COMPLETION_RECORD_PREFIX: &str = "quorlock:done:";
+/// The key prefix for the histories of jobs.
+pub const HISTORY_PREFIX: &str = "quorlock:history:";
+/// The start of the key that lists the jobs with a history. The clients' prefix follows it.
+pub const JOB_INDEX_PREFIX: &str = "quorlock:jobs:";
 /// The start of the key under which a node stores its membership record.
 ///
 /// The record lets clients verify that they agree on the list of nodes, and detect that a node has
@@ -384,11 +388,17 @@ pub fn key_patterns(prefix: &str) -> Vec<String> {
     if prefix.is_empty() {
         return vec!["~*".to_owned()];
     }
-    let auxiliary =
-        [FENCING_COUNTER_PREFIX, WRITER_INTENT_PREFIX, QUEUE_PREFIX, COMPLETION_RECORD_PREFIX]
-            .map(|keys| format!("~{keys}{prefix}*"));
+    let auxiliary = [
+        FENCING_COUNTER_PREFIX,
+        WRITER_INTENT_PREFIX,
+        QUEUE_PREFIX,
+        COMPLETION_RECORD_PREFIX,
+        HISTORY_PREFIX,
+    ]
+    .map(|keys| format!("~{keys}{prefix}*"));
     let all = [format!("~{prefix}*")].into_iter().chain(auxiliary);
-    all.chain([format!("~{MEMBERSHIP_KEY_PREFIX}{prefix}")]).collect()
+    all.chain([JOB_INDEX_PREFIX, MEMBERSHIP_KEY_PREFIX].map(|key| format!("~{key}{prefix}")))
+        .collect()
 }
 
 #[cfg(test)]

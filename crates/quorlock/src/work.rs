@@ -19,6 +19,8 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
+use crate::history::entry::Ending;
+use crate::history::{History, Recording};
 use crate::observe::Event;
 use crate::quorum::completion::{Success, completion_record_key};
 use crate::quorum::fencing::FencingToken;
@@ -37,6 +39,25 @@ pub(crate) struct Once {
     label: String,
     key: Keys,
     quarantine: QuarantineWait,
+    /// Present if the request asked for its attempts to be recorded.
+    history: Option<History>,
+}
+
+/// A guard with or without a fencing token.
+pub(crate) trait JobGuard: Into<Guard> {
+    fn guard(&self) -> &Guard;
+}
+
+impl JobGuard for Guard {
+    fn guard(&self) -> &Guard {
+        self
+    }
+}
+
+impl JobGuard for Fenced<Guard> {
+    fn guard(&self) -> &Guard {
+        self
+    }
 }
 
 impl Once {
@@ -49,34 +70,50 @@ impl Once {
         let (client, params) = request.clone().check()?;
         let key = completion_record_key(&params.spec.keys, &label)?;
         let quarantine = QuarantineWait::new(kind, params.wait_for, client.settings.max_ttl);
-        Ok(Self { client, spec: params.spec, label, key, quarantine })
+        let history = request.has_history.then(|| History::new(&client));
+        if let Some(history) = &history {
+            params
+                .spec
+                .keys
+                .resources()
+                .names_as_bytes()
+                .try_for_each(|it| history.check_name(it))?;
+        }
+        Ok(Self { client, spec: params.spec, label, key, quarantine, history })
     }
 
     /// Runs the whole job. `request` yields a guard of type `G`, or an `Option` of one.
-    async fn run<G: Into<Guard>, O: Into<Option<G>>, T, E, F: Future<Output = Result<T, E>>>(
+    async fn run<G: JobGuard, O: Into<Option<G>>, T, E, F: Future<Output = Result<T, E>>>(
         self,
         request: impl IntoFuture<Output = Result<O, Error>> + Clone,
         work: impl FnOnce(&G) -> F,
     ) -> Result<JobOutcome<T, E>, Error> {
-        let (running, guard) = match self.begin(request).await? {
+        let (mut running, guard) = match self.begin(request).await? {
             Ok(started) => started,
             Err(skip) => return Ok(skip.into()),
         };
         let work = work(&guard);
         let guard = guard.into();
-        let output = guard.run(work).await?;
+        let output = guard.run(work).await.inspect_err(|_| running.report(Ending::LockLost))?;
         running.end(guard, output).await
     }
 
     /// Acquires the lock, or returns the reason why the job is skipped.
-    pub(crate) async fn begin<G, O: Into<Option<G>>>(
+    pub(crate) async fn begin<G: JobGuard, O: Into<Option<G>>>(
         mut self,
         request: impl IntoFuture<Output = Result<O, Error>> + Clone,
     ) -> Result<Result<(Running, G), Skip>, Error> {
         let clock = &self.client.nodes.clock;
+        let mut may_reacquire = true;
         let acquired = loop {
             let started = clock.now();
             let error = match self.acquire(request.clone().into_future()).await {
+                // The lock expired during the lookup, as it does if this process is paused. One
+                // more request is enough, unless `max_hold` is too short for any lookup.
+                Ok(Ok(held)) if may_reacquire && !held.guard().is_valid() => {
+                    may_reacquire = false;
+                    continue;
+                }
                 Ok(acquired) => break acquired,
                 Err(error) => error,
             };
@@ -86,7 +123,10 @@ impl Once {
         };
         let started = clock.now();
         Ok(match acquired {
-            Ok(guard) => Ok((Running { once: self, started, is_reported: false }, guard)),
+            Ok(guard) => {
+                let recording = self.begin_recording();
+                Ok((Running { once: self, started, recording, is_reported: false }, guard))
+            }
             Err(skip) => {
                 self.emit(|resources, label| Event::JobSkipped {
                     resources,
@@ -129,6 +169,11 @@ impl Once {
         }
     }
 
+    fn begin_recording(&self) -> Option<Recording> {
+        let (history, name) = (self.history.as_ref()?, self.spec.keys.resources().names().next()?);
+        Some(history.begin(name, std::process::id(), Some(&self.label), 1, None))
+    }
+
     /// Emits an event that is built from the job's name and run ID.
     fn emit(&self, event: impl FnOnce(Resources, String) -> Event) {
         let event = || event(self.spec.keys.resources().clone(), self.label.clone());
@@ -141,6 +186,7 @@ impl Once {
 pub(crate) struct Running {
     once: Once,
     started: Instant,
+    recording: Option<Recording>,
     is_reported: bool,
 }
 
@@ -154,7 +200,7 @@ impl Running {
         let has_failed = output.is_err();
         let outcome = output.map_or_else(JobOutcome::Failed, JobOutcome::Succeeded);
         if has_failed {
-            self.report_failure();
+            self.report(Ending::Failed(None));
             // Ignore `hold_at_least` so that another client can retry immediately. The job's error
             // matters more to the caller than a failed release.
             let _ = guard.release_now().await;
@@ -162,8 +208,8 @@ impl Running {
         }
         // If the lock expired while the job blocked this thread, another client may already be
         // running the job.
-        guard.check_valid()?;
-        self.report(|resources, label, took| Event::JobSucceeded { resources, label, took });
+        guard.check_valid().inspect_err(|_| self.report(Ending::LockLost))?;
+        self.report(Ending::Succeeded(None));
         tokio::select! {
             biased;
             // This branch is polled first so that the record is queued before the future can be
@@ -176,21 +222,23 @@ impl Running {
         Ok(outcome)
     }
 
-    fn report_failure(&mut self) {
-        self.report(|resources, label, took| Event::JobFailed { resources, label, took });
-    }
-
-    fn report(&mut self, event: fn(Resources, String, Duration) -> Event) {
-        if !std::mem::replace(&mut self.is_reported, true) {
-            let took = self.once.client.nodes.clock.now().saturating_duration_since(self.started);
-            self.once.emit(|resources, label| event(resources, label, took));
+    /// Emits the job's outcome and adds it to the history, unless that has been done already.
+    fn report(&mut self, ending: Ending) {
+        if std::mem::replace(&mut self.is_reported, true) {
+            return;
         }
+        drop(self.recording.take().map(|recording| recording.end(ending)));
+        let took = self.once.client.nodes.clock.now().saturating_duration_since(self.started);
+        self.once.emit(|resources, label| match ending {
+            Ending::Succeeded(_) => Event::JobSucceeded { resources, label, took },
+            _ => Event::JobFailed { resources, label, took },
+        });
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.report_failure();
+        self.report(Ending::Failed(None));
     }
 }
 

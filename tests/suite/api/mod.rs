@@ -3,6 +3,7 @@
 mod blocking;
 mod errors;
 mod formatting;
+mod history;
 mod holders;
 mod in_memory;
 mod lease_transfer;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorlock::{Error, NodeErrorKind, Redlock};
 use quorlock_testkit::Backend;
 use quorlock_testkit::embedded::EmbeddedNode;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{BOUND, pipes, plaintext_cluster, redlock_as, set_user};
 
@@ -88,4 +88,48 @@ async fn g9_a_user_without_permission_for_the_record_fails_before_the_work_start
     assert!(!error.is_worth_retrying(), "{error}");
     let Error::NoQuorum { failures, .. } = error else { panic!("{error}") };
     assert!(failures.iter().all(|failure| failure.kind() == NodeErrorKind::Misconfigured));
+}
+
+#[tokio::test(start_paused = true)]
+async fn g9_a_node_that_is_frozen_from_the_start_delays_a_job_by_two_request_timeouts() {
+    const TIME_LIMIT: Duration = Duration::from_millis(100);
+    let (nodes, _net, builder) = pipes(3);
+    nodes[2].pause();
+    let (redlock, start) = (builder.time_limit(TIME_LIMIT).build().unwrap(), Instant::now());
+    assert!(run(&redlock, "1").await.is_some());
+    assert!((2 * TIME_LIMIT..3 * TIME_LIMIT).contains(&start.elapsed()), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_expires_even_if_lookups_keep_copying_it() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    nodes[0].run(&["SET", "quorlock:done:a 1", "1 7 a", "PX", "5000"]);
+    assert!(run(&redlock, "1").await.is_none());
+    sleep(Duration::from_secs(4)).await;
+    assert_eq!(with_record(&nodes, "1"), "111");
+    for _ in 0..20 {
+        redlock.successes("a", ["1"]).await.unwrap();
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(with_record(&nodes, "1"), "000");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_that_expires_during_the_second_lookup_is_acquired_again() {
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.time_limit(Duration::from_millis(200)).build().unwrap();
+    redlock.connect().await.unwrap();
+    let holder = redlock.lock("a").await.unwrap();
+    // The frozen node makes the lookup under the first lock outlast `max_hold`.
+    let disturb = async {
+        sleep(Duration::from_secs(1)).await;
+        nodes[2].pause();
+        drop(holder);
+        sleep(Duration::from_millis(150)).await;
+        nodes[2].resume();
+    };
+    let job = redlock.lock("a").max_hold(Duration::from_millis(100));
+    let (outcome, ()) = tokio::join!(job.run_once("1", async { Ok::<_, Error>(()) }), disturb);
+    assert!(outcome.unwrap().is_some());
 }

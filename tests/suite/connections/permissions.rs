@@ -19,7 +19,7 @@ const SERVERS: &str = include_str!("../../../docs/servers.md");
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For each permission, the features checked by [`broken_features`] that fail without it.
-const BROKEN_WITHOUT: [(&str, &[&str]); 27] = [
+const BROKEN_WITHOUT: [(&str, &[&str]); 28] = [
     ("+set", &["any lock"]),
     ("+get", &["any lock"]),
     ("+getrange", &[]),
@@ -42,6 +42,7 @@ const BROKEN_WITHOUT: [(&str, &[&str]); 27] = [
     ("+time", &["any lock"]),
     ("+subscribe", &[]),
     ("+publish", &[]),
+    ("+scan", &[]),
     ("+zadd", &[]),
     ("+zrem", &[]),
     ("+zrange", &[]),

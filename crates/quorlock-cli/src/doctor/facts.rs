@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
+use quorlock::seam::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
-use crate::failure::{Failure, without_node};
+use crate::failure::{Failure, is_denied, without_node};
 
 /// The input to the rules.
 #[derive(Clone, Debug)]
@@ -118,6 +119,8 @@ pub(crate) struct Server {
     pub(crate) clock: Option<ClockReading>,
     /// The ACL permissions that the clients' user lacks, in the syntax of `ACL SETUSER`.
     pub(crate) missing_permissions: Vec<String>,
+    /// The missing ACL permissions that only the history of jobs and `quorlock locks` need.
+    pub(crate) missing_history_permissions: Vec<String>,
     /// The error with which the server rejects writes, if it does.
     pub(crate) write_error: Option<String>,
     pub(crate) sample: KeySample,
@@ -303,7 +306,14 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         };
         // Skip the first pattern. It covers the lock keys, which `SET` has already tested.
         let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(check_access)).await;
-        server.missing_permissions.extend(missing.into_iter().flatten());
+        let is_for_history = |pattern: &String| {
+            [HISTORY_PREFIX, JOB_INDEX_PREFIX].iter().any(|it| pattern[1..].starts_with(it))
+        };
+        let (history, others): (Vec<_>, _) =
+            missing.into_iter().flatten().partition(is_for_history);
+        server.missing_permissions.extend::<Vec<_>>(others);
+        server.missing_history_permissions = denied_history_commands(probe, prefix).await;
+        server.missing_history_permissions.extend(history);
     }
     server.info = fields(&probe.script("return redis.call('INFO')").await.unwrap_or_default());
     server.measure(async || probe.script("return redis.call('TIME')").await.ok()).await;
@@ -313,6 +323,30 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         server.sample = KeySample { own: count(own), foreign: count(foreign) };
     }
     Ok(server)
+}
+
+/// Returns the ACL permissions for the commands of the history and of `quorlock locks` that the
+/// user may not run. The commands have no effect, because their key does not exist.
+async fn denied_history_commands(probe: Probe<'_>, prefix: &str) -> Vec<String> {
+    let key = &*format!("{prefix}{}", probe.redlock.id());
+    let commands: [&[&str]; 4] = [
+        &["ZADD", key, "XX", "0", ""],
+        &["ZRANGE", key, "0", "0"],
+        &["ZREM", key, ""],
+        &["ZSCORE", key, ""],
+    ];
+    let mut denied = Vec::new();
+    for command in commands {
+        let reply = probe.redlock.raw_command(probe.node, command).await;
+        if reply.is_err_and(|error| without_node(&error).contains("to run the '")) {
+            denied.push(format!("+{}", command[0].to_lowercase()));
+        }
+    }
+    let scan = probe.script("return redis.pcall('SCAN', '0', 'COUNT', '1').err or ''").await;
+    if scan.is_ok_and(|reply| is_denied(&reply.concat())) {
+        denied.push("+scan".to_owned());
+    }
+    denied
 }
 
 /// Adds the facts that scripts could not read. A failure here does not make the node unusable.

@@ -13,6 +13,7 @@ use quorlock::tools::{Address, MEMBERSHIP_KEY_PREFIX, key_patterns};
 use crate::doctor::facts::{Facts, Node, Server, Status, is_key_denied};
 use crate::doctor::findings::{Problem, Severity};
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
+use crate::failure::is_denied;
 
 /// Reports why a node cannot grant locks. Every such node gets exactly one finding from this rule.
 pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> {
@@ -292,7 +293,7 @@ pub(crate) fn access_denied(message: &str, node: &Node, facts: &Facts) -> Option
         let problem = Problem::new("rights", Severity::Error, what, why, "");
         return Some(with_acl_fix(problem, node, &key_patterns(&facts.prefix)));
     }
-    contains_any(&["NOPERM", "ACL failure in script", "can't run this command"]).then(|| {
+    is_denied(message).then(|| {
         // Some servers, such as Redis 6, do not report which command in a script was denied.
         let fix = "run ACL LOG to see which command was denied, and allow it for the user";
         let what = "denies a command that locks require";
@@ -328,7 +329,8 @@ fn with_acl_fix(problem: Problem, node: &Node, permissions: &[String]) -> Proble
 /// Reports missing ACL permissions that the library's node check does not detect. They are listed
 /// in order of importance, so the first one determines the severity.
 pub(crate) fn missing_permissions(node: &Node, _: &Facts) -> Option<Problem> {
-    let missing = &node.server.as_ref()?.missing_permissions;
+    let server = node.server.as_ref()?;
+    let missing = &server.missing_permissions;
     let (severity, why) = match missing.first()?.as_str() {
         "+set" => (Severity::Error, "No client can acquire a lock on this node."),
         "+pexpire" | "+pttl" => (
@@ -346,7 +348,24 @@ pub(crate) fn missing_permissions(node: &Node, _: &Facts) -> Option<Problem> {
     };
     let what = "is missing ACL permissions that quorlock needs";
     let problem = Problem::new("rights", severity, what, why, "");
-    Some(with_acl_fix(problem, node, missing))
+    let all = [&missing[..], &server.missing_history_permissions].concat();
+    Some(with_acl_fix(problem, node, &all))
+}
+
+/// Reports missing ACL permissions that no lock or job depends on. This is only a note, so that an
+/// ACL that was written for an earlier version does not change the exit status.
+pub(crate) fn missing_history_permissions(node: &Node, _: &Facts) -> Option<Problem> {
+    // If other permissions are missing too, their fix includes these.
+    let server = node.server.as_ref().filter(|server| server.missing_permissions.is_empty())?;
+    let missing = &server.missing_history_permissions;
+    let why = match missing.first()?.as_str() {
+        "+scan" if missing.len() == 1 => "Locks and jobs work, but `quorlock locks` fails.",
+        _ => {
+            "Locks and jobs work, but `quorlock jobs` and `quorlock history` need these permissions."
+        }
+    };
+    let what = "is missing ACL permissions for listing jobs or locks";
+    Some(with_acl_fix(Problem::new("history", Severity::Note, what, why, ""), node, missing))
 }
 
 pub(crate) fn without_password(node: &Node, _: &Facts) -> Option<Problem> {

@@ -11,7 +11,7 @@ use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 18] = [
+const RULES: [Rule; 19] = [
     refusals::cannot_grant_locks,
     refusals::missing_permissions,
     evicts,
@@ -26,6 +26,7 @@ const RULES: [Rule; 18] = [
     has_replicas,
     has_other_data,
     closes_idle_connections,
+    refusals::missing_history_permissions,
     refusals::without_password,
     refusals::unencrypted_password,
     hides_persistence,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use quorlock::{Builder, Error, Event, Guard, LockRequest, NodeError, Observer, Redlock};
+use quorlock::{Builder, Error, Event, Guard, LockRequest, NodeError, Observer, Redlock, Success};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -10,6 +10,7 @@ use crate::config::{Cluster, set_some};
 use crate::failure::{Code, Failure, with_login_advice};
 use crate::run::RunArgs;
 use crate::run::program::program_of;
+use crate::run::shutdown::MIN_VALIDITY;
 use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
@@ -104,36 +105,68 @@ async fn acquire_unless_done(
     wait_for: Option<Duration>,
 ) -> Result<(Guard, Option<u64>), Failure> {
     let start = Instant::now();
-    let find_record = || args.once.success(redlock, &args.names);
-    let done = |success| args.once.done(&success, &args.quoted_names(), &args.command);
     let limit = wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL);
-    let found = timeout(limit, find_record()).await;
+    let found = timeout(limit, find_record(redlock, args)).await;
     // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
     if matches!(found, Ok(Ok(_))) {
         args.once.check_clock(redlock).await?;
     }
     match found {
-        Ok(Ok(Some(success))) => return Err(done(success)),
+        Ok(Ok(Some(success))) => return Err(done(args, &success)),
         Ok(Err(error)) if !error.is_worth_retrying() => return Err(error.into()),
         // If the nodes are unavailable, `acquire` waits for them.
         _ => {}
     }
-    let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
-    let granted = acquire(redlock, args, left).await?;
+    loop {
+        let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
+        let granted = acquire(redlock, args, left).await?;
+        if !args.once.is_set() || check_under_lock(redlock, args, &granted.0).await? {
+            return Ok(granted);
+        }
+    }
+}
+
+/// Fails if the run has a completion record. Returns `false` if the lock was lost during the check,
+/// as it is if this process is paused, so that it must be acquired again.
+async fn check_under_lock(
+    redlock: &Redlock,
+    args: &RunArgs,
+    guard: &Guard,
+) -> Result<bool, Failure> {
+    let validity = guard.valid_for();
     loop {
         // The nodes may have been unavailable until now, so check the clock again.
-        let (found, clock) = tokio::join!(biased; find_record(), args.once.check_clock(redlock));
+        let (found, clock) =
+            tokio::join!(biased; find_record(redlock, args), args.once.check_clock(redlock));
         clock?;
         match found {
-            Ok(Some(success)) => return Err(done(success)),
-            Ok(None) => return Ok(granted),
+            Ok(Some(success)) => return Err(done(args, &success)),
+            // After a shorter pause, too little validity may be left to start the command. A TTL
+            // that is too short in itself is reported when the command is about to start.
+            Ok(None) if validity >= MIN_VALIDITY && guard.valid_for() < validity / 2 => {
+                return Ok(guard.extend().await.is_ok());
+            }
+            Ok(None) => return Ok(true),
             // The lock stays valid as long as a quorum replies occasionally, so keep trying.
-            Err(error) if error.is_worth_retrying() && granted.0.is_valid() => {
+            Err(error) if error.is_worth_retrying() && guard.is_valid() => {
                 sleep(RECORD_POLL_INTERVAL).await;
+            }
+            Err(error) if error.is_worth_retrying() && validity >= MIN_VALIDITY => {
+                return Ok(false);
             }
             Err(error) => return Err(error.into()),
         }
     }
+}
+
+/// Returns the run's completion record, unless `--force` overrides it. The lookup is made in either
+/// case, because it also validates the run ID.
+async fn find_record(redlock: &Redlock, args: &RunArgs) -> Result<Option<Success>, Error> {
+    Ok(args.once.success(redlock, &args.names).await?.filter(|_| !args.force))
+}
+
+fn done(args: &RunArgs, success: &Success) -> Failure {
+    args.once.done(success, &args.quoted_names(), &args.command, args.verbose)
 }
 
 async fn acquire(

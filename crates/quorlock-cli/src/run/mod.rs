@@ -16,9 +16,10 @@
 //!
 //! `shutdown.rs` decides when processes must be terminated.
 
-mod clock;
 #[cfg(unix)]
 mod command;
+#[cfg(unix)]
+mod journal;
 #[cfg(unix)]
 mod launcher;
 #[cfg(unix)]
@@ -48,7 +49,7 @@ pub(crate) use self::once::{OnceArgs, time_of, when_and_where};
 use crate::config::{ClusterArgs, duration};
 use crate::failure::Code;
 use crate::help;
-use crate::nodes::WaitArgs;
+use crate::nodes::{WaitArgs, slot_name};
 use crate::print::say;
 
 /// The default `--wait-for-nodes` of a run-once job. It is long because such a job can safely start
@@ -65,6 +66,20 @@ const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) once: OnceArgs,
+    /// Run the command even if this run has already succeeded
+    ///
+    /// Use this by hand, with --once or --schedule, to repeat a run. In a crontab, it would make
+    /// every host run the job. The run still counts as done if the repetition fails.
+    #[arg(long)]
+    pub(crate) force: bool,
+    /// Treat these exit statuses of the command as success, and exit with status 0 for them
+    ///
+    /// CODES is a comma-separated list, such as 24 for rsync's "some files vanished".
+    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    pub(crate) success_codes: Vec<u8>,
+    /// Print a message when the command is started, skipped, taken over from another host, or finished
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
     #[command(flatten)]
     pub(crate) wait: WaitArgs,
     /// Wait up to DURATION for a quorum of nodes, even with --no-wait [default: 10m with --once or
@@ -130,30 +145,44 @@ impl RunArgs {
             let message = "--at-most greater than 1 cannot be used with --once or --schedule";
             return Err(message.to_owned());
         }
+        if self.force && !self.once.is_set() {
+            return Err("--force repeats a run, so it requires --once or --schedule".to_owned());
+        }
+        // Existing crontabs may use such a name, so it is an error only with a newer option.
+        for name in self.names.iter().filter(|name| name.contains(char::is_control)) {
+            let problem = format!("the lock name `{name}` contains a control character");
+            if self.once.has_schedule_option() {
+                return Err(problem + "; choose a name without one");
+            }
+            say(problem + ", so `quorlock jobs` will not list it");
+        }
         self.once.check()
     }
 
     /// Returns the alternative locks that `--at-most` allows, each as a list of names.
     pub(crate) fn locks(&self) -> Vec<Vec<String>> {
-        let name = |name: &String, number| match number {
-            1 => name.clone(),
-            _ => format!("{name}#{number}"),
-        };
-        let lock = |number| self.names.iter().map(|it| name(it, number)).collect();
+        let lock = |slot| self.names.iter().map(|name| slot_name(name, slot)).collect();
         (1..=self.at_most).map(lock).collect()
     }
 
-    /// Replaces `names` with the names of the alternative that was acquired.
-    pub(crate) fn set_held_lock(&mut self, held: &Resources) {
-        let is_held = |names: &Vec<String>| Resources::from(names.as_slice()) == *held;
-        if let Some(names) = self.locks().into_iter().find(is_held) {
-            self.names = names;
-        }
+    /// Returns the number and the names of the alternative that was acquired.
+    pub(crate) fn slot_of(&self, held: &Resources) -> (u8, Vec<String>) {
+        let is_held = |(_, names): &(u8, Vec<String>)| Resources::from(names.as_slice()) == *held;
+        (1..=self.at_most)
+            .zip(self.locks())
+            .find(is_held)
+            .unwrap_or_else(|| (1, self.names.clone()))
     }
 
     /// Returns how long to wait for a quorum of nodes, or `None` if no separate timeout applies.
     pub(crate) fn wait_for_nodes(&self) -> Option<Duration> {
         self.wait_for_nodes.or_else(|| self.once.is_set().then_some(ONCE_NODE_TIMEOUT))
+    }
+
+    /// Formats the lock names and the run ID as the start of a message.
+    pub(crate) fn subject(&self) -> String {
+        let run = self.once.label().map(|run| format!(" for `{run}`"));
+        self.quoted_names() + &run.unwrap_or_default()
     }
 
     /// Formats the lock names for use in a message.

@@ -7,13 +7,15 @@ use std::time::Duration;
 use clap::Args;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
+use quorlock::seam::history::{MAX_PLAN_BYTES, Plan};
 use quorlock::{Error, Guard, Redlock, Success};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::clock;
 use crate::failure::{Code, Failure};
+use crate::history::show::local_zone;
 use crate::print::{is_stderr_watched, say};
-use crate::run::clock;
 use crate::run::program::{is_same_job, script_of};
 use crate::schedule::{DATE_RECORD_DAYS, Expression, Run, Schedule, Start, zone};
 
@@ -28,7 +30,7 @@ const SCRIPT_NOTE: &str = "script";
 /// How often an early start reads the clock, which may be adjusted while it sleeps.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Args, Debug, Deserialize, Serialize)]
+#[derive(Args, Debug, Default, Deserialize, Serialize)]
 pub(crate) struct OnceArgs {
     /// Skip the command if it has already succeeded for LABEL on any host
     ///
@@ -36,9 +38,9 @@ pub(crate) struct OnceArgs {
     /// `quorlock run` does nothing and exits with status 0. If it has not, `quorlock status` exits
     /// with status 1.
     ///
-    /// A run succeeds if the command exits with status 0, was not interrupted by a signal, and held
-    /// the lock throughout. Otherwise, the next host retries it. The nodes keep the completion
-    /// record for 35 days. Never reuse a LABEL.
+    /// A run succeeds if the command exits with status 0 (see --success-codes), was not interrupted
+    /// by a signal, and held the lock throughout. Otherwise, the next host retries it. The nodes
+    /// keep the completion record for 35 days. Never reuse a LABEL.
     #[arg(long, value_name = "LABEL", value_parser = label, requires = "names")]
     once: Option<String>,
     /// Skip the command if its most recent scheduled run has already succeeded on any host
@@ -65,6 +67,10 @@ pub(crate) struct OnceArgs {
     #[arg(skip)]
     #[serde(skip)]
     run: Option<Run>,
+    /// The name under which the history stores the schedule's time zone.
+    #[arg(skip)]
+    #[serde(skip)]
+    zone_name: Option<String>,
 }
 
 impl OnceArgs {
@@ -83,16 +89,41 @@ impl OnceArgs {
         self.run.as_ref().map(|run| run.at)
     }
 
+    /// Returns what the history needs in order to tell when the job's other runs are due.
+    pub(crate) fn plan(&self) -> Option<Plan> {
+        let (run, zone) = (self.run.as_ref()?, self.zone_name.clone()?);
+        let schedule = self.schedule.as_ref()?.split_whitespace().collect::<Vec<_>>().join(" ");
+        let (due, next) = (run.at.as_second(), run.next.as_second());
+        (schedule.len() + zone.len() <= MAX_PLAN_BYTES).then_some(Plan {
+            schedule,
+            zone,
+            due,
+            next,
+        })
+    }
+
+    /// Returns whether the job's schedule was given as `--schedule`, and not by its older name.
+    pub(crate) fn has_schedule_option(&self) -> bool {
+        let mut options = std::env::args_os().take_while(|word| word != "--");
+        self.schedule.is_some()
+            && !options.any(|it| it.as_encoded_bytes().starts_with(b"--once-since"))
+    }
+
     /// Rejects an unknown time zone, and warns about a doubtful one.
     pub(crate) fn check(&self) -> Result<(), String> {
         self.resolve()?.and_then(|(_, warning)| warning).into_iter().for_each(say);
         Ok(())
     }
 
-    /// Chooses the scheduled run. If this start is early, first sleeps until that run is due.
-    pub(crate) async fn wait_until_due(&mut self) -> Result<(), String> {
+    /// Chooses the scheduled run. If this start is early, first sleeps until that run is due,
+    /// unless `is_forced` asks to repeat the latest run.
+    pub(crate) async fn wait_until_due(&mut self, is_forced: bool) -> Result<(), String> {
         let Some((schedule, _)) = self.resolve()? else { return Ok(()) };
         let mut should_report = is_stderr_watched();
+        self.zone_name = schedule.zone_name(Timestamp::now());
+        if is_forced {
+            self.run = Some(schedule.latest(Timestamp::now())?);
+        }
         while self.run.is_none() {
             let now = Timestamp::now();
             match schedule.start(now)? {
@@ -183,7 +214,13 @@ impl OnceArgs {
 
     /// Returns the outcome for a run that already has a completion record. `names` is the quoted
     /// lock name.
-    pub(crate) fn done(&self, success: &Success, names: &str, command: &[OsString]) -> Failure {
+    pub(crate) fn done(
+        &self,
+        success: &Success,
+        names: &str,
+        command: &[OsString],
+        is_verbose: bool,
+    ) -> Failure {
         let text = format!("{names} already succeeded for `{}`", success.label);
         let script = success.notes.get(SCRIPT_NOTE).map(String::as_str);
         if let Some(program) = &success.program
@@ -196,6 +233,13 @@ impl OnceArgs {
         }
         match self.other_time(success) {
             Some(why) => Failure::from(format!("{text}, but {why}")),
+            None if is_verbose => {
+                let (run, when) = (&success.label, when_and_where(success));
+                Failure::new(
+                    Code::Success,
+                    format!("{names} for `{run}`: skipped: it already succeeded{when}"),
+                )
+            }
             None if is_stderr_watched() => {
                 Failure::new(Code::Success, text + &when_and_where(success))
             }
@@ -257,10 +301,6 @@ fn last_dates() -> Vec<String> {
     let newest = newest.max(Timestamp::now().to_zoned_datetime(local_zone()).date());
     let back = std::iter::successors(Some(newest), |date| date.yesterday().ok());
     back.take(DATE_RECORD_DAYS as usize + 2).map(|date| date.to_string()).collect()
-}
-
-fn local_zone() -> TimeZone {
-    zone::system().map_or(TimeZone::UTC, |(zone, _)| zone)
 }
 
 #[cfg(test)]

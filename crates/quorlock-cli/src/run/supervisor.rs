@@ -9,7 +9,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use quorlock::seam::history::Ending;
 use quorlock::{Guard, Redlock};
+use rustix::process::Signal;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -18,10 +20,11 @@ use crate::failure::{Code, Failure, describe};
 use crate::nodes::{CLOSE_TIMEOUT, with_progress};
 use crate::print::{say, set_format};
 use crate::run::command::Children;
+use crate::run::journal::Journal;
 use crate::run::link::{Link, Outcome, Report, receive_descriptors};
 use crate::run::listener::Listener;
 use crate::run::lock::{EventWatcher, Lock, handle};
-use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE};
+use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE, ShutdownState};
 use crate::run::{RunArgs, watch};
 use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
 use crate::unix::system::Signals;
@@ -122,8 +125,7 @@ impl Supervisor {
             }
             (lock, children) = async { tokio::join!(acquired, prepared) } => match lock {
                 Ok(lock) => self.run_under(&redlock, lock, children, stdin).await,
-                // Print nothing, because cron would email the output.
-                Err(failure) if failure.is(Code::Held) => Outcome::Exit(self.args.busy_code),
+                Err(failure) if failure.is(Code::Held) => report_held(&self.args),
                 Err(failure) => report_failure(failure),
             },
             () = self.args.once.is_late() => report_too_late(&self.args),
@@ -139,7 +141,7 @@ impl Supervisor {
     async fn wait_until_due(&mut self) -> Option<Outcome> {
         tokio::select! {
             biased;
-            due = self.args.once.wait_until_due() => due.err().map(report_failure),
+            due = self.args.once.wait_until_due(self.args.force) => due.err().map(report_failure),
             outcome = self.listener.cancelled() => Some(outcome),
         }
     }
@@ -152,7 +154,9 @@ impl Supervisor {
         children: io::Result<Children>,
         stdin: OwnedFd,
     ) -> Outcome {
-        self.args.set_held_lock(lock.guard.resources());
+        let (slot, names) = self.args.slot_of(lock.guard.resources());
+        let mut journal = Journal::begin(redlock, &self.args, slot);
+        self.args.names = names;
         // If the command fails, other hosts are kept out until this time.
         let until =
             Instant::now() + self.args.hold_at_least.unwrap_or_default().min(HOLD_AFTER_FAILURE);
@@ -166,7 +170,23 @@ impl Supervisor {
         // Daemons started by the command may still be running. Tell them that the lock is no longer
         // held.
         let _ = lock.valid_until.write(Duration::ZERO);
-        match run.map(|shutdown| shutdown.outcome()) {
+        let (run, ending) = judge(run, &self.args.success_codes, lock.guard.is_valid());
+        journal.end(ending);
+        let outcome = self.finish(redlock, lock, run, until).await;
+        journal.close().await;
+        outcome
+    }
+
+    /// Records a success or reports a termination, and releases the lock. After a failure, the lock
+    /// is held until `until`.
+    async fn finish(
+        &mut self,
+        redlock: &Redlock,
+        lock: Lock,
+        run: RunResult,
+        until: Instant,
+    ) -> Outcome {
+        match run {
             Ok(Ok(exit @ (CommandExit::Exited(1..) | CommandExit::Killed(_))))
                 if Instant::now() < until && lock.guard.is_valid() =>
             {
@@ -221,6 +241,40 @@ impl Supervisor {
     }
 }
 
+/// How the command exited, why it was terminated, or why it could not be started.
+type RunResult = io::Result<Result<CommandExit, Cause>>;
+
+/// Applies `--success-codes`, and returns the result together with its entry in the history.
+fn judge(
+    run: io::Result<ShutdownState>,
+    success_codes: &[u8],
+    is_held: bool,
+) -> (RunResult, Ending) {
+    let mut status = 0;
+    let run = run.map(|mut shutdown| {
+        if let Some(CommandExit::Exited(code)) = &mut shutdown.command
+            && success_codes.contains(code)
+        {
+            status = std::mem::take(code);
+        }
+        shutdown.outcome()
+    });
+    let ending = match run {
+        Ok(Ok(CommandExit::Exited(_))) if !is_held => Ending::LockLost,
+        Ok(Ok(CommandExit::Exited(0))) => Ending::Succeeded(Some(status)),
+        Ok(Ok(CommandExit::Exited(code))) => Ending::Failed(Some(code)),
+        Ok(Ok(CommandExit::Killed(signal))) => Ending::Killed(signal),
+        Ok(Ok(CommandExit::NeverRan(code))) => Ending::NotStarted(code),
+        Ok(Err(Cause::Lost(_))) => Ending::LockLost,
+        Ok(Err(Cause::HeldTooLong)) => Ending::TimedOut,
+        // SIGKILL is the only signal that the launcher cannot forward.
+        Ok(Err(Cause::LauncherGone)) => Ending::Killed(Signal::KILL.as_raw()),
+        Ok(Err(Cause::LeftBehind)) => Ending::Failed(None),
+        Err(_) => Ending::NotStarted(Code::Misuse as u8),
+    };
+    (run, ending)
+}
+
 /// Makes the lock expire at `until` instead of at the end of `--hold-at-least`.
 ///
 /// The lock is left to expire on the nodes. This process cannot stay behind to release it later: in
@@ -258,6 +312,15 @@ impl From<CommandExit> for Outcome {
             CommandExit::Killed(signal) => Self::Killed(signal),
         }
     }
+}
+
+/// Reports that another client holds the lock, but only with `--verbose`, because cron would email
+/// the output.
+fn report_held(args: &RunArgs) -> Outcome {
+    if args.verbose {
+        say(format_args!("{}: skipped: another client holds the lock", args.subject()));
+    }
+    Outcome::Exit(args.busy_code)
 }
 
 /// Reports that the lock was not acquired before the next scheduled run is due.

@@ -14,6 +14,7 @@ use croner::{Cron, JobType};
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
+use quorlock::seam::history::Plan;
 
 pub(crate) use self::syntax::Expression;
 
@@ -63,6 +64,23 @@ pub(crate) enum Start {
 impl Schedule {
     pub(crate) fn new(expression: &Expression, zone: TimeZone) -> Self {
         Self { cron: expression.cron.clone(), zone, daily_time: expression.daily_time.clone() }
+    }
+
+    /// Restores a schedule that an attempt has stored in the history.
+    pub(crate) fn of_plan(plan: &Plan) -> Result<Self, String> {
+        Ok(Self::new(&Expression::parse(&plan.schedule)?, zone::restore(&plan.zone)?))
+    }
+
+    /// Returns a name from which another host can restore the time zone, if there is one.
+    pub(crate) fn zone_name(&self, now: Timestamp) -> Option<String> {
+        zone::portable_name(&self.zone, now)
+    }
+
+    /// Returns whether this schedule has a run with the ID of `other`, which is a run of another
+    /// schedule.
+    pub(crate) fn has(&self, other: &Run) -> bool {
+        let Ok(run) = self.latest(other.at) else { return false };
+        run.id == other.id || self.latest(run.next).is_ok_and(|next| next.id == other.id)
     }
 
     /// Decides what a host that starts at `now` does.

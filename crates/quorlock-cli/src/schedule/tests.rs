@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 
 use jiff::civil::{Date, date};
+use quorlock::seam::history::{Attempts, Ending};
 
 use super::*;
+use crate::history::timeline::tests::attempt;
+use crate::history::timeline::{Evidence, State};
 
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
 
@@ -166,12 +169,14 @@ fn simulate_year(zone_name: &str) {
     let cases = FIXED.map(|case| (case, true)).into_iter();
     for (case, is_fixed) in cases.chain(INTERVALS.map(|case| (case, false))) {
         let (schedule, mut ids) = (schedule(case.0, zone_name), BTreeSet::new());
-        for (index, pair) in cron_starts(case, is_fixed, &zone).windows(2).enumerate() {
+        let (starts, mut runs) = (cron_starts(case, is_fixed, &zone), Vec::new());
+        for (index, pair) in starts.windows(2).enumerate() {
             let (at, next) = (pair[0], pair[1]);
             let start = |now| schedule.start(now).unwrap();
             let Start::Due(run) = start(at) else { panic!("{} is not due at {at}", case.0) };
             assert_eq!((run.at, run.next), (at, next), "{}", case.0);
             assert!(ids.insert(run.id.clone()), "{} repeats the run ID {}", case.0, run.id);
+            runs.push(run.clone());
             let is_near = |change: &Timestamp| at.duration_since(*change).abs().as_hours() < 26;
             if index % 97 != 0 && !changes.iter().any(is_near) {
                 continue;
@@ -185,6 +190,36 @@ fn simulate_year(zone_name: &str) {
                 assert_eq!(start(now), Start::Early(next), "{} at {now}", case.0);
             }
         }
+        check_reports(case.0, zone_name, &runs, &changes);
+    }
+}
+
+/// Leaves some of `runs` unstarted, and checks that the history reports exactly those as missed.
+/// Like an operator, it reads the history often enough that nothing is trimmed in between.
+fn check_reports(text: &str, zone: &str, runs: &[Run], changes: &[Timestamp]) {
+    // Each period begins with a run that is started, because a history begins with an attempt.
+    for first in (0..runs.len() - 1).step_by(40) {
+        let period = &runs[first..runs.len().min(first + 41)];
+        let (mut recent, mut expected) = (Vec::new(), Vec::new());
+        for (index, run) in period.iter().enumerate() {
+            let is_near = |change: &Timestamp| (run.at..=run.next).contains(change);
+            if index > 0 && (index % 11 >= 9 || index == 40 || changes.iter().any(is_near)) {
+                expected.push((Some(run.id.clone()), State::Missed));
+                continue;
+            }
+            // Some runs start late, and some fail before a retry succeeds.
+            let late = run.at + run.next.duration_since(run.at) / 2 * i32::from(index % 3 == 0);
+            let failures = (index % 4 == 1).then_some(Ending::Failed(Some(1)));
+            for ending in failures.into_iter().chain([Ending::Succeeded(Some(0))]) {
+                recent.push(attempt(text, zone, run, late, Some(ending)));
+                expected.push((Some(run.id.clone()), State::Ended(ending)));
+            }
+        }
+        let now = period[period.len() - 1].next - SECOND;
+        let evidence = Evidence::new(Attempts { recent, ..Attempts::default() }, None, "a", now);
+        let rows = evidence.timeline(Some(&[]), Duration::ZERO).rows;
+        let found: Vec<_> = rows.into_iter().map(|row| (row.run, row.state)).collect();
+        assert_eq!(found, expected, "{text}");
     }
 }
 

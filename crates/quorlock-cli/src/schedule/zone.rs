@@ -1,5 +1,6 @@
 //! Chooses the time zone of a schedule.
 
+use std::iter::once_with;
 use std::path::Path;
 use std::{env, fs};
 
@@ -22,10 +23,7 @@ pub(crate) fn choose(option: Option<&str>, expression: &Expression) -> Result<Ch
         return system();
     };
     let name = name.to_string_lossy();
-    // cron passes the value to the C library, which also accepts `:UTC` and `JST-9`.
-    let zone = named(name.trim_start_matches(':'))
-        .or_else(|error| TimeZone::posix(&name).map_err(|_| error))
-        .map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
+    let zone = restore(&name).map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
     let is_same = system().is_ok_and(|(system, _)| agree(&zone, &system, Timestamp::now()));
     let warning = format!(
         "the schedule uses CRON_TZ={name}, which differs from the system's time zone, but Debian's and Ubuntu's cron ignore CRON_TZ; set --timezone to the zone that your cron uses"
@@ -39,6 +37,32 @@ pub(crate) fn named(name: &str) -> Result<TimeZone, String> {
     zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         format!("unknown time zone {name:?}: expected a name such as UTC or Europe/Berlin")
     })
+}
+
+/// Looks up a zone as the C library does, which also accepts `:UTC` and rules such as `JST-9`.
+pub(crate) fn restore(name: &str) -> Result<TimeZone, String> {
+    named(name.trim_start_matches(':')).or_else(|error| TimeZone::posix(name).map_err(|_| error))
+}
+
+/// Returns a name or rule that [`restore`] turns into a zone like `zone` on any host.
+///
+/// The system's zone may have no name. Its file then still ends with a line that contains its
+/// current rule.
+pub(super) fn portable_name(zone: &TimeZone, now: Timestamp) -> Option<String> {
+    let variable = |name| env::var(name).ok();
+    let link = || {
+        let target = fs::read_link(LOCALTIME).ok()?;
+        Some(target.to_str()?.split_once("zoneinfo/")?.1.to_owned())
+    };
+    let rule = || {
+        let path = variable("TZ").unwrap_or_else(|| LOCALTIME.to_owned());
+        let data = fs::read(path.trim_start_matches(':')).ok()?;
+        Some(str::from_utf8(data.rsplit(|byte| *byte == b'\n').nth(1)?).ok()?.to_owned())
+    };
+    let is_same = |name: &String| restore(name).is_ok_and(|other| agree(zone, &other, now));
+    let names = [zone.iana_name().map(str::to_owned), variable("CRON_TZ"), variable("TZ")];
+    let names = names.into_iter().chain(once_with(link)).chain(once_with(rule));
+    names.flatten().find(is_same)
 }
 
 /// Returns the system's time zone.
@@ -86,6 +110,18 @@ mod tests {
         let winter = "2027-01-01T00:00Z".parse().unwrap();
         let agrees = |name| agree(&named(name).unwrap(), &TimeZone::UTC, winter);
         assert_eq!([agrees("Etc/UTC"), agrees("Europe/London")], [true, false]);
+    }
+
+    #[test]
+    fn a_zone_is_stored_under_a_name_that_restores_it() {
+        let now = Timestamp::now();
+        assert_eq!(
+            portable_name(&named("Asia/Tokyo").unwrap(), now).as_deref(),
+            Some("Asia/Tokyo")
+        );
+        let (system, _) = system().unwrap();
+        assert!(agree(&restore(&portable_name(&system, now).unwrap()).unwrap(), &system, now));
+        assert_eq!(portable_name(&restore("XXX1:23").unwrap(), now), None);
     }
 
     #[cfg(unix)]

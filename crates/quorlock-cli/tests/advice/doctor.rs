@@ -73,7 +73,7 @@ fn the_fix_is_conditional_for_a_user_that_cannot_sample_keys() {
     let Some(server) = Server::start("maxmemory 100mb\nmaxmemory-policy volatile-lru") else {
         return;
     };
-    let user = format!("ACL SETUSER locks on >secret {}", quorlock_testkit::rights());
+    let user = format!("ACL SETUSER locks on >secret {} -scan", quorlock_testkit::rights());
     server.run(&user.split(' ').collect::<Vec<_>>());
     let fix = || {
         let report = report(&mut quorlock(&server.url().replace("//", "//locks:secret@"), &[]));

@@ -5,13 +5,7 @@ use std::process::Command;
 use jiff::{SignedDuration, Timestamp};
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, text};
-
-/// Returns a `TZ` value in which the local time at `at` is the full hour `hour`.
-fn zone_with(hour: i64, at: Timestamp) -> String {
-    let west = (at.as_second() - hour * 3_600).rem_euclid(86_400);
-    format!("XXX{}:{:02}:{:02}", west / 3_600, west / 60 % 60, west % 60)
-}
+use crate::support::{Nodes, Started, text, zone_with};
 
 /// Returns the time `seconds` from now, in whole seconds.
 fn from_now(seconds: i64) -> Timestamp {
@@ -92,7 +86,9 @@ fn the_time_zone_comes_from_the_option_the_expression_or_cron_tz() {
     let nodes = Nodes::shared();
     // Runs once a year, so the scheduled instant shows the zone's offset.
     let run = |name, prefix: &str, options: &[&str]| {
-        let schedule = format!("{prefix}0 12 1 1 *");
+        // Use a date in another month, so that the start is never early.
+        let schedule = from_now(-40 * 86_400).strftime("0 12 1 %m *").to_string();
+        let schedule = format!("{prefix}{schedule}");
         let mut run = nodes.run(["--schedule", &schedule, name]);
         run.args(options).args(["--", "printenv", "QUORLOCK_SCHEDULED_AT"]);
         finish(run.env("TZ", "UTC").env("CRON_TZ", "Etc/GMT-1"))

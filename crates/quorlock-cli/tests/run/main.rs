@@ -7,6 +7,8 @@ mod at_most;
 mod cron;
 mod due;
 mod exit_codes;
+mod history;
+mod history_cost;
 mod inherited;
 mod loss;
 mod messages;

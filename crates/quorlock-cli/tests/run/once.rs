@@ -4,9 +4,10 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use jiff::Timestamp;
 use rustix::process::Signal;
 
-use crate::support::{Nodes, Started, text, with_default_signals};
+use crate::support::{Nodes, Started, text, until, with_default_signals};
 
 /// Runs `quorlock run OPTIONS -- sh -c SCRIPT` and returns its exit code and output.
 fn run_script(nodes: &Nodes, options: &str, script: &str) -> (Option<i32>, String) {
@@ -125,9 +126,14 @@ fn a_different_program_with_the_same_lock_name_is_rejected() {
 #[test]
 fn a_scheduled_job_uses_the_local_date_as_its_run_id() {
     let nodes = Nodes::shared();
+    let now = Timestamp::now();
     let run = |zone: &str| {
-        let mut command =
-            nodes.script("--once-since 00:00 planned", "echo $QUORLOCK_ONCE; date +%F");
+        // The run is due in the current minute, so that the start is never early.
+        let time = now
+            .in_tz(zone)
+            .map_or_else(|_| "00:00".into(), |now| now.strftime("%H:%M").to_string());
+        let script = "echo $QUORLOCK_ONCE; date -d $QUORLOCK_SCHEDULED_AT +%F";
+        let mut command = nodes.script(&format!("--once-since {time} planned"), script);
         let output = command.env("TZ", zone).output().unwrap();
         (output.status.code(), text(&output))
     };
@@ -158,6 +164,29 @@ fn the_wait_for_a_stuck_job_ends_five_minutes_before_the_next_run() {
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(75), "{printed}");
     assert!(printed.contains("the holder may be stuck"), "{printed}");
+}
+
+#[test]
+fn a_host_that_is_paused_during_the_second_lookup_acquires_the_lock_again() {
+    let nodes = Nodes::start();
+    let mut holder = Started::new(nodes.script("a", "echo; read line").stdin(Stdio::piped()));
+    holder.line();
+    let mut job = nodes.script("--ttl 3s --once 1 a", "echo ran");
+    let mut job = Started::new(job.env("QUORLOCK_TIME_LIMIT", "1s"));
+    let supervisor = job.process().child();
+    sleep(Duration::from_millis(500));
+    // The frozen node makes the lookup last for a request timeout.
+    nodes.freeze_only(&[4]);
+    holder.process().signal(Signal::TERM);
+    holder.wait();
+    let has_lock = || nodes.first_value("a").is_some().then_some(());
+    until("the job has the lock", has_lock);
+    sleep(Duration::from_millis(100));
+    supervisor.signal(Signal::STOP);
+    nodes.freeze_only(&[]);
+    until("the lock has expired", || has_lock().is_none().then_some(()));
+    supervisor.signal(Signal::CONT);
+    assert_eq!((job.wait().code(), job.line()), (Some(0), "ran".to_owned()));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Runs the cron, systemd and Kubernetes examples in `docs/scheduling.md`.
 
+use jiff::Timestamp;
+
 use crate::support::{Nodes, text};
 
 const MANUAL: &str = include_str!("../../../../docs/scheduling.md");
@@ -28,7 +30,12 @@ fn each_documented_job_runs_once_when_two_hosts_start_it() {
     for (index, command) in MANUAL.lines().filter_map(command).enumerate() {
         let Some((_, run)) = command.split_once("quorlock run ") else { continue };
         let (options, _program) = run.split_once(" -- ").unwrap();
-        let script = format!("\"$QUORLOCK\" run {options}-{index} -- echo ran");
+        // Move the examples' time to this hour, because a start just before it would sleep.
+        let hour = Timestamp::now().strftime("%H").to_string();
+        let options = options
+            .replace("\"0 2 ", &format!("\"0 {hour} "))
+            .replace("02:00", &format!("{hour}:00"));
+        let script = format!("TZ=UTC \"$QUORLOCK\" run {options}-{index} -- echo ran");
         let start = || text(&nodes.shell(&script).output().unwrap());
         assert_eq!([start(), start()], ["ran\n", ""], "{command}");
         count += 1;

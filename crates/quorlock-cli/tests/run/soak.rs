@@ -23,10 +23,17 @@ fn the_memory_of_the_nodes_returns_to_a_constant() {
         return eprintln!("skipped: embedded nodes do not report their memory");
     }
     // The first rounds load the scripts and size the server's tables.
-    (0..2).for_each(|number| round(&nodes, number));
+    let run_and_forget = |number| {
+        round(&nodes, number);
+        // The history is meant to stay. It has its own bounds, which a short test does not reach.
+        for name in ["soak", &format!("soak-{number}")] {
+            assert!(nodes.quorlock(["history", "--forget", name]).status().unwrap().success());
+        }
+    };
+    (0..2).for_each(run_and_forget);
     let counts = || COUNTS.map(|field| nodes.info(field)).concat();
     let (counts_before, memory) = (counts(), used_memory(&nodes));
-    (2..2 + rounds(6)).for_each(|number| round(&nodes, number));
+    (2..2 + rounds(6)).for_each(run_and_forget);
     let counts = counts();
     let has_grown = counts.iter().zip(&counts_before).any(|(now, then)| now > then);
     assert!(!has_grown, "{COUNTS:?} of each node went from {counts_before:?} to {counts:?}");

@@ -36,8 +36,8 @@ fn status_shows_the_latest_success_as_text_and_all_successes_as_json() {
 
 #[test]
 fn status_exits_with_1_and_a_message_if_the_run_has_not_succeeded() {
-    let nodes = Nodes::shared();
-    for (option, value) in [("--once", "v7"), ("--once-since", "00:00")] {
+    let (nodes, now) = (Nodes::shared(), jiff::Timestamp::now().strftime("%H:%M UTC").to_string());
+    for (option, value) in [("--once", "v7"), ("--once-since", &*now)] {
         let name = &format!("job{option}");
         let status = || exit_code_and_output(&mut nodes.quorlock(["status", option, value, name]));
         let (code, printed) = status();

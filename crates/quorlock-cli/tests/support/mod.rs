@@ -1,11 +1,13 @@
 //! Provides helpers for the CLI's tests, which start nodes, run the binary and inspect processes.
 
 use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use quorlock_testkit::embedded::ClockJump;
 use quorlock_testkit::{Backend, Cluster};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -25,7 +27,7 @@ pub(crate) const DETACH: &str = if cfg!(linux) { "setsid" } else { "env" };
 pub(crate) const BARE: &str =
     if cfg!(linux) { "env -i" } else { "env -i QUORLOCK_KEEPERS=$QUORLOCK_KEEPERS" };
 
-/// Five bootstrapped nodes, using the backend that `QUORLOCK_BACKEND` selects.
+/// Bootstrapped nodes, using the backend that `QUORLOCK_BACKEND` selects.
 pub(crate) struct Nodes {
     cluster: Cluster,
     /// The runtime that serves embedded nodes while a test is blocked on a process.
@@ -35,10 +37,15 @@ pub(crate) struct Nodes {
 impl Nodes {
     /// Starts dedicated nodes for a test that injects faults.
     pub(crate) fn start() -> Self {
+        Self::with(5, "")
+    }
+
+    /// Starts `count` dedicated nodes, and bootstraps them for `prefix`.
+    pub(crate) fn with(count: usize, prefix: &str) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let cluster = runtime.block_on(async {
-            let cluster = Cluster::start(5).await.unwrap();
-            cluster.bootstrap("", MAX_TTL).await.unwrap();
+            let cluster = Cluster::start(count).await.unwrap();
+            cluster.bootstrap(prefix, MAX_TTL).await.unwrap();
             cluster
         });
         Self { cluster, runtime }
@@ -59,6 +66,38 @@ impl Nodes {
     /// Returns the value for `QUORLOCK_NODES`.
     pub(crate) fn urls(&self) -> String {
         self.cluster.urls().join(",")
+    }
+
+    /// Returns the address of the first node.
+    pub(crate) fn first_address(&self) -> SocketAddr {
+        self.cluster.node(0).addr()
+    }
+
+    /// Adds ACL rules to the user `other`, and returns its value for `QUORLOCK_NODES`. Returns `None`
+    /// unless the nodes are real servers without TLS.
+    pub(crate) fn urls_for_user(&self, rules: &str) -> Option<String> {
+        if self.are_embedded() || self.urls().starts_with("rediss") {
+            return None;
+        }
+        let user = ["ACL", "SETUSER", "other", "on", ">secret"].into_iter();
+        self.query(&user.chain(rules.split_whitespace()).collect::<Vec<_>>());
+        let url = |node: &quorlock_testkit::Node| format!("redis://other:secret@{}", node.addr());
+        Some(self.cluster.nodes().iter().map(url).collect::<Vec<_>>().join(","))
+    }
+
+    /// Sends a command to every node, and returns the replies.
+    pub(crate) fn query(&self, command: &[&str]) -> Vec<redis::Value> {
+        let nodes = self.cluster.nodes().iter();
+        nodes.map(|node| self.runtime.block_on(node.command(command)).unwrap()).collect()
+    }
+
+    /// Stores `entries`, oldest first, as the history of the job `name`.
+    pub(crate) fn add_history(&self, name: &str, entries: &[String]) {
+        let scores: Vec<_> = (1..=entries.len()).map(|score| score.to_string()).collect();
+        let (key, pairs) = (format!("quorlock:history:{name}"), scores.iter().zip(entries));
+        let pairs = pairs.flat_map(|(score, entry)| [&**score, &**entry]);
+        self.query(&["ZADD", &key].into_iter().chain(pairs).collect::<Vec<_>>());
+        self.query(&["ZADD", "quorlock:jobs:", "9000000000000", name]);
     }
 
     /// Returns a command that runs `quorlock run ARGS` without standard input.
@@ -97,6 +136,11 @@ impl Nodes {
             count
         };
         self.runtime.block_on(count)
+    }
+
+    /// Returns the value of `key` on the first node.
+    pub(crate) fn first_value(&self, key: &str) -> Option<String> {
+        self.runtime.block_on(self.cluster.node(0).get(key)).unwrap()
     }
 
     /// Pauses the nodes with the given indices, and resumes all others.
@@ -251,6 +295,13 @@ impl Process {
     pub(crate) fn id(self) -> String {
         self.0.as_raw_pid().to_string()
     }
+}
+
+/// Returns a `TZ` value in which the local time at `at` is the full hour `hour`. A test with a fixed
+/// schedule uses this, because it would otherwise sleep whenever it starts just before a run.
+pub(crate) fn zone_with(hour: i64, at: Timestamp) -> String {
+    let west = (at.as_second() - hour * 3_600).rem_euclid(86_400);
+    format!("XXX{}:{:02}:{:02}", west / 3_600, west / 60 % 60, west % 60)
 }
 
 /// Returns how many times to repeat a timing-dependent test. `QUORLOCK_ROUNDS` overrides `default`,

@@ -7,9 +7,9 @@ use crate::error::Error;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
 use crate::request::Request;
-use crate::work::Once;
 use crate::work::outcome::JobOutcome;
 use crate::work::quarantine::JobKind;
+use crate::work::{JobGuard, Once};
 
 impl BlockingLockRequest {
     /// Calls `work` while holding the lock, unless the job has already succeeded for the run ID
@@ -152,7 +152,7 @@ where
 }
 
 /// Runs the whole job. `work` receives the guard, and returns it along with its own output.
-fn run<G, O: Into<Option<G>>, T, E>(
+fn run<G: JobGuard, O: Into<Option<G>>, T, E>(
     once: Once,
     request: Blocking<impl IntoFuture<Output = Result<O, Error>> + Clone>,
     work: impl FnOnce(Blocking<G>) -> (Result<T, E>, BlockingGuard),

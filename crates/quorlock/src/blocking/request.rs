@@ -16,7 +16,7 @@ use crate::quorum::fencing::FencingToken;
 use crate::release_report::ReleaseReport;
 use crate::request::{
     LockRequest, ReadRequest, Request, RequestOptions, TryLockRequest, TryReadRequest,
-    common_setters, hold_at_least_setter, wait_for_setter,
+    common_setters, exclusive_setters, wait_for_setter,
 };
 
 impl<T> Blocking<Request<T>> {
@@ -27,7 +27,7 @@ impl<T> Blocking<Request<T>> {
 
 impl BlockingLockRequest {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
     wait_for_setter!();
 
     /// Requests a [fencing token](crate::FencingToken) with the lock.
@@ -95,7 +95,7 @@ impl BlockingLockRequest {
 
 impl BlockingTryLockRequest {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
 
     /// Requests a [fencing token](crate::FencingToken) with the lock.
     pub fn fenced(self) -> Fenced<Self> {
@@ -195,7 +195,7 @@ impl<T> Fenced<Blocking<Request<T>>> {
 
 impl Fenced<BlockingLockRequest> {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
     wait_for_setter!();
 
     /// Blocks the current thread until the lock is acquired, and returns a guard with a fencing
@@ -223,7 +223,7 @@ impl Fenced<BlockingLockRequest> {
 
 impl Fenced<BlockingTryLockRequest> {
     common_setters!();
-    hold_at_least_setter!();
+    exclusive_setters!();
 
     /// Acquires the lock with a fencing token if it is free. Returns `None` if another client holds
     /// it.

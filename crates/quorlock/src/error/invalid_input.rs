@@ -151,6 +151,15 @@ pub enum InvalidInput {
         /// The number of lock names.
         count: usize,
     },
+    /// A job that [records its history](crate::LockRequest::with_history) has a name that is not
+    /// UTF-8 or contains a control character.
+    #[error(
+        "the job `{resource}` cannot have a history: its name must be UTF-8 without control characters"
+    )]
+    HistoryName {
+        /// The name, with its control characters escaped.
+        resource: String,
+    },
     /// The drift factor is outside the range `0.0..1.0`.
     #[error(
         "invalid drift factor {factor}: expected at least 0 and less than 1 (the default is 0.01)"
@@ -215,11 +224,11 @@ pub(crate) const USUAL_NODES: usize = 5;
 /// The maximum length of a node name.
 pub(crate) const MAX_NODE_NAME_BYTES: usize = 255;
 /// The maximum number of resources in one lock. All of their keys are passed to one script call.
-pub(crate) const MAX_RESOURCES: usize = 64;
+pub const MAX_RESOURCES: usize = 64;
 /// The maximum length of a lock key, including the prefix.
-pub(crate) const MAX_KEY_BYTES: usize = 1024;
+pub const MAX_KEY_BYTES: usize = 1024;
 /// The maximum length of a client label or run ID.
 pub(crate) const MAX_LABEL_BYTES: usize = 64;
 /// The prefix of quorlock's own keys, such as fencing counters and membership records. Lock keys
 /// must not start with it.
-pub(crate) const RESERVED_PREFIX: &str = "quorlock:";
+pub const RESERVED_PREFIX: &str = "quorlock:";

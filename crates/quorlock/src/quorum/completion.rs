@@ -135,6 +135,10 @@ pub(crate) fn completion_record_key(lock: &Keys, label: &str) -> Result<Keys, In
 /// How often to check on a record that did not reach a quorum when it was first written.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A record that expires sooner than this is not copied. A copy outlives its original by a round
+/// trip, so frequent lookups could otherwise pass it from node to node forever.
+const MIN_REPAIR_TTL: Duration = Duration::from_secs(1);
+
 /// The nodes' replies to a lookup.
 struct Lookup {
     /// The most recent record that any node returned.
@@ -148,8 +152,21 @@ struct Lookup {
 }
 
 impl Nodes {
+    /// Waits for the first connections to a quorum, and then for up to `time_limit` for the other
+    /// nodes, any of which may have the only copy of a record.
+    pub(crate) async fn connect_for_lookup(&self, time_limit: Duration) {
+        self.connect(self.quorum()).await;
+        if !self.are_settled() {
+            tokio::select! {
+                biased;
+                () = self.connect(self.len()) => {}
+                () = self.clock.sleep_until(saturating_add(self.clock.now(), time_limit)) => {}
+            }
+        }
+    }
+
     /// Returns the completion record stored at `key`, if any, and copies it to the nodes that
-    /// replied without it.
+    /// replied without it. The copies expire when the original does.
     ///
     /// # Errors
     ///
@@ -160,17 +177,38 @@ impl Nodes {
         key: &Keys,
         time_limit: Duration,
     ) -> Result<Option<Arc<String>>, Vec<NodeError>> {
-        let Lookup { record, without, failures, .. } = self.lookup(key, time_limit).await;
+        let Lookup { record, with, without, failures } = self.lookup(key, time_limit).await;
         match (&record, failures) {
-            (Some(record), _) => {
-                let repair =
+            (Some(record), _) if !without.is_empty() => {
+                let left = self.time_left(key, with, time_limit).await;
+                let mut repair =
                     self.record_request(Verb::Record, key, Some(Arc::clone(record)), time_limit);
-                drop(self.ask(without, repair, WakePolicy::Each));
+                repair.ttl = repair.ttl.min(left.unwrap_or(Duration::MAX));
+                if repair.ttl >= MIN_REPAIR_TTL {
+                    drop(self.ask(without, repair, WakePolicy::Each));
+                }
             }
             (None, Some(failures)) => return Err(failures),
-            (None, None) => {}
+            _ => {}
         }
         Ok(record)
+    }
+
+    /// Asks one of the nodes in `with` when its copy of a record expires. Returns `None` if that is
+    /// unknown, or if the record has no expiry.
+    async fn time_left(&self, key: &Keys, with: NodeSet, time_limit: Duration) -> Option<Duration> {
+        let (_, node) = self.list.iter().enumerate().find(|(index, _)| with.contains(*index))?;
+        let key = str::from_utf8(key.as_slice().first()?.as_bytes()).ok()?;
+        let reply = tokio::select! {
+            biased;
+            reply = node.raw_command(&["PTTL", key]) => reply.ok()?,
+            () = self.clock.sleep_until(saturating_add(self.clock.now(), time_limit)) => return None,
+        };
+        match reply.first()?.as_str() {
+            // The record has expired since it was read.
+            "-2" => Some(Duration::ZERO),
+            millis => millis.parse().ok().map(Duration::from_millis),
+        }
     }
 
     async fn lookup(self: &Arc<Self>, key: &Keys, time_limit: Duration) -> Lookup {

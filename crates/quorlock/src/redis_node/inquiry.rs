@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::channel::oneshot;
 use redis::{Cmd, Value};
 use uuid::Uuid;
@@ -25,8 +26,9 @@ use crate::redis_node::{Link, NodeCore};
 use crate::resources::Name;
 use crate::runtime::lock;
 
-/// Sends `command` and waits for the reply. Fails without sending anything if the node is down, too
-/// many inquiries are in flight, or `refusal` returns a failure for the node's eligibility.
+/// Queues `command` when first polled, and waits for the reply. Fails without sending anything if
+/// the node is down, too many inquiries are in flight, or `refusal` returns a failure for the node's
+/// eligibility.
 pub(crate) async fn ask(
     node: &NodeCore,
     command: Cmd,
@@ -43,11 +45,16 @@ pub(crate) async fn ask(
     let Ok(permit) = Arc::clone(&node.inquiry_permits).try_acquire_owned() else {
         return Err(NodeErrorKind::Overloaded.into());
     };
+    // Queue the command now, so that it precedes every request that the caller makes afterward.
+    let mut sent = Box::pin(async move { pipeline.ask(command).await });
+    if let Some(reply) = (&mut sent).now_or_never() {
+        return reply.map_err(failure);
+    }
     // Use a separate task, so that the permit is held until the reply arrives even if the caller
     // stops waiting. Otherwise, commands could pile up on a frozen node.
     let (sender, reply) = oneshot::channel();
     node.spawner.spawn(Box::pin(async move {
-        drop(sender.send(pipeline.ask(command).await));
+        drop(sender.send(sent.await));
         drop(permit);
     }));
     let reply = reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Error, Failure, NodeError, NodeErrorKind};
+use crate::history::History;
 use crate::holders::Holders;
 use crate::node_status::NodeStatus;
 use crate::redlock::Redlock;
@@ -191,10 +192,14 @@ impl Redlock {
     /// capped at a third of the TTL.
     #[doc(alias = "timeout")]
     pub fn time_limit(&self) -> Duration {
-        let settings = &self.client.settings;
-        // This cannot fail, because `build` has already validated the TTL.
-        let validity = settings.validity(settings.ttl);
-        validity.map_or(Duration::ZERO, |validity| settings.time_limit_for(validity))
+        self.client.time_limit()
+    }
+
+    /// Returns the history of jobs. This method exists for the CLI and is not part of the stable
+    /// API.
+    #[doc(hidden)]
+    pub fn history(&self) -> History {
+        History::new(&self.client)
     }
 
     /// Sends an arbitrary Redis command to one node and returns the reply as a list of strings.

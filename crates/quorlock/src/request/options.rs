@@ -31,6 +31,7 @@ pub(crate) struct RequestOptions {
     pub(crate) max_hold: Option<Duration>,
     pub(crate) hold_at_least: Duration,
     pub(crate) auto_extend: AutoExtend,
+    pub(crate) has_history: bool,
 }
 
 impl RequestOptions {
@@ -46,6 +47,7 @@ impl RequestOptions {
             max_hold: client.settings.max_hold,
             hold_at_least: Duration::ZERO,
             auto_extend: AutoExtend::Extended,
+            has_history: false,
         }
     }
 

@@ -29,6 +29,8 @@ impl LockRequest {
     ///
     /// A run ID must be 1 to 64 bytes long and must not contain whitespace or control characters.
     ///
+    /// To see the job's attempts in `quorlock jobs`, add [`with_history`](Self::with_history).
+    ///
     /// # Waiting
     ///
     /// The call waits while another client holds the lock. [`TryLockRequest::run_job`] does not.

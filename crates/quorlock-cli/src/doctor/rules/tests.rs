@@ -242,7 +242,7 @@ const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
          which command or key was rejected, and allow it for quorlock's own user",
         "rights",
         "ACL SETUSER app ~app:* ~quorlock:fence:app:* ~quorlock:bar:app:* ~quorlock:queue:app:* \
-         ~quorlock:done:app:* ~quorlock:marker:app:",
+         ~quorlock:done:app:* ~quorlock:history:app:* ~quorlock:jobs:app: ~quorlock:marker:app:",
     ),
     (
         Down,

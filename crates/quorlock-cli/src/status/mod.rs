@@ -1,32 +1,34 @@
 //! Implements `quorlock status`, which shows lock holders, completed jobs and the status of the
 //! nodes.
 
+mod report;
+
 use std::io;
 use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
-use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Success};
-use serde_json::{Value, json};
+use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
+use serde_json::json;
 use tokio::time::timeout;
 
+use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
 use crate::failure::{Code, Failure, describe_status, without_node};
 use crate::nodes::with_handle;
 use crate::print::{print, print_json, say};
-use crate::run::{OnceArgs, time_of, when_and_where};
+use crate::run::OnceArgs;
 
 /// Show lock holders, completed jobs, or the status of the nodes
 ///
-/// For each NAME, shows who holds the lock, for how much longer, and on how many nodes. Without a
-/// NAME, shows each node's status, which is `voting` if the node grants new locks, and fails if too
-/// few nodes do.
+/// For each NAME, shows who holds the lock or its --at-most slots, since when, and for which run.
+/// Without a NAME, shows each node's status, which is `voting` if the node grants new locks, and
+/// fails if too few nodes do.
 ///
-/// For jobs started with `quorlock run --once` or `--schedule`, it also shows the most recent
-/// date for which the job succeeded. With --json, it lists every such date in the last 35 days. To
-/// check a specific run, pass --once or --schedule. The exit status is then 1 if that run has not
-/// succeeded.
+/// For jobs started with `quorlock run --once` or `--schedule`, it also shows the latest success.
+/// To check a specific run, pass --once or --schedule. The first line is then the verdict. If the
+/// run has not succeeded, the verdict is repeated on standard error and the exit status is 1.
 ///
 /// The output may be out of date by the time you read it. To run a command only if the lock is
 /// free, use `quorlock run --no-wait`.
@@ -134,33 +136,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Fails if the nodes cannot be queried, or if the run given with `--once` or `--schedule` has
 /// not succeeded.
 async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
-    let holders = redlock.holders(names).await?;
+    let holders = holders(redlock, names).await?;
     args.once.check_clock(redlock).await?;
     let labels = args.once.labels(args.grace.unwrap_or_default())?;
-    let mut successes = successes(redlock, &holders, &labels, &args.once).await?;
-    let other_time = successes.iter().flatten().find_map(|it| args.once.other_time(it));
-    for found in &mut successes {
-        found.retain(|success| args.once.other_time(success).is_none());
+    let reports = reports(redlock, holders, &args.once, &labels).await?;
+    print_all(&reports, args.json)?;
+    let complaints: Vec<_> = reports.iter().filter_map(Report::complaint).collect();
+    if complaints.is_empty() {
+        return Ok(());
     }
-    print_all(&holders, &successes, args.json)?;
-    let missing = holders.resources.names().zip(&successes);
-    let missing: Vec<_> =
-        missing.filter(|(_, found)| found.is_empty()).map(|(name, _)| name).collect();
-    match labels.last().filter(|_| args.once.is_set()) {
-        Some(label) if !missing.is_empty() => {
-            let mut why = format!("`{}` has not succeeded for `{label}`", missing.join("`, `"));
-            let is_missing = |holder: &&Holder| missing.iter().any(|name| holder.resource == *name);
-            if let Some(other_time) = other_time {
-                why += &format!(": that date has a record, but {other_time}");
-            } else if let Some(holder) = holders.by_quorum.iter().find(is_missing)
-                && let Some(client) = holder.label.as_ref().or(holder.client.as_ref())
-            {
-                why += &format!(" yet: `{client}` is working on it");
-            }
-            Err(Failure::new(Code::NotSucceeded, why))
-        }
-        _ => Ok(()),
-    }
+    Err(Failure::new(Code::NotSucceeded, complaints.join("; ")))
 }
 
 /// Prints the status of `names` whenever their holders change. Keeps running while the nodes are
@@ -170,19 +155,19 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
     loop {
         let labels = args.once.labels(Duration::ZERO)?;
         let poll = async {
-            let holders = redlock.holders(names).await?;
+            let holders = holders(redlock, names).await?;
             let client = |holder: &Holder| (holder.resource.clone(), holder.client.clone());
-            let now: Vec<_> = holders.by_quorum.iter().map(client).collect();
+            let now: Vec<_> = holders.iter().flat_map(|it| &it.1.by_quorum).map(client).collect();
             let mut update = None;
             if clients.as_ref() != Some(&now) {
-                update = Some(successes(redlock, &holders, &labels, &args.once).await?);
+                update = Some(reports(redlock, holders, &args.once, &labels).await?);
             }
-            Ok::<_, Error>((holders, now, update))
+            Ok::<_, Error>((now, update))
         };
         match poll.await {
-            Ok((holders, now, update)) => {
-                if let Some(successes) = update {
-                    print_all(&holders, &successes, args.json)?;
+            Ok((now, update)) => {
+                if let Some(reports) = update {
+                    print_all(&reports, args.json)?;
                 }
                 (clients, error) = (Some(now), None);
             }
@@ -219,87 +204,27 @@ fn is_stdout_closed() -> bool {
     false
 }
 
-/// Returns the completion records of each name, most recent first.
-async fn successes(
+/// Returns each distinct name with its holders, in the order of the names' bytes.
+async fn holders(redlock: &Redlock, names: &[String]) -> Result<Vec<(String, Holders)>, Error> {
+    let of = async |name: &str| Ok((name.to_owned(), report::holders(redlock, name, names).await?));
+    try_join_all(Resources::from(names).names().map(of)).await
+}
+
+async fn reports(
     redlock: &Redlock,
-    holders: &Holders,
-    labels: &[String],
+    holders: Vec<(String, Holders)>,
     once: &OnceArgs,
-) -> Result<Vec<Vec<Success>>, Error> {
-    let of = async |name| match redlock.successes(name, labels).await {
-        // A user who is not allowed to read completion records has no run-once jobs.
-        Err(error) if !once.is_set() && !error.is_worth_retrying() => Ok(Vec::new()),
-        successes => successes,
+    labels: &[String],
+) -> Result<Vec<Report>, Error> {
+    let of = async |(name, holders): (String, _)| {
+        Report::read(redlock, &name, holders, (once, labels)).await
     };
-    try_join_all(holders.resources.names().map(of)).await
+    try_join_all(holders.into_iter().map(of)).await
 }
 
-fn print_all(holders: &Holders, all: &[Vec<Success>], is_json: bool) -> io::Result<()> {
-    let text = holders.to_string();
-    for ((name, line), successes) in holders.resources.names().zip(text.lines()).zip(all) {
-        if is_json {
-            print_json(&lock_json(name, holders, successes))?;
-            continue;
-        }
-        print(line)?;
-        if let Some(success) = successes.first() {
-            let (name, when) = (name.escape_debug(), when_and_where(success));
-            print(&format!("`{name}`: succeeded for {}{when}", success.label))?;
-        }
+fn print_all(reports: &[Report], is_json: bool) -> io::Result<()> {
+    if is_json {
+        return reports.iter().try_for_each(|report| print_json(&report.json()));
     }
-    Ok(())
-}
-
-fn lock_json(name: &str, holders: &Holders, successes: &[Success]) -> Value {
-    let of = |holders: &[Holder], is_wanted: fn(&Holder) -> bool| {
-        let holders = holders.iter().filter(|holder| holder.resource == name && is_wanted(holder));
-        holders.map(holder_json).collect::<Vec<_>>()
-    };
-    json!({
-        "name": name,
-        "holder": of(&holders.by_quorum, |_| true).pop(),
-        "readers": of(&holders.by_quorum, |holder| holder.is_reader),
-        "competing": of(&holders.by_fewer, |_| true),
-        "nodes": holders.total,
-        "succeeded": successes.iter().map(success_json).collect::<Vec<_>>(),
-    })
-}
-
-fn holder_json(holder: &Holder) -> Value {
-    json!({
-        "client": holder.client,
-        "label": holder.label,
-        "left_ms": holder.left.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)),
-        "nodes": holder.nodes,
-    })
-}
-
-fn success_json(success: &Success) -> Value {
-    json!({
-        "label": success.label,
-        "at": time_of(success).map(|at| at.to_string()),
-        "by": success.by,
-        "program": success.program,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use quorlock::InMemory;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn the_json_for_a_lock_lists_all_readers() -> Result<(), Error> {
-        let memory = InMemory::new();
-        let (one, other) = (memory.redlock(), memory.redlock());
-        let _guards = (one.read("a").await?, other.read("a").await?, one.lock("b").await?);
-        let holders = other.holders(["a", "b"]).await?;
-        let [read, held] = ["a", "b"].map(|name| lock_json(name, &holders, &[]));
-        let readers = read["readers"].as_array().unwrap();
-        assert_eq!(readers.len(), 2);
-        assert!(readers.contains(&read["holder"]), "{read}");
-        assert_eq!((&held["readers"], &held["holder"]["client"]), (&json!([]), &one.id().into()));
-        Ok(())
-    }
+    reports.iter().flat_map(Report::lines).try_for_each(|line| print(&line))
 }

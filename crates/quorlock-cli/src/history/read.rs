@@ -1,0 +1,114 @@
+//! Collects what the nodes know about a job: its history, its holders and its completion records.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use quorlock::seam::history::{Attempt, Attempts, Replies};
+use quorlock::{Holders, NodeError, Redlock};
+
+use crate::failure::{Code, Failure, describe_input, is_denied, with_login_advice};
+use crate::history::timeline::{Evidence, Timeline};
+use crate::nodes::slot_name;
+
+/// A job's timeline, and the reason if it may be incomplete.
+pub(crate) struct Job<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) timeline: Timeline,
+    pub(crate) problem: Option<Failure>,
+}
+
+/// Reads jobs through a connected handle.
+pub(crate) struct JobReader<'a> {
+    pub(crate) redlock: &'a Redlock,
+    /// The number of attempts to read.
+    pub(crate) limit: usize,
+    pub(crate) grace: Duration,
+}
+
+impl JobReader<'_> {
+    pub(crate) async fn read<'a>(&self, name: &'a str) -> Job<'a> {
+        let history = self.redlock.history();
+        if let Err(error) = history.check_name(name.as_bytes()) {
+            let problem = format!("the list of jobs is damaged: {}", describe_input(&error));
+            return Job { name, timeline: Timeline::default(), problem: Some(problem.into()) };
+        }
+        // Read the clock first, so that a run that starts during the read does not seem missed.
+        let now = Timestamp::now();
+        let replies = history.attempts(name, self.limit).await;
+        let mut problem = incomplete(&format!("the history of `{name}`"), &replies);
+        let mut attempts = replies.value;
+        let holders = match self.holders(name, &mut attempts).await {
+            Ok(holders) => holders,
+            Err(failure) => {
+                problem.get_or_insert(failure);
+                None
+            }
+        };
+        let evidence = Evidence::new(attempts, holders.as_ref(), name, now);
+        let records = match evidence.runs_in_doubt() {
+            _ if !replies.has_quorum => None,
+            runs => (self.redlock.successes(name, runs).await)
+                .map_err(|error| problem.get_or_insert_with(|| error.into()))
+                .ok(),
+        };
+        let problem = problem.or_else(|| malformed(name, &evidence));
+        Job { name, timeline: evidence.timeline(records.as_deref(), self.grace), problem }
+    }
+
+    /// Returns the holders of the locks of unfinished attempts, if there are such attempts.
+    ///
+    /// An attempt may finish and release its lock after `attempts` was read. It writes its outcome
+    /// first, so the history is read again before any attempt is taken for dead.
+    async fn holders(
+        &self,
+        name: &str,
+        attempts: &mut Attempts,
+    ) -> Result<Option<Holders>, Failure> {
+        let unfinished = || attempts.recent.iter().filter(|attempt| attempt.end.is_none());
+        let locks: BTreeSet<_> =
+            unfinished().map(|attempt| slot_name(name, attempt.slot)).collect();
+        if locks.is_empty() {
+            return Ok(None);
+        }
+        let holders = self.redlock.holders(Vec::from_iter(locks)).await?;
+        let again = self.redlock.history().attempts(name, 2 * self.limit).await;
+        if let Some(failure) = incomplete(&format!("the history of `{name}`"), &again) {
+            return Err(failure);
+        }
+        for attempt in attempts.recent.iter_mut().filter(|attempt| attempt.end.is_none()) {
+            let is_same = |other: &&Attempt| other.id() == attempt.id();
+            attempt.end = again.value.recent.iter().find(is_same).and_then(|it| it.end);
+        }
+        Ok(Some(holders))
+    }
+}
+
+fn malformed(name: &str, evidence: &Evidence) -> Option<Failure> {
+    let nodes = Vec::from_iter(evidence.attempts.malformed_on.iter().map(String::as_str));
+    let what = match (nodes.is_empty(), &evidence.schedule_error) {
+        (false, _) => format!("an entry that cannot be parsed, on {}", nodes.join(", ")),
+        (true, Some(error)) => format!("a schedule that cannot be used ({error})"),
+        (true, None) => return None,
+    };
+    Some(Failure::from(format!(
+        "the history of `{name}` has {what}. If a newer version wrote it, upgrade quorlock. Otherwise, delete the history with `quorlock history --forget`"
+    )))
+}
+
+/// Returns an error unless a quorum of nodes has replied to the request for `what`.
+pub(crate) fn incomplete<T>(what: &str, replies: &Replies<T>) -> Option<Failure> {
+    let what = || format!("cannot read {what} from a majority of the nodes");
+    (!replies.has_quorum).then(|| node_failure(&what(), &replies.failures))
+}
+
+/// Returns an error that consists of `what` and the reason why each node failed.
+pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
+    // Unlike `Display`, `Debug` includes the server's reply.
+    let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
+    let mut message = format!("{what}. Failures: {}", list.join("; "));
+    if is_denied(&message) {
+        message += ". `quorlock doctor` lists the missing ACL permissions";
+    }
+    Failure::new(Code::NoQuorum, with_login_advice(message, failures))
+}

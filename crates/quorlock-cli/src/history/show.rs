@@ -1,0 +1,164 @@
+//! Formats attempts and jobs as table cells, JSON and parts of sentences.
+
+use std::fmt;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use quorlock::seam::history::Ending;
+use serde_json::{Value, json};
+
+use crate::history::timeline::{Row, State, Summary};
+use crate::schedule::zone;
+
+pub(crate) const JOB_COLUMNS: [&str; 8] =
+    ["JOB", "RUN", "STATUS", "HOST", "STARTED", "DURATION", "LAST SUCCESS", "SCHEDULE"];
+pub(crate) const ROW_COLUMNS: [&str; 6] = ["RUN", "OUTCOME", "HOST", "PID", "STARTED", "DURATION"];
+
+impl State {
+    /// Returns the outcome's name in JSON and in metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Ended(Ending::Succeeded(_)) => "succeeded",
+            Self::Ended(Ending::LockLost) => "lock_lost",
+            Self::Ended(Ending::Unknown) | Self::Unknown => "unknown",
+            Self::Ended(_) => "failed",
+            Self::Running => "running",
+            Self::Died => "died",
+            Self::Missed => "missed",
+        }
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name().replace('_', " "))?;
+        let Self::Ended(ending) = self else { return Ok(()) };
+        match ending {
+            Ending::Succeeded(Some(code @ 1..)) | Ending::Failed(Some(code)) => {
+                write!(f, " (exit {code})")
+            }
+            Ending::Killed(signal) => write!(f, " (signal {signal})"),
+            Ending::NotStarted(code) => write!(f, " (not started, exit {code})"),
+            Ending::TimedOut => f.write_str(" (--max-hold)"),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn job_cells(name: &str, job: &Summary, now: Timestamp) -> [Option<String>; 8] {
+    let Summary { latest, repeats, .. } = job;
+    let mut status = latest.state.to_string();
+    if *repeats > 1 {
+        status += &format!(" x{repeats}{}", if job.may_repeat_more { "+" } else { "" });
+    }
+    if job.is_overdue == Some(true) {
+        status += ", overdue";
+    }
+    [
+        Some(name.to_owned()),
+        latest.run.clone(),
+        Some(status),
+        latest.host.clone(),
+        latest.started.map(|at| ago(at, now)),
+        latest.duration().map(span),
+        job.last_success.as_ref().and_then(|row| Some(ago(row.finished?, now))),
+        job.plan.as_ref().map(|plan| plan.schedule.clone()),
+    ]
+}
+
+pub(crate) fn row_cells(row: &Row, zone: &TimeZone) -> [Option<String>; 6] {
+    [
+        row.run.clone(),
+        Some(row.state.to_string()),
+        row.host.clone(),
+        row.pid.map(|pid| pid.to_string()),
+        row.started.map(|at| local_time(at, zone)),
+        row.duration().map(span),
+    ]
+}
+
+pub(crate) fn job_json(name: &str, job: &Summary) -> Value {
+    json!({
+        "name": name,
+        "schedule": job.plan.as_ref().map(|plan| &plan.schedule),
+        "timezone": job.plan.as_ref().map(|plan| &plan.zone),
+        "latest": row_json(name, &job.latest),
+        "repeats": job.repeats,
+        "last_success": job.last_success.as_ref().map(|row| row_json(name, row)),
+        "missed": job.missed,
+        "overdue": job.is_overdue,
+    })
+}
+
+pub(crate) fn row_json(name: &str, row: &Row) -> Value {
+    let (code, signal, reason) = match row.state {
+        State::Ended(Ending::Succeeded(code) | Ending::Failed(code)) => (code, None, None),
+        State::Ended(Ending::Killed(signal)) => (None, Some(signal), None),
+        State::Ended(Ending::NotStarted(code)) => (Some(code), None, Some("not_started")),
+        State::Ended(Ending::TimedOut) => (None, None, Some("max_hold")),
+        _ => (None, None, None),
+    };
+    json!({
+        "name": name,
+        "run": row.run,
+        "outcome": row.state.name(),
+        "exit_code": code,
+        "signal": signal,
+        "reason": reason,
+        "host": row.host,
+        "client": row.client,
+        "pid": row.pid,
+        "scheduled_at": row.due.map(|at| at.to_string()),
+        "started_at": row.started.map(|at| format!("{at:.3}")),
+        "finished_at": row.finished.map(|at| format!("{at:.3}")),
+        "duration_ms": row.duration().map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
+    })
+}
+
+/// Returns the zone in which times are shown.
+pub(crate) fn local_zone() -> TimeZone {
+    zone::system().map_or(TimeZone::UTC, |(zone, _)| zone)
+}
+
+pub(crate) fn local_time(at: Timestamp, zone: &TimeZone) -> String {
+    at.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+}
+
+/// Formats how long ago `at` was, in its largest unit.
+pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
+    let seconds = now.duration_since(at).as_secs();
+    let amount = match seconds.unsigned_abs() {
+        seconds @ ..120 => format!("{seconds}s"),
+        seconds @ ..7_200 => format!("{}m", seconds / 60),
+        seconds @ ..172_800 => format!("{}h", seconds / 3_600),
+        seconds => format!("{}d", seconds / 86_400),
+    };
+    if seconds < 0 { format!("in {amount}") } else { format!("{amount} ago") }
+}
+
+/// Formats a duration with at most two units.
+pub(crate) fn span(span: Duration) -> String {
+    match span.as_secs() {
+        0 => format!("{}ms", span.as_millis()),
+        seconds @ ..10 => format!("{seconds}.{}s", span.subsec_millis() / 100),
+        seconds @ ..60 => format!("{seconds}s"),
+        seconds @ ..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        seconds => format!("{}h{:02}m", seconds / 3_600, seconds / 60 % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_shown_in_a_suitable_unit() {
+        let spans =
+            [999, 1_250, 59_999, 60_000, 3_600_000].map(|ms| span(Duration::from_millis(ms)));
+        assert_eq!(spans, ["999ms", "1.2s", "59s", "1m00s", "1h00m"]);
+        let since = |seconds| ago(Timestamp::UNIX_EPOCH, Timestamp::from_second(seconds).unwrap());
+        let expected = ["in 3s", "119s ago", "2m ago", "2h ago", "47h ago", "2d ago"];
+        assert_eq!([-3, 119, 120, 7_200, 172_799, 172_800].map(since), expected);
+    }
+}
