@@ -7,7 +7,7 @@
 use crate::support::{BOUND, Dice, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
 use futures::future::join_all;
 use quorlock::{Builder, Error, Event, Redlock, Retry};
-use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -460,4 +460,15 @@ fn occupy_all(nodes: &[EmbeddedNode], millis: u32) {
 fn client(nodes: &[EmbeddedNode], net: &PipeNet) -> Builder {
     let urls: Vec<_> = nodes.iter().map(EmbeddedNode::url).collect();
     Redlock::builder(urls).max_ttl(MAX_TTL).ttl(TTL).connector(Arc::new(net.clone()))
+}
+
+/// If the client stayed on such a connection, it could mistake a notice for the reply to a request.
+#[tokio::test(start_paused = true)]
+async fn g1_a_server_that_confirms_a_subscription_without_a_push_message_is_used_with_resp2() {
+    let (nodes, _net, builder) = pipes(1);
+    nodes[0].override_reply("subscribe", Reply::Array(Vec::new()));
+    let redlock = builder.build().unwrap();
+    redlock.lock("r").await.unwrap().release().await.unwrap();
+    let hellos = nodes[0].log().iter().filter(|line| line.starts_with("HELLO")).count();
+    assert_eq!((nodes[0].accepted(), hellos), (2, 1), "the second connection should skip `HELLO`");
 }
