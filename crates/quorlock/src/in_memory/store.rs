@@ -18,6 +18,7 @@ use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
 use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
+use crate::quorum::notice::QueueId;
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
@@ -494,7 +495,11 @@ impl Node for MemoryNode {
         true
     }
 
-    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
+    fn listen(
+        &self,
+        keys: &[Name],
+        _queue: Option<QueueId>,
+    ) -> BoxFuture<'static, Option<KeyWatch>> {
         Box::pin(ready(self.store.listen(keys)))
     }
 

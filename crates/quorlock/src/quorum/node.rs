@@ -14,7 +14,7 @@ use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
-use crate::quorum::notice::Subscription;
+use crate::quorum::notice::{QueueId, Subscription};
 use crate::quorum::verdict::{Tally, Verdict, Vote};
 use crate::resources::Name;
 use crate::runtime::{lock, opaque_debug};
@@ -73,7 +73,13 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Reads `keys` and subscribes to their next change. Returns `None` if the node does not
     /// support notifications or does not reply.
-    fn listen(&self, _keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
+    ///
+    /// If the caller waits in a `queue`, the node also tells the holders of the keys about it.
+    fn listen(
+        &self,
+        _keys: &[Name],
+        _queue: Option<QueueId>,
+    ) -> BoxFuture<'static, Option<KeyWatch>> {
         Box::pin(std::future::ready(None))
     }
 

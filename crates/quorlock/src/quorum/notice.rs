@@ -1,7 +1,8 @@
 //! The notices that a node sends to a client about a lock's wait queue.
 //!
-//! Each handle subscribes to its own Pub/Sub channel on every node, and `queue.lua` publishes to
-//! it. A notice is only a hint, so it does no harm if one is lost, repeated or forged.
+//! Each handle subscribes to its own Pub/Sub channel on every node, to which `queue.lua` and
+//! `watch.lua` publish. A notice is only a hint, so it does no harm if one is lost, repeated or
+//! forged.
 
 use std::fmt;
 use std::sync::Arc;
@@ -38,7 +39,7 @@ impl QueueId {
             let suffix = format!(":{self}:{set}");
             Name::from_bytes(&[QUEUE_PREFIX.as_bytes(), first, suffix.as_bytes()].concat())
         });
-        keys.with_keys(sets.into_iter().chain(keys.as_slice().iter().cloned()).collect())
+        keys.with_keys(sets.into())
     }
 }
 
@@ -58,7 +59,7 @@ pub(crate) enum Notice {
 }
 
 impl Notice {
-    /// Parses a message that `queue.lua` has published.
+    /// Parses a message that a script has published.
     pub(crate) fn parse(message: &[u8]) -> Option<Self> {
         let (kind, queue) = std::str::from_utf8(message).ok()?.split_once(' ')?;
         let queue = QueueId(u64::from_str_radix(queue, 16).ok()?);
@@ -108,7 +109,6 @@ mod tests {
         let keys = Keys::parse("a".into(), "app:").unwrap();
         let all = QueueId::new(std::slice::from_ref(&keys)).keys(&keys);
         assert_eq!(all.as_slice()[0].as_str(), "quorlock:queue:app:a:0c2a3b16e33c1009:waiters");
-        assert_eq!(all.as_slice()[3].as_str(), "app:a");
     }
 
     #[test]

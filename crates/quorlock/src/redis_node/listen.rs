@@ -14,6 +14,7 @@ use std::time::Duration;
 use redis::{Cmd, RedisResult, Value};
 
 use crate::quorum::node::{Found, HolderId, KeyWatch};
+use crate::quorum::notice::QueueId;
 use crate::redis_node::login::{Connection, read, words};
 use crate::redis_node::protocol::command::{self, Form};
 use crate::redis_node::tracking::{enable_tracking, track_next};
@@ -29,6 +30,7 @@ const HOLDER_ID_END: &str = "35";
 pub(crate) async fn listen(
     connection: Connection,
     keys: Vec<Name>,
+    queue: Option<QueueId>,
     is_tracking: bool,
 ) -> Option<KeyWatch> {
     let mut commands: Vec<Cmd> = (!is_tracking).then(enable_tracking).into_iter().collect();
@@ -50,16 +52,21 @@ pub(crate) async fn listen(
         _ => None,
     });
     let (keys, holders) = expiring.unzip();
-    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders)) })
+    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders, queue)) })
 }
 
 /// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`.
-async fn changed(connection: Connection, keys: Vec<Name>, holders: Vec<HolderId>) {
+async fn changed(
+    connection: Connection,
+    keys: Vec<Name>,
+    holders: Vec<HolderId>,
+    queue: Option<QueueId>,
+) {
     if keys.is_empty() {
         return pending().await;
     }
     let track = async |form| {
-        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END)];
+        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END, queue)];
         connection.pipeline.ask_all(&commands).await
     };
     let listener = connection.invalidations.listen(keys.clone());

@@ -89,7 +89,7 @@ use crate::node_status::NodeStatus;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;
 use crate::quorum::node::{ChangeOutcome, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency};
-use crate::quorum::notice::Subscription;
+use crate::quorum::notice::{QueueId, Subscription};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, Spawner, saturating_add};
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -235,11 +235,15 @@ impl Node for RedisNode {
         self.core.urge(urgency);
     }
 
-    fn listen(&self, keys: &[Name]) -> BoxFuture<'static, Option<KeyWatch>> {
+    fn listen(
+        &self,
+        keys: &[Name],
+        queue: Option<QueueId>,
+    ) -> BoxFuture<'static, Option<KeyWatch>> {
         let is_tracking = self.core.checker.is_some();
         match &lock(&self.core.state).link {
             Link::Up(session) if session.reports_changes() => {
-                Box::pin(listen(session.connection.clone(), keys.to_vec(), is_tracking))
+                Box::pin(listen(session.connection.clone(), keys.to_vec(), queue, is_tracking))
             }
             _ => Box::pin(std::future::ready(None)),
         }

@@ -152,6 +152,7 @@ impl<'a> Waiter<'a> {
     }
 
     async fn wait_until_free(&mut self, timing: &Timing, is_queued: bool) -> Watching {
+        let queue = is_queued.then_some(self.shared.queue);
         let mut was_sole_obstacle = false;
         loop {
             let pause = self.backoff.pause(is_queued, timing.slot, self.caller.entropy.unit());
@@ -161,7 +162,8 @@ impl<'a> Waiter<'a> {
                 return Watching::Free;
             }
             self.caller.sleep(pause).await;
-            let Some(Watched { obstacle, has_readers, changed }) = self.watch.read(timing).await
+            let Some(Watched { obstacle, has_readers, changed }) =
+                self.watch.read(timing, queue).await
             else {
                 return Watching::Unsupported;
             };

@@ -31,7 +31,7 @@ pub(crate) struct Position {
 /// A call's entry in the queue on a node. Dropping it removes the entry in the background.
 pub(crate) struct NodeEntry<'a> {
     caller: Caller<'a>,
-    queue: QueueId,
+    pub(super) queue: QueueId,
     /// The node that may have the entry, and the guard that removes it.
     stored: Option<(usize, WaiterKey<'a>)>,
     was_front: bool,

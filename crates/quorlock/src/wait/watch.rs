@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 
 use crate::quorum::message::{Access, writer_intent_key};
 use crate::quorum::node::{Found, KeyWatch};
+use crate::quorum::notice::QueueId;
 use crate::resources::{Keys, Name};
 use crate::wait::timing::Timing;
 use crate::wait::waiter_keys::Caller;
@@ -53,14 +54,18 @@ impl<'a> Watch<'a> {
     }
 
     /// Reads the keys and subscribes to their next change. Returns `None` if no node can report
-    /// changes.
-    pub(crate) async fn read(&mut self, timing: &Timing) -> Option<Watched> {
+    /// changes. The holders are told about the `queue` in which the call waits.
+    pub(crate) async fn read(
+        &mut self,
+        timing: &Timing,
+        queue: Option<QueueId>,
+    ) -> Option<Watched> {
         let spec = self.caller.spec;
         let mut keys = spec.keys.as_slice().to_vec();
         if spec.access == Access::Shared {
             keys.extend(spec.keys.as_slice().iter().map(writer_intent_key));
         }
-        let KeyWatch { found, changed } = self.listen(&keys, timing).await?;
+        let KeyWatch { found, changed } = self.listen(&keys, timing, queue).await?;
         let has_readers = found.iter().any(Found::has_readers);
         let obstacle = if spec.access == Access::Shared {
             Found::longest(found.into_iter().filter(|found| !found.has_readers()))
@@ -73,13 +78,18 @@ impl<'a> Watch<'a> {
     }
 
     /// Tries the nodes in order, starting with the preferred one, until one of them replies.
-    async fn listen(&mut self, keys: &[Name], timing: &Timing) -> Option<KeyWatch> {
+    async fn listen(
+        &mut self,
+        keys: &[Name],
+        timing: &Timing,
+        queue: Option<QueueId>,
+    ) -> Option<KeyWatch> {
         let (nodes, preferred) = (&self.caller.nodes.list, self.node.unwrap_or_default());
         let mut free = None;
         for (index, node) in nodes.iter().enumerate().cycle().skip(preferred).take(nodes.len()) {
             let watch = tokio::select! {
                 biased;
-                watch = node.listen(keys) => watch,
+                watch = node.listen(keys, queue) => watch,
                 () = self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)) => None,
             };
             let Some(watch) = watch else { continue };

@@ -16,6 +16,7 @@ use crate::quorum::lock_value::LockValue;
 use crate::quorum::membership::{Durability, ExpectedMembership};
 use crate::quorum::message::{Access, Fence, NodeRequest, Verb, writer_intent_key};
 use crate::quorum::node::Mode;
+use crate::quorum::notice::QueueId;
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::scripts::{Script, loaded};
 use crate::resources::Name;
@@ -177,11 +178,11 @@ pub(crate) fn join(
 }
 
 /// Builds a call to `watch.lua`, which tracks `keys` and reads each value up to the byte index
-/// `last`.
-pub(crate) fn watch(form: Form, keys: &[Name], last: &str) -> Cmd {
+/// `last`. It also tells the holders about `queue`.
+pub(crate) fn watch(form: Form, keys: &[Name], last: &str, queue: Option<QueueId>) -> Cmd {
     let mut eval = Cmd::new();
     begin_script_call(&mut eval, &loaded::WATCH, form);
-    eval.arg(keys.len()).arg(keys).arg(last);
+    eval.arg(keys.len()).arg(keys).arg(last).arg(queue.map(|queue| queue.to_string()));
     eval
 }
 

@@ -7,7 +7,6 @@
 -- KEYS[1]  a sorted set of all entries, scored by when their calls began, in microseconds
 -- KEYS[2]  the same for only the writers
 -- KEYS[3]  a sorted set of all entries, scored by when they expire, in milliseconds
--- KEYS[4]  and later: the lock keys
 -- ARGV[1]  the entry, a lock value that starts with the client ID
 -- ARGV[2]  the TTL of the entry in milliseconds, or 0 to remove it. Nothing follows a 0.
 -- ARGV[3]  how long the call has waited, in microseconds
@@ -35,10 +34,10 @@ local function remove(...)
   end
 end
 
--- Sends a notice to the client whose ID is at the start of `value`; see `Notice` in `notice.rs`.
-local function notify(value, notice)
+-- Tells the client whose ID starts `value` to check its position; see `Notice` in `notice.rs`.
+local function notify(value)
   local queue_id = string.match(waiters, '(%x+):%a+$')
-  redis.call('PUBLISH', 'quorlock:' .. string.sub(value, 1, 36), notice .. ' ' .. queue_id)
+  redis.call('PUBLISH', 'quorlock:' .. string.sub(value, 1, 36), 'moved ' .. queue_id)
 end
 
 local old_first = at(waiters, 0)
@@ -65,7 +64,7 @@ end
 local first = at(waiters, 0)
 local moved = first == entry and old_first or first
 if first ~= old_first and moved and moved ~= entry then
-  notify(moved, 'moved')
+  notify(moved)
 end
 if ttl == 0 then
   return 1
@@ -78,16 +77,7 @@ if is_reader then
   is_front = not writer or rank < (redis.call('ZRANK', waiters, writer) or math.huge)
   -- Consecutive readers reach the front together. Each one tells the next.
   if is_front and ARGV[5] == '0' and behind and behind ~= writer then
-    notify(behind, 'moved')
-  end
-end
-
--- A holder that did not have to wait knows nothing about the queue. Tell it, so that its next call
--- joins the queue instead of taking the lock again.
-for i = 4, rank == 0 and #KEYS or 0 do
-  local holder = redis.pcall('GETRANGE', KEYS[i], 0, 36)
-  if type(holder) == 'string' and string.find(holder, '^%x+%-%x+%-%x+%-%x+%-%x+:$') then
-    notify(holder, 'wanted')
+    notify(behind)
   end
 end
 

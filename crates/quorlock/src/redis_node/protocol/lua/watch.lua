@@ -8,12 +8,19 @@
 --
 -- KEYS     the keys to track
 -- ARGV[1]  the index of the last byte to read from each value
+-- ARGV[2]  optional: the ID of the queue that the client waits in. A holder that did not have to
+--          wait knows nothing about that queue, so the script tells it (`Notice` in `notice.rs`).
+--          Its next call then joins the queue instead of taking the lock again.
 --
 -- Reply: an array with the beginning of each value, or an empty string for a missing key.
 
 local values = {}
 for i = 1, #KEYS do
-  values[i] = redis.call('GETRANGE', KEYS[i], '0', ARGV[1])
+  local start = redis.call('GETRANGE', KEYS[i], '0', ARGV[1] + 1)
+  values[i] = string.sub(start, 1, ARGV[1] + 1)
+  if ARGV[2] and string.find(start, '^%x+%-%x+%-%x+%-%x+%-%x+:$') then
+    redis.pcall('PUBLISH', 'quorlock:' .. values[i], 'wanted ' .. ARGV[2])
+  end
 end
 -- The writes come last because before Redis 7.2, every read in a script tracks all of the script's
 -- keys.
