@@ -29,7 +29,7 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
 use crate::wait::local_queue::LocalQueues;
-use crate::wait::timing::AverageRoundTrip;
+use crate::wait::timing::{AverageRoundTrip, SlowNodes};
 use crate::wait::waiter_keys::WaiterKeys;
 
 /// The delay before `bootstrap` retries. If two clients bootstrap the same nodes concurrently, the
@@ -51,6 +51,7 @@ pub(crate) struct Client {
     pub(crate) renewer: Renewer,
     pub(crate) queues: Arc<LocalQueues>,
     pub(crate) waiter_keys: WaiterKeys,
+    pub(crate) slow_nodes: SlowNodes,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: CloseSignal,
@@ -82,6 +83,7 @@ impl Client {
             renewer,
             queues,
             waiter_keys: WaiterKeys::default(),
+            slow_nodes: SlowNodes::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: CloseSignal::default(),

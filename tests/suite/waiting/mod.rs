@@ -4,5 +4,6 @@ mod contention;
 mod dead_waiters;
 pub(crate) mod notifications;
 mod order;
+mod queue_faults;
 mod queues;
 mod timeouts;

@@ -10,7 +10,8 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MS, TTL, pipes};
-use crate::waiting::notifications::{FALLBACK_POLL, handle, handle_with_retry};
+use crate::waiting::notifications::{FALLBACK_POLL, handle, handle_with_retry, spawn_waiter};
+use crate::waiting::queues::queue_entries;
 
 const HOLD: Duration = Duration::from_millis(50);
 
@@ -222,4 +223,46 @@ async fn handles_that_cannot_use_the_queue_all_get_turns() {
         assert!(turns.len() > 240, "the lock should rarely be idle: {} turns", turns.len());
         assert!((0..count).all(|id| turns[150..].contains(&id)), "{turns:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_an_older_one_displaces_gives_up_its_entry() {
+    let (nodes, net, _) = pipes(1);
+    let _guard = handle(&nodes, &net).lock("r").await.unwrap();
+    let other = handle(&nodes, &net);
+    let mut older = other.lock("r").into_future();
+    // This polls the call only once, so it does not see its denial yet.
+    assert!(futures::FutureExt::now_or_never(&mut older).is_none());
+    sleep(MS).await;
+    let _younger = spawn_waiter(&other);
+    sleep(MS).await;
+    assert!(timeout(MS, &mut older).await.is_err());
+    assert_eq!(queue_entries(&nodes), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overlapping_readers_do_not_starve_a_writer_that_gets_no_notifications() {
+    let (nodes, net, _) = pipes(3);
+    nodes.iter().for_each(EmbeddedNode::refuse_tracking);
+    let [reader, writer] = [(); 2].map(|()| handle_with_retry(Retry::DEFAULT, &nodes, &net));
+    let reading = tokio::spawn(async move {
+        loop {
+            drop(tokio::spawn(reader.read("r").run(sleep(100 * MS))));
+            sleep(30 * MS).await;
+        }
+    });
+    sleep(200 * MS).await;
+    drop(writer.lock("r").wait_for(1_000 * MS).await.unwrap());
+    reading.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_does_not_block_the_readers_of_a_name_that_has_none() {
+    let (nodes, net, _) = pipes(3);
+    let reader = handle(&nodes, &net);
+    let _reading = reader.read("a").await.unwrap();
+    let _writer = tokio::spawn(handle(&nodes, &net).lock(["a", "b"]).into_future());
+    sleep(50 * MS).await;
+    assert!(handle(&nodes, &net).try_read("a").await.unwrap().is_none());
+    assert!(reader.try_read("b").await.unwrap().is_some());
 }

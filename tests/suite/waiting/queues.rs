@@ -86,7 +86,8 @@ async fn the_first_waiter_sends_nothing_when_others_leave_the_queue() {
     let (holder, other) = (handle(&nodes, &net), handle(&nodes, &net));
     let _guard = holder.lock("r").await.unwrap();
     let _first = spawn_waiter(&other);
-    sleep(MS).await;
+    // Give the waiter time to start watching a second node.
+    sleep(20 * MS).await;
     let before = commands(&nodes);
     for _ in 0..10 {
         let others = [spawn_waiter(&other), spawn_waiter(&other)];
@@ -205,7 +206,7 @@ async fn queued_waiters_time_out_concurrently_if_all_nodes_fail() {
 const HOLD: Duration = Duration::from_millis(10);
 
 /// Handles that start waiting for the lock in order of their index, each in a separate task.
-struct Crowd {
+pub(crate) struct Crowd {
     handles: Vec<Redlock>,
     tasks: Vec<JoinHandle<()>>,
     /// The index of each handle that acquired the lock, and the time when it did.
@@ -213,7 +214,7 @@ struct Crowd {
 }
 
 impl Crowd {
-    async fn wait(size: usize, nodes: &[EmbeddedNode], net: &PipeNet) -> Self {
+    pub(crate) async fn wait(size: usize, nodes: &[EmbeddedNode], net: &PipeNet) -> Self {
         let mut crowd = Self { handles: Vec::new(), tasks: Vec::new(), turns: Arc::default() };
         for number in 0..size {
             let (redlock, turns) = (handle(nodes, net), Arc::clone(&crowd.turns));
@@ -234,7 +235,7 @@ impl Crowd {
 
     /// Waits until every handle has held the lock. Returns their indices in order of acquisition,
     /// and the longest time between two acquisitions.
-    async fn until_served(&mut self) -> (Vec<usize>, Duration) {
+    pub(crate) async fn until_served(&mut self) -> (Vec<usize>, Duration) {
         for task in join_all(self.tasks.drain(..)).await {
             task.expect("the waiter should acquire the lock");
         }

@@ -358,6 +358,7 @@ impl Keyspace {
             request.lock_value.bytes().rev().take(16).map(|byte| b'0' + byte % 10).collect();
         let own: String = own.into_iter().rev().map(char::from).collect();
         let is_lifted = request.verb == Verb::LetIn;
+        let is_free = request.keys.iter().all(|key| self.get(key, now).is_none());
         for key in request.keys {
             let intent = writer_intent_key(key);
             let value = self.get(&intent, now).map(|entry| Arc::clone(&entry.value));
@@ -366,7 +367,11 @@ impl Keyspace {
             let expires_at = now + request.ttl;
             if is_lifted && owner == own {
                 self.put(&intent, None);
-            } else if !is_lifted && until.parse().is_ok_and(|until: i64| expires_at >= until) {
+            } else if !is_lifted
+                && until.parse().is_ok_and(|until: i64| expires_at >= until)
+                && (is_free
+                    || self.get(key, now).is_some_and(|it| it.value.starts_with(READERS_PREFIX)))
+            {
                 let value = format!("{expires_at}.{own}").into();
                 self.put(&intent, Some(Entry { value, expires_at }));
             }

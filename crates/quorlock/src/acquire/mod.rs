@@ -78,9 +78,9 @@ impl Client {
         // Read the average round-trip time before the first attempt updates it. A new handle's
         // first attempt is slow, and would be the only sample in the average.
         let round_trip = self.round_trip.average();
-        // Readers need no such check, because a waiting writer makes the nodes deny them.
+        // Readers need no such check. Once a writer waits for readers, the nodes deny new ones.
         let is_contended = params.spec.access == Access::Exclusive
-            && self.queues.is_contended(params.locks(), started);
+            && self.queues.has_waiters(params.locks(), started);
         if is_contended && self.has_time_to_queue(params, round_trip) {
             // An immediate attempt would overtake the callers that are already waiting.
             return Box::pin(self.wait_and_retry(params, limit, round_trip, None)).await;
@@ -197,9 +197,16 @@ impl Client {
 
     /// Adds a call that began at `started` to the queue for its lock.
     fn waiter<'a>(&'a self, params: &'a LockParams, started: Instant) -> Waiter<'a> {
-        let Self { nodes, entropy, waiter_keys, id: client, .. } = self;
-        let caller =
-            Caller { spec: &params.spec, started, client: *client, nodes, entropy, waiter_keys };
+        let Self { nodes, entropy, waiter_keys, slow_nodes, id: client, .. } = self;
+        let caller = Caller {
+            spec: &params.spec,
+            started,
+            client: *client,
+            nodes,
+            entropy,
+            waiter_keys,
+            slow_nodes,
+        };
         Waiter::new(caller, &self.queues, params.locks())
     }
 

@@ -364,11 +364,15 @@ impl Keyspace {
     /// Sets the intent that blocks new readers of `key`, or removes it if it is this writer's.
     fn update_intent(&mut self, key: &Name, request: &NodeRequest, now: i64) {
         let (name, writer) = (writer_intent_key(key), request.lock_value());
+        let access =
+            |key| self.locks.get(key).filter(|it| !it.grants.is_empty()).map(|it| it.access);
         if request.verb == Verb::LetIn {
             if self.intents.get(&name).is_some_and(|intent| intent.writer == writer) {
                 self.intents.remove(&name);
             }
-        } else {
+        } else if access(key) == Some(Access::Shared)
+            || request.keys().iter().all(|key| access(key).is_none())
+        {
             self.intents.insert(name, StoredIntent { writer, until: now + millis(request.ttl) });
         }
     }

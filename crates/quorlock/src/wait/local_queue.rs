@@ -44,6 +44,8 @@ struct Queue {
     calls: BTreeMap<(Instant, u64), Call>,
     /// The time until which other clients are assumed to want the lock.
     contended_until: Option<Instant>,
+    /// The calls to wake once the mutex is unlocked, because a waker may run arbitrary code.
+    to_wake: Vec<Arc<Notify>>,
 }
 
 struct Call {
@@ -54,29 +56,27 @@ struct Call {
 }
 
 impl Queue {
-    fn is_contended(&self, now: Instant) -> bool {
+    fn has_waiters(&self, now: Instant) -> bool {
         !self.calls.is_empty() || self.contended_until.is_some_and(|until| now < until)
     }
 
-    fn wake_first(&self) {
-        if let Some(first) = self.calls.values().next() {
-            first.moved.notify_one();
-        }
+    fn wake_first(&mut self) {
+        self.to_wake.extend(self.calls.values().next().map(|first| Arc::clone(&first.moved)));
     }
 }
 
 impl LocalQueues {
     /// Returns `true` if other calls or other clients are waiting for any one of `locks`.
     #[inline]
-    pub(crate) fn is_contended(&self, locks: &[Keys], now: Instant) -> bool {
+    pub(crate) fn has_waiters(&self, locks: &[Keys], now: Instant) -> bool {
         self.is_used.load(Ordering::Relaxed)
-            && self.with(QueueId::new(locks), Some(now), |queue| queue.is_contended(now))
+            && self.with(QueueId::new(locks), Some(now), |queue| queue.has_waiters(now))
     }
 
     /// Handles a notice from a node.
     pub(crate) fn receive(&self, notice: Notice, now: Instant) {
         match notice {
-            Notice::Moved(id) => self.with(id, Some(now), |queue| queue.wake_first()),
+            Notice::Moved(id) => self.with(id, Some(now), Queue::wake_first),
             Notice::Wanted(id) => self.with(id, Some(now), |queue| {
                 queue.contended_until = Some(saturating_add(now, ENTRY_TTL));
             }),
@@ -95,9 +95,19 @@ impl LocalQueues {
         state.joined += 1;
         let order = (started, state.joined);
         drop(state);
-        let was_contended = self.with(id, Some(now), |queue| queue.contended_until > Some(now));
+        let had_remote_waiters =
+            self.with(id, Some(now), |queue| queue.contended_until > Some(now));
         let moved = Arc::default();
-        let entry = LocalEntry { queues: self, id, order, access, moved, was_contended, met: None };
+        let entry = LocalEntry {
+            queues: self,
+            id,
+            order,
+            access,
+            moved,
+            had_remote_waiters,
+            has_met_others: false,
+            checked_at: None,
+        };
         entry.refresh(now);
         entry
     }
@@ -106,15 +116,17 @@ impl LocalQueues {
     fn with<T>(&self, id: QueueId, now: Option<Instant>, f: impl FnOnce(&mut Queue) -> T) -> T {
         let mut state = lock(&self.state);
         let queue = state.queues.entry(id).or_default();
-        let result = f(queue);
+        let (result, to_wake) = (f(queue), std::mem::take(&mut queue.to_wake));
         if queue.calls.is_empty() && queue.contended_until.is_none() {
             state.queues.remove(&id);
         }
         if let Some(now) = now.filter(|now| state.prune_at <= Some(*now)) {
-            state.queues.retain(|_, queue| queue.is_contended(now));
+            state.queues.retain(|_, queue| queue.has_waiters(now));
             state.prune_at = Some(saturating_add(now, ENTRY_TTL));
         }
         self.is_used.store(!state.queues.is_empty(), Ordering::Relaxed);
+        drop(state);
+        to_wake.iter().for_each(|moved| moved.notify_one());
         result
     }
 }
@@ -146,9 +158,11 @@ pub(crate) struct LocalEntry<'a> {
     order: (Instant, u64),
     access: Access,
     moved: Arc<Notify>,
-    was_contended: bool,
-    /// Whether the call has met other clients, and when it last checked. `None` if it never did.
-    met: Option<(bool, Instant)>,
+    had_remote_waiters: bool,
+    /// Whether the call has seen other clients holding the lock or waiting for it.
+    has_met_others: bool,
+    /// When the call last checked for other clients.
+    checked_at: Option<Instant>,
 }
 
 impl LocalEntry<'_> {
@@ -157,6 +171,7 @@ impl LocalEntry<'_> {
         self.queues.with(self.id, Some(now), |queue| {
             let old_first = queue.calls.first_key_value().map(|(order, _)| *order);
             if old_first > Some(self.order) {
+                // This call displaces the first one.
                 queue.wake_first();
             }
             let (access, moved) = (self.access, Arc::clone(&self.moved));
@@ -168,12 +183,14 @@ impl LocalEntry<'_> {
                 first.remove();
             }
             let first = queue.calls.first_key_value().filter(|(order, _)| **order != self.order);
-            if first.is_some_and(|(order, _)| Some(*order) != old_first) {
+            let first = first.map(|(order, call)| (*order, call.expires));
+            if first.is_some_and(|(order, _)| Some(order) != old_first) {
+                // Another call has become first because entries have expired.
                 queue.wake_first();
             }
             match first {
                 _ if is_admitted => Turn::Admitted,
-                Some((_, first)) => Turn::Behind { until: first.expires },
+                Some((_, until)) => Turn::Behind { until },
                 None => Turn::First,
             }
         })
@@ -192,7 +209,7 @@ impl LocalEntry<'_> {
                     Access::Exclusive if admit == Admit::Adjacent => break,
                     Access::Shared if *order != self.order => {
                         call.is_admitted = true;
-                        call.moved.notify_one();
+                        queue.to_wake.push(Arc::clone(&call.moved));
                     }
                     _ => {}
                 }
@@ -201,22 +218,23 @@ impl LocalEntry<'_> {
     }
 
     /// Returns whether other clients were known to want the lock when this call joined.
-    pub(crate) fn was_contended(&self) -> bool {
-        self.was_contended
+    pub(crate) fn had_remote_waiters(&self) -> bool {
+        self.had_remote_waiters
     }
 
     /// Records whether the call has just seen other clients holding the lock or waiting for it. If
     /// it ever does, the handle's next call joins the queue before it makes an attempt.
     pub(crate) fn note_contention(&mut self, has_others: bool, now: Instant) {
-        self.met = Some((has_others || self.met.is_some_and(|(before, _)| before), now));
+        self.has_met_others |= has_others;
+        self.checked_at = Some(now);
     }
 }
 
 impl Drop for LocalEntry<'_> {
     fn drop(&mut self) {
         self.queues.with(self.id, None, |queue| {
-            if let Some((has_others, at)) = self.met {
-                queue.contended_until = has_others.then(|| saturating_add(at, ENTRY_TTL));
+            if let Some(at) = self.checked_at {
+                queue.contended_until = self.has_met_others.then(|| saturating_add(at, ENTRY_TTL));
             }
             let was_first = queue.calls.keys().next() == Some(&self.order);
             queue.calls.remove(&self.order);

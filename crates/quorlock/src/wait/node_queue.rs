@@ -6,6 +6,7 @@
 
 use std::time::Instant;
 
+use crate::error::NodeErrorKind;
 use crate::quorum::message::{Access, NodeRequest, Reply, Verb};
 use crate::quorum::node::WakePolicy;
 use crate::quorum::notice::QueueId;
@@ -48,10 +49,16 @@ impl<'a> NodeEntry<'a> {
     pub(crate) async fn refresh(&mut self) -> Option<Position> {
         let caller = self.caller;
         for node in ranking(self.queue, &caller.nodes.names) {
+            if caller.slow_nodes.contains(node, caller.now()) {
+                continue;
+            }
             let reply = tokio::select! {
                 biased;
                 reply = self.enqueue(node) => reply,
-                () = caller.sleep(caller.spec.time_limit) => None,
+                () = caller.sleep(caller.spec.time_limit) => {
+                    caller.slow_nodes.insert(node, saturating_add(caller.now(), ENTRY_TTL));
+                    continue;
+                }
             };
             match reply {
                 Some(Reply::Queued { is_front, has_others, first_left }) => {
@@ -59,17 +66,22 @@ impl<'a> NodeEntry<'a> {
                     let first_expires = saturating_add(caller.now(), first_left);
                     return Some(Position { node, is_front, has_others, first_expires });
                 }
-                // The usual cause is a missing ACL permission, which the other nodes share.
-                Some(Reply::Failed(failure)) if failure.is_server_reply() => break,
+                // The user lacks an ACL permission, and will lack it on the other nodes too.
+                Some(Reply::Failed(it)) if it.kind() == NodeErrorKind::Misconfigured => break,
                 _ => {}
             }
         }
-        self.stored = None;
+        self.leave();
         None
     }
 
-    /// Sends the entry to `node`, and removes it from any other. Returns `None` if `node` cannot
-    /// store the queue.
+    /// Removes the entry in the background. The next refresh restores it, with the same position.
+    pub(crate) fn leave(&mut self) {
+        (self.stored, self.was_front) = (None, false);
+    }
+
+    /// Sends the entry to `node`. If that succeeds, removes it from any other node. Returns `None` if
+    /// `node` cannot store the queue.
     async fn enqueue(&mut self, node: usize) -> Option<Reply> {
         let (caller, on) = (self.caller, NodeSet::EMPTY.with(node));
         let host = caller.nodes.list.get(node)?;
@@ -78,9 +90,11 @@ impl<'a> NodeEntry<'a> {
         }
         let keys = self.queue.keys(&caller.spec.keys);
         let spec = LockSpec { keys, access: Access::Exclusive, ..caller.spec.clone() };
-        self.stored.take_if(|(stored_on, _)| *stored_on != node);
-        let register = || (node, WaiterKey::register(caller, &spec, on, Verb::Dequeue));
-        let (_, key) = self.stored.get_or_insert_with(register);
+        let mut new = None;
+        let key = match &self.stored {
+            Some((stored_on, key)) if *stored_on == node => key,
+            _ => &*new.insert(WaiterKey::register(caller, &spec, on, Verb::Dequeue)),
+        };
         let verb = Verb::Enqueue {
             waited_us: u64::try_from(caller.waited().as_micros()).unwrap_or(u64::MAX),
             is_reader: caller.spec.access == Access::Shared,
@@ -88,7 +102,11 @@ impl<'a> NodeEntry<'a> {
         };
         let request =
             NodeRequest { ttl: ENTRY_TTL, ..spec.request(verb, &key.value, caller.now()) };
-        caller.nodes.ask(on, request, WakePolicy::Each).next().await.map(|(_, reply)| reply)
+        let (_, reply) = caller.nodes.ask(on, request, WakePolicy::Each).next().await?;
+        if let (Some(key), Reply::Queued { .. }) = (new, &reply) {
+            self.stored = Some((node, key));
+        }
+        Some(reply)
     }
 }
 

@@ -1,11 +1,13 @@
 //! Computes how long a waiting call pauses between attempts, and when it gives up.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::retry::{Delays, jittered};
-use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
+use crate::runtime::{Entropy, lock};
 use crate::settings::NO_QUORUM_LIMIT;
 
 /// How long a queue entry or a writer-intent key lasts unless it is refreshed. This is the longest
@@ -46,10 +48,15 @@ impl Backoff {
         Self { collisions: 0, yields: if should_yield { YIELDED_RELEASES } else { 0 } }
     }
 
-    /// Records whether the lock seems to be free. If the call has to wait again after that, its
-    /// attempt has collided with another.
-    pub(crate) fn note_state(&mut self, seems_free: bool) {
-        self.collisions = if seems_free { (self.collisions + 1).min(MAX_DOUBLINGS) } else { 0 };
+    /// Records an attempt on a lock that seems to be free. It counts as a collision, because the
+    /// call only pauses again if the attempt is denied.
+    pub(crate) fn note_attempt(&mut self) {
+        self.collisions = (self.collisions + 1).min(MAX_DOUBLINGS);
+    }
+
+    /// Forgets the collisions, because the lock is held or it is not this call's turn.
+    pub(crate) fn reset(&mut self) {
+        self.collisions = 0;
     }
 
     /// Returns how long to pause before reading the lock's keys again. `is_queued` means that the
@@ -60,6 +67,21 @@ impl Backoff {
             return Duration::ZERO;
         }
         slot.saturating_add(slot.saturating_mul(2 << self.collisions).mul_f64(unit))
+    }
+}
+
+/// The nodes that have recently timed out on a request for a wait queue, by index. Each is avoided
+/// until the given time, so that it does not delay every handover.
+#[derive(Debug, Default)]
+pub(crate) struct SlowNodes(Mutex<BTreeMap<usize, Instant>>);
+
+impl SlowNodes {
+    pub(crate) fn insert(&self, node: usize, until: Instant) {
+        lock(&self.0).insert(node, until);
+    }
+
+    pub(crate) fn contains(&self, node: usize, now: Instant) -> bool {
+        lock(&self.0).get(&node).is_some_and(|until| now < *until)
     }
 }
 
@@ -189,7 +211,9 @@ pub(crate) struct Timing {
     pub(crate) poll: Duration,
     /// The interval at which the call refreshes its queue entries.
     pub(crate) refresh: Duration,
+    /// See [`slot`].
     pub(crate) slot: Duration,
+    /// Whether the next attempt is the call's first.
     pub(crate) is_untried: bool,
 }
 

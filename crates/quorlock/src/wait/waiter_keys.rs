@@ -18,6 +18,7 @@ use crate::quorum::spec::LockSpec;
 use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{Entropy, lock, opaque_debug};
+use crate::wait::timing::SlowNodes;
 
 /// A waiting call, together with the parts of its handle that it needs.
 #[derive(Clone, Copy)]
@@ -29,6 +30,7 @@ pub(crate) struct Caller<'a> {
     pub(crate) nodes: &'a Arc<Nodes>,
     pub(crate) entropy: &'a Entropy,
     pub(crate) waiter_keys: &'a WaiterKeys,
+    pub(crate) slow_nodes: &'a SlowNodes,
 }
 
 impl Caller<'_> {

@@ -1,5 +1,7 @@
 //! Reads a lock's keys on one node to find out what a waiting call is waiting for.
 
+use std::future::pending;
+
 use futures::future::BoxFuture;
 
 use crate::quorum::message::{Access, writer_intent_key};
@@ -16,14 +18,18 @@ const READ_TIMEOUT_SLOTS: u32 = 8;
 pub(crate) struct Watch<'a> {
     caller: Caller<'a>,
     locks: &'a [Keys],
+    /// The lock keys. For a reader, their writer-intent keys follow.
+    keys: Vec<Name>,
     /// The node to read first, once one is known to work.
     node: Option<usize>,
     /// The index of a lock that was free when the keys were last read.
     free_lock: Option<usize>,
+    /// Whether the next node had none of the keys when it was last read.
+    was_free_on_next_node: bool,
 }
 
 /// The result of reading the keys.
-pub(crate) struct Watched {
+pub(crate) struct Snapshot {
     /// The key that the call has to wait for, or `Free` if there is none.
     pub(crate) obstacle: Found,
     /// Whether readers hold any of the keys.
@@ -34,7 +40,11 @@ pub(crate) struct Watched {
 
 impl<'a> Watch<'a> {
     pub(crate) fn new(caller: Caller<'a>, locks: &'a [Keys]) -> Self {
-        Self { caller, locks, node: None, free_lock: None }
+        let mut keys = caller.spec.keys.as_slice().to_vec();
+        if caller.spec.access == Access::Shared {
+            keys.extend(caller.spec.keys.as_slice().iter().map(writer_intent_key));
+        }
+        Self { caller, locks, keys, node: None, free_lock: None, was_free_on_next_node: false }
     }
 
     /// Prepares for a new wait after the node `denied_by` was the first to deny an attempt.
@@ -59,13 +69,9 @@ impl<'a> Watch<'a> {
         &mut self,
         timing: &Timing,
         queue: Option<QueueId>,
-    ) -> Option<Watched> {
+    ) -> Option<Snapshot> {
         let spec = self.caller.spec;
-        let mut keys = spec.keys.as_slice().to_vec();
-        if spec.access == Access::Shared {
-            keys.extend(spec.keys.as_slice().iter().map(writer_intent_key));
-        }
-        let KeyWatch { found, changed } = self.listen(&keys, timing, queue).await?;
+        let KeyWatch { found, changed } = self.listen(timing, queue).await?;
         let has_readers = found.iter().any(Found::has_readers);
         let obstacle = if spec.access == Access::Shared {
             Found::longest(found.into_iter().filter(|found| !found.has_readers()))
@@ -74,26 +80,44 @@ impl<'a> Watch<'a> {
             self.free_lock = pick_free(&states, self.caller.entropy.unit());
             Found::shortest(states)
         };
-        Some(Watched { obstacle, has_readers, changed })
+        Some(Snapshot { obstacle, has_readers, changed })
+    }
+
+    /// Resolves when the keys are free or have changed on a second node, and watches that node from
+    /// then on.
+    ///
+    /// The watched node may be frozen, or have a key that its owner failed to release. Most locks
+    /// are held only briefly, so this sends nothing at first.
+    pub(crate) async fn changed_on_next_node(&mut self, timing: &Timing) {
+        self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)).await;
+        let (nodes, watched) = (&self.caller.nodes.list, self.node.unwrap_or_default());
+        for (index, node) in
+            nodes.iter().enumerate().cycle().skip(watched).take(nodes.len()).skip(1)
+        {
+            let Some(watch) = node.listen(&self.keys, None).await else { continue };
+            // The holder may not have this node. Believing it twice in a row would be a busy loop.
+            let was_free = std::mem::replace(&mut self.was_free_on_next_node, is_free(&watch));
+            if was_free || !self.was_free_on_next_node {
+                watch.changed.await;
+            }
+            self.node = Some(index);
+            return;
+        }
+        pending().await
     }
 
     /// Tries the nodes in order, starting with the preferred one, until one of them replies.
-    async fn listen(
-        &mut self,
-        keys: &[Name],
-        timing: &Timing,
-        queue: Option<QueueId>,
-    ) -> Option<KeyWatch> {
+    async fn listen(&mut self, timing: &Timing, queue: Option<QueueId>) -> Option<KeyWatch> {
         let (nodes, preferred) = (&self.caller.nodes.list, self.node.unwrap_or_default());
         let mut free = None;
         for (index, node) in nodes.iter().enumerate().cycle().skip(preferred).take(nodes.len()) {
             let watch = tokio::select! {
                 biased;
-                watch = node.listen(keys, queue) => watch,
+                watch = node.listen(&self.keys, queue) => watch,
                 () = self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)) => None,
             };
             let Some(watch) = watch else { continue };
-            if index == preferred || watch.found.iter().any(|found| *found != Found::Free) {
+            if index == preferred || !is_free(&watch) {
                 self.node = Some(index);
                 return Some(watch);
             }
@@ -102,6 +126,10 @@ impl<'a> Watch<'a> {
         }
         free
     }
+}
+
+fn is_free(watch: &KeyWatch) -> bool {
+    watch.found.iter().all(|found| *found == Found::Free)
 }
 
 /// Returns the state of each of `locks`. `found` has the state of each key in `all`, which is the

@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::quorum::message::{NodeRequest, Verb};
+use crate::quorum::message::{Access, NodeRequest, Verb};
 use crate::quorum::node::WakePolicy;
 use crate::quorum::spec::LockSpec;
 use crate::runtime::clock::saturating_add;
@@ -36,14 +36,15 @@ impl<'a> WriterIntent<'a> {
         Self { caller, key: None, next_refresh: caller.started }
     }
 
-    /// Blocks new readers for [`ENTRY_TTL`], unless it is time to let them in.
-    pub(crate) fn assert(&mut self) {
+    /// Blocks new readers for [`ENTRY_TTL`], unless it is time to let them in. Does nothing if the
+    /// call is a reader.
+    pub(crate) fn refresh(&mut self) {
         let (caller, now) = (self.caller, self.caller.now());
         let Caller { nodes, spec, .. } = caller;
         if periods(caller.waited(), spec) % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS {
             return self.withdraw();
         }
-        if self.key.is_some() && now < self.next_refresh {
+        if spec.access == Access::Shared || self.key.is_some() && now < self.next_refresh {
             return;
         }
         self.next_refresh = saturating_add(now, MIN_REFRESH_INTERVAL);

@@ -41,7 +41,7 @@ pub const READ: &str = lua!("same_process" "value_of" "readers" "read");
 /// Releases a read lock.
 pub const LEAVE: &str = lua!("value_of" "readers" "leave");
 /// Temporarily blocks new readers on behalf of a waiting writer, or lifts that block.
-pub const HOLD_BACK: &str = lua!("hold_back");
+pub const HOLD_BACK: &str = lua!("value_of" "readers" "hold_back");
 /// Adds, refreshes or removes an entry in the wait queue of a lock.
 pub const QUEUE: &str = lua!("queue");
 /// Starts tracking the keys that a client is waiting for.

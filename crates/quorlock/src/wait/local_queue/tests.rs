@@ -63,13 +63,13 @@ fn readers_are_admitted_once_and_only_up_to_the_first_writer() {
 fn contention_is_remembered_until_it_expires_or_a_call_finds_none() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
     queues.receive(Notice::Wanted(QueueId::new(&locks("a"))), now);
-    assert!(queues.is_contended(&locks("a"), now + ENTRY_TTL - MS));
-    assert!(!queues.is_contended(&locks("b"), now));
+    assert!(queues.has_waiters(&locks("a"), now + ENTRY_TTL - MS));
+    assert!(!queues.has_waiters(&locks("b"), now));
     join(&queues, Access::Exclusive, now).note_contention(false, now);
-    assert!(!queues.is_contended(&locks("a"), now));
+    assert!(!queues.has_waiters(&locks("a"), now));
 
     join(&queues, Access::Exclusive, now).note_contention(true, now);
-    assert!(queues.is_contended(&locks("a"), now));
-    assert!(!queues.is_contended(&locks("b"), now + ENTRY_TTL));
+    assert!(queues.has_waiters(&locks("a"), now));
+    assert!(!queues.has_waiters(&locks("b"), now + ENTRY_TTL));
     assert!(!queues.is_used.load(Ordering::Relaxed), "any call should prune expired queues");
 }

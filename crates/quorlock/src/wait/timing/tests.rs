@@ -9,7 +9,11 @@ const MS: Duration = Duration::from_millis(1);
 fn each_collision_doubles_the_backoff_window_up_to_a_limit() {
     let mut backoff = Backoff::new(false);
     let pauses = [false, true, true, true, true, true, true, false].map(|seems_free| {
-        backoff.note_state(seems_free);
+        if seems_free {
+            backoff.note_attempt()
+        } else {
+            backoff.reset()
+        }
         backoff.pause(true, MS, 0.5).as_millis()
     });
     assert_eq!(pauses, [0, 3, 5, 9, 17, 33, 33, 0]);

@@ -7,25 +7,29 @@
 -- digits that identify the writer. Older versions parse that as a decimal number.
 --
 -- Only the writer at the front of the wait queue calls this script, so the key has one owner. If
--- there are several anyway, the last one replaces the others, and never prolongs their blocks.
+-- there are several anyway, the block that ends last wins, and only its writer can lift it.
 --
--- KEYS     the lock keys, which the script does not access, then their writer-intent keys
+-- KEYS     the lock keys, then their writer-intent keys
 -- ARGV[1]  a lock value that identifies this writer
 -- ARGV[2]  how long to block new readers, in milliseconds, or 0 to lift this writer's block
 --
--- Reply: always 1.
+-- Reply: always 1. A name is blocked only if it has readers, or if all of the names are free, which
+-- is the case between two reads.
 
-local time, span = redis.call('TIME'), tonumber(ARGV[2])
-local new_end = time[1] * 1000 + math.floor(time[2] / 1000) + span
+local locks, span = #KEYS / 2, tonumber(ARGV[2])
 local writer = string.gsub(string.sub(ARGV[1], -16), '.', function(char)
   return string.byte(char) % 10
 end)
-for _, key in ipairs({ unpack(KEYS, #KEYS / 2 + 1) }) do
-  local block_end, owner = string.match(redis.call('GET', key) or '', '^(%d*)%.?(%d*)')
-  if span == 0 and owner == writer then
-    redis.call('DEL', key)
-  elseif span > 0 and new_end >= (tonumber(block_end) or 0) then
-    redis.call('SET', key, string.format('%.0f.%s', new_end, writer), 'PX', ARGV[2])
+local is_free = redis.call('EXISTS', unpack(KEYS, 1, locks)) == 0
+for i = 1, locks do
+  local intent_key = KEYS[locks + i]
+  local block_end, owner = string.match(redis.call('GET', intent_key) or '', '^(%d*)%.?(%d*)')
+  if span == 0 then
+    if owner == writer then
+      redis.call('DEL', intent_key)
+    end
+  elseif now + span >= (tonumber(block_end) or 0) and (is_free or redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS) then
+    redis.call('SET', intent_key, string.format('%.0f.%s', now + span, writer), 'PX', ARGV[2])
   end
 end
 return 1

@@ -60,11 +60,14 @@ else
   end
 end
 
--- If the first entry has changed, tell the new one, or the one that this entry has displaced.
 local first = at(waiters, 0)
-local moved = first == entry and old_first or first
-if first ~= old_first and moved and moved ~= entry then
-  notify(moved)
+if first and first ~= old_first then
+  if first ~= entry then
+    notify(first)
+  elseif old_first then
+    -- This entry has displaced the first one.
+    notify(old_first)
+  end
 end
 if ttl == 0 then
   return 1
