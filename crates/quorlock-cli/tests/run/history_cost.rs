@@ -5,8 +5,10 @@ use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant};
 
-use crate::support::{Nodes, text, until};
+use crate::support::{Nodes, text};
 
 /// Returns `quorlock ARGS` with a proxy for its only node. `observe` sees each chunk of data before
 /// it is passed on, together with `true` if the client sent it.
@@ -56,19 +58,24 @@ fn the_command_starts_before_any_history_request_has_reached_a_node() {
         eprintln!("skipped: the proxy cannot read encrypted requests");
         return;
     }
-    let (file, held_back) = (directory.path().join("started"), Arc::new(AtomicUsize::new(0)));
-    let (started, count) = (file.clone(), Arc::clone(&held_back));
-    // Holding back a request also holds back all later ones, so a client that waited for any of
-    // them would lose its lock before it started the command.
-    let mut run = proxied(&nodes, "run --ttl 4s --once 1 a -- touch", move |_, data| {
+    let (file, (verdict, verdicts)) = (directory.path().join("started"), channel());
+    let started = file.clone();
+    // The proxy holds back each history request until the command has started. It gives up well
+    // before the client's request timeout, so a client that waits for a reply is caught.
+    let mut run = proxied(&nodes, "run --ttl 58s --once 1 a -- touch", move |_, data| {
         if String::from_utf8_lossy(data).contains("quorlock:history:") {
-            count.fetch_add(1, Ordering::SeqCst);
-            until("the command has started", || started.exists().then_some(()));
+            let end = Instant::now() + Duration::from_secs(10);
+            while !started.exists() && Instant::now() < end {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+            let _ = verdict.send(started.exists());
         }
     });
-    let output = run.arg(&file).env_remove("QUORLOCK_TIME_LIMIT").output().unwrap();
-    assert!(output.status.success() && file.exists(), "{}", text(&output));
-    assert!(held_back.load(Ordering::SeqCst) > 0);
+    let output = run.arg(&file).env("QUORLOCK_TIME_LIMIT", "19s").output().unwrap();
+    assert!(output.status.success(), "{}", text(&output));
+    let verdicts: Vec<_> = verdicts.try_iter().collect();
+    let awaited = verdicts.iter().filter(|has_started| !**has_started).count();
+    assert!(!verdicts.is_empty() && awaited == 0, "{verdicts:?}");
 }
 
 #[test]
