@@ -3,6 +3,7 @@
 //! This module starts the nodes and the measured process, injects the case's faults, and reads the
 //! servers' statistics before and after the measurement.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -15,9 +16,10 @@ use crate::Outcome;
 use crate::contender::{Name, Settings};
 use crate::load::{Job, Load};
 use crate::options::CHILD_ARG;
+use crate::rivals::{Rival, RivalServers};
 use crate::servers::{ServerStats, commandstats};
 use crate::stage::{DONE, FAILED, NOTED, READY, RESULT, one_line};
-use crate::stats::{Figures, note};
+use crate::stats::{Figures, note, ratio};
 use crate::workload::{Case, Fault};
 
 /// The number of nodes. Five is the customary size of a Redlock deployment.
@@ -35,9 +37,12 @@ const MIN_SETS: u64 = 5;
 /// The figures of one run along with any non-fatal error, or the reason why the run failed.
 pub(crate) type RunResult = Result<(Figures, Option<String>), String>;
 
-pub(crate) async fn run_case(case: &Case, contender: Name) -> RunResult {
+/// The figures of a completed run, along with any non-fatal error.
+type Measured = Outcome<(Figures, Option<String>)>;
+
+pub(crate) async fn run_case(case: &Case, contender: Name, baseline: Option<&Path>) -> RunResult {
     let limit = TIME_MARGIN + 2 * (case.warm_up + case.window);
-    match timeout(limit, measure_case(case, contender)).await {
+    match timeout(limit, measure_case(case, contender, baseline)).await {
         Ok(Ok(result)) => Ok(result),
         Ok(Err(error)) => Err(format!("failed: {}", one_line(&error.to_string()))),
         // The timeout drops the future, which kills the child process and stops the nodes.
@@ -45,19 +50,23 @@ pub(crate) async fn run_case(case: &Case, contender: Name) -> RunResult {
     }
 }
 
-async fn measure_case(case: &Case, contender: Name) -> Outcome<(Figures, Option<String>)> {
-    let cluster = start(case).await?;
-    let settings = Settings { urls: cluster.urls(), ttl: case.ttl, max_ttl: case.max_ttl };
-    cluster.bootstrap("", case.max_ttl).await?;
-    let job = Job {
-        contender,
-        settings,
-        load: case.load.clone(),
-        warm_up: case.warm_up,
-        window: case.window,
-        echo: !case.round_trip.is_zero(),
+async fn measure_case(case: &Case, contender: Name, baseline: Option<&Path>) -> Measured {
+    let (program, contender) = match baseline.zip(contender.in_baseline()) {
+        Some((program, contender)) => (program.to_owned(), contender),
+        None => (std::env::current_exe()?, contender),
     };
-    let mut child = ChildProcess::start(&job)?;
+    let (mut figures, noted) = match Rival::of(contender) {
+        Some(rival) => measure_rival(case, &program, contender, rival).await?,
+        None => measure_on_redis(case, &program, contender).await?,
+    };
+    derive(&mut figures, case);
+    Ok((figures, noted))
+}
+
+async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measured {
+    let cluster = start(case).await?;
+    cluster.bootstrap("", case.max_ttl).await?;
+    let mut child = ChildProcess::start(program, &job(case, contender, cluster.urls()))?;
     child.line(READY).await?;
     let nodes = healthy_nodes(case, &cluster);
     let before = ServerStats::at(&nodes).await?;
@@ -71,8 +80,44 @@ async fn measure_case(case: &Case, contender: Name) -> Outcome<(Figures, Option<
     child.resume().await?;
     let (mut figures, noted) = child.result().await?;
     recovery.add_figures(&mut figures, case.max_ttl);
-    derive(&mut figures, case, contender, &before, &after);
+    let renews = matches!(case.load, Load::Held { .. });
+    let scripts_run_set = renews || contender.acquires_by_script(case.resources());
+    note(&mut figures, "commands", after.sent_since(&before, scripts_run_set) as f64);
+    note(&mut figures, "executed", after.executed_since(&before) as f64);
+    note(&mut figures, "server_cpu_s", after.cpu_since(&before));
     Ok((figures, noted))
+}
+
+/// Measures a rival. The only fault in its cases is one frozen server.
+async fn measure_rival(case: &Case, program: &Path, contender: Name, rival: Rival) -> Measured {
+    let freezes = case.fault != Fault::None;
+    let servers = RivalServers::start(rival, NODES, case.clients()).await?;
+    let job = job(case, contender, vec![servers.url(freezes)]);
+    let mut child = ChildProcess::start(program, &job)?;
+    child.line(READY).await?;
+    let before = servers.cpu();
+    if freezes {
+        servers.freeze().await?;
+    }
+    child.resume().await?;
+    child.line(DONE).await?;
+    let cpu = servers.cpu() - before;
+    child.resume().await?;
+    let (mut figures, noted) = child.result().await?;
+    note(&mut figures, "server_cpu_s", cpu);
+    Ok((figures, noted))
+}
+
+fn job(case: &Case, contender: Name, urls: Vec<String>) -> Job {
+    let has_fault = case.fault != Fault::None;
+    Job {
+        contender,
+        settings: Settings { urls, ttl: case.ttl, max_ttl: case.max_ttl, has_fault },
+        load: case.load.clone(),
+        warm_up: case.warm_up,
+        window: case.window,
+        echo: !case.round_trip.is_zero(),
+    }
 }
 
 async fn start(case: &Case) -> Outcome<Cluster> {
@@ -157,34 +202,38 @@ async fn restart_node(case: &Case, cluster: &Cluster) -> Outcome<Recovery> {
     Ok(recovery)
 }
 
-/// Adds the figures that are computed from server statistics or from other figures.
-fn derive(
-    figures: &mut Figures,
-    case: &Case,
-    contender: Name,
-    before: &ServerStats,
-    after: &ServerStats,
-) {
-    let cycles = figures.get("cycles").copied().unwrap_or(0.0);
+/// Adds the figures that are computed from other figures.
+fn derive(figures: &mut Figures, case: &Case) {
     let window = case.window.as_secs_f64();
-    let client = figures.get("client_cpu_s").copied().unwrap_or(0.0);
-    let server = after.cpu_since(before);
-    note(figures, "server_cpu_s", server);
-    note(figures, "client_cpu_share", client / window);
-    note(figures, "server_cpu_share", server / window);
-    let renews = matches!(case.load, Load::Held { .. });
-    let inside = renews || contender.acquires_by_script(case.resources());
-    let sent = after.sent_since(before, inside) as f64;
-    note(figures, "commands_per_s", sent / window);
-    if cycles > 0.0 {
-        note(figures, "client_cpu_per_10k_s", client / cycles * 1e4);
-        note(figures, "server_cpu_per_10k_s", server / cycles * 1e4);
-        note(figures, "commands_per_cycle", sent / cycles);
+    for (name, total) in [
+        ("client_cpu_share", "client_cpu_s"),
+        ("server_cpu_share", "server_cpu_s"),
+        ("commands_per_s", "commands"),
+    ] {
+        if let Some(total) = figures.get(total).copied() {
+            note(figures, name, total / window);
+        }
     }
-    if let (Some(acquire), Some(echo)) = (figures.get("acquire_p50_us"), figures.get("echo_p50_us"))
-    {
-        let ratio = acquire / echo;
-        note(figures, "acquire_to_echo", ratio);
+    let mut divide = |name, dividend, divisor, factor: f64| {
+        if let (Some(&dividend), Some(&divisor)) = (figures.get(dividend), figures.get(divisor))
+            && let Some(quotient) = ratio(dividend, divisor)
+        {
+            note(figures, name, quotient * factor);
+        }
+    };
+    divide("client_cpu_per_10k_s", "client_cpu_s", "cycles", 1e4);
+    divide("server_cpu_per_10k_s", "server_cpu_s", "cycles", 1e4);
+    divide("commands_per_cycle", "commands", "cycles", 1.0);
+    divide("acquire_to_echo", "acquire_p50_us", "echo_p50_us", 1.0);
+    if matches!(case.load, Load::Contended { .. }) {
+        divide("commands_per_hand_over", "commands", "cycles", 1.0);
+        divide("executed_per_hand_over", "executed", "cycles", 1.0);
+        divide("p99_to_fifo", "wait_p99_us", "fifo_wait_us", 1.0);
+    }
+    // This is infinite if a client had no turn. The child process cannot report it, because JSON
+    // has no infinity.
+    if let (Some(&most), Some(&fewest)) = (figures.get("luckiest"), figures.get("unluckiest")) {
+        note(figures, "most_to_fewest", most / fewest);
     }
 }
 
@@ -196,8 +245,8 @@ struct ChildProcess {
 }
 
 impl ChildProcess {
-    fn start(job: &Job) -> Outcome<Self> {
-        let mut child = Command::new(std::env::current_exe()?)
+    fn start(program: &Path, job: &Job) -> Outcome<Self> {
+        let mut child = Command::new(program)
             .args([CHILD_ARG, &serde_json::to_string(job)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -239,5 +288,26 @@ impl ChildProcess {
             .next_line()
             .await?
             .ok_or_else(|| "the measured process exited unexpectedly".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::workload::{Contention, Scale, all};
+
+    #[test]
+    fn fairness_ratios_show_a_starved_client_and_missing_counts_stay_missing() {
+        let cases = all(Scale { quick: true }, &Contention::default());
+        let case = cases.iter().find(|case| case.workload == "contended").unwrap();
+        let names = ["cycles", "luckiest", "unluckiest", "wait_p99_us", "fifo_wait_us"];
+        let mut figures: Figures =
+            names.map(str::to_owned).into_iter().zip([9.0, 9.0, 0.0, 30.0, 20.0]).collect();
+        derive(&mut figures, case);
+        assert_eq!((figures["p99_to_fifo"], figures["most_to_fewest"]), (1.5, f64::INFINITY));
+        assert!(!figures.contains_key("commands_per_hand_over"));
+        note(&mut figures, "commands", 270.0);
+        derive(&mut figures, case);
+        assert_eq!(figures["commands_per_hand_over"], 30.0);
     }
 }

@@ -1,4 +1,4 @@
-//! Benchmarks quorlock against other Redlock implementations.
+//! Benchmarks quorlock against other Redlock implementations, etcd and PostgreSQL.
 //!
 //! `quorlock-bench --help` describes the contenders and the method.
 
@@ -6,7 +6,9 @@ mod contender;
 mod host;
 mod load;
 mod options;
+mod plan;
 mod report;
+mod rivals;
 mod servers;
 mod stage;
 mod stats;
@@ -20,7 +22,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use self::contender::Name;
 use self::options::{CHILD_ARG, Options};
+use self::plan::Plan;
 use self::report::Record;
+use self::stage::{METHOD_ARG, method};
 use self::workload::Case;
 
 /// The result type of this program. An error ends either one contender's run or the whole program.
@@ -39,41 +43,22 @@ async fn main() -> ExitCode {
 
 async fn run() -> Outcome {
     let mut arguments = std::env::args().skip(1);
-    if let (Some(CHILD_ARG), Some(job)) = (arguments.next().as_deref(), arguments.next()) {
-        return load::run(&job).await;
+    match (arguments.next().as_deref(), arguments.next()) {
+        (Some(CHILD_ARG), Some(job)) => return load::run(&job).await,
+        (Some(METHOD_ARG), None) => {
+            println!("{}", method());
+            return Ok(());
+        }
+        _ => {}
     }
     let options = Options::parse();
-    let cases = chosen(&options)?;
+    let plan = Plan::new(&options)?;
     if options.list {
-        list(&cases);
+        list(&plan.cases);
         return Ok(());
     }
-    print!("{}", measure(&cases, &options).await?);
+    print!("{}", measure(&plan, &options).await?);
     Ok(())
-}
-
-/// Returns the cases and contenders that the command line selects.
-fn chosen(options: &Options) -> Outcome<Vec<Case>> {
-    let mut cases = workload::all(options.scale());
-    for wanted in &options.only {
-        if !cases.iter().any(|case| case.workload == wanted) {
-            return Err(format!("unknown workload `{wanted}`; see --list").into());
-        }
-    }
-    cases.retain(|case| {
-        options.only.is_empty() || options.only.iter().any(|wanted| case.workload == wanted)
-    });
-    if !options.contenders.is_empty() {
-        for case in &mut cases {
-            case.contenders.retain(|name| options.contenders.contains(name));
-        }
-        cases.retain(|case| !case.contenders.is_empty());
-    }
-    if cases.is_empty() {
-        Err("none of the selected contenders supports the selected workloads".into())
-    } else {
-        Ok(cases)
-    }
 }
 
 fn list(cases: &[Case]) {
@@ -87,8 +72,8 @@ fn list(cases: &[Case]) {
 ///
 /// Every round includes every contender, so that background load on the host affects them equally.
 /// The output files are written after each round, so an interrupted run still leaves results.
-async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
-    let rounds = options.rounds();
+async fn measure(plan: &Plan, options: &Options) -> Outcome<String> {
+    let (cases, rounds) = (&plan.cases, options.rounds());
     let total: usize = cases.iter().map(|case| case.contenders.len() * rounds).sum();
     let bar = progress(total);
     let mut records = Vec::with_capacity(total);
@@ -97,7 +82,7 @@ async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
         for case in cases {
             for contender in running_order(&case.contenders, round) {
                 bar.set_message(format!("{}/{}/{contender}", case.workload, case.name));
-                let outcome = host::run_case(case, contender).await;
+                let outcome = host::run_case(case, contender, options.baseline.as_deref()).await;
                 if let Err(why) | Ok((_, Some(why))) = &outcome {
                     bar.suspend(|| eprintln!("{}/{}/{contender}: {why}", case.workload, case.name));
                 }
@@ -105,7 +90,7 @@ async fn measure(cases: &[Case], options: &Options) -> Outcome<String> {
                 bar.inc(1);
             }
         }
-        table = report::write(options, cases, round + 1, &records)?;
+        table = report::write(options, plan, round + 1, &records)?;
     }
     bar.finish_and_clear();
     Ok(table)

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Parser;
 
 use crate::contender::Name;
-use crate::workload::Scale;
+use crate::workload::{Contention, Scale};
 
 /// The first argument that makes this program act as the measured child process.
 pub(crate) const CHILD_ARG: &str = "cell";
@@ -21,6 +21,10 @@ Contenders:
   floor                       One thread with handwritten commands, as a lower bound.
   rslock, distributed-lock-redis
                               Other Rust libraries.
+  etcd, postgres              etcd's lock on five members, and PostgreSQL's advisory lock on one
+                              server. Each needs the Cargo feature of the same name, and its server
+                              on PATH.
+  baseline, baseline-fenced   This library as built into the executable that --baseline names.
 
 Method:
   Each contender runs each load in a separate process, on five fresh nodes. The contenders take
@@ -31,7 +35,7 @@ Method:
 Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
 every round, so an interrupted run still leaves results. See docs/performance.md for current results.";
 
-/// Benchmark quorlock against other Redlock implementations, on five nodes that this program starts
+/// Benchmark quorlock against other lock implementations, on servers that this program starts
 #[derive(Debug, Parser)]
 #[command(after_help = METHOD)]
 pub(crate) struct Options {
@@ -44,6 +48,11 @@ pub(crate) struct Options {
     /// Run only these contenders
     #[arg(long, value_delimiter = ',', value_name = "NAME,..")]
     pub(crate) contenders: Vec<Name>,
+    /// Also run the quorlock of another quorlock-bench executable, to measure the effect of a change
+    #[arg(long, value_name = "PATH")]
+    pub(crate) baseline: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) contention: Contention,
     /// Set the number of rounds [default: 5, or 1 with --quick]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) rounds: Option<u16>,

@@ -10,8 +10,13 @@ use crate::Outcome;
 const BENCHMARK_COMMANDS: [&str; 3] = ["info", "ping", "config|resetstat"];
 /// The commands that are normally run by scripts. `SET` is too, if the contender acquires locks
 /// with a script.
-const SCRIPT_COMMANDS: [&str; 8] =
-    ["get", "del", "pexpire", "pttl", "exists", "time", "incr", "incrby"];
+#[rustfmt::skip]
+const SCRIPT_COMMANDS: &[&str] = &[
+    "get", "del", "pexpire", "pexpireat", "pttl", "exists", "time", "type", "incr", "incrby",
+    "hdel", "hget", "hgetall", "hlen", "hmget", "hset", "hsetnx",
+    "zadd", "zcard", "zcount", "zrange", "zrank", "zrem", "zremrangebyrank", "zremrangebyscore",
+    "zscore", "publish",
+];
 
 /// A snapshot of command counts and CPU time, summed over several servers.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,6 +56,12 @@ impl ServerStats {
         let inside =
             |name: &str| SCRIPT_COMMANDS.contains(&name) || (scripts_run_set && name == "set");
         self.since(before).filter(|(name, _)| !inside(name)).map(|(_, calls)| calls).sum()
+    }
+
+    /// Returns the number of commands that the servers have executed since `before`, including
+    /// those in scripts.
+    pub(crate) fn executed_since(&self, before: &Self) -> u64 {
+        self.since(before).map(|(_, calls)| calls).sum()
     }
 
     fn since(&self, before: &Self) -> impl Iterator<Item = (&str, u64)> {
@@ -113,6 +124,7 @@ mod tests {
         let (before, after) = (stats(BEFORE), stats(AFTER));
         assert_eq!(after.sent_since(&before, false), 20 + 20 + 2);
         assert_eq!(after.sent_since(&before, true), 20 + 2);
+        assert_eq!(after.executed_since(&before), 4 * 20 + 2);
         assert_eq!(before.sent_since(&after, false), 0);
     }
 

@@ -18,6 +18,13 @@ use tokio::sync::mpsc::{Receiver, channel};
 
 use crate::Outcome;
 
+/// The argument that makes this program print its [`method`] and exit.
+pub(crate) const METHOD_ARG: &str = "--method-version";
+/// The version of the protocol and the loads. Increase it whenever a change to either makes the
+/// figures of older executables incomparable.
+const METHOD_VERSION: u32 = 1;
+pub(crate) const BUILD: &str = if cfg!(debug_assertions) { "debug" } else { "release" };
+
 pub(crate) const READY: &str = "ready";
 pub(crate) const DONE: &str = "done";
 pub(crate) const NOTED: &str = "noted ";
@@ -74,6 +81,11 @@ impl ParentLink {
         self.out.write_all(format!("{line}\n").as_bytes()).await?;
         Ok(self.out.flush().await?)
     }
+}
+
+/// Returns a line that is equal for two executables if their figures can be compared.
+pub(crate) fn method() -> String {
+    format!("method {METHOD_VERSION}, {BUILD} build")
 }
 
 /// Collapses a message into one line, and truncates it.

@@ -117,10 +117,10 @@ fn median(sorted: &[f64]) -> f64 {
     }
 }
 
-/// Returns `value / base`, or `None` if the result is not finite.
+/// Returns `value / base`, or `None` if `base` or the result is not finite.
 pub(crate) fn ratio(value: f64, base: f64) -> Option<f64> {
     let ratio = value / base;
-    (base != 0.0 && ratio.is_finite()).then_some(ratio)
+    (base.is_finite() && ratio.is_finite()).then_some(ratio)
 }
 
 #[cfg(test)]
@@ -164,6 +164,7 @@ mod tests {
         assert_eq!(ratio(3.0, 2.0), Some(1.5));
         assert_eq!(ratio(3.0, 0.0), None);
         assert_eq!(ratio(f64::INFINITY, 2.0), None);
+        assert_eq!(ratio(2.0, f64::INFINITY), None);
         assert_eq!(ratio(0.0, 2.0), Some(0.0));
     }
 }

@@ -1,7 +1,10 @@
 //! Defines the workloads. Each one is a list of cases, and each case runs a load under certain
 //! conditions.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use clap::value_parser;
 
 use crate::contender::Name;
 use crate::load::Load;
@@ -30,6 +33,22 @@ impl Scale {
     fn some<T: Copy>(self, all: &[T], quick: &[T]) -> Vec<T> {
         if self.quick { quick.to_vec() } else { all.to_vec() }
     }
+}
+
+/// The options that select the cases of the `contended` workload.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Contention {
+    /// Contend with these numbers of clients [default: 2,8,32,128, or 2,32 with --quick]
+    #[arg(long, value_delimiter = ',', value_name = "N,..")]
+    #[arg(value_parser = value_parser!(u64).range(1..=1_000))]
+    clients: Vec<u64>,
+    /// Hold a contended lock for these times [default: 0,5, or 5 with --quick]
+    #[arg(long, value_delimiter = ',', value_name = "MS,..")]
+    #[arg(value_parser = value_parser!(u64).range(..=1_000))]
+    hold: Vec<u64>,
+    /// Measure each contended case for this long [default: 6, or 0.8 with --quick]
+    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=50))]
+    window: Option<u64>,
 }
 
 /// The fault that is injected after the warm-up.
@@ -74,7 +93,7 @@ impl Case {
             max_ttl: MAX_TTL,
             warm_up: scale.warm_up(),
             window: scale.window(),
-            contenders: Name::ALL.to_vec(),
+            contenders: Name::ON_REDIS.to_vec(),
             shown: &["acquire_p50_us", "acquire_p99_us", "release_p50_us", "cycles_per_s"],
             healthy: None,
         }
@@ -84,6 +103,23 @@ impl Case {
     fn without_floor(mut self) -> Self {
         self.contenders.retain(|name| *name != Name::Floor);
         self
+    }
+
+    /// Adds etcd and PostgreSQL. PostgreSQL needs a server process for each client, so it is left
+    /// out of cases with more clients than a server is usually configured for.
+    fn with_rivals(mut self) -> Self {
+        const MAX_POSTGRES_CLIENTS: usize = 256;
+        self.contenders.push(Name::Etcd);
+        self.contenders.extend((self.clients() <= MAX_POSTGRES_CLIENTS).then_some(Name::Postgres));
+        self
+    }
+
+    /// Returns the number of clients that request locks concurrently.
+    pub(crate) fn clients(&self) -> usize {
+        match self.load {
+            Load::Cycles { tasks: clients, .. } | Load::Contended { clients, .. } => clients,
+            Load::Held { .. } => 1,
+        }
     }
 
     /// Returns the number of resources in each lock.
@@ -104,8 +140,10 @@ fn counted(count: usize, what: &str) -> String {
 const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 
 /// Returns the cases of all workloads, in the order in which they run.
-pub(crate) fn all(scale: Scale) -> Vec<Case> {
-    let workloads = [latency, throughput, faults, fenced, contended, many, delay, held];
+pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
+    let contended = |scale| contended(scale, contention);
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 8] =
+        [&latency, &throughput, &faults, &fenced, &contended, &many, &delay, &held];
     workloads.into_iter().flat_map(|cases| cases(scale)).collect()
 }
 
@@ -119,7 +157,7 @@ fn latency(scale: Scale) -> Vec<Case> {
         "client_cpu_per_10k_s",
         "server_cpu_per_10k_s",
     ];
-    vec![Case { shown, ..Case::new("latency", "1 task", ONE, scale) }]
+    vec![Case { shown, ..Case::new("latency", "1 task", ONE, scale) }.with_rivals()]
 }
 
 /// Measures many tasks that share one set of connections and lock separate resources.
@@ -135,6 +173,7 @@ fn throughput(scale: Scale) -> Vec<Case> {
     let case = |tasks: usize| {
         let load = Load::Cycles { tasks, resources: 1 };
         Case { shown, ..Case::new("throughput", format!("{tasks} tasks"), load, scale) }
+            .with_rivals()
     };
     scale.some(&[8, 64, 256, 1_024], &[8, 64, 256, 1_024]).into_iter().map(case).collect()
 }
@@ -166,8 +205,8 @@ fn faults(scale: Scale) -> Vec<Case> {
         ..case("1 restarted", Fault::Restarted)
     };
     vec![
-        case(HEALTHY, Fault::None),
-        case("1 frozen", Fault::Frozen(1)),
+        case(HEALTHY, Fault::None).with_rivals(),
+        case("1 frozen", Fault::Frozen(1)).with_rivals(),
         case("2 frozen", Fault::Frozen(2)),
         case("1 dead", Fault::Dead(1)),
         case("2 dead", Fault::Dead(2)),
@@ -187,27 +226,38 @@ fn fenced(scale: Scale) -> Vec<Case> {
 }
 
 /// Measures clients with separate connections that contend for one lock.
-fn contended(scale: Scale) -> Vec<Case> {
+fn contended(scale: Scale, options: &Contention) -> Vec<Case> {
     let shown = &[
         "holds_per_s",
-        "wait_p50_us",
         "wait_p99_us",
-        "hand_over_p50_us",
-        "commands_per_cycle",
+        "fifo_wait_us",
+        "p99_to_fifo",
+        "wait_max_us",
         "luckiest",
         "unluckiest",
+        "most_to_fewest",
+        "commands_per_hand_over",
+        "executed_per_hand_over",
+        "gave_up",
         "failures",
         "overlaps",
     ];
-    let case = |(clients, hold): (usize, u64)| {
-        let load = Load::Contended { clients, hold: Duration::from_millis(hold) };
-        let name = format!("{clients} clients, hold {hold} ms");
-        let case = Case::new("contended", name, load, scale).without_floor();
-        // Double the window, because a wait is hundreds of times longer than an uncontended cycle.
-        Case { shown, window: 2 * case.window, ..case }
+    let chosen = |given: &[u64], all: &[u64], quick: &[u64]| {
+        BTreeSet::from_iter(if given.is_empty() { scale.some(all, quick) } else { given.to_vec() })
     };
-    let all = [(2, 0), (2, 5), (8, 0), (8, 5), (32, 0), (32, 5), (128, 0), (128, 5)];
-    scale.some(&all, &[(2, 5), (32, 5)]).into_iter().map(case).collect()
+    // Double the window, because a wait is hundreds of times longer than an uncontended cycle.
+    let window = options.window.map_or_else(|| 2 * scale.window(), Duration::from_secs);
+    let mut cases = Vec::new();
+    for clients in chosen(&options.clients, &[2, 8, 32, 128], &[2, 32]) {
+        for hold in chosen(&options.hold, &[0, 5], &[5]) {
+            let clients = clients as usize;
+            let load = Load::Contended { clients, hold: Duration::from_millis(hold) };
+            let name = format!("{}, hold {hold} ms", counted(clients, "client"));
+            let case = Case::new("contended", name, load, scale).without_floor().with_rivals();
+            cases.push(Case { shown, window, ..case });
+        }
+    }
+    cases
 }
 
 /// Measures locks on several resources, for the contenders that support them.
@@ -268,9 +318,9 @@ mod tests {
     #[test]
     fn case_names_are_unique_and_healthy_baselines_exist() {
         for quick in [false, true] {
-            let all = all(Scale { quick });
+            let all = all(Scale { quick }, &Contention::default());
             let names: Vec<_> = all.iter().map(|case| (case.workload, &case.name)).collect();
-            let different: std::collections::BTreeSet<_> = names.iter().collect();
+            let different: BTreeSet<_> = names.iter().collect();
             assert_eq!(names.len(), different.len());
             for case in &all {
                 assert!(!case.contenders.is_empty() && !case.shown.is_empty(), "{case:?}");

@@ -1,4 +1,4 @@
-//! The two handwritten contenders: `raw`, the baseline for all ratios, and `floor`, the lower bound
+//! The two handwritten contenders: `raw`, the reference for the ratios, and `floor`, the lower bound
 //! on what a lock can cost.
 //!
 //! `raw` is the shortest correct Redlock loop over the multiplexed connections of redis-rs. It

@@ -2,7 +2,11 @@
 //! share.
 
 pub(crate) mod by_hand;
+#[cfg(feature = "etcd")]
+pub(crate) mod etcd;
 pub(crate) mod libraries;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
 
 use std::fmt;
 use std::time::Duration;
@@ -22,7 +26,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_millis(5);
 )]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Name {
-    /// A handwritten loop over redis-rs connections, which is the baseline for all ratios.
+    /// A handwritten loop over redis-rs connections, which is the reference for the ratios.
     Raw,
     Quorlock,
     QuorlockFenced,
@@ -30,10 +34,18 @@ pub(crate) enum Name {
     Floor,
     Rslock,
     DistributedLockRedis,
+    Etcd,
+    Postgres,
+    /// `Quorlock` as built into another executable.
+    #[value(skip)]
+    Baseline,
+    #[value(skip)]
+    BaselineFenced,
 }
 
 impl Name {
-    pub(crate) const ALL: [Self; 6] = [
+    /// The contenders in this executable that use Redis.
+    pub(crate) const ON_REDIS: [Self; 6] = [
         Self::Raw,
         Self::Quorlock,
         Self::QuorlockFenced,
@@ -41,6 +53,21 @@ impl Name {
         Self::Rslock,
         Self::DistributedLockRedis,
     ];
+
+    /// Returns the contender that runs this one from the `--baseline` executable.
+    pub(crate) fn baseline(self) -> Option<Self> {
+        match self {
+            Self::Quorlock => Some(Self::Baseline),
+            Self::QuorlockFenced => Some(Self::BaselineFenced),
+            _ => None,
+        }
+    }
+
+    /// Returns the name by which the `--baseline` executable knows this contender, or `None` if
+    /// this contender is not a baseline.
+    pub(crate) fn in_baseline(self) -> Option<Self> {
+        Self::ON_REDIS.into_iter().find(|name| name.baseline() == Some(self))
+    }
 
     /// Returns whether this contender can lock several resources with one lock.
     pub(crate) fn supports_many_resources(self) -> bool {
@@ -63,6 +90,10 @@ impl fmt::Display for Name {
             Self::Floor => "floor",
             Self::Rslock => "rslock",
             Self::DistributedLockRedis => "distributed-lock-redis",
+            Self::Etcd => "etcd",
+            Self::Postgres => "postgres",
+            Self::Baseline => "baseline",
+            Self::BaselineFenced => "baseline-fenced",
         })
     }
 }
@@ -74,6 +105,8 @@ pub(crate) struct Settings {
     pub(crate) ttl: Duration,
     /// How long a restarted node stays in quarantine. Only quorlock uses this.
     pub(crate) max_ttl: Duration,
+    /// Whether a server fails during the measurement. Only etcd uses this, to retry requests.
+    pub(crate) has_fault: bool,
 }
 
 impl Settings {

@@ -71,6 +71,11 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
         (Name::QuorlockFenced, _) => run_load::<Quorlock<true>>(job, stage).await,
         (Name::Rslock, _) => run_load::<Rslock>(job, stage).await,
         (Name::DistributedLockRedis, _) => run_load::<Distributed>(job, stage).await,
+        #[cfg(feature = "etcd")]
+        (Name::Etcd, _) => run_load::<crate::contender::etcd::Etcd>(job, stage).await,
+        #[cfg(feature = "postgres")]
+        (Name::Postgres, _) => run_load::<crate::contender::postgres::Postgres>(job, stage).await,
+        (other, _) => Err(format!("`{other}` is not built into this executable").into()),
     }
 }
 

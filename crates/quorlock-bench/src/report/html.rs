@@ -30,8 +30,12 @@ pub(crate) fn page(machine: &Machine, rows: &[Summary]) -> String {
     );
     let _ = write!(page, "<style>{STYLE}</style></head><body><h1>quorlock benchmark results</h1>");
     let _ = write!(page, "<p>{}.</p>", Text(&machine.sentence()));
+    for note in &machine.notes {
+        let _ = write!(page, "<p>{}</p>", Text(note));
+    }
     page += "<p>Each dot is the median of the rounds, and its line spans the minimum to the maximum. <b>x</b> is the ratio to <i>raw</i> \
-             (a handwritten loop over redis-rs) in the same round, and <b>h</b> is the ratio to the same contender on healthy nodes. \
+             (a handwritten loop over redis-rs) in the same round, <b>b</b> is the ratio to the baseline, \
+             and <b>h</b> is the ratio to the same contender on healthy nodes. \
              Compare the ratios rather than the absolute values.</p>";
     for workload in rows.chunk_by(|one, other| one.workload == other.workload) {
         section(&mut page, workload);

@@ -12,6 +12,8 @@ use crate::Outcome;
 use crate::contender::Name;
 use crate::host::RunResult;
 use crate::options::Options;
+use crate::plan::Plan;
+use crate::stage::BUILD;
 use crate::stats::Figures;
 use crate::workload::Case;
 
@@ -39,12 +41,12 @@ impl Record {
 /// Writes the requested output files for the first `rounds` rounds, and returns the text table.
 pub(crate) fn write(
     options: &Options,
-    cases: &[Case],
+    plan: &Plan,
     rounds: usize,
     records: &[Record],
 ) -> Outcome<String> {
-    let machine = Machine::detect(options, rounds);
-    let rows = summary::of(cases, records);
+    let machine = Machine::detect(options, plan, rounds);
+    let rows = summary::of(&plan.cases, records);
     if let Some(file) = &options.json {
         let all = json!({ "machine": machine, "summary": rows, "records": records });
         std::fs::write(file, serde_json::to_string_pretty(&all)?)?;
@@ -77,11 +79,13 @@ pub(crate) struct Machine {
     pub(crate) nodes: String,
     pub(crate) rounds: usize,
     pub(crate) quick: bool,
+    /// What ran as each rival and as the baseline.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Machine {
     /// Reads the host's details after `rounds` rounds have finished.
-    pub(crate) fn detect(options: &Options, rounds: usize) -> Self {
+    pub(crate) fn detect(options: &Options, plan: &Plan, rounds: usize) -> Self {
         let unknown = || "unknown".to_owned();
         let read = |file| std::fs::read_to_string(file).unwrap_or_default();
         let processor = read("/proc/cpuinfo");
@@ -91,15 +95,16 @@ impl Machine {
             processor: processor
                 .map_or_else(unknown, |name| name.trim_start_matches([' ', '\t', ':']).to_owned()),
             load: read("/proc/loadavg").split(' ').next().unwrap_or_default().to_owned(),
-            build: if cfg!(debug_assertions) { "debug" } else { "release" },
+            build: BUILD,
             nodes: std::env::var("QUORLOCK_BACKEND").unwrap_or_else(|_| "auto".to_owned()),
             rounds,
             quick: options.quick,
+            notes: plan.notes.clone(),
         }
     }
 
     pub(crate) fn sentence(&self) -> String {
-        let Self { cores, processor, load, build, nodes, rounds, quick } = self;
+        let Self { cores, processor, load, build, nodes, rounds, quick, notes: _ } = self;
         let scale = if *quick { "quick" } else { "full" };
         let rounds = match rounds {
             1 => "1 round".to_owned(),

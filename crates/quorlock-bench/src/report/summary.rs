@@ -1,6 +1,7 @@
 //! Aggregates the rounds into the median, minimum and maximum of each figure.
 //!
-//! It also computes each figure's ratio to `raw`, and to healthy nodes, within the same round.
+//! It also computes each figure's ratio to `raw`, to the baseline and to healthy nodes, within the
+//! same round.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,8 @@ pub(crate) struct Summary {
     pub(crate) figures: BTreeMap<String, Spread>,
     /// The ratios to the value of `raw` in the same round.
     pub(crate) to_raw: BTreeMap<String, Spread>,
+    /// The ratios to this contender's value in the `--baseline` executable in the same round.
+    pub(crate) to_baseline: BTreeMap<String, Spread>,
     /// The ratios to this contender's value on healthy nodes in the same round.
     pub(crate) to_healthy: BTreeMap<String, Spread>,
     pub(crate) rounds: usize,
@@ -61,6 +64,7 @@ fn one(case: &Case, contender: Name, records: &[Record]) -> Summary {
         shown: case.shown,
         figures: spreads(&mine, |_, _, value| Some(value)),
         to_raw: to(&|other| is(other, case, Name::Raw)),
+        to_baseline: to(&|other| contender.baseline().is_some_and(|name| is(other, case, name))),
         to_healthy: to(&healthy),
         rounds: mine.len(),
         failed,
@@ -91,11 +95,12 @@ fn spreads(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::{Scale, all};
+    use crate::workload::{Contention, Scale, all};
 
     #[test]
-    fn a_ratio_is_to_raw_in_the_same_round() {
-        let cases: Vec<_> = all(Scale { quick: true }).into_iter().take(1).collect();
+    fn ratios_compare_results_from_the_same_round() {
+        let cases: Vec<_> =
+            all(Scale { quick: true }, &Contention::default()).into_iter().take(1).collect();
         let record = |name, round, value: Option<f64>| {
             let figures = value.map(|value| ([("acquire_p50_us".to_owned(), value)].into(), None));
             Record::new(&cases[0], name, round, figures.ok_or_else(|| "failed: gone".to_owned()))
@@ -105,6 +110,7 @@ mod tests {
             record(Name::Quorlock, 0, Some(50.0)),
             record(Name::Quorlock, 1, Some(60.0)),
             record(Name::Raw, 1, Some(200.0)),
+            record(Name::Baseline, 1, Some(30.0)),
             record(Name::Quorlock, 2, None),
         ];
         let rows = of(&cases, &records);
@@ -113,6 +119,7 @@ mod tests {
         assert_eq!((spread.median, spread.min, spread.max), (0.4, 0.3, 0.5));
         assert_eq!(row.figures["acquire_p50_us"].median, 55.0);
         assert_eq!((row.rounds, &row.failed[..]), (3, &["failed: gone".to_owned()][..]));
+        assert_eq!(row.to_baseline["acquire_p50_us"].median, 2.0);
         assert!(row.to_healthy.is_empty());
     }
 }

@@ -7,9 +7,12 @@ use super::{Machine, by_case};
 
 pub(crate) fn table(machine: &Machine, rows: &[Summary]) -> String {
     let mut text = format!(
-        "{}\nmedian [min..max]; x is the ratio to raw in the same round, and h to the same contender on healthy nodes\n",
+        "{}\nmedian [min..max]; x is the ratio to raw in the same round, b to the baseline, and h to the same contender on healthy nodes\n",
         machine.sentence()
     );
+    for note in &machine.notes {
+        let _ = writeln!(text, "{note}");
+    }
     for case in by_case(rows) {
         block(&mut text, case);
     }
@@ -61,6 +64,9 @@ pub(crate) fn cell(row: &Summary, figure: &str) -> String {
     if let Some(ratio) = row.to_raw.get(figure) {
         let _ = write!(text, " x{:.2}", ratio.median);
     }
+    if let Some(ratio) = row.to_baseline.get(figure) {
+        let _ = write!(text, " b{:.2}", ratio.median);
+    }
     if let Some(ratio) = row.to_healthy.get(figure) {
         let _ = write!(text, " h{:.2}", ratio.median);
     }
@@ -75,6 +81,13 @@ pub(crate) fn label(figure: &str) -> String {
         "extends_per_s" => "extends/s",
         "commands_per_s" => "commands/s",
         "commands_per_cycle" => "commands/cycle",
+        "commands_per_hand_over" => "commands/handover",
+        "executed_per_hand_over" => "executed/handover",
+        "fifo_wait_us" => "FIFO wait, us",
+        "p99_to_fifo" => "p99/FIFO",
+        "luckiest" => "most turns",
+        "unluckiest" => "fewest turns",
+        "most_to_fewest" => "most/fewest",
         "client_cpu_per_10k_s" => "client CPU s/10k",
         "server_cpu_per_10k_s" => "server CPU s/10k",
         "client_cpu_share" => "client cores",
