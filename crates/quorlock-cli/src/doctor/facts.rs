@@ -119,8 +119,8 @@ pub(crate) struct Server {
     pub(crate) clock: Option<ClockReading>,
     /// The ACL permissions that the clients' user lacks, in the syntax of `ACL SETUSER`.
     pub(crate) missing_permissions: Vec<String>,
-    /// The missing ACL permissions that only the history of jobs and `quorlock locks` need.
-    pub(crate) missing_history_permissions: Vec<String>,
+    /// The missing ACL permissions that only wait queues, the history and `quorlock locks` need.
+    pub(crate) missing_optional_permissions: Vec<String>,
     /// The error with which the server rejects writes, if it does.
     pub(crate) write_error: Option<String>,
     pub(crate) sample: KeySample,
@@ -312,8 +312,8 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         let (history, others): (Vec<_>, _) =
             missing.into_iter().flatten().partition(is_for_history);
         server.missing_permissions.extend::<Vec<_>>(others);
-        server.missing_history_permissions = denied_history_commands(probe, prefix).await;
-        server.missing_history_permissions.extend(history);
+        server.missing_optional_permissions = denied_optional_commands(probe, prefix).await;
+        server.missing_optional_permissions.extend(history);
     }
     server.info = fields(&probe.script("return redis.call('INFO')").await.unwrap_or_default());
     server.measure(async || probe.script("return redis.call('TIME')").await.ok()).await;
@@ -325,13 +325,14 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
     Ok(server)
 }
 
-/// Returns the ACL permissions for the commands of the history and of `quorlock locks` that the
-/// user may not run. The commands have no effect, because their key does not exist.
-async fn denied_history_commands(probe: Probe<'_>, prefix: &str) -> Vec<String> {
+/// Returns the ACL permissions that the user lacks for wait queues, the history and
+/// `quorlock locks`. The commands have no effect, because their key does not exist.
+async fn denied_optional_commands(probe: Probe<'_>, prefix: &str) -> Vec<String> {
     let key = &*format!("{prefix}{}", probe.redlock.id());
-    let commands: [&[&str]; 4] = [
+    let commands: [&[&str]; 5] = [
         &["ZADD", key, "XX", "0", ""],
         &["ZRANGE", key, "0", "0"],
+        &["ZRANK", key, ""],
         &["ZREM", key, ""],
         &["ZSCORE", key, ""],
     ];
@@ -341,6 +342,12 @@ async fn denied_history_commands(probe: Probe<'_>, prefix: &str) -> Vec<String> 
         if reply.is_err_and(|error| without_node(&error).contains("to run the '")) {
             denied.push(format!("+{}", command[0].to_lowercase()));
         }
+    }
+    // `SUBSCRIBE` cannot be tried without disturbing the connection, but it is granted together with
+    // `PUBLISH`. Nobody subscribes to this channel.
+    let published = probe.redlock.raw_command(probe.node, &["PUBLISH", "quorlock:", ""]).await;
+    if published.is_err_and(|error| is_denied(&without_node(&error))) {
+        denied.extend(["&quorlock:*", "+subscribe", "+publish"].map(str::to_owned));
     }
     let scan = probe.script("return redis.pcall('SCAN', '0', 'COUNT', '1').err or ''").await;
     if scan.is_ok_and(|reply| is_denied(&reply.concat())) {

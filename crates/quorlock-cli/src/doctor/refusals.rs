@@ -348,24 +348,29 @@ pub(crate) fn missing_permissions(node: &Node, _: &Facts) -> Option<Problem> {
     };
     let what = "is missing ACL permissions that quorlock needs";
     let problem = Problem::new("rights", severity, what, why, "");
-    let all = [&missing[..], &server.missing_history_permissions].concat();
+    let all = [&missing[..], &server.missing_optional_permissions].concat();
     Some(with_acl_fix(problem, node, &all))
 }
 
 /// Reports missing ACL permissions that no lock or job depends on. This is only a note, so that an
 /// ACL that was written for an earlier version does not change the exit status.
-pub(crate) fn missing_history_permissions(node: &Node, _: &Facts) -> Option<Problem> {
+pub(crate) fn missing_optional_permissions(node: &Node, _: &Facts) -> Option<Problem> {
     // If other permissions are missing too, their fix includes these.
     let server = node.server.as_ref().filter(|server| server.missing_permissions.is_empty())?;
-    let missing = &server.missing_history_permissions;
+    let missing = &server.missing_optional_permissions;
     let why = match missing.first()?.as_str() {
         "+scan" if missing.len() == 1 => "Locks and jobs work, but `quorlock locks` fails.",
         _ => {
-            "Locks and jobs work, but `quorlock jobs` and `quorlock history` need these permissions."
+            "Locks and jobs work, but waiting clients may be served in any order, and `quorlock jobs` \
+             and `quorlock history` may fail."
         }
     };
-    let what = "is missing ACL permissions for listing jobs or locks";
-    Some(with_acl_fix(Problem::new("history", Severity::Note, what, why, ""), node, missing))
+    let what = "is missing ACL permissions for optional features";
+    Some(with_acl_fix(
+        Problem::new("optional-rights", Severity::Note, what, why, ""),
+        node,
+        missing,
+    ))
 }
 
 pub(crate) fn without_password(node: &Node, _: &Facts) -> Option<Problem> {

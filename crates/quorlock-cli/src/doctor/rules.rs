@@ -26,7 +26,7 @@ const RULES: [Rule; 19] = [
     has_replicas,
     has_other_data,
     closes_idle_connections,
-    refusals::missing_history_permissions,
+    refusals::missing_optional_permissions,
     refusals::without_password,
     refusals::unencrypted_password,
     hides_persistence,

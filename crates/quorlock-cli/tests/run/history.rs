@@ -313,6 +313,7 @@ fn the_released_acl_runs_jobs_silently_and_doctor_names_what_it_lacks() {
         let fix =
             report.lines().filter_map(|line| line.split_once("ACL SETUSER other ")).map(|it| it.1);
         let fix = fix.collect::<Vec<_>>().join(" ");
+        assert!(fix.contains("+zrank") && fix.contains("&quorlock:* +subscribe +publish"), "{fix}");
         nodes.urls_for_user(&fix);
         assert_eq!(old("run c -- true").0, 0);
         assert!(old("jobs").1.contains("\nc ") && old("locks").0 == 0, "{report}");
