@@ -19,6 +19,7 @@
 //! | Fault kinds and fault injection | `fault`, `nemesis` |
 //! | Holding a lock through an outage | `outage` |
 //! | Holding thousands of concurrent locks | `burst` |
+//! | The order in which waiters acquire a lock | `fairness` |
 //! | Simulated nodes and connections | `world`, `route` |
 //! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results` |
 //! | Findings and statistics | `outcome` |
@@ -26,6 +27,7 @@
 //! | Minimizing a failing plan | `shrink` |
 
 mod burst;
+mod fairness;
 mod fault;
 mod ground_truth;
 mod holding;

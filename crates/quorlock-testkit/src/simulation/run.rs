@@ -7,6 +7,8 @@
 //! 3. Every surviving client must be able to acquire every lock.
 //! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage.
 //! 5. Every surviving client must close cleanly.
+//!
+//! Some simulations are followed by an episode that checks fairness, on separate nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -16,6 +18,7 @@ use quorlock::Redlock;
 use tokio::runtime;
 use tokio::time::{sleep, timeout};
 
+use super::fairness;
 use super::fault::{Assumptions, Kind};
 use super::ground_truth::{Backing, Jobs};
 use super::nemesis::Nemesis;
@@ -42,14 +45,20 @@ const JOINED_WITHIN: Duration = Duration::from_millis(100);
 /// Runs the simulation that `plan` describes.
 #[must_use]
 pub fn run(plan: &Plan) -> Outcome {
-    let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    let runtime = runtime.expect("building a runtime without I/O cannot fail");
     let plan = Arc::new(plan.clone());
-    runtime.block_on(async {
+    let mut outcome = in_virtual_time(async {
         let simulation = Simulation::start(&plan);
         let hung = timeout(HUNG_AFTER, simulation.run()).await.is_err();
         simulation.outcome(hung)
-    })
+    });
+    in_virtual_time(fairness::run(&plan, &mut outcome));
+    outcome
+}
+
+/// Runs `work` on a new runtime with paused time, and then drops the tasks that remain.
+fn in_virtual_time<T>(work: impl Future<Output = T>) -> T {
+    let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("building a runtime without I/O cannot fail").block_on(work)
 }
 
 struct Simulation {

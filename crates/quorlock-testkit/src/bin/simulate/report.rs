@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 43] = [
+const COMMON: [&str; 44] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -37,6 +37,7 @@ const COMMON: [&str; 43] = [
     "extend lost",
     "extend no quorum",
     "extend ok",
+    "fairness checked",
     "fencing second round",
     "held after release",
     "job already done",

@@ -1,0 +1,137 @@
+//! Checks that waiting calls acquire a lock in order, and that dead waiters delay them only briefly.
+//!
+//! These guarantees hold only without faults, so some seeds add an episode with its own healthy
+//! nodes and clients. It has two parts:
+//!
+//! 1. Readers and writers compete for one lock.
+//! 2. Waiters are killed or frozen ahead of a live one, while other traffic continues.
+//!
+//! `stage` runs the calls and logs them, and `rules` checks the log.
+
+mod rules;
+mod stage;
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{sleep, timeout};
+
+use self::rules::{Call, Log};
+use self::stage::{Stage, Task, Wait};
+use super::outcome::{Finding, Outcome};
+use super::plan::{Dice, Plan};
+
+/// The fraction of all seeds that have an episode.
+const SHARE: f64 = 0.08;
+/// A call that waits for this long is considered stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(18);
+const RESETS: &str = "connection resets";
+
+/// Runs the episode if this seed has one, and adds its results to `outcome`.
+pub(super) async fn run(plan: &Plan, outcome: &mut Outcome) {
+    let mut dice = plan.dice("fairness");
+    if !dice.chance(SHARE) {
+        return;
+    }
+    let mut stage = Stage::new(plan.nodes, &mut dice);
+    let calls = compete(&mut stage, &mut dice).await;
+    let mut findings = Vec::from_iter(Log::new(&calls, stage.round_trip).check_order());
+    findings.extend(kill_waiters(&mut stage, &mut dice).await);
+    findings.extend(stage.panics().map(|message| Finding::panic(&message)));
+    outcome.findings.extend(findings);
+    *outcome.census.outcomes.entry("fairness checked").or_default() += 1;
+}
+
+/// Lets several handles with one or two tasks each compete for the lock, and returns their calls.
+async fn compete(stage: &mut Stage, dice: &mut Dice) -> Vec<Call> {
+    let round_trip = stage.round_trip;
+    let readers = dice.pick(&[0.0, 0.0, 0.3, 0.7]).unwrap_or_default();
+    let mut tasks = Vec::new();
+    for _ in 0..2 + dice.below(4) {
+        let client = stage.add_client(dice).await;
+        for _ in 0..dice.pick(&[1, 1, 2]).unwrap_or(1) {
+            let is_impatient = dice.chance(0.15);
+            let patience = is_impatient.then(|| round_trip.mul_f64(dice.within(1.0, 60.0)));
+            tasks.push(Task {
+                client,
+                is_reader: dice.chance(readers),
+                wait: patience.map_or(Wait::Forever, Wait::For),
+                start: round_trip.mul_f64(dice.within(0.0, 40.0)),
+                hold: round_trip * dice.pick(&[0, 1, 3, 5, 8, 8, 12, 30]).unwrap_or(0),
+                pause: round_trip * dice.pick(&[0, 0, 0, 2, 15]).unwrap_or(0),
+                calls: 2 + dice.below(5),
+            });
+        }
+    }
+    let running = join_all(tasks.into_iter().map(|task| stage.spawn(task, dice)));
+    // The rules report any call that is still waiting.
+    drop(timeout(STUCK_AFTER, running).await);
+    // Let the last releases arrive.
+    sleep(2 * round_trip).await;
+    stage.take_calls()
+}
+
+/// Kills or freezes the waiters that are queued ahead of a live one, and checks how long the live
+/// one has to wait.
+async fn kill_waiters(stage: &mut Stage, dice: &mut Dice) -> Option<Finding> {
+    // Clients 0 and 1 exist already. The first holds the lock, and the second is the live waiter.
+    let gap = 8 * stage.round_trip;
+    let mut victims = Vec::new();
+    for _ in 0..dice.pick(&[1, 1, 2, 3, 8]).unwrap_or(1) {
+        victims.push(stage.add_client(dice).await);
+    }
+    let bystander = stage.add_client(dice).await;
+    let (queued_for, staggered_by) = (dice.millis(0, 1_200), dice.millis(0, 100));
+    let all_dead_after = 3 * gap + queued_for + staggered_by * victims.len() as u32;
+    let hold = all_dead_after + dice.millis(1, 4_000);
+    drop(stage.spawn(Task { hold, ..Task::once(0, dice.chance(0.4)) }, dice));
+    sleep(gap).await;
+    for (number, &victim) in victims.iter().enumerate() {
+        // The first victim is a writer, so that no reader among them joins a reading holder.
+        let start = if number == 0 { Duration::ZERO } else { gap };
+        let task = Task { start, ..Task::once(victim, number > 0 && dice.chance(0.4)) };
+        drop(stage.spawn(task, dice));
+    }
+    sleep(2 * gap).await;
+    let live = stage.spawn(Task::once(1, dice.chance(0.4)), dice);
+    let traffic = start_traffic(stage, bystander, gap, dice);
+    sleep(queued_for).await;
+    for &victim in &victims {
+        sleep(staggered_by).await;
+        stage.stop(victim, dice.chance(0.5));
+    }
+    let killed = stage.now();
+    drop(timeout(STUCK_AFTER, live).await);
+    let calls = stage.take_calls();
+    let log = Log::new(&calls, stage.round_trip);
+    let mut finding = log.check_delay(1, killed, traffic == RESETS)?;
+    finding.text += &format!(" (other traffic: {traffic})");
+    Some(finding)
+}
+
+/// Starts one kind of traffic that continues until the episode ends, and returns its name.
+fn start_traffic(
+    stage: &mut Stage,
+    client: usize,
+    start: Duration,
+    dice: &mut Dice,
+) -> &'static str {
+    let (pause, hold) = (dice.millis(150, 900), dice.millis(0, 50));
+    let task = Task { start, hold, pause, calls: usize::MAX, ..Task::once(client, false) };
+    let (name, task) = match dice.below(6) {
+        0 => ("a looping reader", Task { is_reader: true, ..task }),
+        1 => ("a try_lock loop", Task { wait: Wait::Never, ..task }),
+        2 => ("an impatient waiter", Task { wait: Wait::For(dice.millis(50, 1_500)), ..task }),
+        3 => {
+            stage.keep_resetting_the_queue_node(pause * 2);
+            return RESETS;
+        }
+        4 => {
+            stage.keep_flushing_another_database(pause * 2);
+            return "flushes of another database";
+        }
+        _ => return "none",
+    };
+    drop(stage.spawn(task, dice));
+    name
+}

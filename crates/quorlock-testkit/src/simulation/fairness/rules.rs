@@ -1,0 +1,201 @@
+//! Checks a log of calls against the fairness guarantees.
+//!
+//! The margins are multiples of the slowest round trip between a client and a node.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::simulation::outcome::Finding;
+
+/// A call is entitled to go first if it began this much earlier than another.
+const HEAD_START: u32 = 3;
+/// Within this time, a writer that holds the lock learns of a waiter, and a writer that waits for
+/// readers blocks new ones.
+const NOTICE: u32 = 8;
+/// A call makes its last attempt within this time of its wait timeout.
+const LAST_ATTEMPT: u32 = 4;
+/// The waiter whose turn it is acquires a free lock within this time.
+const HANDOVER: u32 = 6;
+/// A client whose connection was reset pauses for up to `RECONNECT_DELAY`, and then needs this long
+/// to reconnect.
+const HANDSHAKE: u32 = 6;
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
+/// How long a dead waiter can keep its position.
+const ENTRY_TTL: Duration = Duration::from_secs(3);
+/// How long a handle remembers other waiters after it releases the lock. It remembers each notice
+/// for three seconds, and gets one every second while it holds the lock.
+const MEMORY: Duration = Duration::from_secs(2);
+
+/// One call that requested the lock. Times count from the start of the episode.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub(super) client: usize,
+    pub(super) task: usize,
+    pub(super) is_reader: bool,
+    pub(super) began: Duration,
+    /// When the wait timeout expires, if there is one.
+    pub(super) deadline: Option<Duration>,
+    pub(super) acquired: Option<Duration>,
+    /// When the call failed or began to release the lock.
+    pub(super) ended: Option<Duration>,
+}
+
+/// A call that acquired the lock, and the time for which it held it.
+#[derive(Clone, Copy)]
+struct Hold<'a> {
+    call: &'a Call,
+    from: Duration,
+    until: Duration,
+}
+
+/// The log of an episode.
+pub(super) struct Log<'a> {
+    calls: &'a [Call],
+    /// The holds, in the order in which they began.
+    holds: Vec<Hold<'a>>,
+    round_trip: Duration,
+}
+
+impl<'a> Log<'a> {
+    pub(super) fn new(calls: &'a [Call], round_trip: Duration) -> Self {
+        let hold = |call: &'a Call| {
+            Some(Hold { call, from: call.acquired?, until: call.ended.unwrap_or(Duration::MAX) })
+        };
+        let mut holds: Vec<_> = calls.iter().filter_map(hold).collect();
+        holds.sort_by_key(|hold| hold.from);
+        Self { calls, holds, round_trip }
+    }
+
+    /// Checks that every call without a timeout acquired the lock, and that no call overtook an
+    /// earlier one except as the guarantee allows.
+    pub(super) fn check_order(&self) -> Option<Finding> {
+        self.calls.iter().find_map(|waiter| {
+            if waiter.deadline.is_none() && waiter.acquired.is_none() {
+                return Some(self.finding("waiter starved", &format!("{waiter}")));
+            }
+            let mut ahead = self.holds.iter().filter(|hold| self.overtakes(hold, waiter));
+            ahead.find_map(|hold| self.judge(hold, waiter))
+        })
+    }
+
+    /// Returns whether `hold` began while `waiter`, a clearly earlier call, was still in the queue.
+    fn overtakes(&self, hold: &Hold<'_>, waiter: &Call) -> bool {
+        hold.call.began >= waiter.began + HEAD_START * self.round_trip
+            && hold.from < waiter.acquired.or(waiter.ended).unwrap_or(Duration::MAX)
+            && !self.is_out_of_time(waiter, hold.from)
+            && !(hold.call.is_reader && waiter.is_reader)
+    }
+
+    /// Returns a finding unless `hold` was allowed to overtake `waiter`.
+    fn judge(&self, hold: &Hold<'_>, waiter: &Call) -> Option<Finding> {
+        let call = hold.call;
+        if self.is_out_of_time(call, hold.from) || self.joins_a_reader(hold, waiter) {
+            return None;
+        }
+        // A reader may first have to await another attempt of its handle.
+        let first_attempt = self.round_trip * if call.is_reader { 2 } else { 1 };
+        if hold.from > call.began + first_attempt {
+            return Some(self.finding("waiter overtaken", &format!("{call} overtook {waiter}")));
+        }
+        let is_earlier = |it: &&Hold<'_>| it.call.client == call.client && it.from < hold.from;
+        let previous = self.holds.iter().rfind(is_earlier)?;
+        self.must_queue(previous, call, waiter).then(|| {
+            let text = format!("{call} overtook {waiter}, right after {}", previous.call);
+            self.finding("holder did not queue", &text)
+        })
+    }
+
+    /// Returns whether `call` may make its last attempt at `now`, regardless of its position.
+    fn is_out_of_time(&self, call: &Call, now: Duration) -> bool {
+        // A call does not join the queue at all unless it has time for two such attempts.
+        let margin = LAST_ATTEMPT * self.round_trip;
+        call.deadline.is_some_and(|end| now + margin >= end || call.began + 2 * margin >= end)
+    }
+
+    /// Returns whether `hold` is a read that was admitted together with an earlier reader, which
+    /// either belongs to the same handle or was itself ahead of `waiter`.
+    fn joins_a_reader(&self, hold: &Hold<'_>, waiter: &Call) -> bool {
+        let (call, margin) = (hold.call, HANDOVER * self.round_trip);
+        let admits = |other: &Hold<'_>| {
+            let is_sibling = other.call.client == call.client && other.call.began <= call.began;
+            let is_ahead = other.call.began < waiter.began + HEAD_START * self.round_trip;
+            let is_concurrent =
+                other.from <= hold.from + margin && hold.from <= other.until.saturating_add(margin);
+            let is_other_reader = other.call.is_reader && other.call.task != call.task;
+            is_other_reader && is_concurrent && (is_sibling || is_ahead)
+        };
+        call.is_reader && self.holds.iter().any(admits)
+    }
+
+    /// Returns whether the handle's `previous` hold obliges `call` to go behind `waiter`.
+    fn must_queue(&self, previous: &Hold<'_>, call: &Call, waiter: &Call) -> bool {
+        let notice = NOTICE * self.round_trip;
+        let is_noticed = previous.from.max(waiter.began) + notice <= previous.until.min(call.began);
+        let pause = call.began.saturating_sub(previous.until);
+        // The first waiter sends the notice or sets the block, and its successor needs time to
+        // take over.
+        let has_just_left = |other: &Call| {
+            let left = other.acquired.or(other.ended).unwrap_or(Duration::MAX);
+            let is_leaving = left <= call.began || self.is_out_of_time(other, call.began);
+            let has_waited = other.began < call.began && other.task != call.task;
+            has_waited && is_leaving && left.saturating_add(notice) > call.began
+        };
+        // A reader is not told about waiters. It is denied only while a writer blocks it.
+        let is_soon = if call.is_reader { pause <= self.round_trip } else { pause < MEMORY };
+        previous.call.is_reader == call.is_reader
+            && is_noticed
+            && is_soon
+            && !self.calls.iter().any(has_just_left)
+    }
+
+    /// Checks that the waiters that were dead by `killed` did not delay `client` for too long.
+    ///
+    /// The lock does not count as free while other clients hold it. Each of their tasks may do so
+    /// twice after the dead waiters have expired, and each time causes another handover. If
+    /// `has_resets` is set, a handover may have to wait for a new connection.
+    pub(super) fn check_delay(
+        &self,
+        client: usize,
+        killed: Duration,
+        has_resets: bool,
+    ) -> Option<Finding> {
+        let waiter = self.calls.iter().find(|call| call.client == client)?;
+        let (expired, mut handover) = (killed + ENTRY_TTL, HANDOVER * self.round_trip);
+        if has_resets {
+            handover += RECONNECT_DELAY + HANDSHAKE * self.round_trip;
+        }
+        let (mut due, mut tasks) = (expired + handover, Vec::new());
+        for hold in self.holds.iter().filter(|it| it.call.client != client && it.until > expired) {
+            let turns = tasks.iter().filter(|task| **task == hold.call.task).count();
+            if hold.from <= due && turns < 2 {
+                tasks.push(hold.call.task);
+                // A call that took the lock after the kill may have made the waiter back off.
+                let delay = if hold.from > killed { 2 * handover } else { handover };
+                due = due.max(hold.until.saturating_add(delay));
+            }
+        }
+        waiter.acquired.is_none_or(|at| at > due).then(|| {
+            let text = format!("{waiter} was due by {due:?}, after a kill at {killed:?}");
+            self.finding("delayed by dead waiters", &text)
+        })
+    }
+
+    fn finding(&self, kind: &'static str, text: &str) -> Finding {
+        let round_trip = self.round_trip;
+        Finding::new(kind, format!("{kind}: {text}, with round trips of up to {round_trip:?}"))
+    }
+}
+
+impl fmt::Display for Call {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { client, task, began, .. } = self;
+        let access = if self.is_reader { "reader" } else { "writer" };
+        write!(f, "the {access} c{client}.t{task} (began at {began:?}")?;
+        let steps =
+            [("timeout", self.deadline), ("acquired", self.acquired), ("ended", self.ended)];
+        for (step, at) in steps {
+            at.map_or(Ok(()), |at| write!(f, ", {step} at {at:?}"))?;
+        }
+        f.write_str(")")
+    }
+}
