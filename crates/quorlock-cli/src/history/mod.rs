@@ -32,7 +32,7 @@ const CONCURRENT_JOBS: usize = 16;
 /// How similar a job's name must be to be suggested, between 0 and 1.
 const MIN_SIMILARITY: f64 = 0.8;
 
-/// List all jobs, with the outcome of each one's latest run
+/// List all jobs, with each one's latest attempt or missed run
 ///
 /// A job is a lock name that `quorlock run` has used. It is listed until 35 days after its last
 /// attempt or, if it has a schedule, until 35 days after its next run was due.

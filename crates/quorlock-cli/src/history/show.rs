@@ -63,7 +63,7 @@ pub(crate) fn job_cells(name: &str, job: &Summary, now: Timestamp) -> [Option<St
         latest.started.map(|at| ago(at, now)),
         latest.duration().map(span),
         job.last_success.as_ref().and_then(|row| Some(ago(row.finished?, now))),
-        job.plan.as_ref().map(|plan| plan.schedule.clone()),
+        job.plan.as_ref().map(|plan| format!("{} ({})", plan.schedule, plan.zone)),
     ]
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn local_zone() -> TimeZone {
 }
 
 pub(crate) fn local_time(at: Timestamp, zone: &TimeZone) -> String {
-    at.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+    at.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
 }
 
 /// Formats how long ago `at` was, in its largest unit.

@@ -1,4 +1,4 @@
-//! Records an attempt in the job's history, and logs it for `--verbose`.
+//! Records an attempt in the job's history, and reports how it relates to the previous attempt.
 //!
 //! Nothing here waits for the nodes while the lock is held. A failed write is reported only with
 //! `--verbose`, because cron would otherwise email it after every run.
@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
+use jiff::Timestamp;
 use quorlock::Redlock;
-use quorlock::seam::history::{Attempt, Ending, Recording, Replies};
+use quorlock::seam::history::{Ending, Plan, Recording, Replies};
 use rustix::process::{Pid, getppid};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -18,12 +19,15 @@ use crate::history::timeline::{Row, State};
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::say;
 use crate::run::RunArgs;
+use crate::schedule::Schedule;
 
 /// An attempt that has started.
 pub(crate) struct Journal {
     /// One recording for each of the job's names.
     recordings: Vec<Recording>,
     started: Instant,
+    /// The task that compares this attempt with the previous one.
+    comparison: Option<JoinHandle<()>>,
     log: Option<Log>,
 }
 
@@ -31,8 +35,6 @@ pub(crate) struct Journal {
 struct Log {
     /// The start of each message.
     subject: String,
-    /// The task that reports whether this attempt took over from another.
-    takeover: Option<JoinHandle<()>>,
     ending: Option<(Ending, Duration)>,
     writes: Vec<BoxFuture<'static, Replies<()>>>,
 }
@@ -53,13 +55,15 @@ impl Journal {
         let log = args.verbose.then(|| {
             let subject = args.subject();
             say(format_args!("{subject}: started"));
-            let takeover = run.zip(names.first()).map(|(run, name)| {
-                let (name, run) = ((*name).clone(), run.to_owned());
-                tokio::spawn(log_takeover(redlock.clone(), name, run, subject.clone()))
-            });
-            Log { subject, takeover, ending: None, writes: Vec::new() }
+            Log { subject, ending: None, writes: Vec::new() }
         });
-        Self { recordings, started: Instant::now(), log }
+        let is_compared = args.verbose || args.once.plan().is_some();
+        let comparison = run.zip(names.first()).filter(|_| is_compared).map(|(run, name)| {
+            let (name, run, subject) = ((*name).clone(), run.to_owned(), args.subject());
+            let own = Own { name, run, subject, plan: args.once.plan(), is_verbose: args.verbose };
+            tokio::spawn(own.compare(redlock.clone()))
+        });
+        Self { recordings, started: Instant::now(), comparison, log }
     }
 
     /// Records how the attempt ended. Call this before the lock is released.
@@ -70,14 +74,12 @@ impl Journal {
         }
     }
 
-    /// Prints the remaining messages for `--verbose`. Call this after the lock is released.
+    /// Prints the remaining messages. Call this after the lock is released.
     pub(crate) async fn close(self) {
-        let Some(Log { subject, takeover, ending: Some((ending, took)), writes }) = self.log else {
-            return;
-        };
-        if let Some(takeover) = takeover {
-            let _ = timeout(CLOSE_TIMEOUT, takeover).await;
+        if let Some(comparison) = self.comparison {
+            let _ = timeout(CLOSE_TIMEOUT, comparison).await;
         }
+        let Some(Log { subject, ending: Some((ending, took)), writes }) = self.log else { return };
         say(format_args!("{subject}: finished after {}: {}", span(took), State::Ended(ending)));
         if let Some(write) = join_all(writes).await.iter().find(|write| !write.has_quorum) {
             let what = format!("{subject}: too few nodes added this attempt to the history");
@@ -86,14 +88,45 @@ impl Journal {
     }
 }
 
-/// Prints a message if the job's previous attempt was at the same run, and did not succeed.
-async fn log_takeover(redlock: Redlock, name: String, run: String, subject: String) {
-    let (recent, own) = (redlock.history().attempts(&name, 2).await.value.recent, redlock.id());
-    let previous = recent.iter().take_while(|attempt| attempt.client != own).last();
-    let is_open =
-        |attempt: &&Attempt| attempt.run.as_ref() == Some(&run) && !attempt.has_succeeded();
-    if let Some(previous) = previous.filter(is_open) {
-        let Row { host, state, .. } = Row::of_attempt(previous, State::Died);
-        say(format_args!("{subject}: took over from {}: {state}", host.unwrap_or_default()));
+/// The current attempt at a run-once job.
+struct Own {
+    name: String,
+    run: String,
+    subject: String,
+    plan: Option<Plan>,
+    is_verbose: bool,
+}
+
+impl Own {
+    /// Reads the job's previous attempt. Reports if this one takes over from it, or if their time
+    /// zones make the hosts disagree on the runs.
+    async fn compare(self, redlock: Redlock) {
+        let Self { name, run, subject, plan, is_verbose } = self;
+        let (recent, own) = (redlock.history().attempts(&name, 2).await.value.recent, redlock.id());
+        let Some(previous) = recent.iter().take_while(|attempt| attempt.client != own).last()
+        else {
+            return;
+        };
+        if is_verbose && previous.run == Some(run) && !previous.has_succeeded() {
+            let Row { host, state, .. } = Row::of_attempt(previous, State::Died);
+            say(format_args!("{subject}: took over from {}: {state}", host.unwrap_or_default()));
+        }
+        if let Some((before, plan)) = previous.plan.as_ref().zip(plan)
+            && is_shifted(before, &plan) == Some(true)
+        {
+            say(format_args!(
+                "{subject}: the previous attempt used the time zone {}, but this one uses {}, so \
+                 runs may be repeated. Set the same --timezone on every host",
+                before.zone.escape_debug(),
+                plan.zone
+            ));
+        }
     }
+}
+
+/// Returns whether the run in `plan` exists only because its time zone differs from that of `before`.
+fn is_shifted(before: &Plan, plan: &Plan) -> Option<bool> {
+    let run = Schedule::of_plan(plan).ok()?.latest(Timestamp::from_second(plan.due).ok()?).ok()?;
+    let is_zone_changed = before.schedule == plan.schedule && before.zone != plan.zone;
+    Some(is_zone_changed && !Schedule::of_plan(before).ok()?.has(&run))
 }

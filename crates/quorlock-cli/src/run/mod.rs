@@ -61,6 +61,8 @@ const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Waits for the lock, runs COMMAND, and then releases the lock. The lock is renewed for as long as
 /// the command runs. If it cannot be renewed in time, the command and every process it started are
 /// terminated before another client can acquire the lock.
+///
+/// Commands that wait for the same lock run in the order in which they were started.
 #[derive(Args, Debug, Deserialize, Serialize)]
 #[command(after_long_help = help::text(&help::run_sections()))]
 pub(crate) struct RunArgs {

@@ -115,8 +115,8 @@ impl Report {
             [.., last] if last.has_succeeded() => {
                 format!(": an attempt {}, but its completion record is gone", describe(last))
             }
-            [only] => format!(": its only recorded attempt: {}", describe(only)),
-            [.., last] => format!(": the last of {} attempts: {}", attempts.len(), describe(last)),
+            [only] => format!(". Only attempt: {}", describe(only)),
+            [.., last] => format!(". Last of {} attempts: {}", attempts.len(), describe(last)),
         }
     }
 

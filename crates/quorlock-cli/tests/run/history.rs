@@ -88,7 +88,7 @@ fn a_job_that_failed_on_every_host_is_found_without_its_name() {
         .unwrap();
     let [out, error] = [status.stdout, status.stderr].map(|it| String::from_utf8(it).unwrap());
     let verdict = out.lines().next().unwrap();
-    assert!(verdict.ends_with("the last of 3 attempts: failed (exit 3) on web-3"), "{out}");
+    assert!(verdict.ends_with("Last of 3 attempts: failed (exit 3) on web-3"), "{out}");
     assert_eq!(error, format!("quorlock: {verdict}\n"));
     let (code, printed) = quorlock(nodes, "history hopless");
     assert!(code == 1 && printed.contains("did you mean `hopeless`?"), "{printed}");
@@ -171,7 +171,7 @@ fn the_history_of_a_yearly_job_outlives_its_next_run() {
     );
     // A run by hand must neither shorten the history nor drop the schedule.
     quorlock(nodes, "run yearly -- true");
-    assert!(job_row(nodes, "yearly").ends_with(&schedule));
+    assert!(job_row(nodes, "yearly").contains(&format!(" {schedule} (")));
     for key in ["quorlock:history:yearly", "quorlock:jobs:"] {
         let left = nodes
             .query(&["PTTL", key])
@@ -318,4 +318,21 @@ fn the_released_acl_runs_jobs_silently_and_doctor_names_what_it_lacks() {
         assert_eq!(old("run c -- true").0, 0);
         assert!(old("jobs").1.contains("\nc ") && old("locks").0 == 0, "{report}");
     }
+}
+
+#[test]
+fn a_run_that_exists_only_in_another_time_zone_is_reported() {
+    let nodes = Nodes::shared();
+    let run = |name: &str, schedule: &str, zone: &str| {
+        let output =
+            nodes.run(["--schedule", schedule, name, "--", "false"]).env("TZ", zone).output();
+        String::from_utf8(output.unwrap().stderr).unwrap()
+    };
+    let [east, west] = [5, 4].map(|hour| zone_with(hour, Timestamp::now()));
+    assert_eq!(run("zones", "0 2,14 * * *", &east), "");
+    assert_eq!(run("zones", "0 2,14 * * *", &east), "");
+    let warning = run("zones", "0 2,14 * * *", &west);
+    assert!(warning.contains("Set the same --timezone"), "{warning}");
+    // A daily job has the same run ID in both zones.
+    assert_eq!([&east, &west].map(|zone| run("daily-zones", "0 2 * * *", zone)), ["", ""]);
 }
