@@ -10,10 +10,11 @@ use std::time::{Duration, SystemTime};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use unicode_width::UnicodeWidthStr;
 
 /// How long to wait before printing a progress message, so that the CLI does not appear to hang.
 pub(crate) const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-/// The widest value that the other values in its column are aligned with, in characters.
+/// The widest value that the other values in its column are aligned with, in terminal cells.
 const MAX_COLUMN_WIDTH: usize = 60;
 
 /// Prints a line to standard output.
@@ -48,20 +49,22 @@ pub(crate) fn print_table<const N: usize>(
     let rows: Vec<_> = rows.collect();
     // One very long value must not push the columns of every other row off the screen.
     let width = |column: usize| {
-        let widths = rows.iter().map(|row| row[column].chars().count());
+        let widths = rows.iter().map(|row| row[column].width());
         widths.filter(|width| *width <= MAX_COLUMN_WIDTH).max().unwrap_or_default()
     };
     let widths: [usize; N] = std::array::from_fn(width);
     let mut out = BufWriter::new(stdout().lock());
     for row in &rows {
-        let cells = row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}  "));
+        let padding = |cell: &str, width: usize| " ".repeat(width.saturating_sub(cell.width()) + 2);
+        let cells =
+            row.iter().zip(widths).map(|(cell, width)| cell.clone() + &padding(cell, width));
         writeln!(out, "{}", cells.collect::<String>().trim_end())?;
     }
     out.flush()
 }
 
-/// Escapes control characters, which a terminal would interpret, and bidirectional formatting
-/// characters, which would reorder the text.
+/// Escapes control characters, which a terminal would interpret, Unicode line separators, and
+/// bidirectional formatting characters, which would reorder the text.
 pub(crate) fn escape_controls(text: &str) -> String {
     escaped(text, |char| char.escape_default().to_string())
 }
@@ -81,7 +84,7 @@ fn escaped(text: &str, escape: fn(char) -> String) -> String {
 fn is_hidden(char: char) -> bool {
     let changes_direction =
         matches!(char, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    char.is_control() || changes_direction
+    char.is_control() || matches!(char, '\u{2028}' | '\u{2029}') || changes_direction
 }
 
 /// The format of messages on standard error.

@@ -394,7 +394,8 @@ pub mod seam {
     pub mod history {
         pub use crate::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
         pub use crate::history::{
-            Attempts, History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Recording, Replies,
+            Attempts, History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, RESERVED_ATTEMPTS, Recording,
+            Replies,
         };
         pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
     }

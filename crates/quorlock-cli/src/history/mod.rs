@@ -37,9 +37,10 @@ const MIN_SIMILARITY: f64 = 0.8;
 /// A job is a lock name that `quorlock run` has used. It is listed until 35 days after its last
 /// attempt or, if it has a schedule, until 35 days after its next run was due.
 ///
-/// A scheduled job is overdue if its latest run has been due for the grace period, has not
-/// succeeded, and is not running. The exit status does not depend on the outcomes of the jobs. It
-/// is nonzero if the history could not be read completely.
+/// A job with a schedule is judged only by its scheduled runs. It is overdue if its latest run has
+/// been due for the grace period and has not succeeded, unless that run is running and the outcome
+/// before it was a success. The exit status does not depend on the outcomes of the jobs. It is
+/// nonzero if the history could not be read completely.
 #[derive(Args, Debug)]
 pub(crate) struct JobsArgs {
     #[command(flatten)]
@@ -111,16 +112,28 @@ pub(crate) fn jobs(cluster: &ClusterArgs, args: &JobsArgs) -> Result<(), Failure
             summaries.extend(timeline.summary().map(|summary| (name, summary)));
         }
         args.view.check_clock(redlock, summaries.iter().any(|it| it.1.plan.is_some())).await?;
+        if args.prometheus {
+            return print_metrics(&summaries, problems);
+        }
         print_jobs(&summaries, args)?;
         report(problems)
     })
 }
 
+/// Prints no metrics without a quorum, because they would be wrong. Damaged data is counted instead
+/// of causing a failure, so that one job cannot stop the monitoring of all others.
+fn print_metrics(jobs: &[(&str, Summary)], mut problems: Vec<Failure>) -> Result<(), Failure> {
+    problems.sort_by_key(|problem| problem.is(Code::NoQuorum));
+    if problems.last().is_some_and(|problem| problem.is(Code::NoQuorum)) {
+        return report(problems);
+    }
+    stdout().write_all(prometheus::text(jobs, problems.len(), Timestamp::now()).as_bytes())?;
+    problems.into_iter().for_each(say);
+    Ok(())
+}
+
 fn print_jobs(jobs: &[(&str, Summary)], args: &JobsArgs) -> std::io::Result<()> {
     let now = Timestamp::now();
-    if args.prometheus {
-        return stdout().write_all(prometheus::text(jobs, now).as_bytes());
-    }
     if args.view.json {
         return jobs.iter().try_for_each(|(name, job)| print_json(&show::job_json(name, job)));
     }
@@ -133,11 +146,13 @@ fn print_jobs(jobs: &[(&str, Summary)], args: &JobsArgs) -> std::io::Result<()> 
 pub(crate) fn history(cluster: &ClusterArgs, args: &HistoryArgs) -> Result<(), Failure> {
     let HistoryArgs { view, name, .. } = args;
     with_handle(&cluster.resolve()?, async |redlock| {
-        redlock.history().check_name(name.as_bytes()).map_err(|error| describe_input(&error))?;
-        redlock.connect().await?;
+        // A damaged list of jobs can contain any name, so `--forget` accepts invalid ones.
         if args.forget {
+            redlock.connect().await?;
             return forget(redlock, name).await;
         }
+        redlock.history().check_name(name.as_bytes()).map_err(|error| describe_input(&error))?;
+        redlock.connect().await?;
         let reader = JobReader { redlock, limit: MAX_ATTEMPTS, grace: view.grace };
         let Job { timeline, problem, .. } = reader.read(name).await;
         if timeline.rows.is_empty() {

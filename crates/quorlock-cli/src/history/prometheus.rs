@@ -26,14 +26,12 @@ const GAUGES: [Gauge; 6] = [
     ("missed_runs", "The number of recent scheduled runs that no host started.", |job| {
         job.plan.as_ref().map(|_| job.missed as f64)
     }),
-    (
-        "overdue",
-        "Whether a scheduled run is due but has not succeeded and is not running.",
-        |job| job.plan.as_ref().and(job.is_overdue).map(f64::from),
-    ),
+    ("overdue", "Whether a scheduled run is overdue.", |job| {
+        job.plan.as_ref().and(job.is_overdue).map(f64::from)
+    }),
 ];
 
-pub(super) fn text(jobs: &[(&str, Summary)], now: Timestamp) -> String {
+pub(super) fn text(jobs: &[(&str, Summary)], damaged: usize, now: Timestamp) -> String {
     let header = |name: &str, help| format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
     let mut text = String::new();
     for (suffix, help, value) in GAUGES {
@@ -49,6 +47,9 @@ pub(super) fn text(jobs: &[(&str, Summary)], now: Timestamp) -> String {
                 &format!("{metric}{{name=\"{name}\"{}}} {value}\n", outcome.unwrap_or_default());
         }
     }
+    let metric = "quorlock_history_damaged_jobs";
+    text += &header(metric, "The number of jobs whose history contains data that cannot be used.");
+    text += &format!("{metric} {damaged}\n");
     let metric = "quorlock_history_read_timestamp_seconds";
     text + &header(metric, "When these metrics were read from the nodes.")
         + &format!("{metric} {}\n", now.as_second())

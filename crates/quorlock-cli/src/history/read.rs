@@ -30,7 +30,11 @@ impl JobReader<'_> {
     pub(crate) async fn read<'a>(&self, name: &'a str) -> Job<'a> {
         let history = self.redlock.history();
         if let Err(error) = history.check_name(name.as_bytes()) {
-            let problem = format!("the list of jobs is damaged: {}", describe_input(&error));
+            let problem = format!(
+                "the list of jobs is damaged: {}. Remove the name with `quorlock history --forget -- {}`",
+                describe_input(&error),
+                shell_word(name)
+            );
             return Job { name, timeline: Timeline::default(), problem: Some(problem.into()) };
         }
         // Read the clock first, so that a run that starts during the read does not seem missed.
@@ -38,7 +42,7 @@ impl JobReader<'_> {
         let replies = history.attempts(name, self.limit).await;
         let mut problem = incomplete(&format!("the history of `{name}`"), &replies);
         let mut attempts = replies.value;
-        let holders = match self.holders(name, &mut attempts).await {
+        let holders = match self.holders(name, &mut attempts, now).await {
             Ok(holders) => holders,
             Err(failure) => {
                 problem.get_or_insert(failure);
@@ -52,11 +56,12 @@ impl JobReader<'_> {
                 .map_err(|error| problem.get_or_insert_with(|| error.into()))
                 .ok(),
         };
-        let problem = problem.or_else(|| malformed(name, &evidence));
+        let problem = malformed(name, &history.key(name), &evidence).or(problem);
         Job { name, timeline: evidence.timeline(records.as_deref(), self.grace), problem }
     }
 
-    /// Returns the holders of the locks of unfinished attempts, if there are such attempts.
+    /// Returns the holders of the locks of unfinished attempts, and of the job's own lock if a
+    /// scheduled run has no attempt yet. Returns `None` if there is no such lock.
     ///
     /// An attempt may finish and release its lock after `attempts` was read. It writes its outcome
     /// first, so the history is read again before any attempt is taken for dead.
@@ -64,10 +69,15 @@ impl JobReader<'_> {
         &self,
         name: &str,
         attempts: &mut Attempts,
+        now: Timestamp,
     ) -> Result<Option<Holders>, Failure> {
         let unfinished = || attempts.recent.iter().filter(|attempt| attempt.end.is_none());
-        let locks: BTreeSet<_> =
+        let mut locks: BTreeSet<_> =
             unfinished().map(|attempt| slot_name(name, attempt.slot)).collect();
+        let plan = attempts.recent.iter().rev().find_map(|attempt| attempt.plan.as_ref());
+        if plan.is_some_and(|plan| plan.next <= now.as_second()) {
+            locks.insert(name.to_owned());
+        }
         if locks.is_empty() {
             return Ok(None);
         }
@@ -84,16 +94,35 @@ impl JobReader<'_> {
     }
 }
 
-fn malformed(name: &str, evidence: &Evidence) -> Option<Failure> {
+fn malformed(name: &str, key: &str, evidence: &Evidence) -> Option<Failure> {
     let nodes = Vec::from_iter(evidence.attempts.malformed_on.iter().map(String::as_str));
-    let what = match (nodes.is_empty(), &evidence.schedule_error) {
-        (false, _) => format!("an entry that cannot be parsed, on {}", nodes.join(", ")),
-        (true, Some(error)) => format!("a schedule that cannot be used ({error})"),
+    let forget = format!(
+        "delete the job's whole history with `quorlock history --forget -- {}`",
+        shell_word(name)
+    );
+    let (what, remedy) = match (nodes.is_empty(), &evidence.schedule_error) {
+        (false, _) => (
+            format!("an entry that cannot be parsed, on {}", nodes.join(", ")),
+            format!(
+                "delete the key `{key}` there, which keeps the other nodes' copies, or {forget}"
+            ),
+        ),
+        (true, Some(error)) => (format!("a schedule that cannot be used ({error})"), forget),
         (true, None) => return None,
     };
     Some(Failure::from(format!(
-        "the history of `{name}` has {what}. If a newer version wrote it, upgrade quorlock. Otherwise, delete the history with `quorlock history --forget`"
+        "the history of `{name}` has {what}. If a newer version wrote it, upgrade quorlock. Otherwise, {remedy}"
     )))
+}
+
+/// Quotes `name` for a command that the user can paste into a shell. Anything but a plain word uses
+/// `$'...'`, which can express the characters that messages do not print.
+fn shell_word(name: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/".contains(&byte);
+    if !name.is_empty() && name.bytes().all(is_plain) {
+        return name.to_owned();
+    }
+    format!("$'{}'", name.as_bytes().escape_ascii())
 }
 
 /// Returns an error unless a quorum of nodes has replied to the request for `what`.
@@ -106,9 +135,9 @@ pub(crate) fn incomplete<T>(what: &str, replies: &Replies<T>) -> Option<Failure>
 pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
     // Unlike `Display`, `Debug` includes the server's reply.
     let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
-    let mut message = format!("{what}. Failures: {}", list.join("; "));
-    if is_denied(&message) {
-        message += ". `quorlock doctor` lists the missing ACL permissions";
-    }
+    let list = list.join("; ");
+    let hint =
+        if is_denied(&list) { " `quorlock doctor` lists the missing ACL permissions." } else { "" };
+    let message = format!("{what}.{hint} Failures: {list}");
     Failure::new(Code::NoQuorum, with_login_advice(message, failures))
 }

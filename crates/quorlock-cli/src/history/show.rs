@@ -125,6 +125,18 @@ pub(crate) fn local_time(at: Timestamp, zone: &TimeZone) -> String {
     at.to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S %Z").to_string()
 }
 
+/// Formats the time and host of a run's success as the end of a sentence, such as
+/// `, at 02:07 on web-2`. The date is included if it differs from the run ID.
+pub(crate) fn time_and_host(run: &str, at: Option<Timestamp>, host: Option<&str>) -> String {
+    let at = at.map(|at| {
+        let at = at.to_zoned_datetime(local_zone());
+        let date = Some(at.date().to_string()).filter(|date| date != run);
+        let date = date.map(|date| format!("{date} ")).unwrap_or_default();
+        format!(", at {date}{}", at.strftime("%H:%M"))
+    });
+    [at, host.map(|host| format!(" on {host}"))].map(Option::unwrap_or_default).concat()
+}
+
 /// Formats how long ago `at` was, in its largest unit.
 pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
     let seconds = now.duration_since(at).as_secs();

@@ -3,12 +3,12 @@
 //! The nodes store only attempts. That an attempt has died or a run was missed is inferred here,
 //! because no process is left to record it. The functions take the current time and do no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::{Attempt, Attempts, Ending, Plan};
+use quorlock::seam::history::{Attempt, Attempts, Ending, Plan, RESERVED_ATTEMPTS};
 use quorlock::{Holder, Holders, Success};
 
 use crate::nodes::slot_name;
@@ -42,6 +42,8 @@ pub(crate) struct Row {
     pub(crate) pid: Option<u32>,
     pub(crate) started: Option<Timestamp>,
     pub(crate) finished: Option<Timestamp>,
+    /// Whether this is an attempt that was started with a schedule.
+    has_plan: bool,
 }
 
 impl Row {
@@ -56,12 +58,23 @@ impl Row {
             pid: Some(attempt.pid),
             started: time(attempt.started),
             finished: attempt.end.and_then(|(_, took)| time(attempt.started.saturating_add(took))),
+            has_plan: attempt.plan.is_some(),
         }
     }
 
     fn of_run(id: &str, due: Option<Timestamp>, state: State) -> Self {
-        let (host, client, pid, started, finished) = Default::default();
-        Self { state, run: Some(id.to_owned()), due, host, client, pid, started, finished }
+        let (host, client, pid, started, finished, has_plan) = Default::default();
+        Self {
+            state,
+            run: Some(id.to_owned()),
+            due,
+            host,
+            client,
+            pid,
+            started,
+            finished,
+            has_plan,
+        }
     }
 
     fn of_record(record: &Success, due: Option<Timestamp>) -> Self {
@@ -74,6 +87,12 @@ impl Row {
 
     pub(crate) fn has_succeeded(&self) -> bool {
         matches!(self.state, State::Ended(Ending::Succeeded(_)))
+    }
+
+    /// Returns whether this row dates from a time when a later one of `runs` was already due.
+    fn is_backfill(&self, runs: &[&Self]) -> bool {
+        let at = self.started.or(self.finished);
+        !self.has_plan && runs.iter().any(|other| other.due > self.due && other.due <= at)
     }
 
     pub(crate) fn duration(&self) -> Option<Duration> {
@@ -90,6 +109,8 @@ pub(crate) struct Evidence {
     rows: Vec<Row>,
     /// The scheduled runs without an attempt, newest first.
     unattempted: Vec<Run>,
+    /// A client that holds the job's lock without having recorded an attempt, as older versions do.
+    unrecorded: Option<Holder>,
     has_more_missed: bool,
     /// The schedule of the latest attempt that had one.
     schedule: Option<(Plan, Schedule)>,
@@ -117,19 +138,34 @@ impl Evidence {
             };
             Row::of_attempt(attempt, state)
         };
-        let rows = recent.iter().enumerate().map(row).collect();
+        let mut rows: Vec<_> = recent.iter().enumerate().map(row).collect();
         let plans: Vec<_> = recent.iter().filter_map(|attempt| attempt.plan.as_ref()).collect();
         let schedule = plans.last().map(|plan| Ok(((*plan).clone(), Schedule::of_plan(plan)?)));
         let (schedule, schedule_error) = match schedule.transpose() {
             Ok(schedule) => (schedule, None),
             Err(error) => (None, Some(error)),
         };
-        let attempted: BTreeSet<_> = recent.iter().filter_map(|it| it.run.as_deref()).collect();
-        let runs = runs_between(&plans, now).filter(|run| !attempted.contains(&*run.id));
-        let mut unattempted: Vec<_> = runs.take(MAX_MISSED + 1).collect();
-        let has_more_missed = unattempted.len() > MAX_MISSED;
-        unattempted.truncate(MAX_MISSED);
-        Self { attempts, schedule_error, rows, unattempted, has_more_missed, schedule, now }
+        // The first of these runs may still be within its grace period.
+        let mut unattempted = match_runs(&mut rows, runs_between(&plans, now), MAX_MISSED + 2);
+        let has_more_missed = unattempted.len() > MAX_MISSED + 1;
+        unattempted.truncate(MAX_MISSED + 1);
+        let is_unrecorded = |holder: &&Holder| {
+            let is_new = |client: &String| recent.iter().all(|attempt| attempt.client != *client);
+            holder.resource == name
+                && !holder.is_reader
+                && holder.client.as_ref().is_some_and(is_new)
+        };
+        let unrecorded = holders.and_then(|it| it.by_quorum.iter().find(is_unrecorded)).cloned();
+        Self {
+            attempts,
+            schedule_error,
+            rows,
+            unattempted,
+            unrecorded,
+            has_more_missed,
+            schedule,
+            now,
+        }
     }
 
     /// Returns the run IDs whose completion records could change an outcome. A host that writes no
@@ -149,50 +185,114 @@ impl Evidence {
         for row in rows.iter_mut().filter(|row| records.is_none() && row.state == State::Died) {
             row.state = State::Unknown;
         }
-        let records_or_none = records.unwrap_or_default();
-        records_or_none.iter().for_each(|record| apply_record(&mut rows, record));
-        for run in self.unattempted.iter().rev() {
-            let row = match records_or_none.iter().find(|record| record.label == run.id) {
-                Some(record) => Row::of_record(record, Some(run.at)),
-                // A host may still be about to start this run.
-                None if run.at > since && run.next > self.now => continue,
-                None if records.is_some() => Row::of_run(&run.id, Some(run.at), State::Missed),
-                None => Row::of_run(&run.id, Some(run.at), State::Unknown),
-            };
-            let is_earlier = |row: &Row| row.due.or(row.started).is_some_and(|at| at < run.at);
+        records.unwrap_or_default().iter().for_each(|record| apply_record(&mut rows, record));
+        let row_of = |run: &Run| Some((run.at, self.unattempted_row(run, records, since)?));
+        let others: Vec<_> = self.unattempted.iter().filter_map(row_of).collect();
+        let has_more_missed = self.has_more_missed || others.len() > MAX_MISSED;
+        for (due, row) in others.into_iter().take(MAX_MISSED).rev() {
+            let time = |row: &Row| if row.has_plan { row.due } else { row.started.or(row.due) };
+            let is_earlier = |row: &Row| time(row).is_some_and(|at| at < due);
             rows.insert(rows.iter().rposition(is_earlier).map_or(0, |index| index + 1), row);
         }
-        let stored =
-            self.attempts.last_success.as_ref().map(|it| Row::of_attempt(it, State::Unknown));
-        let last_success = rows.iter().rfind(|row| row.has_succeeded()).cloned().or(stored);
+        let stored = self.attempts.last_success.as_ref();
+        let stored = stored.filter(|it| it.plan.is_some() || self.schedule.is_none());
+        let stored = stored.map(|it| Row::of_attempt(it, State::Unknown));
+        let counted = self.counted(&rows);
+        let is_success = |row: &&&Row| {
+            row.has_succeeded() && (self.schedule.is_none() || !row.is_backfill(&counted))
+        };
+        let last_success = counted.iter().rfind(is_success).map(|row| (*row).clone()).or(stored);
         let is_overdue = records.map(|_| self.is_overdue(&rows, last_success.as_ref(), since));
         Timeline {
+            counted: counted.into_iter().cloned().collect(),
             rows,
             last_success,
             is_overdue,
             plan: self.schedule.map(|(plan, _)| plan),
-            has_more_missed: self.has_more_missed,
+            has_more_missed,
             is_truncated: self.attempts.is_truncated,
         }
     }
 
+    /// Returns the row for a run without an attempt, unless a host may still be about to start it.
+    fn unattempted_row(
+        &self,
+        run: &Run,
+        records: Option<&[Success]>,
+        since: Timestamp,
+    ) -> Option<Row> {
+        if let Some(record) = records.and_then(|all| all.iter().find(|it| it.label == run.id)) {
+            return Some(Row::of_record(record, Some(run.at)));
+        }
+        let (is_latest, row) = (run.next > self.now, |it| Row::of_run(&run.id, Some(run.at), it));
+        match &self.unrecorded {
+            Some(Holder { label, client, .. }) if is_latest => {
+                let host = label.as_ref().or(client.as_ref()).cloned();
+                Some(Row { host, client: client.clone(), ..row(State::Running) })
+            }
+            _ if is_latest && run.at > since => None,
+            _ => Some(row(if records.is_some() { State::Missed } else { State::Unknown })),
+        }
+    }
+
+    /// Returns the time from which a run must come from a host with a wrong clock.
+    fn horizon(&self) -> Timestamp {
+        self.now.checked_add(SignedDuration::from_hours(1)).unwrap_or(self.now)
+    }
+
+    /// Returns the rows by which the job is judged. With a schedule, these are the rows of its runs
+    /// in the order of those runs, without attempts that backfill an older run.
+    fn counted<'a>(&self, rows: &'a [Row]) -> Vec<&'a Row> {
+        let runs =
+            Vec::from_iter(rows.iter().filter(|it| it.due.is_some_and(|due| due < self.horizon())));
+        if self.schedule.is_none() || runs.is_empty() {
+            return rows.iter().collect();
+        }
+        // A completion record does not say when its run started, so it may just have been slow.
+        let mut counted = runs.clone();
+        counted.retain(|row| row.started.is_none() || !row.is_backfill(&runs));
+        counted.sort_by_key(|row| row.due);
+        counted
+    }
+
     /// Returns whether the run that was the latest one at `since` still needs attention: neither it
-    /// nor a later run has succeeded or is running.
+    /// nor a later run has succeeded. A running attempt defers this only if the outcome before it
+    /// was a success, so that a job that keeps failing stays overdue while it is retried.
     fn is_overdue(&self, rows: &[Row], last_success: Option<&Row>, since: Timestamp) -> bool {
         let Some(run) = self.schedule.as_ref().and_then(|(_, it)| it.latest(since).ok()) else {
             return false;
         };
-        // A run far in the future comes from a host with a wrong clock, and proves nothing.
-        let horizon = self.now.checked_add(SignedDuration::from_hours(1)).unwrap_or(self.now);
         let covers = |row: &Row| {
             row.run.as_ref() == Some(&run.id)
-                || row.due.is_some_and(|due| (run.at..horizon).contains(&due))
+                || row.due.is_some_and(|due| (run.at..self.horizon()).contains(&due))
         };
-        let is_fine = |row: &Row| row.has_succeeded() || row.state == State::Running;
-        let existed = self.attempts.is_truncated
+        let counted = self.counted(rows);
+        let running = counted.iter().position(|row| row.state == State::Running && covers(row));
+        let is_deferred =
+            running.is_some_and(|at| counted[..at].last().is_none_or(|it| it.has_succeeded()));
+        let existed = rows.iter().filter(|row| row.has_plan).count() >= RESERVED_ATTEMPTS
             || rows.iter().any(|row| row.due.is_some_and(|due| due <= run.at));
-        existed && !rows.iter().chain(last_success).any(|row| is_fine(row) && covers(row))
+        let has_succeeded =
+            rows.iter().chain(last_success).any(|it| it.has_succeeded() && covers(it));
+        existed && !has_succeeded && !is_deferred
     }
+}
+
+/// Sets the due time of attempts that named a scheduled run with `--once`, and returns up to `limit`
+/// of the `runs` that have no attempt.
+fn match_runs(rows: &mut [Row], runs: impl Iterator<Item = Run>, limit: usize) -> Vec<Run> {
+    let mut attempted: BTreeMap<String, Option<Timestamp>> = BTreeMap::new();
+    for row in &*rows {
+        let due = row.run.clone().map(|run| attempted.entry(run).or_default());
+        due.into_iter().for_each(|due| *due = due.or(row.due));
+    }
+    let is_unattempted =
+        |run: &Run| attempted.get_mut(&run.id).map(|due| due.get_or_insert(run.at)).is_none();
+    let unattempted = runs.filter(is_unattempted).take(limit).collect();
+    for row in rows {
+        row.due = row.due.or_else(|| *attempted.get(row.run.as_ref()?)?);
+    }
+    unattempted
 }
 
 /// Decides whether an unfinished attempt still holds `lock`.
@@ -255,7 +355,13 @@ fn runs_between(plans: &[&Plan], now: Timestamp) -> impl Iterator<Item = Run> {
         let runs = runs.take_while(|run| run.at.as_second() > floor).take(2 * MAX_MISSED + 1);
         Some(runs.filter(|run| old.as_ref().is_none_or(|old| old.has(run))).collect::<Vec<_>>())
     };
-    gaps.into_iter().rev().filter_map(runs_in).flatten()
+    // Gaps overlap if the hosts' clocks disagree.
+    let mut seen = BTreeSet::new();
+    gaps.into_iter()
+        .rev()
+        .filter_map(runs_in)
+        .flatten()
+        .filter(move |it| seen.insert(it.id.clone()))
 }
 
 /// What happened to a job.
@@ -263,6 +369,8 @@ fn runs_between(plans: &[&Plan], now: Timestamp) -> impl Iterator<Item = Run> {
 pub(crate) struct Timeline {
     /// The attempts and missed runs, oldest first.
     pub(crate) rows: Vec<Row>,
+    /// The rows that the summary is based on. See [`Evidence::counted`].
+    counted: Vec<Row>,
     pub(crate) last_success: Option<Row>,
     /// `None` if too few nodes replied to tell.
     pub(crate) is_overdue: Option<bool>,
@@ -296,25 +404,25 @@ pub(crate) struct Summary {
 impl Timeline {
     /// Returns `None` if the job has no history.
     pub(crate) fn summary(self) -> Option<Summary> {
-        let count = |state| self.rows.iter().filter(|row| row.state == state).count();
-        let running = self.rows.iter().rfind(|row| row.state == State::Running);
-        let latest = running.or_else(|| self.rows.last())?.clone();
+        let count = |state| self.counted.iter().filter(|row| row.state == state).count();
+        let running = self.counted.iter().rfind(|row| row.state == State::Running);
+        let latest = running.or_else(|| self.counted.last())?.clone();
         let is_repeat = |row: &&Row| {
             row.state == latest.state && (row.run == latest.run || row.state == State::Missed)
         };
-        let streak = self.rows.iter().rev().take_while(is_repeat).count();
+        let streak = self.counted.iter().rev().take_while(is_repeat).count();
         let (repeats, may_repeat_more) = match latest.state {
             State::Running => (count(State::Running), false),
-            State::Missed => (streak, self.has_more_missed && streak + 1 >= MAX_MISSED),
+            State::Missed => (streak, self.has_more_missed && streak >= MAX_MISSED),
             _ if latest.has_succeeded() => (1, false),
-            _ => (streak, self.is_truncated && streak == self.rows.len()),
+            _ => (streak, self.is_truncated && streak == self.counted.len()),
         };
         Some(Summary {
             latest,
             repeats,
             may_repeat_more,
-            last_ended: self.rows.iter().rfind(|row| row.state != State::Running).cloned(),
-            last_duration: self.rows.iter().rev().find_map(Row::duration),
+            last_ended: self.counted.iter().rfind(|row| row.state != State::Running).cloned(),
+            last_duration: self.counted.iter().rev().find_map(Row::duration),
             running: count(State::Running),
             missed: count(State::Missed),
             last_success: self.last_success,

@@ -77,7 +77,7 @@ pub(crate) struct RunArgs {
     /// Treat these exit statuses of the command as success, and exit with status 0 for them
     ///
     /// CODES is a comma-separated list, such as 24 for rsync's "some files vanished".
-    #[arg(long, value_name = "CODES", value_delimiter = ',')]
+    #[arg(long, value_name = "CODES", value_delimiter = ',', value_parser = exit_status)]
     pub(crate) success_codes: Vec<u8>,
     /// Print a message when the command is started, skipped, taken over from another host, or finished
     #[arg(short, long)]
@@ -138,6 +138,11 @@ pub(crate) struct RunArgs {
     #[arg(required = true, last = true, value_name = "COMMAND")]
     #[serde(skip)]
     pub(crate) command: Vec<OsString>,
+}
+
+/// Parses one item of `--success-codes`.
+fn exit_status(text: &str) -> Result<u8, &'static str> {
+    text.trim().parse().map_err(|_| "expected exit statuses from 0 to 255, separated by commas")
 }
 
 impl RunArgs {

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::future::pending;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +15,7 @@ use tokio::time::sleep;
 
 use crate::clock;
 use crate::failure::{Code, Failure};
-use crate::history::show::local_zone;
+use crate::history::show::{local_zone, time_and_host};
 use crate::print::{is_stderr_watched, say};
 use crate::run::program::{is_same_job, script_of};
 use crate::schedule::{DATE_RECORD_DAYS, Expression, Run, Schedule, Start, zone};
@@ -71,6 +72,10 @@ pub(crate) struct OnceArgs {
     #[arg(skip)]
     #[serde(skip)]
     zone_name: Option<String>,
+    /// The completion record that a lookup has found. Only `--force` runs the command despite it.
+    #[arg(skip)]
+    #[serde(skip)]
+    found: OnceLock<Success>,
 }
 
 impl OnceArgs {
@@ -170,15 +175,18 @@ impl OnceArgs {
         redlock: &Redlock,
         names: &[String],
     ) -> Result<Option<Success>, Error> {
-        match self.label() {
-            Some(label) => Ok(redlock.successes(names.to_vec(), [label]).await?.pop()),
-            None => Ok(None),
-        }
+        let Some(label) = self.label() else { return Ok(None) };
+        let success = redlock.successes(names.to_vec(), [label]).await?.pop();
+        Ok(success.inspect(|success| drop(self.found.set(success.clone()))))
     }
 
-    /// Writes the completion record of this run.
+    /// Writes the completion record of this run. If `--force` has repeated the run with another
+    /// program, the existing record is kept, so that the job's usual command still recognizes it.
     pub(crate) async fn record(&self, guard: &Guard, command: &[OsString]) -> Result<(), Error> {
         let Some(label) = self.label() else { return Ok(()) };
+        if self.found.get().is_some_and(|found| other_program(found, command).is_some()) {
+            return Ok(());
+        }
         let (run, script) = (self.run.as_ref(), script_of(command));
         let time = run.and_then(|run| run.daily_time.as_deref()).map(|time| (TIME_NOTE, time));
         let script = script.as_deref().map(|script| (SCRIPT_NOTE, script));
@@ -222,11 +230,7 @@ impl OnceArgs {
         is_verbose: bool,
     ) -> Failure {
         let text = format!("{names} already succeeded for `{}`", success.label);
-        let script = success.notes.get(SCRIPT_NOTE).map(String::as_str);
-        if let Some(program) = &success.program
-            && !is_same_job(command, program, script)
-        {
-            let program = script.unwrap_or(program);
+        if let Some(program) = other_program(success, command) {
             return Failure::from(format!(
                 "{text}, but with a different program, `{program}`. If these are two jobs, give each its own lock name. If the program was renamed, keep the lock name: this run is done, and the next one will run normally"
             ));
@@ -257,6 +261,13 @@ impl OnceArgs {
     }
 }
 
+/// Returns the program or script that `success` names, if `command` runs a different one.
+fn other_program<'a>(success: &'a Success, command: &[OsString]) -> Option<&'a str> {
+    let (program, script) =
+        (success.program.as_deref()?, success.notes.get(SCRIPT_NOTE).map(String::as_str));
+    (!is_same_job(command, program, script)).then(|| script.unwrap_or(program))
+}
+
 fn schedule(text: &str) -> Result<String, String> {
     Expression::parse(text).map(|_| text.to_owned())
 }
@@ -280,17 +291,9 @@ pub(crate) fn time_of(success: &Success) -> Option<Timestamp> {
     Timestamp::try_from(success.at?).ok()
 }
 
-/// Formats the time and host of a success as the end of a sentence, such as `, at 02:07 on web-2`.
-/// The date is included if it differs from the run ID.
+/// Formats the time and host of a completion record with [`time_and_host`].
 pub(crate) fn when_and_where(success: &Success) -> String {
-    let at = time_of(success).map(|at| {
-        let at = at.to_zoned_datetime(local_zone());
-        let date = Some(at.date().to_string()).filter(|date| *date != success.label);
-        let date = date.map(|date| format!("{date} ")).unwrap_or_default();
-        format!(", at {date}{}", at.strftime("%H:%M"))
-    });
-    let by = success.by.as_ref().map(|by| format!(" on {by}"));
-    [at, by].map(Option::unwrap_or_default).concat()
+    time_and_host(&success.label, time_of(success), success.by.as_deref())
 }
 
 /// Returns the dates that the nodes may still have records for, newest first.

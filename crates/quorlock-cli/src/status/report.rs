@@ -11,7 +11,7 @@ use quorlock::{Error, Holder, Holders, Redlock, Success};
 use serde_json::{Value, json};
 
 use crate::history::read::{Job, JobReader};
-use crate::history::show::{ago, local_time, local_zone, row_json};
+use crate::history::show::{ago, local_time, local_zone, row_json, time_and_host};
 use crate::history::timeline::{Row, State, Timeline};
 use crate::nodes::slot_name;
 use crate::run::{OnceArgs, time_of, when_and_where};
@@ -44,6 +44,13 @@ pub(super) async fn holders(
     match redlock.holders(slots).await {
         // The names of the slots may be too long, or outside the user's ACL.
         Err(error) if !error.is_worth_retrying() => redlock.holders(name).await,
+        Err(mut error) => {
+            // The user asked about one name, so the message must not list every slot.
+            if let Error::NoQuorum { resources, .. } = &mut error {
+                *resources = name.into();
+            }
+            Err(error)
+        }
         holders => holders,
     }
 }
@@ -84,7 +91,11 @@ impl Report {
     /// was requested.
     pub(super) fn complaint(&self) -> Option<String> {
         let (run, false) = self.verdict.as_ref()? else { return None };
-        Some(format!("`{}` has not succeeded for `{run}`{}", self.name, self.reason(run)))
+        Some(format!(
+            "`{}` has not succeeded for `{run}`{}",
+            self.name.escape_debug(),
+            self.reason(run)
+        ))
     }
 
     /// Returns the end of the sentence that [`Self::complaint`] begins.
@@ -122,7 +133,9 @@ impl Report {
 
     /// Returns the attempt that `holder` is working on.
     fn attempt_of(&self, holder: &Holder) -> Option<&Row> {
-        let is_own = |row: &&Row| row.state == State::Running && row.client == holder.client;
+        let is_own = |row: &&Row| {
+            row.state == State::Running && row.client == holder.client && row.started.is_some()
+        };
         self.history.as_ref()?.rows.iter().rfind(is_own)
     }
 
@@ -134,8 +147,9 @@ impl Report {
         let success =
             success.map(|it| format!("`{name}`: succeeded for {}{}", it.label, when_and_where(it)));
         let earlier = self.last_success().filter(|_| success.is_none()).and_then(|row| {
-            let (run, at) = (row.run.as_ref()?, local_time(row.finished?, &local_zone()));
-            Some(format!("`{name}`: the last success was {run}, at {at} on {}", row.host.as_ref()?))
+            let run = row.run.as_ref()?;
+            let end = time_and_host(run, row.finished, row.host.as_deref());
+            Some(format!("`{name}`: the last success was {run}{end}"))
         });
         let (first, last) = match self.verdict {
             Some(_) => (success.or_else(|| self.complaint()), earlier),

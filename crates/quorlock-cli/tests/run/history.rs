@@ -9,32 +9,32 @@ use serde_json::Value;
 use crate::support::{Nodes, Started, text, until, zone_with};
 
 /// Runs `quorlock LINE` and returns its exit code and output. `line` is split at spaces.
-fn quorlock(nodes: &Nodes, line: &str) -> (i32, String) {
+pub(crate) fn quorlock(nodes: &Nodes, line: &str) -> (i32, String) {
     let output = nodes.quorlock(line.split(' ')).output().unwrap();
     (output.status.code().unwrap_or(-1), text(&output))
 }
 
-fn json_lines(nodes: &Nodes, line: &str) -> Vec<Value> {
+pub(crate) fn json_lines(nodes: &Nodes, line: &str) -> Vec<Value> {
     let output = nodes.quorlock(line.split(' ')).output().unwrap();
     let lines = String::from_utf8(output.stdout).unwrap();
     lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Returns the outcomes in a job's history, most recent first.
-fn outcomes(nodes: &Nodes, name: &str) -> Vec<String> {
+pub(crate) fn outcomes(nodes: &Nodes, name: &str) -> Vec<String> {
     let rows = json_lines(nodes, &format!("history --json {name}"));
     rows.iter().map(|row| row["outcome"].as_str().unwrap().to_owned()).collect()
 }
 
 /// Returns a job's row in `quorlock jobs`, with single spaces between its cells.
-fn job_row(nodes: &Nodes, name: &str) -> String {
+pub(crate) fn job_row(nodes: &Nodes, name: &str) -> String {
     let (_, table) = quorlock(nodes, "jobs");
     let row = table.lines().find(|row| row.starts_with(&format!("{name} "))).unwrap_or_default();
     row.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Returns an entry for a successful attempt at an hourly run that was due `hours` ago.
-fn hourly_entry(hours: i64) -> String {
+pub(crate) fn hourly_entry(hours: i64) -> String {
     let due =
         Timestamp::from_second((Timestamp::now().as_second() / 3_600 - hours) * 3_600).unwrap();
     let (at, next) = (due.as_microsecond(), (due + SignedDuration::from_hours(1)).as_second());
@@ -197,6 +197,8 @@ fn the_history_survives_a_minority_and_is_unknown_without_a_quorum() {
         code == 69 && printed.contains(" unknown ") && printed.contains("majority"),
         "{printed}"
     );
+    let metrics = nodes.quorlock(["jobs", "--prometheus"]).output().unwrap();
+    assert_eq!((metrics.status.code(), &*metrics.stdout), (Some(69), &b""[..]));
     nodes.freeze_only(&[]);
 }
 
@@ -308,6 +310,10 @@ fn the_released_acl_runs_jobs_silently_and_doctor_names_what_it_lacks() {
                 code == 69 && out.is_empty() && error.contains("quorlock doctor"),
                 "{line}: {error}"
             );
+            assert!(
+                line == "locks" || error.find("quorlock doctor") < error.find("Failures"),
+                "{error}"
+            );
         }
         let report = old("doctor").1;
         let fix =
@@ -335,4 +341,32 @@ fn a_run_that_exists_only_in_another_time_zone_is_reported() {
     assert!(warning.contains("Set the same --timezone"), "{warning}");
     // A daily job has the same run ID in both zones.
     assert_eq!([&east, &west].map(|zone| run("daily-zones", "0 2 * * *", zone)), ["", ""]);
+}
+
+#[test]
+fn force_with_another_program_keeps_the_completion_record() {
+    let nodes = Nodes::shared();
+    for line in
+        ["forced-other -- sleep 0", "--force forced-other -- test 1", "forced-other -- sleep 0"]
+    {
+        assert_eq!(quorlock(nodes, &format!("run --once 1 {line}")), (0, String::new()));
+    }
+}
+
+#[test]
+fn success_codes_may_contain_whitespace() {
+    let mut run = Nodes::shared().run(["--success-codes", "24, 1 ", "spaced", "--", "false"]);
+    assert_eq!(run.output().unwrap().status.code(), Some(0));
+}
+
+#[test]
+fn tables_align_wide_characters_and_escape_line_separators() {
+    let nodes = Nodes::with(1, "");
+    for name in ["日本語日本語", "a\u{2028}b"] {
+        quorlock(&nodes, &format!("run {name} -- true"));
+    }
+    let table = quorlock(&nodes, "jobs").1;
+    for start in ["JOB           RUN", "\n日本語日本語  -", "\na\\u{2028}b    -"] {
+        assert!(table.contains(start), "{start}: {table}");
+    }
 }

@@ -8,6 +8,7 @@ mod cron;
 mod due;
 mod exit_codes;
 mod history;
+mod history_alerts;
 mod history_cost;
 mod inherited;
 mod loss;

@@ -97,3 +97,27 @@ fn status_shows_why_nodes_would_refuse_a_lock_and_exits_like_run() {
     assert_eq!(status().1.matches(": voting\n").count(), 5);
     assert_eq!(exit_code_and_output(&mut nodes.run(["a", "--", "true"])).0, Some(0));
 }
+
+#[test]
+fn status_without_a_quorum_names_only_the_requested_lock() {
+    let nodes = Nodes::start();
+    nodes.freeze_only(&[0, 1, 2]);
+    let (code, printed) = exit_code_and_output(&mut nodes.quorlock(["status", "f"]));
+    nodes.freeze_only(&[]);
+    assert!(code == Some(69) && printed.contains("`f`") && !printed.contains("f#"), "{printed}");
+}
+
+#[test]
+fn status_spells_a_name_and_a_success_in_one_way() {
+    let (nodes, name) = (Nodes::shared(), r#"q"uo\te"#);
+    nodes.run(["--once", "v1", name, "--", "true"]).output().unwrap();
+    let status = |run| exit_code_and_output(&mut nodes.quorlock(["status", "--once", run, name])).1;
+    let (done, open) = (status("v1"), status("v2"));
+    assert!(open.lines().all(|line| line.contains(r#"`q\"uo\\te`"#)), "{open}");
+    // The two times are read separately, so only their formats are compared.
+    let format = |text: &str| {
+        let end = text.split_once("v1, at ").unwrap().1.lines().next().unwrap();
+        end.replace(|char: char| char.is_ascii_digit(), "0")
+    };
+    assert_eq!(format(&open), format(&done));
+}

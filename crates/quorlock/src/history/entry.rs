@@ -6,6 +6,8 @@
 use std::fmt::{self, Display, Write};
 use std::time::Duration;
 
+use crate::error::invalid_input::MAX_LABEL_BYTES;
+
 /// The longest schedule and time zone that an entry stores, in bytes and in total.
 pub const MAX_PLAN_BYTES: usize = 320;
 
@@ -93,6 +95,12 @@ impl Attempt {
             }
             None => None,
         };
+        let is_separator = |char: char| char.is_whitespace() || char.is_control();
+        let is_valid =
+            |run: &str| (1..=MAX_LABEL_BYTES).contains(&run.len()) && !run.contains(is_separator);
+        if !field("run").is_none_or(is_valid) {
+            return None;
+        }
         Some(Self {
             started: Duration::from_micros(field("at")?.parse().ok()?),
             client: field("client")?.to_owned(),

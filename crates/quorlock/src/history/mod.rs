@@ -25,6 +25,8 @@ use crate::runtime::clock::saturating_add;
 
 /// The number of attempts that a node keeps for each job.
 pub const MAX_ATTEMPTS: usize = 100;
+/// The number of a job's latest scheduled attempts that attempts without a schedule cannot displace.
+pub const RESERVED_ATTEMPTS: usize = 20;
 /// The number of jobs at which a node stops adding jobs that have no schedule.
 pub const MAX_UNSCHEDULED_JOBS: usize = 2_000;
 /// The most jobs that a node keeps for each prefix. Generated lock names cannot use up the places
@@ -65,9 +67,10 @@ pub struct Attempts {
     pub recent: Vec<Attempt>,
     /// Whether there may have been attempts before those in `recent`.
     pub is_truncated: bool,
-    /// The latest attempt that succeeded, even if it is older than those in `recent`.
+    /// The latest attempt that succeeded, even if it is older than those in `recent`. A scheduled
+    /// attempt takes precedence over later ones without a schedule.
     pub last_success: Option<Attempt>,
-    /// The nodes that have an entry that cannot be parsed.
+    /// The nodes that have an entry that cannot be parsed, or a key of another type.
     pub malformed_on: BTreeSet<String>,
 }
 
@@ -124,11 +127,18 @@ impl History {
         replies.await.map(|all| all.into_iter().flat_map(|(_, names)| names).collect())
     }
 
-    /// Returns up to `limit` of the latest attempts of a job. The handle must be connected.
+    /// Returns up to `limit` of the latest attempts of a job, together with as many of its
+    /// [reserved](RESERVED_ATTEMPTS) scheduled attempts. The handle must be connected.
     pub async fn attempts(&self, name: &str, limit: usize) -> Replies<Attempts> {
-        let (key, count) = (self.key(name), limit.to_string());
-        let replies = self.eval(include_str!("lua/read.lua"), &[&key], &[&count]);
-        replies.await.map(|all| merge(&all, limit))
+        let [count, reserved] = [limit, limit.min(RESERVED_ATTEMPTS)].map(|it| it.to_string());
+        let replies =
+            self.eval(include_str!("lua/read.lua"), &[&self.key(name)], &[&count, &reserved]);
+        let mut replies = replies.await.map(|all| merge(&all, limit));
+        // Unlike `Display`, `Debug` includes the server's reply.
+        let wrong_type =
+            replies.failures.iter().filter(|it| format!("{it:?}").contains("WRONGTYPE"));
+        replies.value.malformed_on.extend(wrong_type.map(|it| it.node().to_owned()));
+        replies
     }
 
     /// Deletes the history of a job, and returns whether any node had one. The handle must be
@@ -147,12 +157,23 @@ impl History {
             [attempt.end.map_or(Duration::ZERO, |end| end.1), until_next + RECORD_TTL]
                 .map(|span| span.as_millis().to_string());
         let max_jobs = if attempt.plan.is_some() { MAX_JOBS } else { MAX_UNSCHEDULED_JOBS };
-        let [max_attempts, max_jobs] = [MAX_ATTEMPTS, max_jobs].map(|count| count.to_string());
+        let [max_attempts, max_jobs, reserved] =
+            [MAX_ATTEMPTS, max_jobs, RESERVED_ATTEMPTS].map(|count| count.to_string());
         let success = if attempt.has_succeeded() { "success" } else { "" };
         self.eval(
             include_str!("lua/write.lua"),
             &[&self.key(name), &self.index_key()],
-            &[name, &attempt.to_entry(), replaced, &took, success, &ttl, &max_attempts, &max_jobs],
+            &[
+                name,
+                &attempt.to_entry(),
+                replaced,
+                &took,
+                success,
+                &ttl,
+                &max_attempts,
+                &max_jobs,
+                &reserved,
+            ],
         )
     }
 
@@ -176,7 +197,8 @@ impl History {
         collect(Arc::clone(&self.client), replies.collect()).boxed()
     }
 
-    fn key(&self, name: &str) -> String {
+    /// Returns the Redis key of a job's history.
+    pub fn key(&self, name: &str) -> String {
         format!("{HISTORY_PREFIX}{}{name}", self.client.settings.prefix)
     }
 
@@ -269,7 +291,10 @@ fn merge(replies: &NodeReplies, limit: usize) -> Attempts {
         let list = if member.starts_with(SUCCESS_MARK) { &mut successes } else { &mut attempts };
         list.extend(attempt.map(|attempt| (attempt, age)));
     }
-    merged.last_success = successes.into_iter().min_by(|a, b| a.1.total_cmp(&b.1)).map(|it| it.0);
+    let latest = successes.into_iter().min_by(|(a, a_age), (b, b_age)| {
+        a.plan.is_none().cmp(&b.plan.is_none()).then(a_age.total_cmp(b_age))
+    });
+    merged.last_success = latest.map(|it| it.0);
     // A node that missed the end of an attempt still has the entry for its start.
     attempts.sort_by(|(a, _), (b, _)| (a.id(), a.end.is_none()).cmp(&(b.id(), b.end.is_none())));
     attempts.dedup_by(|(start, start_age), (end, age)| {
@@ -281,8 +306,14 @@ fn merge(replies: &NodeReplies, limit: usize) -> Attempts {
     });
     attempts.sort_by(|a, b| b.1.total_cmp(&a.1));
     merged.is_truncated = attempts.len() >= limit;
-    let older = attempts.len().saturating_sub(limit);
-    merged.recent = attempts.into_iter().skip(older).map(|(attempt, _)| attempt).collect();
+    let mut scheduled = 0;
+    for (place, (attempt, _)) in attempts.into_iter().rev().enumerate() {
+        scheduled += usize::from(attempt.plan.is_some());
+        if place < limit || (attempt.plan.is_some() && scheduled <= limit.min(RESERVED_ATTEMPTS)) {
+            merged.recent.push(attempt);
+        }
+    }
+    merged.recent.reverse();
     merged
 }
 

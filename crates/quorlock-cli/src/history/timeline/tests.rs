@@ -89,10 +89,10 @@ fn a_changed_schedule_reports_only_the_runs_that_both_schedules_have() {
 #[test]
 fn a_month_of_missed_minutes_takes_a_bounded_number_of_lookups() {
     let evidence = evidence(&[start("* * * * *", "01-01T00:00", OK)], None, "02-01T00:00:30");
-    assert_eq!(evidence.runs_in_doubt().len(), MAX_MISSED);
+    assert_eq!(evidence.runs_in_doubt().len(), MAX_MISSED + 1);
     let summary = evidence.timeline(Some(&[]), GRACE).summary().unwrap();
     assert_eq!(summary.latest.run.as_deref(), Some("2027-01-31T23:59:00Z"));
-    assert_eq!((summary.repeats, summary.may_repeat_more), (MAX_MISSED - 1, true));
+    assert_eq!((summary.repeats, summary.may_repeat_more), (MAX_MISSED, true));
     assert_eq!(summary.is_overdue, Some(true));
 }
 
@@ -113,7 +113,7 @@ async fn an_unfinished_attempt_is_judged_by_its_lock() {
     let found = |holders: &Holders, now| {
         describe(&evidence(&recent, Some(holders), now).timeline(Some(&[]), GRACE))
     };
-    assert_eq!(found(&holders, "01-01T09:00"), "01-01 died, 01-01 died, 01-01 running");
+    assert_eq!(found(&holders, "01-01T09:00"), "01-01 died, 01-01 died, 01-01 running, overdue");
     assert!(found(&holders, "01-02T09:00").ends_with("01-01 running, 01-02 missed, overdue"));
     (holders.total, holders.needed, holders.answered) = (3, 2, 2);
     assert_eq!(found(&holders, "01-01T02:03"), "01-01 died, 01-01 died, 01-01 unknown");

@@ -2,8 +2,9 @@
 --
 -- A history is a sorted set. An entry's score is the time at which its attempt started, on this
 -- node's clock, so the order does not depend on the hosts' clocks. The latest success is also
--- stored as `=ENTRY` with the negated score, where trimming does not reach it. The index is a sorted
--- set of job names, each scored with the time at which its history expires.
+-- stored as `=ENTRY` with the negated score, where trimming does not reach it. An attempt without a
+-- schedule displaces neither a scheduled success nor the newest scheduled attempts. The index is a
+-- sorted set of job names, each scored with the time at which its history expires.
 --
 -- KEYS[1]  the job's history
 -- KEYS[2]  the job index
@@ -15,6 +16,7 @@
 -- ARGV[6]  the minimum time for which to keep the history, in milliseconds
 -- ARGV[7]  the number of entries to keep
 -- ARGV[8]  the size of the index at which this job is no longer added to it
+-- ARGV[9]  the number of scheduled attempts that are never trimmed
 --
 -- Reply: 1, or an error if the index is full.
 
@@ -25,6 +27,10 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local function integer(number)
   return string.format('%.0f', number)
+end
+
+local function is_scheduled(member)
+  return string.find(member, '\tschedule=', 1, true) ~= nil
 end
 
 local function remove_range(key, ...)
@@ -64,8 +70,22 @@ redis.call('ZADD', history, integer(score), entry)
 redis.call('ZADD', index, integer(now + ttl), name)
 set_expiry()
 if ARGV[5] == 'success' then
-  remove_range(history, '-inf', '0', 'BYSCORE')
-  redis.call('ZADD', history, integer(-score), '=' .. entry)
+  local previous = redis.call('ZRANGE', history, '-inf', '0', 'BYSCORE', 'LIMIT', '0', '1')[1]
+  if is_scheduled(entry) or not is_scheduled(previous or '') then
+    remove_range(history, '-inf', '0', 'BYSCORE')
+    redis.call('ZADD', history, integer(-score), '=' .. entry)
+  end
 end
-remove_range(history, '+inf', '(0', 'BYSCORE', 'REV', 'LIMIT', ARGV[7], '-1')
+
+local others, room, reserved = {}, tonumber(ARGV[7]), tonumber(ARGV[9])
+for _, member in ipairs(redis.call('ZRANGE', history, '+inf', '(0', 'BYSCORE', 'REV')) do
+  if reserved > 0 and is_scheduled(member) then
+    room, reserved = room - 1, reserved - 1
+  else
+    others[#others + 1] = member
+  end
+end
+for place = room + 1, #others do
+  redis.call('ZREM', history, others[place])
+end
 return 1
