@@ -129,7 +129,7 @@ class JobChecker:
             if attempt := next((it for it in unlisted if self.is_same(it, row)), None):
                 unlisted.remove(attempt)
                 yield from self.check_row(row, attempt, output)
-            elif not self.died_before_logging(row):
+            elif not self.is_just_starting(row, output):
                 yield f"the log has no attempt for {row}"
         for attempt in unlisted:
             if attempt.started + SLACK < output.began:
@@ -144,9 +144,13 @@ class JobChecker:
         listed = (row["host"], row["pid"], row["run"], row["scheduled_at"])
         return logged == listed and abs(attempt.started - seconds(row["started_at"])) < SLACK
 
-    def died_before_logging(self, row: Json) -> bool:
+    def is_just_starting(self, row: Json, output: Output) -> bool:
+        """Returns whether a row shows a start that only the lock or only the history has seen."""
         if row["outcome"] not in ("died", "running"):
             return False
+        if row["started_at"] is None:
+            own = (it for it in self.attempts if (it.host, it.run) == (row["host"], row["run"]))
+            return any(abs(attempt.started - output.began) < SLACK for attempt in own)
         started = seconds(row["started_at"])
         return self.killed(row["host"], started) < started + SLACK
 
@@ -216,7 +220,13 @@ class JobChecker:
         is_overdue = False
         if self.job.is_scheduled and (due := self.due_until(now - GRACE)):
             since = [row for row in rows if seconds(row["scheduled_at"]) >= due[-1]]
-            is_overdue = not any(row["outcome"] in is_fine for row in since)
+            # A running attempt is an excuse only if it is the first one or follows a success.
+            previous = rows[rows.index(latest) + 1 :][:1]
+            is_excused = all(row["outcome"] == "succeeded" for row in previous)
+            is_overdue = not any(
+                row["outcome"] == "succeeded" or (row["outcome"] == "running" and is_excused)
+                for row in since
+            )
         return {
             "name": self.job.name,
             "schedule": self.job.schedule if self.job.is_scheduled else None,
