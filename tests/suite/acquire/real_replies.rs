@@ -144,6 +144,12 @@ fn rows() -> Vec<Row> {
 async fn refusals_by_real_servers_are_reported_and_the_nodes_are_used_again() {
     for row in rows() {
         let Some(cluster) = real(crate::support::open_cluster(5).await).await else { return };
+        let info = cluster.node(0).command(&["INFO", "server"]).await.unwrap();
+        let info: String = redis::from_redis_value(info).unwrap();
+        if row.fix.contains("min-replicas") && info.contains("redis_version:6.2.") {
+            eprintln!("skipped: scripts ignore `min-replicas-to-write` on some Redis 6.2 releases");
+            continue;
+        }
         let (redlock, _) = connected(patient(&cluster), 5).await;
         for node in &cluster.nodes()[..3] {
             for line in &row.cause {
