@@ -165,7 +165,9 @@ impl<'a> Waiter<'a> {
 
     async fn wait_until_free(&mut self, timing: &Timing, is_queued: bool) -> Wake {
         let queue = is_queued.then_some(self.node_entry.queue);
-        let mut change_means_free = false;
+        // Reading the keys tells their holder about the queue, so that must not be delayed. A queued
+        // call backs off only if it then finds the lock free.
+        let (mut may_pause, mut change_means_free) = (!is_queued, false);
         loop {
             let pause = self.backoff.pause(is_queued, timing.slot, self.caller.entropy.unit());
             if change_means_free && pause.is_zero() {
@@ -173,13 +175,20 @@ impl<'a> Waiter<'a> {
                 // round trip in every handover.
                 return Wake::Free;
             }
-            self.caller.sleep(pause).await;
+            if may_pause {
+                self.caller.sleep(pause).await;
+            }
             let Some(Snapshot { obstacle, has_readers, changed }) =
                 self.watch.read(timing, queue).await
             else {
                 return Wake::NoNotifications;
             };
-            let Found::Held { by, left } = obstacle else { return Wake::Free };
+            let Found::Held { by, left } = obstacle else {
+                if std::mem::replace(&mut may_pause, true) || pause.is_zero() {
+                    return Wake::Free;
+                }
+                continue;
+            };
             if left.is_none() && timing.is_untried {
                 // The key may belong to another program, which an attempt will report.
                 return Wake::Free;
