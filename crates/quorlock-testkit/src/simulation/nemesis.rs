@@ -372,6 +372,9 @@ impl Nemesis {
             let offset = lock(&self.state).clock_offsets.remove(&number).unwrap_or_default();
             let by = Duration::from_millis(offset.unsigned_abs());
             let back = if offset > 0 { ClockJump::Backward } else { ClockJump::Forward };
+            if offset > 0 {
+                self.world.note_clock_set_back(number);
+            }
             node.jump_clock(by, back);
             node.set_clock_rate(1.0);
             self.world.stop_clock(number);

@@ -182,15 +182,17 @@ impl Simulation {
     }
 
     /// Returns the keys that surviving clients left on the nodes. Keys are ignored if a crash or a
-    /// returning server restored them, or if their lock used `hold_at_least`.
+    /// returning server restored them, if undoing a clock jump has delayed the expiry that would
+    /// have removed them, or if their lock used `hold_at_least`.
     fn residue(&self, handles: &[Redlock]) -> Vec<Residue> {
         let owners: Vec<String> = self.living().map(|client| handles[client].id()).collect();
         let mut found = Vec::new();
         for node in 0..self.plan.nodes {
             for key in self.world.keys(node) {
                 let owner_is_alive = owners.iter().any(|owner| key.lock_value.starts_with(owner));
-                let is_exempt =
-                    self.world.is_restored(node, &key) || self.record.may_remain(&key.lock_value);
+                let is_exempt = self.world.is_restored(node, &key)
+                    || self.world.is_prolonged(node, &key)
+                    || self.record.may_remain(&key.lock_value);
                 if owner_is_alive && !is_exempt {
                     found.push(Residue { node: format!("n{node}"), key: key.key });
                 }

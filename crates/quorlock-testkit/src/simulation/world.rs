@@ -127,6 +127,8 @@ pub(super) struct World {
     dice: Mutex<Dice>,
     /// The keys that a crash or a returning server has restored.
     restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
+    /// The keys that only their expiry could remove, until the node's clock was set back.
+    prolonged: Mutex<BTreeSet<(usize, Arc<str>)>>,
     max_ttl: Duration,
     wipe_dice: Mutex<Dice>,
 }
@@ -189,6 +191,7 @@ impl World {
             errors,
             dice: Mutex::new(dice),
             restored: Mutex::default(),
+            prolonged: Mutex::default(),
             max_ttl: plan.max_ttl(),
             wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }
@@ -393,6 +396,18 @@ impl World {
     /// even though its lock was released.
     pub(super) fn is_restored(&self, node: usize, key: &Key) -> bool {
         lock(&self.restored).contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
+    }
+
+    /// Records that the node's clock is about to be set back. If the node refuses to close old
+    /// connections, it may have keys that were set after their release (G4, exception 7).
+    pub(super) fn note_clock_set_back(&self, node: usize) {
+        let keys = self.keys(node).into_iter().filter(|_| self.refuses_kill[node]);
+        lock(&self.prolonged).extend(keys.map(|key| (node, key.lock_value)));
+    }
+
+    /// Returns whether [`Self::note_clock_set_back`] has recorded this key.
+    pub(super) fn is_prolonged(&self, node: usize, key: &Key) -> bool {
+        lock(&self.prolonged).contains(&(node, Arc::clone(&key.lock_value)))
     }
 
     /// Returns whether a crash has ever restored an older state of this key.
