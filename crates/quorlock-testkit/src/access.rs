@@ -37,7 +37,7 @@ const BEFORE_RIGHTS: &str = "\nrights='";
 pub const USER: &str = "quorlock";
 /// The password for [`USER`] when the test kit creates that user. It only protects test servers on
 /// the loopback interface.
-const PASSWORD: &str = "open-sesame";
+pub(crate) const PASSWORD: &str = "open-sesame";
 /// ACL rules for commands that only newer servers support. The test kit applies each rule only if
 /// the server accepts it.
 pub const NEWER_RIGHTS: [&str; 3] = ["+client|setinfo", "+delex", "+delifeq"];

@@ -163,16 +163,17 @@ impl Cluster {
         try_join_all(self.nodes().iter().map(|node| node.command(&command))).await?;
         Ok(())
     }
+}
 
-    fn save_logs(&self) -> std::io::Result<PathBuf> {
-        let name = format!("quorlock-failed-{}-{:08x}", std::process::id(), rand::random::<u32>());
-        let directory = std::env::temp_dir().join(name);
-        std::fs::create_dir(&directory)?;
-        for node in self.nodes() {
-            std::fs::write(directory.join(format!("{}.log", node.name())), node.logs())?;
-        }
-        Ok(directory)
+/// Writes each pair of a server's name and its log to a new temporary directory.
+pub(crate) fn save_logs(logs: impl Iterator<Item = (String, String)>) -> std::io::Result<PathBuf> {
+    let name = format!("quorlock-failed-{}-{:08x}", std::process::id(), rand::random::<u32>());
+    let directory = std::env::temp_dir().join(name);
+    std::fs::create_dir(&directory)?;
+    for (server, log) in logs {
+        std::fs::write(directory.join(format!("{server}.log")), log)?;
     }
+    Ok(directory)
 }
 
 impl Drop for Cluster {
@@ -180,7 +181,7 @@ impl Drop for Cluster {
         if !std::thread::panicking() {
             return;
         }
-        match self.save_logs() {
+        match save_logs(self.nodes().iter().map(|node| (node.name(), node.logs()))) {
             Ok(directory) => {
                 eprintln!("quorlock-testkit: saved the node logs in {}", directory.display())
             }

@@ -26,6 +26,21 @@ pub enum Error {
     #[error("invalid cluster size {0}: expected 1 to 16 nodes")]
     ClusterSize(usize),
 
+    /// The settings of a Sentinel group or Redis Cluster contradict each other.
+    #[error("invalid group: {0}")]
+    InvalidGroup(String),
+
+    /// A Sentinel group or Redis Cluster did not reach the expected state in time.
+    #[error("timed out after {waited:?} waiting until {goal}: {obstacle}")]
+    Unsettled {
+        /// A description of the expected state.
+        goal: String,
+        /// How long the test kit waited.
+        waited: Duration,
+        /// The reason why the last check failed.
+        obstacle: String,
+    },
+
     /// All pooled clusters were in use, and none became free in time.
     #[error(
         "no cluster of {backend} became free within {waited:?}; check for a test that hangs or holds several clusters"

@@ -151,6 +151,7 @@
 //! |---|---|
 //! | [`Cluster`], [`Node`] | Start independent nodes, then inspect, pause, crash or restart them. |
 //! | [`Fault`] | Describe a fault as a value that a test can inject and heal. |
+//! | [`group`] | Start a Sentinel group or a Redis Cluster, then fail it over or partition it. |
 //! | [`embedded`] | Run nodes inside the test process, optionally in paused time. |
 //! | [`proxy`] | Delay, hold or drop the traffic between clients and a node. |
 //! | [`history`], [`checker`] | Record what clients did, and check the record against quorlock's guarantees. |
@@ -170,6 +171,7 @@ pub mod embedded;
 mod error;
 mod fault;
 pub mod fuzz;
+pub mod group;
 pub mod history;
 mod host_clock;
 mod node;

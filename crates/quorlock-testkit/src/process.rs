@@ -46,6 +46,45 @@ pub(crate) fn find_server() -> Result<PathBuf, String> {
         })
 }
 
+/// Starts `server` in `directory`, with the configuration file in that directory, such that the
+/// reaper can find it.
+pub(crate) fn launch(server: &Path, directory: &Path, args: &[&str]) -> Result<Child, Error> {
+    let log = File::options().create(true).append(true).open(log_file(directory));
+    let log = log.map_err(Error::io(log_file(directory)))?;
+    let errors = log.try_clone().map_err(Error::io(log_file(directory)))?;
+    // Keep Ctrl-C from reaching the server. It only stops the tests, whose cleanup then stops the
+    // server.
+    platform::apart(&mut Command::new("sh"))
+        .args(["-c", LAUNCHER, "sh"])
+        .args([directory, server, &configuration_file(directory)])
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(log)
+        .stderr(errors)
+        .spawn()
+        .map_err(Error::io("sh"))
+}
+
+/// Kills a server that was [launched](launch) in `directory`, and waits for it to exit.
+pub(crate) fn kill(mut child: Child, directory: &Path) -> std::io::Result<()> {
+    child.kill().and_then(|()| child.wait())?;
+    // The file is missing if the server never started.
+    let _ = fs::remove_file(directory.join("pid"));
+    Ok(())
+}
+
+pub(crate) fn configuration_file(directory: &Path) -> PathBuf {
+    directory.join("conf")
+}
+
+pub(crate) fn read_log(directory: &Path) -> String {
+    fs::read_to_string(log_file(directory)).unwrap_or_else(|error| format!("no log: {error}"))
+}
+
+fn log_file(directory: &Path) -> PathBuf {
+    directory.join("log")
+}
+
 #[derive(Debug)]
 pub(crate) struct ProcessNode {
     server: PathBuf,
@@ -114,11 +153,8 @@ impl ProcessNode {
 
     /// Kills the process and waits for it to exit.
     pub(crate) fn crash(&self) -> Result<(), Error> {
-        let Some(mut child) = self.child().take() else { return Ok(()) };
-        child.kill().and_then(|()| child.wait()).map_err(Error::io(&self.server))?;
-        // The file is missing if the server never started.
-        let _ = fs::remove_file(self.directory.join("pid"));
-        Ok(())
+        let Some(child) = self.child().take() else { return Ok(()) };
+        kill(child, &self.directory).map_err(Error::io(&self.server))
     }
 
     /// Restarts the server on the same port, retrying if another program is briefly using the port.
@@ -134,12 +170,12 @@ impl ProcessNode {
     }
 
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.log_file()).unwrap_or_else(|error| format!("no log: {error}"))
+        read_log(&self.directory)
     }
 
     /// Starts the server and waits until it responds. Returns `false` if the port is in use.
     async fn try_start(&self) -> Result<bool, Error> {
-        let old_length = fs::metadata(self.log_file()).map_or(0, |log| log.len());
+        let old_length = fs::metadata(log_file(&self.directory)).map_or(0, |log| log.len());
         let pid = self.launch()?;
         let deadline = Instant::now() + READY_TIMEOUT;
         loop {
@@ -165,24 +201,10 @@ impl ProcessNode {
     }
 
     fn launch(&self) -> Result<u32, Error> {
-        let log = File::options().create(true).append(true).open(self.log_file());
-        let log = log.map_err(Error::io(self.log_file()))?;
-        let errors = log.try_clone().map_err(Error::io(self.log_file()))?;
-        let file = self.directory.join("conf");
+        let file = configuration_file(&self.directory);
         let text = self.access.configuration(self.addr, &self.directory, &self.extra_rules);
         fs::write(&file, text).map_err(Error::io(&file))?;
-        // Keep Ctrl-C from reaching the server. It only stops the tests, whose cleanup then stops
-        // the server.
-        let child = platform::apart(&mut Command::new("sh"))
-            .args(["-c", LAUNCHER, "sh"])
-            .arg(&self.directory)
-            .arg(&self.server)
-            .arg(&file)
-            .stdin(Stdio::null())
-            .stdout(log)
-            .stderr(errors)
-            .spawn()
-            .map_err(Error::io("sh"))?;
+        let child = launch(&self.server, &self.directory, &[])?;
         let pid = child.id();
         *self.child() = Some(child);
         Ok(pid)
@@ -206,10 +228,6 @@ impl ProcessNode {
     pub(crate) fn signal(&self, send_signal: fn(u32) -> std::io::Result<()>) -> Result<(), Error> {
         let sent = self.child().as_ref().map_or(Ok(()), |child| send_signal(child.id()));
         sent.map_err(Error::io(&self.server))
-    }
-
-    fn log_file(&self) -> PathBuf {
-        self.directory.join("log")
     }
 
     fn not_ready(&self, problem: &str) -> Error {

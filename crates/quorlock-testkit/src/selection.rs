@@ -79,6 +79,11 @@ impl Backend {
     }
 }
 
+/// Returns the backend that `QUORLOCK_BACKEND` names, without checking that it works.
+pub(crate) fn requested() -> Result<Option<Backend>, Error> {
+    Backend::parse(&std::env::var(VARIABLE).unwrap_or_default())
+}
+
 async fn most_realistic() -> Result<Backend, Error> {
     let mut skipped = Vec::new();
     for backend in Backend::ALL {

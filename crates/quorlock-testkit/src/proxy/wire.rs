@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::net::{Ipv4Addr, Shutdown, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, ready};
@@ -118,8 +118,16 @@ pub(crate) struct Port {
 impl Port {
     /// Finds a free port and starts listening on it.
     pub(crate) fn open(on_accept: impl Fn(TcpStream) + Send + 'static) -> io::Result<Self> {
+        Self::open_on(Ipv4Addr::LOCALHOST.into(), on_accept)
+    }
+
+    /// Like [`open`](Self::open), but on another IPv4 address of this machine.
+    pub(crate) fn open_on(
+        ip: IpAddr,
+        on_accept: impl Fn(TcpStream) + Send + 'static,
+    ) -> io::Result<Self> {
         crate::open_files::raise_limit();
-        let placeholder = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
+        let placeholder = bind(SocketAddr::new(ip, 0))?;
         let addr = placeholder.local_addr()?;
         let (socket, placeholder) = match bind(addr) {
             Ok(socket) => (socket, Some(placeholder)),

@@ -1,0 +1,323 @@
+//! Configures a group, starts its members and joins them together.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use socket2::{Domain, Socket, Type};
+
+use super::config::{Addresses, Settings, slot};
+use super::migration::id;
+use super::network::Network;
+use super::state::{check_link, until};
+use super::{Certificates, Group, Member, Topology};
+use crate::access::{NEWER_RIGHTS, USER};
+use crate::backend::{self, Backend};
+use crate::error::Error;
+use crate::{notice, open_files, selection};
+
+const MAX_MEMBERS: usize = 100;
+const SLOTS: usize = 16_384;
+/// The first version of Redis with `bind-source-addr`, `cluster-port` and `SENTINEL DEBUG`.
+const MIN_VERSION: u32 = 7;
+
+/// A builder for a [`Group`], created by [`Group::sentinel`] or [`Group::cluster`].
+#[derive(Debug, Clone)]
+#[must_use = "a builder does nothing until `start` is called"]
+pub struct GroupBuilder {
+    settings: Settings,
+    is_proxied: bool,
+    loopback: IpAddr,
+}
+
+impl GroupBuilder {
+    pub(super) fn new(topology: Topology) -> Self {
+        let (shards, replicas, sentinels) = match topology {
+            Topology::Sentinel => (1, 2, 3),
+            Topology::Cluster => (3, 1, 0),
+        };
+        let settings = Settings {
+            topology,
+            shards,
+            replicas,
+            sentinels,
+            detection: Duration::from_secs(2),
+            extra_lines: Vec::new(),
+            is_restricted: false,
+            uses_hostnames: false,
+            tls: None,
+        };
+        Self { settings, is_proxied: false, loopback: Ipv4Addr::LOCALHOST.into() }
+    }
+
+    /// Sets the number of replicas for each primary.
+    pub fn replicas(mut self, replicas: usize) -> Self {
+        self.settings.replicas = replicas;
+        self
+    }
+
+    /// Sets the number of sentinels in a Sentinel group. Their quorum is a majority.
+    pub fn sentinels(mut self, sentinels: usize) -> Self {
+        self.settings.sentinels = sentinels;
+        self
+    }
+
+    /// Sets the number of shards in a cluster.
+    pub fn shards(mut self, shards: usize) -> Self {
+        self.settings.shards = shards;
+        self
+    }
+
+    /// Sets how long a member may be silent before it is considered down: Sentinel's
+    /// `down-after-milliseconds`, or `cluster-node-timeout`. The default is two seconds.
+    pub fn detection(mut self, detection: Duration) -> Self {
+        self.settings.detection = detection;
+        self
+    }
+
+    /// Adds a line to the configuration of every data server, such as `min-replicas-to-write 1`.
+    pub fn config(mut self, line: impl Into<String>) -> Self {
+        self.settings.extra_lines.push(line.into());
+        self
+    }
+
+    /// Routes all traffic through proxies, which [partitions](Group::cut) require. This needs more
+    /// than one IPv4 loopback address, which macOS does not have by default.
+    pub fn proxied(mut self) -> Self {
+        self.is_proxied = true;
+        self
+    }
+
+    /// Requires a login on every member, and restricts clients under test to the ACL permissions
+    /// that quorlock needs. Sentinels and data servers have different users.
+    pub fn least_rights(mut self) -> Self {
+        self.settings.is_restricted = true;
+        self
+    }
+
+    /// Uses TLS for all connections. Clients do not need a certificate.
+    pub fn tls(mut self, certificates: Certificates) -> Self {
+        self.settings.tls = Some(certificates);
+        self
+    }
+
+    /// Makes the members announce the host name `localhost`, and uses that name in the URLs.
+    pub fn hostnames(mut self) -> Self {
+        self.settings.uses_hostnames = true;
+        self
+    }
+
+    /// Uses the address `::1` instead of `127.0.0.1`. This cannot be combined with
+    /// [`proxied`](Self::proxied).
+    pub fn ipv6(mut self) -> Self {
+        self.loopback = Ipv6Addr::LOCALHOST.into();
+        self
+    }
+
+    /// Starts the members, and waits until the group has [settled](Group::settle).
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidGroup`] if the settings contradict each other.
+    /// - [`Error::BackendUnavailable`] if this machine cannot run the group, or if
+    ///   `QUORLOCK_BACKEND` is `embedded`.
+    /// - [`Error::NotReady`] or [`Error::Io`] if a member fails to start.
+    /// - [`Error::Unsettled`] if the members do not find each other.
+    pub async fn start(self) -> Result<Group, Error> {
+        self.validate().map_err(Error::InvalidGroup)?;
+        let server = self.find_server().await?;
+        open_files::raise_limit();
+        let network = self
+            .is_proxied
+            .then(|| Network::new(self.loopback, (0..self.size()).map(Network::loopback_source)));
+        let allocated = (0..self.size()).map(|index| self.allocate(index, network.as_ref()));
+        let (addresses, ports): (Vec<_>, Vec<_>) =
+            allocated.collect::<io::Result<_>>().map_err(Error::io("a local port"))?;
+        let member =
+            |(index, ports)| Member::new(&server, &self.settings, index, &addresses, ports);
+        let members = ports.into_iter().enumerate().map(member).collect::<Result<_, _>>()?;
+        let group = Group { settings: self.settings, members, network };
+        group.assemble().await?;
+        Ok(group)
+    }
+
+    /// Like [`start`](Self::start), but if this machine cannot run the group, prints that the test is
+    /// skipped and returns `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`start`](Self::start), except [`Error::BackendUnavailable`].
+    pub async fn start_or_skip(self) -> Result<Option<Group>, Error> {
+        match self.start().await {
+            Err(Error::BackendUnavailable { reason, .. }) => {
+                let thread = std::thread::current();
+                notice(&format!("skipped {}: {reason}", thread.name().unwrap_or("a test")));
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+
+    fn size(&self) -> usize {
+        self.settings.servers() + self.settings.sentinels
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let Settings { topology, shards, replicas, sentinels, .. } = self.settings;
+        if shards.max(replicas).max(sentinels) > MAX_MEMBERS || self.size() > MAX_MEMBERS {
+            return Err(format!("a group has at most {MAX_MEMBERS} members"));
+        }
+        let problem = match topology {
+            Topology::Sentinel if shards != 1 => "a Sentinel group has exactly one shard",
+            Topology::Sentinel if sentinels == 0 => "a Sentinel group needs a sentinel",
+            Topology::Cluster if shards == 0 => "a cluster needs a shard",
+            Topology::Cluster if sentinels != 0 => "a cluster has no sentinels",
+            _ if self.is_proxied && self.loopback.is_ipv6() => "a proxied group cannot use IPv6",
+            _ => return Ok(()),
+        };
+        Err(problem.to_owned())
+    }
+
+    async fn find_server(&self) -> Result<PathBuf, Error> {
+        let unavailable = |reason: &str| Err(Backend::Processes.unavailable(reason));
+        if selection::requested()? == Some(Backend::Embedded) {
+            return unavailable("a group needs real servers, but QUORLOCK_BACKEND is embedded");
+        }
+        let server = backend::server().await?;
+        let output = tokio::process::Command::new(&server).arg("--version").output().await;
+        let version = output.map_err(Error::io(&server))?.stdout;
+        if major_version(&String::from_utf8_lossy(&version)).is_some_and(|it| it < MIN_VERSION) {
+            return unavailable("the test kit's groups need Redis 7.0 or later");
+        }
+        let ip = if self.is_proxied { Network::loopback_source(0) } else { self.loopback };
+        if TcpListener::bind((ip, 0)).is_err() {
+            return unavailable(&format!("this machine does not have the loopback address {ip}"));
+        }
+        Ok(server)
+    }
+
+    /// Chooses the addresses of a member. Returns them with the sockets that reserve its ports.
+    fn allocate(
+        &self,
+        index: usize,
+        network: Option<&Network>,
+    ) -> io::Result<(Addresses, Vec<Socket>)> {
+        let mut reserved = Vec::new();
+        let mut port = || {
+            let (private, socket) = reserve_port(self.loopback)?;
+            reserved.push(socket);
+            io::Result::Ok((private, network.map_or(Ok(private), |it| it.expose(index, private))?))
+        };
+        let (private, public) = port()?;
+        let bus = match self.settings.topology {
+            Topology::Sentinel => (0, 0),
+            Topology::Cluster => port().map(|(private, public)| (private.port(), public.port()))?,
+        };
+        let source = network.map(|_| Network::loopback_source(index));
+        // Only Linux lets a server listen on a port that another socket is bound to.
+        reserved.retain(|_| cfg!(target_os = "linux"));
+        Ok((Addresses { private, public, private_bus: bus.0, public_bus: bus.1, source }, reserved))
+    }
+}
+
+impl Group {
+    async fn assemble(&self) -> Result<(), Error> {
+        // A replica that cannot reach its primary waits for a second before it tries again.
+        self.members[0].restart().await?;
+        try_join_all(self.servers().iter().map(Member::restart)).await?;
+        if self.settings.is_restricted {
+            try_join_all(self.servers().iter().map(grant_newer_commands)).await?;
+        }
+        match self.topology() {
+            Topology::Sentinel => {
+                for replica in &self.servers()[1..] {
+                    until("the replicas are synchronized", || check_link(replica)).await?;
+                }
+                try_join_all(self.sentinels().iter().map(Member::restart)).await?;
+            }
+            Topology::Cluster => self.form_cluster().await?,
+        }
+        self.settle().await.map(drop)
+    }
+
+    async fn form_cluster(&self) -> Result<(), Error> {
+        let shards = self.settings.shards;
+        for (index, member) in self.members.iter().enumerate() {
+            member.command(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]).await?;
+            if index < shards {
+                let [first, last] = slot_range(index, shards).map(|slot| slot.to_string());
+                member.command(&["CLUSTER", "ADDSLOTSRANGE", &first, &last]).await?;
+            }
+        }
+        // Introducing every pair is much faster than waiting for gossip.
+        for (index, member) in self.members.iter().enumerate() {
+            for other in self.members[..index].iter().map(Member::addresses) {
+                let (ip, port) = (other.public.ip().to_string(), other.public.port().to_string());
+                let bus = other.public_bus.to_string();
+                member.command(&["CLUSTER", "MEET", &ip, &port, &bus]).await?;
+            }
+        }
+        for (index, replica) in self.members.iter().enumerate().skip(shards) {
+            let primary = id(&self.members[index % shards]).await?;
+            until("each replica knows its primary", || async {
+                Ok(replica.command(&["CLUSTER", "REPLICATE", &primary]).await?)
+            })
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Grants those of [`NEWER_RIGHTS`] that the server supports, and keeps them across restarts.
+async fn grant_newer_commands(server: &Member) -> Result<(), Error> {
+    for rule in NEWER_RIGHTS {
+        // A server rejects a rule for a command that it does not have.
+        let _ = server.command(&["ACL", "SETUSER", USER, rule]).await;
+    }
+    server.command(&["CONFIG", "REWRITE"]).await.map(drop)
+}
+
+/// Returns the first and last slot of a shard. Shard 0 gets the slot of the locks.
+fn slot_range(shard: usize, shards: usize) -> [usize; 2] {
+    let start = |part: usize| (SLOTS * part).div_ceil(shards);
+    let part = (usize::from(slot()) * shards / SLOTS + shard) % shards;
+    [start(part), start(part + 1) - 1]
+}
+
+/// Binds a socket to a free port without listening on it. The operating system then gives the port
+/// to no other program, even while the member is down.
+fn reserve_port(ip: IpAddr) -> io::Result<(SocketAddr, Socket)> {
+    let any_port = SocketAddr::new(ip, 0);
+    let socket = Socket::new(Domain::for_address(any_port), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&any_port.into())?;
+    Ok((socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?, socket))
+}
+
+/// Parses the output of `redis-server --version`.
+fn major_version(output: &str) -> Option<u32> {
+    output.split_once(" v=")?.1.split('.').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shards_cover_every_slot_once_and_the_first_has_the_locks() {
+        for shards in 1..=MAX_MEMBERS {
+            let mut ranges: Vec<_> = (0..shards).map(|shard| slot_range(shard, shards)).collect();
+            assert!((ranges[0][0]..=ranges[0][1]).contains(&usize::from(slot())), "{shards}");
+            ranges.sort_unstable();
+            assert!(ranges.iter().flat_map(|[first, last]| *first..=*last).eq(0..SLOTS));
+        }
+    }
+
+    #[test]
+    fn the_major_version_is_found_for_redis_and_valkey() {
+        assert_eq!(major_version("Redis server v=6.2.6 sha=00000000:0 bits=64"), Some(6));
+        assert_eq!(major_version("Valkey server v=10.1.0 sha=00000000:0"), Some(10));
+    }
+}

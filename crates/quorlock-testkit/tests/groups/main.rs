@@ -1,0 +1,6 @@
+//! Tests Sentinel groups and clusters of real servers. Without a real server, each test prints that
+//! it was skipped.
+
+mod kit;
+
+type TestResult = Result<(), Box<dyn std::error::Error>>;
