@@ -6,6 +6,7 @@ mod api;
 mod connections;
 mod faults;
 mod fencing;
+mod groups;
 mod membership;
 mod project;
 mod readers;

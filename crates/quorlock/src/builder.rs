@@ -1,4 +1,6 @@
-//! The [`Builder`], which collects a handle's settings and creates the handle.
+//! The [`Builder`], which collects a handle's settings.
+
+mod build;
 
 #[cfg(feature = "redis-1")]
 use std::borrow::Borrow;
@@ -9,29 +11,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use uuid::Uuid;
-
-use crate::client::Client;
-use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::observe::{EventSink, Observer};
-use crate::quorum::Nodes;
-use crate::quorum::lock_value::Label;
 use crate::quorum::membership::{Durability, Eviction};
 use crate::quorum::node::Node;
 #[cfg(feature = "tls")]
 use crate::redis_node::Certificates;
-use crate::redis_node::{
-    Address, AskCredentials, Checker, Connector, Parts, RedisNode, Servers, Sockets,
-    parse_addresses,
-};
+use crate::redis_node::{Address, AskCredentials, Connector, parse_addresses};
 #[cfg(feature = "redis-1")]
 use crate::redis_node::{RedisClient, addresses_from_clients};
 use crate::redlock::Redlock;
 use crate::retry::Retry;
-use crate::runtime::Entropy;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
-use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
 use crate::settings::{Quarantine, Settings};
 use crate::wait::local_queue::LocalQueues;
 
@@ -45,6 +36,13 @@ impl Redlock {
     ///   and the database to 0.
     /// - `rediss://...` connects over TLS, and requires the `tls` feature.
     /// - `unix:///path` connects to a Unix socket.
+    /// - `redis+sentinel://[user:password@]host[:port][,host...]/group[/db]` uses a primary that at
+    ///   least three sentinels monitor. The hosts are sentinels, and their port defaults to 26379.
+    ///   `rediss+sentinel://` uses TLS.
+    ///
+    /// The last form is a *group*, which counts as one node and can be the only one. Locks stay
+    /// exclusive when its primary changes, but it then grants no new locks for
+    /// [`max_ttl`](Builder::max_ttl) plus 1.2 seconds.
     ///
     /// A single string can contain several URLs separated by commas, whitespace or newlines, so you
     /// can pass an environment variable directly:
@@ -250,9 +248,9 @@ impl Builder {
 
     /// Sets a human-readable label for this client, such as `worker-7`.
     ///
-    /// The label identifies the holder of a lock in [`Redlock::holders`] and in the [`Error::Held`]
-    /// errors of other clients. It does not have to be unique, since [`Redlock::id`] distinguishes
-    /// clients with the same label.
+    /// The label identifies the holder of a lock in [`Redlock::holders`] and in the
+    /// [`Error::Held`](crate::Error::Held) errors of other clients. It does not have to be unique,
+    /// since [`Redlock::id`] distinguishes clients with the same label.
     ///
     /// **Do not put secrets in the label.** It is stored in the value of each lock key, where every
     /// client of the nodes can read it.
@@ -278,8 +276,9 @@ impl Builder {
     /// completion records.
     ///
     /// This detects two programs that accidentally use the same job name. If one of them finds a
-    /// record that the other wrote, it fails with [`Error::OtherProgram`] instead of silently
-    /// skipping its job. Use the same program name on every host.
+    /// record that the other wrote, it fails with
+    /// [`Error::OtherProgram`](crate::Error::OtherProgram) instead of silently skipping its job.
+    /// Use the same program name on every host.
     ///
     /// Defaults to no name, which is the same as an empty string and disables the check. The name
     /// has the same limits as a [`label`](Self::label).
@@ -309,8 +308,9 @@ impl Builder {
     /// must use the same names. Set them explicitly if different clients reach the nodes at
     /// different addresses.
     ///
-    /// Defaults to `host:port/db` for each node. There must be exactly one name per URL, and names
-    /// must be unique and 1 to 255 bytes long.
+    /// Defaults to `host:port/db` for a server, and `sentinel/GROUP/DB` for a Sentinel group. If a
+    /// group is one of several nodes, its name also includes the hosts in its URL. There must be
+    /// exactly one name per URL, and names must be unique and 1 to 255 bytes long.
     pub fn node_names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.settings.node_names = Some(names.into_iter().map(Into::into).collect());
         self
@@ -332,7 +332,7 @@ impl Builder {
     /// configuration file. A server that starts with `appendonly yes` but has no append-only file
     /// ignores its snapshot and starts empty.
     ///
-    /// Disabled by default.
+    /// Disabled by default. It is rejected if a node is a group.
     pub fn durable_nodes(mut self) -> Self {
         self.settings.durability = Durability::AllOrNothing;
         self
@@ -364,7 +364,8 @@ impl Builder {
     /// [`durable_nodes`](Self::durable_nodes) and [`bootstrap`](Redlock::bootstrap) have no effect.
     ///
     /// Quarantine is enabled by default. See [`max_ttl`](Self::max_ttl) for how it works. Without
-    /// it, `max_ttl` does not limit the TTL of a lock.
+    /// it, `max_ttl` does not limit the TTL of a lock. This setting is rejected if a node is a
+    /// group.
     pub fn without_quarantine(mut self) -> Self {
         self.settings.quarantine = Quarantine::Off;
         self
@@ -502,69 +503,6 @@ impl Builder {
         (self.custom_nodes, self.queues) = (Some(nodes), queues);
         self
     }
-
-    /// Validates the settings and creates the handle.
-    ///
-    /// This does not connect to the nodes. The handle connects on the first lock request, or when
-    /// you call [`Redlock::connect`].
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::InvalidInput`] if a URL or setting is invalid.
-    /// - [`Error::NoRandomness`] if the operating system's random number generator is unavailable.
-    pub fn build(self) -> Result<Redlock, Error> {
-        self.settings.check()?;
-        let label = Label::parse(&self.label)?;
-        let sockets = Sockets {
-            #[cfg(feature = "tls")]
-            certificates: self.certificates,
-            ..Sockets::default()
-        };
-        let Self { nodes: addresses, settings, events, credentials, .. } = self;
-        let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
-        let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
-        let connector = connector.unwrap_or_else(|| Arc::new(sockets));
-        let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {
-            Some(seed) => Entropy::seeded(seed),
-            None => Entropy::system()
-                .map_err(|source| Error::NoRandomness { source: Arc::new(source) })?,
-        });
-        let client = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
-        let names = names(&addresses, settings.node_names.as_deref())?;
-        let assertion = match &nodes {
-            Some(_) => None,
-            None => settings.assertion(names.iter().cloned())?,
-        };
-        let servers = Arc::new(Servers::default());
-        let coalescer = WriteCoalescer::default();
-        let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
-        let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
-            let checker = assertion.clone().map(|assertion| Checker {
-                assertion,
-                servers: Arc::clone(&servers),
-                index,
-                db: address.db(),
-            });
-            Box::new(RedisNode::new(Parts {
-                name,
-                address,
-                checker,
-                client_name: client_name(client),
-                credentials: credentials.clone(),
-                connector: Arc::clone(&connector),
-                clock: Arc::clone(&clock),
-                entropy: Arc::clone(&entropy),
-                spawner: Arc::clone(&spawner),
-                services: Arc::clone(&services),
-                events: events.clone(),
-            }))
-        };
-        let own = addresses.into_iter().zip(names).enumerate();
-        let list = nodes.unwrap_or_else(|| own.map(connected).collect());
-        settings.check_certify_on(list.len())?;
-        let nodes = Nodes::new(list, clock, spawner, events, coalescer);
-        Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label, self.queues)))
-    }
 }
 
 impl fmt::Debug for Builder {
@@ -577,19 +515,4 @@ impl fmt::Debug for Builder {
             .field("events", events)
             .finish_non_exhaustive()
     }
-}
-
-/// Returns the node names that the caller configured, or derives them from the addresses.
-fn names(addresses: &[Address], given: Option<&[String]>) -> Result<Vec<String>, InvalidInput> {
-    match given {
-        None => Ok(addresses.iter().map(Address::name).collect()),
-        Some(names) if names.len() == addresses.len() => Ok(names.to_vec()),
-        Some(names) => Err(InvalidInput::NodeNames { names: names.len(), nodes: addresses.len() }),
-    }
-}
-
-/// Returns the name under which the client's connections appear in `CLIENT LIST`. The client's lock
-/// values start with the same UUID.
-fn client_name(client: Uuid) -> String {
-    format!("quorlock:{client}")
 }

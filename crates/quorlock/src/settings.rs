@@ -115,6 +115,16 @@ impl Settings {
         Keys::parse(Resources::from("x"), &self.prefix).map(|_| ())
     }
 
+    /// Rejects the settings that would let a group's new primary grant locks without a quarantine.
+    pub(crate) fn check_for_group(&self) -> Result<(), InvalidInput> {
+        let setting = match (self.quarantine, self.durability) {
+            (Quarantine::Off, _) => "without_quarantine",
+            (_, Durability::AllOrNothing) => "durable_nodes",
+            (Quarantine::On, Durability::MayForget) => return Ok(()),
+        };
+        Err(InvalidInput::NotForGroups { setting })
+    }
+
     /// Returns the validity of a lock with the given TTL.
     ///
     /// # Errors
@@ -142,7 +152,8 @@ impl Settings {
         let nodes = Membership::new(names)?;
         let Self { max_ttl, durability, eviction, .. } = *self;
         let marker = membership_key(&self.prefix);
-        let assertion = ExpectedMembership { marker, nodes, max_ttl, durability, eviction };
+        let assertion =
+            ExpectedMembership { marker, nodes, max_ttl, durability, eviction, is_group: false };
         Ok((self.quarantine == Quarantine::On).then_some(assertion))
     }
 

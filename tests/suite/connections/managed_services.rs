@@ -161,7 +161,7 @@ async fn a_sentinel_is_identified_in_the_error() {
         _ => Action::Forward,
     };
     let message = lock_error(rule).await;
-    assert!(message.contains("a Sentinel: use the fixed address of one server"), "{message}");
+    assert!(message.contains("a Sentinel: use the URL `redis+sentinel://"), "{message}");
 }
 
 /// Returns the error from `try_lock` when the node's URL has the given `scheme` and the server

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use quorlock::seam::text;
 use redis::Script;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::tcp::OwnedWriteHalf;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -384,7 +384,10 @@ fn with_lock_value(bytes: &[u8], lock_value: &str) -> Vec<u8> {
 }
 
 /// Reads the next command as a list of strings. Returns `None` when the connection is closed.
-async fn read_command(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<Vec<String>>> {
+/// Reads one command. Returns `None` at the end of the stream.
+pub(crate) async fn read_command(
+    read: &mut BufReader<impl AsyncRead + Unpin>,
+) -> io::Result<Option<Vec<String>>> {
     let Some(length) = read_length(read, '*').await? else { return Ok(None) };
     let mut words = Vec::with_capacity(length);
     for _ in 0..length {
@@ -398,7 +401,7 @@ async fn read_command(read: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<
 }
 
 async fn read_length(
-    read: &mut BufReader<OwnedReadHalf>,
+    read: &mut BufReader<impl AsyncRead + Unpin>,
     prefix: char,
 ) -> io::Result<Option<usize>> {
     let mut line = String::new();

@@ -117,7 +117,7 @@ pub enum InvalidInput {
         longest: Duration,
     },
     /// A node name is empty or longer than 255 bytes.
-    #[error("invalid node name `{name}`: expected 1 to {max} bytes", max = crate::error::invalid_input::MAX_NODE_NAME_BYTES)]
+    #[error("invalid node name `{name}`: expected 1 to {max} bytes; `node_names` sets the names", max = crate::error::invalid_input::MAX_NODE_NAME_BYTES)]
     NodeName {
         /// The invalid name.
         name: String,
@@ -208,6 +208,14 @@ pub enum InvalidInput {
     ReservedPrefix {
         /// The name of the resource.
         resource: String,
+    },
+    /// A setting that skips the quarantine was used although a node is a group.
+    #[error(
+        "`{setting}` cannot be used with a group, because a failover loses locks that only the quarantine protects"
+    )]
+    NotForGroups {
+        /// The name of the setting.
+        setting: &'static str,
     },
 }
 

@@ -49,8 +49,8 @@ impl NodeError {
         &self.failure
     }
 
-    /// Returns the name of the node. This is `host:port/db`, unless a name was set with
-    /// [`Builder::node_names`](crate::Builder::node_names).
+    /// Returns the name of the node. For a single server, this is `host:port/db` unless a name was
+    /// set with [`Builder::node_names`](crate::Builder::node_names).
     pub fn node(&self) -> &str {
         &self.node
     }
@@ -198,6 +198,11 @@ pub enum NodeErrorKind {
     /// The node has extended the key, but does not count toward the quorum for this renewal. Check
     /// the node's clock.
     ClockRanAhead,
+    /// The node is a group, and no majority of its sentinels names the same running primary.
+    /// Nothing was sent.
+    ///
+    /// This is normal for a moment during a failover. Otherwise, too many of them are unreachable.
+    Unconfirmed,
 }
 
 impl NodeErrorKind {
@@ -237,6 +242,7 @@ impl fmt::Display for NodeErrorKind {
             Self::ForeignKey => "the key is not a lock, because it has no expiry",
             Self::KeyGone => "the key is gone",
             Self::ClockRanAhead => "the key was about to expire too early: check this node's clock",
+            Self::Unconfirmed => "its primary is not confirmed",
         })
     }
 }
@@ -290,8 +296,9 @@ impl Failure {
     /// Returns `true` if the command certainly had no effect. In every other case there may be a
     /// key to release.
     pub(crate) fn is_not_applied(&self) -> bool {
-        use NodeErrorKind::{Down, Overloaded, Quarantined, Refused};
-        let is_refused = matches!(self.kind, Down | Overloaded | Refused | Quarantined);
+        use NodeErrorKind::{Down, Overloaded, Quarantined, Refused, Unconfirmed};
+        let is_refused =
+            matches!(self.kind, Down | Overloaded | Refused | Quarantined | Unconfirmed);
         !self.is_partially_applied && (is_refused || self.kind.is_config_problem())
     }
 

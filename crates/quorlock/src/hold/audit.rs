@@ -11,6 +11,9 @@
 //! has not expired. Until then the node either has the keys or is in quarantine, so it grants the
 //! lock to nobody else, whatever happens to the requests in between. It is also ruled out if the
 //! keys expire too soon to have been created that late, or if the node has not lost its data.
+//!
+//! The age of a key proves nothing on a node that can fail over. The key may have been waiting on
+//! one server while another server granted the lock to a different client.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -142,6 +145,10 @@ impl Audit {
         let now = nodes.clock.now();
         let before = self.before.get(index).copied().flatten().filter(|until| *until > now);
         if before.is_none() && self.may_be_set_late(found, now) {
+            return Judgment::NeedsCheck;
+        }
+        let is_last_third = || self.baselines.is_last_third(now, self.old_deadline);
+        if before.is_none() && nodes.list[index].can_fail_over() && is_last_third() {
             return Judgment::NeedsCheck;
         }
         let acknowledged = spec.validity.at_least(found).deadline(self.sent);

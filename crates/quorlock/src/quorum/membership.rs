@@ -13,6 +13,11 @@ use crate::resources::MEMBERSHIP_KEY_PREFIX;
 /// The maximum number of characters of an unreadable record to quote in an error.
 const MAX_SHOWN: usize = 200;
 
+const USED_DIRECTLY: &str = "its membership record is from clients that connect to the primary \
+    directly, and would not notice a failover: give all clients the same URLs";
+const USED_AS_GROUP: &str = "its membership record is from clients that use this server as the \
+    primary of a group: give all clients the group's URL";
+
 /// The sorted names of all nodes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Membership(Vec<String>);
@@ -80,6 +85,8 @@ pub(crate) struct ExpectedMembership {
     pub(crate) max_ttl: Duration,
     pub(crate) durability: Durability,
     pub(crate) eviction: Eviction,
+    /// Whether the node is a group, whose record has version 2 and ends with an epoch.
+    pub(crate) is_group: bool,
 }
 
 impl ExpectedMembership {
@@ -87,7 +94,11 @@ impl ExpectedMembership {
     /// record differs from this client's configuration.
     pub(crate) fn other_max_ttl<'a>(&self, marker: &'a str) -> Option<&'a str> {
         let fields: Vec<_> = marker.split(' ').collect();
-        let ["1", _, _, max_ttl, nodes] = fields[..] else { return None };
+        let ((false, &["1", _, _, max_ttl, nodes]) | (true, &["2", _, _, max_ttl, nodes, _])) =
+            (self.is_group, &fields[..])
+        else {
+            return None;
+        };
         let is_other = max_ttl != self.max_ttl.as_millis().to_string();
         (is_other && nodes == self.nodes.to_string()).then_some(max_ttl)
     }
@@ -100,7 +111,7 @@ impl ExpectedMembership {
     pub(crate) fn mismatch(&self, marker: &str, instead: Option<&str>) -> String {
         // `join.lua` defines the format of the record.
         let fields: Vec<_> = marker.split(' ').collect();
-        let [_, _, _, max_ttl, nodes, ..] = fields[..] else {
+        let [version, _, _, max_ttl, nodes, ..] = fields[..] else {
             let marker: String =
                 marker.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
             return format!(
@@ -115,7 +126,9 @@ impl ExpectedMembership {
             ));
         }
         let own = self.nodes.to_string();
-        if nodes != own {
+        if version == if self.is_group { "1" } else { "2" } {
+            all.push(if self.is_group { USED_DIRECTLY } else { USED_AS_GROUP }.to_owned());
+        } else if nodes != own {
             let (own, theirs): (Vec<_>, Vec<_>) =
                 (own.split(',').collect(), nodes.split(',').collect());
             all.push(format!(
@@ -216,6 +229,7 @@ mod tests {
             max_ttl: Duration::from_secs(60),
             durability: Durability::MayForget,
             eviction: Eviction::Warn,
+            is_group: false,
         };
         for (marker, expected) in [
             (
@@ -247,6 +261,24 @@ mod tests {
             assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
             assert_eq!(mismatch.ends_with(remedy), marker.starts_with("1 "), "{mismatch}");
         }
+    }
+
+    #[test]
+    fn a_record_of_the_other_version_is_a_mismatch_that_no_client_can_take_over() {
+        let expected = |is_group| ExpectedMembership {
+            marker: membership_key(""),
+            nodes: of(&["n"]),
+            max_ttl: Duration::from_secs(60),
+            durability: Durability::MayForget,
+            eviction: Eviction::Warn,
+            is_group,
+        };
+        let records = ["1 run:id 5 30000 n", "2 run:id 5 30000 n 7"];
+        let other_max_ttl = |is_group| records.map(|it| expected(is_group).other_max_ttl(it));
+        assert_eq!(other_max_ttl(false), [Some("30000"), None]);
+        assert_eq!(other_max_ttl(true), [None, Some("30000")]);
+        assert!(expected(true).mismatch(records[0], None).contains(USED_DIRECTLY));
+        assert!(expected(false).mismatch(records[1], None).contains(USED_AS_GROUP));
     }
 
     #[test]

@@ -68,6 +68,12 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(matches!(self.status(), NodeStatus::Voting)))
     }
 
+    /// Returns `true` if another running server, with its own copy of the keys, can take over as
+    /// this node.
+    fn can_fail_over(&self) -> bool {
+        false
+    }
+
     /// Makes the node reconnect without the normal backoff if it is, or becomes, disconnected.
     fn urge(&self, _urgency: Urgency) {}
 

@@ -14,11 +14,12 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::{CONNECT_TIMEOUT, ChangeOutcome, Mode};
 use crate::redis_node::eligibility::check_now;
 use crate::redis_node::inquiry::{OtherClients, clients_that_may_hold, number};
+use crate::redis_node::join_reply::text;
 use crate::redis_node::login::{Connection, Handshake, read, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::command;
 use crate::redis_node::protocol::reply::{failure, is_forbidden_in_scripts};
-use crate::redis_node::quarantine::{Checker, text};
+use crate::redis_node::quarantine::Checker;
 use crate::redis_node::{Link, NodeCore};
 use crate::runtime::lock;
 
@@ -28,6 +29,9 @@ const RECONNECT_WINDOW: Duration = Duration::from_secs(4);
 
 const USED_BEFORE: &str = "this node was already in use before it restarted or lost its data";
 
+const GROUP: &str = "a group cannot be bootstrapped, because a new primary looks like one that has \
+    just taken over; wait for its quarantine to end";
+
 // `NodeErrorKind::InUse` is displayed as "in use", followed by one of these in parentheses.
 const CLIENTS_HIDDEN: &str = "possibly: quorlock cannot see through the proxy or managed service, \
     or lacks the permission for `CLIENT LIST`, so other clients may hold locks";
@@ -36,6 +40,9 @@ const KEYS_HIDDEN: &str = "possibly: quorlock cannot see through this managed se
 
 /// Ends the node's quarantine if the node is brand-new, and then repeats the node check.
 pub(crate) async fn bootstrap(node: &NodeCore, mode: Mode) -> Result<ChangeOutcome, Failure> {
+    if node.group.is_some() {
+        return Err(Failure::with_source(NodeErrorKind::Misconfigured, GROUP));
+    }
     let (Connection { pipeline, handshake, .. }, has_forgotten) = {
         let state = lock(&node.state);
         match &state.link {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, try_join};
+use futures::future::{BoxFuture, try_join3};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use redis::{RedisConnectionInfo, RedisResult, Value};
@@ -23,7 +23,8 @@ use crate::redis_node::eligibility::{
     CheckReason, Step, keep_checked, report_eligibility, report_eviction,
 };
 use crate::redis_node::exchange::{Identity, Opened, Session, Submission};
-use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, words};
+use crate::redis_node::group::route::Route;
+use crate::redis_node::login::{Connection, Handshake, credentials, log_in, read, run_id, words};
 use crate::redis_node::notices::{deliver_notice, subscribe};
 use crate::redis_node::pipeline::{
     Driver, InFlight, NodeDriver, NodePipeline, Origin, REPLIES_PER_POLL,
@@ -35,6 +36,7 @@ use crate::redis_node::protocol::scripts;
 use crate::redis_node::quarantine::NodeCheck;
 use crate::redis_node::tracking::{Invalidations, Receiver};
 use crate::redis_node::transport::{Abort, ReadLimited};
+use crate::redis_node::wrong_url::{explain_login, refuse_sentinel};
 use crate::redis_node::{Link, NodeCore};
 use crate::retry::Retry;
 use crate::runtime::clock::saturating_add;
@@ -126,7 +128,7 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
             return Ended::Useless;
         }
     };
-    let pipeline = Arc::clone(&opened.connection.pipeline);
+    let Connection { pipeline, gate, .. } = opened.connection.clone();
     let stable = saturating_add(node.clock.now(), STABLE_AFTER);
     let (origin, mut driver) = mark_up(node, opened);
     // `FuturesUnordered` polls only the futures that were woken, not all of them on every reply.
@@ -151,7 +153,8 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     // A server that has restarted or that closes idle connections will accept a new connection
     // immediately. An unresponsive server will not.
     let reconnects = matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
-    mark_down(node, &why.into(), is_useful && reconnects);
+    let failure = gate.and_then(|gate| gate.failure()).unwrap_or_else(|| why.into());
+    mark_down(node, &failure, is_useful && reconnects);
     if is_useful { Ended::Useful } else { Ended::Useless }
 }
 
@@ -258,6 +261,7 @@ fn mark_up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
         drop(node.send(&mut session, ReplyTo::nobody(release), None, Some(release_number)));
     }
     session.connection.pipeline.close_batch();
+    let is_paused = session.is_paused;
     state.link = Link::Up(session);
     let is_urgent = state.urgent_interval(node.clock.now()).is_some();
     let early_acquires = std::mem::take(&mut state.early_acquires);
@@ -267,7 +271,8 @@ fn mark_up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
     }
     node.settled.set(true);
     node.settled.changed.notify_waiters();
-    if has_forgotten || is_urgent {
+    // A renewal would fail during the pause. The check that ends the pause renews the locks.
+    if (has_forgotten || is_urgent) && !is_paused {
         node.renew_held_locks();
     }
     if before.is_none() || !eligibility.is_replica() {
@@ -284,8 +289,9 @@ fn mark_up(node: &Arc<NodeCore>, mut opened: Opened) -> (Origin, NodeDriver) {
 /// Marks the node as disconnected. If `reconnects` is set, the next attempt follows immediately,
 /// and the `NodeDown` event is emitted only if that attempt fails.
 fn mark_down(node: &NodeCore, why: &Failure, reconnects: bool) {
-    // Configuration problems keep their kind. Callers see every other failure as `Down`.
-    let kind = if why.kind().is_config_problem() { why.kind() } else { NodeErrorKind::Down };
+    // Callers see a failure as `Down` unless the cause lies with the configuration or the witnesses.
+    let keeps_kind = why.kind().is_config_problem() || why.kind() == NodeErrorKind::Unconfirmed;
+    let kind = if keeps_kind { why.kind() } else { NodeErrorKind::Down };
     if let Some(checker) = &node.checker {
         checker.servers.forget(checker.index);
     }
@@ -322,7 +328,7 @@ pub(crate) async fn handshake(
     abort: Abort,
 ) -> Result<Opened, Failure> {
     let login = credentials(node).await?;
-    let connect = |handshake| connect_and_log_in(node, previous, abort.clone(), &login, handshake);
+    let connect = |handshake| connect_once(node, previous, abort.clone(), &login, handshake);
     let mut hung_up = None;
     for handshake in Handshake::all(&login) {
         let fuller =
@@ -341,18 +347,28 @@ pub(crate) async fn handshake(
     Err(hung_up.unwrap_or_else(|| NodeErrorKind::Disconnected.into()))
 }
 
-/// Connects once using the given kind of handshake: logs in, identifies both ends of the
-/// connection, and runs the node check.
-async fn connect_and_log_in(
+/// Resolves the node to a server, and connects to it using the given kind of handshake.
+async fn connect_once(
     node: &NodeCore,
     previous: Option<&Identity>,
     abort: Abort,
     login: &RedisConnectionInfo,
     handshake: Handshake,
 ) -> Result<Opened, Failure> {
-    let server = &node.address.server;
-    let wire = node.connector.connect(server.clone(), abort).await;
-    let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
+    let route = Route::resolve(node).await?;
+    route.conclude(connect_and_log_in(node, &route, previous, abort, login, handshake).await)
+}
+
+/// Opens a connection, logs in, identifies both ends of the connection, and runs the node check.
+async fn connect_and_log_in(
+    node: &NodeCore,
+    route: &Route,
+    previous: Option<&Identity>,
+    abort: Abort,
+    login: &RedisConnectionInfo,
+    handshake: Handshake,
+) -> Result<Opened, Failure> {
+    let wire = route.open(node, abort).await?;
     let record = node.checker.as_ref().map(|checker| checker.assertion.marker.clone());
     let invalidations = Arc::new(Invalidations::new(record));
     let receiver = Receiver(Arc::clone(&invalidations));
@@ -364,23 +380,20 @@ async fn connect_and_log_in(
     let (pipeline, mut driver) =
         Driver::new(ReadLimited::new(wire), node.coalescer.clone(), on_push);
     let mut handshake = Box::pin(async {
-        let may_need_tls = previous.is_none() && matches!(server, Server::Tcp { .. });
+        let may_need_tls = previous.is_none() && matches!(route.server, Server::Tcp { .. });
         let protocol = match log_in(&pipeline, may_need_tls, login, handshake).await {
-            Err(failure) if failure.kind() == NodeErrorKind::Misconfigured => {
-                // The server may be a Sentinel, which rejects commands such as `SELECT`.
-                refuse_sentinel(&pipeline.ask(words(&["INFO", "server"])).await)?;
-                return Err(failure);
-            }
-            protocol => protocol?,
+            Ok(protocol) => protocol,
+            Err(failure) => return Err(explain_login(&pipeline, &node.address, failure).await),
         };
-        let name = node.connection_name(&lock(&node.state));
-        let (identified, is_subscribed) = try_join(
-            identify(&pipeline, &name, handshake, previous),
+        let (identified, is_subscribed, ()) = try_join3(
+            identify(node, &pipeline, handshake, previous),
             subscribe(&pipeline, node.subscription.get(), protocol),
+            route.verify(&pipeline),
         )
         .await?;
-        let pipeline = Arc::clone(&pipeline);
-        let connection = Connection { pipeline, invalidations, protocol, handshake, is_subscribed };
+        let (pipeline, gate) = (Arc::clone(&pipeline), route.gate.clone());
+        let connection =
+            Connection { pipeline, invalidations, protocol, handshake, is_subscribed, gate };
         let check = match &node.checker {
             None => NodeCheck::default(),
             Some(checker) => checker.check(&connection, node, CheckReason::Connected).await,
@@ -410,29 +423,27 @@ async fn connect_and_log_in(
 /// after a restart. Returns the identity of the new connection, whether the previous connection may
 /// still deliver commands, and the server's native compare-and-delete command.
 async fn identify(
+    node: &NodeCore,
     pipeline: &NodePipeline,
-    client_name: &str,
     handshake: Handshake,
     previous: Option<&Identity>,
 ) -> Result<(Identity, bool, Option<NativeDelete>), Failure> {
     if handshake == Handshake::Minimal {
         // Without the `run_id` and client ID, the previous connection cannot be killed.
-        return Ok((
-            Identity { handshake, run_id: None, client_id: None },
-            previous.is_some(),
-            None,
-        ));
+        let identity = Identity { handshake, run_id: None, client_id: None };
+        return Ok((identity, previous.is_some(), None));
     }
+    let client_name = node.connection_name(&lock(&node.state));
     let hashes: Vec<_> = scripts::LOADED.iter().map(|script| script.1.as_str()).collect();
     let commands = [
-        words(&["CLIENT", "SETNAME", client_name]),
+        words(&["CLIENT", "SETNAME", &client_name]),
         words(&["INFO", "server"]),
         words(&["CLIENT", "ID"]),
         words(&[&["COMMAND", "INFO"], &NativeDelete::ALL.map(NativeDelete::name)[..]].concat()),
         words(&[&["SCRIPT", "EXISTS"], &hashes[..]].concat()),
     ];
     let replies = pipeline.ask_all(&commands).await;
-    refuse_sentinel(&replies[1])?;
+    refuse_sentinel(pipeline, &node.address, &replies[1]).await?;
     load_missing(pipeline, &replies[4]);
     let run_id = read::<String>(&replies[1]).and_then(|info| run_id(&info));
     let identity = Identity { handshake, run_id, client_id: read(&replies[2]) };
@@ -461,35 +472,10 @@ fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
     }
 }
 
-fn refuse_sentinel(info: &RedisResult<Value>) -> Result<(), Failure> {
-    let info: String = read(info).unwrap_or_default();
-    if info.lines().any(|line| line.trim_end().ends_with("_mode:sentinel")) {
-        let what = "this server is a Sentinel: use the fixed address of one server, never an address that follows a failover";
-        return Err(Failure::with_source(NodeErrorKind::Misconfigured, what));
-    }
-    Ok(())
-}
-
 /// Finds the server's native compare-and-delete command in the reply to `COMMAND INFO`. A version
 /// check would not work, because Redis and Valkey number their versions differently.
 fn native_delete(reply: &RedisResult<Value>) -> Option<NativeDelete> {
     let Ok(Value::Array(infos)) = reply else { return None };
     let mut all = NativeDelete::ALL.into_iter().zip(infos);
     all.find(|(_, info)| matches!(info, Value::Array(_))).map(|(delete, _)| delete)
-}
-
-fn run_id(info: &str) -> Option<String> {
-    info.lines().find_map(|line| line.strip_prefix("run_id:")).map(|id| id.trim().to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-
-    use super::*;
-
-    #[test]
-    fn the_run_id_is_found_in_info() {
-        assert_eq!(run_id("# Server\r\nrun_id:0a1b\r\ntcp_port:1\r\n").as_deref(), Some("0a1b"));
-        assert_eq!(run_id("# Server\r\n"), None);
-    }
 }

@@ -1,6 +1,7 @@
 //! Tracks whether a connected node may grant new locks, and schedules the node checks that decide
 //! it. The check itself is in `quarantine.rs`.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -115,8 +116,8 @@ impl Step {
     }
 }
 
-/// Repeats the node check whenever the membership record changes, the quarantine expires, or a
-/// periodic check is due.
+/// Repeats the node check whenever the membership record changes, the pause or the quarantine
+/// expires, or a periodic check is due.
 ///
 /// Resolves when the connection has to be replaced, because the check timed out or the server is a
 /// replica. After a failover, the node's name leads to another server, but the connection to the
@@ -129,7 +130,8 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
                 let evicts = session.check.eviction_policy.is_some();
                 let recheck = evicts.then(|| saturating_add(now, EVICTION_RECHECK));
                 let next_check = session.check.eligibility.next_check(now).or(recheck);
-                Some((Arc::clone(&session.connection.invalidations), next_check))
+                let pause_end = session.check.pause.end().filter(|_| session.is_paused);
+                Some((Arc::clone(&session.connection.invalidations), pause_end.or(next_check)))
             }
             _ => None,
         };
@@ -145,6 +147,7 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
             biased;
             () = invalidations.check_needed() => {}
             () = node.sleep_until(next_check) => {}
+            never = watch_quarantined_group(node) => match never {},
         }
         tokio::select! {
             biased;
@@ -163,6 +166,20 @@ pub(crate) async fn keep_checked(node: &NodeCore) -> NodeErrorKind {
             return NodeErrorKind::Replica;
         }
     }
+}
+
+/// Keeps asking a group's witnesses while it is in quarantine. Acquires are not sent during that
+/// time, so another failover would otherwise start its own quarantine only after this one.
+async fn watch_quarantined_group(node: &NodeCore) -> Infallible {
+    let is_quarantined = || {
+        matches!(&lock(&node.state).link, Link::Up(session)
+            if matches!(session.check.eligibility, Eligibility::Quarantined { .. }))
+    };
+    while let Some(group) = node.group.as_ref().filter(|_| is_quarantined()) {
+        node.sleep(RECHECK).await;
+        group.refresh();
+    }
+    pending().await
 }
 
 /// Returns whether the node is connected and has kept its data for at least `max_ttl`. The result
@@ -202,10 +219,12 @@ async fn check(node: &NodeCore, own_record: Option<&str>) -> bool {
         // A failed check does not report the eviction policy, so keep the previous value.
         check.eviction_policy = check.eviction_policy.take().or_else(|| before.1.clone());
     }
+    let was_paused = session.is_paused;
     session.update(check);
+    let should_renew = (has_forgotten || was_paused) && !session.is_paused;
     let after = (session.check.eligibility.clone(), session.check.eviction_policy.clone());
     drop(state);
-    if has_forgotten {
+    if should_renew {
         node.renew_held_locks();
     }
     report_eligibility(node, Some(&before.0), &after.0);
@@ -228,7 +247,13 @@ pub(crate) async fn check_now(node: &NodeCore, own_record: Option<&str>) -> bool
 /// Requests that the quarantine be measured from the start of the server process, if this client
 /// wrote the membership record on its first connection to the node. Returns whether this client
 /// wrote the record.
+///
+/// A group's quarantine is never shortened, because its primary was running long before it took
+/// over. The result is then `true`, so that the caller does not wait for another client to do it.
 pub(crate) async fn count_quarantine_from_server_start(node: &NodeCore) -> bool {
+    if node.group.is_some() {
+        return true;
+    }
     let (own_record, wrote_record) = match &mut lock(&node.state).link {
         Link::Up(session) => (session.own_record.take(), session.wrote_record),
         _ => return false,

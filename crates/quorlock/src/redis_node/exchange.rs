@@ -51,6 +51,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::node::ReplyTo;
 use crate::redis_node::eligibility::Step;
+use crate::redis_node::group::term::Pause;
 use crate::redis_node::login::{Connection, Handshake};
 use crate::redis_node::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, ReleaseState};
 use crate::redis_node::pipeline::{InFlight, NodeDriver, Origin};
@@ -351,6 +352,9 @@ pub(crate) struct Session {
     pub(crate) connection: Connection,
     /// The result of the latest node check (`quarantine.rs`).
     pub(crate) check: NodeCheck,
+    /// Whether the node is a group, and no check on this connection has found the pause to be over
+    /// (rule 4 in `group/mod.rs`).
+    pub(crate) is_paused: bool,
     /// Whether this handle has yet to send a lock request to the node, on any connection. Other
     /// clients can see this in the connection's name (`peers.rs`).
     is_newcomer: bool,
@@ -386,6 +390,7 @@ impl Session {
         let own_record = own_record.map(|server| server.record.clone());
         let session = Self {
             number,
+            is_paused: connection.gate.is_some() && check.pause != Pause::Over,
             connection,
             check,
             is_newcomer,
@@ -406,6 +411,7 @@ impl Session {
     /// newer one, nothing would correct it, because the server has already reported the change to
     /// the membership record.
     pub(crate) fn update(&mut self, check: NodeCheck) {
+        self.is_paused &= check.pause != Pause::Over;
         if check.view.changes >= self.check.view.changes {
             self.check = check;
             self.connection.invalidations.note_checked();
@@ -425,9 +431,18 @@ impl Session {
 
     /// Returns the reason why `request` must not be sent, or `None` if it may be sent.
     fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
+        if self.is_paused && !Pause::allows(request.verb) {
+            return Some(self.refusal_during_pause(clock));
+        }
         let is_full = || self.is_full() && !request.verb.needs_confirmation();
         let refusal = self.check.eligibility.refusal(request.verb, || clock.now());
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
+    }
+
+    #[cold]
+    fn refusal_during_pause(&self, clock: &dyn Clock) -> Failure {
+        let refusal = self.check.eligibility.refusal(Verb::Acquire, || clock.now());
+        refusal.unwrap_or_else(|| NodeErrorKind::Quarantined.into())
     }
 
     /// Pushes the request into the connection's pipeline, in `form` or by default in the cheapest

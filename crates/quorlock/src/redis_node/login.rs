@@ -11,6 +11,7 @@ use redis::{
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::NodeCore;
+use crate::redis_node::group::gate::Gate;
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unexpected};
 use crate::redis_node::tracking::Invalidations;
@@ -33,6 +34,8 @@ pub(crate) struct Connection {
     pub(crate) handshake: Handshake,
     /// Whether the connection receives the handle's notices about wait queues.
     pub(crate) is_subscribed: bool,
+    /// The term that this connection belongs to, if the node is a group.
+    pub(crate) gate: Option<Arc<Gate>>,
 }
 
 impl Connection {
@@ -164,7 +167,7 @@ pub(crate) async fn log_in(
 ///
 /// A proxy or a container's published port does this while the server behind it is down. So does a
 /// server that requires TLS, and the client cannot tell the two apart.
-fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Failure {
+pub(crate) fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Failure {
     let failure = Failure::with_source(NodeErrorKind::Disconnected, error);
     let tls = if may_need_tls { ", or it may require TLS (`rediss://`)" } else { "" };
     let reason = failure.reason();
@@ -230,9 +233,20 @@ pub(crate) fn read<T: FromRedisValue>(reply: &RedisResult<Value>) -> Option<T> {
     reply.as_ref().ok().and_then(|value| T::from_redis_value_ref(value).ok())
 }
 
+/// Finds the server's `run_id` in the output of `INFO`.
+pub(crate) fn run_id(info: &str) -> Option<String> {
+    info.lines().find_map(|line| line.strip_prefix("run_id:")).map(|id| id.trim().to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_run_id_is_found_in_info() {
+        assert_eq!(run_id("# Server\r\nrun_id:0a1b\r\ntcp_port:1\r\n").as_deref(), Some("0a1b"));
+        assert_eq!(run_id("# Server\r\n"), None);
+    }
 
     fn sent(login: RedisConnectionInfo) -> Vec<String> {
         let packed = |command: &Cmd| String::from_utf8(command.get_packed_command()).unwrap();

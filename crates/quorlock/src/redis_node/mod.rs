@@ -4,6 +4,7 @@
 //! order in which they were made. `exchange.rs` accepts requests and delivers their replies,
 //! `pipeline/` performs the I/O, and `connection.rs` connects and reconnects. The *node check* in
 //! `quarantine.rs` decides whether the node is *eligible*, that is, whether it may grant new locks.
+//! If the node is a group whose primary can change, `group/` decides which server that is.
 //!
 //! # Invariants
 //!
@@ -36,7 +37,9 @@ mod connection;
 mod eligibility;
 mod exchange;
 pub(crate) mod fuzz;
+mod group;
 mod inquiry;
+mod join_reply;
 mod listen;
 pub(crate) mod login;
 mod notices;
@@ -55,6 +58,7 @@ mod takeover;
 mod tracking;
 mod transport;
 mod urgency;
+mod wrong_url;
 
 use std::fmt;
 use std::future::pending;
@@ -69,6 +73,8 @@ use tokio::sync::{Notify, Semaphore, watch};
 use self::bootstrap::bootstrap;
 use self::eligibility::{Eligibility, Step, count_quarantine_from_server_start, has_kept_its_data};
 use self::exchange::{Identity, Session, Submission};
+use self::group::Group;
+use self::group::rounds::with_rounds;
 use self::inquiry::holders;
 use self::listen::listen;
 pub(crate) use self::login::AskCredentials;
@@ -126,8 +132,10 @@ impl RedisNode {
             Some(checker) => peers::with_max_ttl(&parts.client_name, checker.assertion.max_ttl),
             None => parts.client_name,
         };
+        let group = parts.address.group.clone();
         let core = NodeCore {
             name: parts.name.into(),
+            group: group.map(|group| Arc::new(Group::new(group, Arc::clone(&parts.clock)))),
             address: parts.address,
             checker: parts.checker,
             client_name,
@@ -162,7 +170,10 @@ impl RedisNode {
             state.link = Link::Connecting;
             drop(state);
             let service = connection::connection_task(&self.core, self.alive.subscribe());
-            self.services.run(Box::pin(service));
+            self.services.run(match self.core.group.clone() {
+                Some(group) => Box::pin(with_rounds(Arc::clone(&self.core), group, service)),
+                None => Box::pin(service),
+            });
         }
     }
 }
@@ -229,6 +240,10 @@ impl Node for RedisNode {
     fn has_kept_its_data(&self) -> BoxFuture<'static, bool> {
         let core = Arc::clone(&self.core);
         Box::pin(async move { has_kept_its_data(&core).await })
+    }
+
+    fn can_fail_over(&self) -> bool {
+        self.core.group.is_some()
     }
 
     fn urge(&self, urgency: Urgency) {
@@ -313,6 +328,8 @@ impl fmt::Debug for RedisNode {
 pub(crate) struct NodeCore {
     name: Arc<str>,
     address: Address,
+    /// `None` for an independent server.
+    group: Option<Arc<Group>>,
     checker: Option<Checker>,
     /// The connection name without its suffix; see `peers.rs`.
     client_name: String,
@@ -463,6 +480,7 @@ pub(crate) struct NodeState {
 
 /// The state of the connection to a node.
 #[derive(Default)]
+#[allow(clippy::large_enum_variant, reason = "a node has one link, and it is usually up")]
 pub(crate) enum Link {
     /// No connection task is running, because nothing has been requested yet or because the task's
     /// runtime has shut down.

@@ -17,6 +17,9 @@
 //! as `SINCE`. (With `durable_nodes()`, a plain restart keeps the old time.) The node is in
 //! quarantine until its data has been intact for `max_ttl`.
 //!
+//! A group's record has version `2` and ends with the primary's epoch, which must match as well.
+//! Its quarantine is longer by the pause (`group/mod.rs`).
+//!
 //! # The node check
 //!
 //! [`Checker::check`] runs on every new connection, and again whenever its result may have changed:
@@ -60,7 +63,9 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Durability, Eviction, ExpectedMembership};
 use crate::redis_node::NodeCore;
 use crate::redis_node::eligibility::{CheckReason, Eligibility};
+use crate::redis_node::group::term::{PAUSE, Pause};
 use crate::redis_node::inquiry::OtherClients;
+use crate::redis_node::join_reply::{JoinReply, Start, text};
 use crate::redis_node::login::{Connection, read, words};
 use crate::redis_node::peers::Takeover;
 use crate::redis_node::pipeline::{NodePipeline, RecordView};
@@ -69,15 +74,12 @@ use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::takeover::{note_takeover, users_of_record};
 use crate::redis_node::tracking::{enable_tracking, track_next};
-use crate::runtime::clock::saturating_add;
+use crate::runtime::clock::{millis, saturating_add};
 use crate::runtime::lock;
 
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
-
-/// The prefix that `join.lua` adds to its last reply field if the node may have forgotten locks.
-const FORGOT_PREFIX: &str = "forgot ";
 
 /// Checks one node against this client's settings.
 #[derive(Debug)]
@@ -107,6 +109,7 @@ pub(crate) struct NodeCheck {
     pub(crate) has_forgotten: bool,
     /// The server that was checked, if its record matches this client's settings.
     pub(crate) server: Option<Box<LastServer>>,
+    pub(crate) pause: Pause,
 }
 
 impl NodeCheck {
@@ -143,6 +146,8 @@ struct Findings {
     written: Option<String>,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
+    /// Whether a group's term has just been confirmed, so that the next run needs no round.
+    is_confirmed: bool,
 }
 
 impl Findings {
@@ -172,7 +177,8 @@ impl Checker {
             CheckReason::Recheck => None,
             CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
-        let mut findings = Findings { claim, ..Findings::default() };
+        let is_confirmed = matches!(reason, CheckReason::Connected);
+        let mut findings = Findings { claim, is_confirmed, ..Findings::default() };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
             if !is_late && connection.invalidations.changes() == check.view.changes {
@@ -195,7 +201,7 @@ impl Checker {
     ) -> (NodeCheck, bool) {
         loop {
             let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
-            let reply = self.run_script(connection, findings.claim.as_ref()).await;
+            let reply = self.run_script_in_term(connection, findings).await;
             // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
             let (joined, tracking) = match reply {
@@ -232,6 +238,7 @@ impl Checker {
                 wrote_record: findings.written.as_ref() == Some(&joined.record),
                 has_forgotten: findings.has_forgotten,
                 server: joined.is_accepted().then(server),
+                pause: joined.pause(node.clock.now()),
                 view: self.view(joined, tracking, changes),
             };
             return (check, is_late);
@@ -241,10 +248,39 @@ impl Checker {
     /// Returns whether this client has used another server as this node since the record's `SINCE`.
     fn is_outdated(&self, joined: &JoinReply, node: &NodeCore) -> bool {
         let (now, durability) = (node.clock.now(), self.assertion.durability);
+        // A group's old primary may act as the node during the pause.
+        let intact_for = joined.intact_for.saturating_sub(self.pause());
         joined.is_accepted()
-            && lock(&node.state).last_server.as_ref().is_some_and(|last| {
-                last.came_after(&joined.record, joined.intact_for, now, durability)
-            })
+            && lock(&node.state)
+                .last_server
+                .as_ref()
+                .is_some_and(|last| last.came_after(&joined.record, intact_for, now, durability))
+    }
+
+    /// Returns the time that precedes each quarantine of this node.
+    fn pause(&self) -> Duration {
+        if self.assertion.is_group { PAUSE } else { Duration::ZERO }
+    }
+
+    /// Runs the script. For a group, this closes the connection instead if its term has ended.
+    ///
+    /// The term is confirmed first. Otherwise, if the same server got a new epoch, a client of the
+    /// old term would keep writing the old epoch back, and restart the quarantine each time.
+    async fn run_script_in_term(
+        &self,
+        connection: &Connection,
+        findings: &mut Findings,
+    ) -> Result<(JoinReply, Tracking), Failure> {
+        let claim = findings.claim.as_ref();
+        let Some(gate) = &connection.gate else { return self.run_script(connection, claim).await };
+        if !std::mem::take(&mut findings.is_confirmed) {
+            gate.confirm().await?;
+        }
+        match self.run_script(connection, claim).await {
+            Ok((joined, _)) if joined.state == "replica" => Err(gate.step_down()),
+            Err(failure) if failure.kind() == NodeErrorKind::Replica => Err(gate.step_down()),
+            result => result,
+        }
     }
 
     /// Runs `join.lua`, and then tracks the record if it is accepted or about to be replaced.
@@ -258,14 +294,15 @@ impl Checker {
         claim: Option<&Claim>,
     ) -> Result<(JoinReply, Tracking), Failure> {
         let pipeline = &connection.pipeline;
-        let join = |form| pipeline.ask(command::join(form, &self.assertion, claim, None));
+        let term = connection.gate.as_ref().map(|gate| [gate.primary.term.epoch, millis(PAUSE)]);
+        let join = |form| pipeline.ask(command::join(form, &self.assertion, claim, None, term));
         let mut reply = join(Form::SetOrEvalsha).await;
         if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
             reply = join(Form::Eval).await;
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
-            let reply = self.run_script_without_info(pipeline, claim).await;
+            let reply = self.run_script_without_info(pipeline, claim, term).await;
             let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
             return Ok((joined, Tracking::UnsupportedWithoutInfo));
         }
@@ -287,9 +324,10 @@ impl Checker {
         &self,
         pipeline: &NodePipeline,
         claim: Option<&Claim>,
+        term: Option<[u64; 2]>,
     ) -> RedisResult<Value> {
         let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
-        let join = command::join(Form::Eval, &self.assertion, claim, Some(&info));
+        let join = command::join(Form::Eval, &self.assertion, claim, Some(&info), term);
         let info_after = [words(&["INFO", "server"]), words(&["INFO", "replication"])];
         let mut replies = pipeline.ask_all(&[&[join], &info_after[..]].concat()).await.into_iter();
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
@@ -330,12 +368,15 @@ impl Checker {
         if joined.may_evict() && self.assertion.eviction == Eviction::Refuse {
             return because(NodeErrorKind::MayEvict, joined.policy.clone());
         }
-        let left = self.assertion.max_ttl.saturating_sub(joined.intact_for);
+        let left = (self.assertion.max_ttl + self.pause()).saturating_sub(joined.intact_for);
         if left.is_zero() {
             return Eligibility::Eligible;
         }
         let until = saturating_add(now, left);
-        let reason = joined.quarantine_reason(self.assertion.max_ttl).into();
+        let reason = match self.assertion.is_group {
+            true => "counted from when the first client connected to its current primary".into(),
+            false => joined.quarantine_reason(self.assertion.max_ttl).into(),
+        };
         Eligibility::Quarantined { until, reason }
     }
 
@@ -358,115 +399,6 @@ async fn read_tracked(pipeline: &NodePipeline, record: &str) -> RedisResult<Opti
     let commands = [enable_tracking(), track_next(), words(&["GET", record])];
     let replies: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
     Ok(replies?.last().and_then(text))
-}
-
-/// The parsed reply of `join.lua`.
-struct JoinReply {
-    /// `joined` if the record is accepted. Otherwise `replica`, `cluster`, `mismatch` or
-    /// `expiring`.
-    state: String,
-    run_id: String,
-    /// The server's `maxmemory-policy`.
-    policy: String,
-    /// Whether the server has a memory limit.
-    has_maxmemory: bool,
-    record: String,
-    /// How long the node's data has been intact. Zero unless the record is accepted.
-    intact_for: Duration,
-    /// The time left until a record with a different `max_ttl` is replaced, if it is `expiring`.
-    replaced_in: Option<Duration>,
-    uptime: Duration,
-    start: Start,
-    /// See [`NodeCheck::has_forgotten`].
-    has_forgotten: bool,
-}
-
-/// The point from which the quarantine can be measured, according to one run of the script.
-#[derive(PartialEq, Eq)]
-enum Start {
-    /// The run kept the `SINCE` time that it found.
-    Unchanged,
-    /// The server has provably lost nothing since it started, so `Claim::Own` can move `SINCE` back
-    /// to the start of the server process.
-    OfProcess,
-    /// The quarantine must be measured from when a client first checked the node. The string
-    /// explains why.
-    FirstClient(String),
-}
-
-impl JoinReply {
-    fn read(reply: &Value) -> Result<Self, Failure> {
-        let unclear = || Failure::from(NodeErrorKind::Unclear);
-        let Value::Array(parts) = reply else { return Err(unclear()) };
-        let [state, run_id, policy, memory, record, Value::Int(span), Value::Int(uptime), from] =
-            parts.as_slice()
-        else {
-            return Err(unclear());
-        };
-        let text = |value| text(value).ok_or_else(unclear);
-        let from = text(from)?;
-        let start = match from.strip_prefix(FORGOT_PREFIX).unwrap_or(&from) {
-            "known" | "" => Start::Unchanged,
-            "start" => Start::OfProcess,
-            why => Start::FirstClient(why.to_owned()),
-        };
-        let state = text(state)?;
-        let span = Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?);
-        Ok(Self {
-            intact_for: if state == "joined" { span } else { Duration::ZERO },
-            replaced_in: (state == "expiring").then_some(span),
-            state,
-            run_id: text(run_id)?,
-            policy: Some(text(policy)?)
-                .filter(|policy| !policy.is_empty())
-                .unwrap_or_else(|| "not reported by `INFO`".to_owned()),
-            has_maxmemory: text(memory)? != "0",
-            record: text(record)?,
-            uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
-            start,
-            has_forgotten: from.starts_with(FORGOT_PREFIX),
-        })
-    }
-
-    /// Returns whether the server is suitable and its record matches this client's settings.
-    fn is_accepted(&self) -> bool {
-        self.state == "joined"
-    }
-
-    /// Returns the explanation of the quarantine that errors show until the next check.
-    fn quarantine_reason(&self, max_ttl: Duration) -> String {
-        match &self.start {
-            // The quarantine began at about the time the server started. The five seconds cover the
-            // script's two-second safety margin and the rounding of the uptime to whole seconds.
-            _ if self.uptime < max_ttl
-                && self.uptime < self.intact_for + Duration::from_secs(5) =>
-            {
-                let uptime = self.uptime.as_secs();
-                format!("its server started {uptime} s before this client last read its uptime")
-            }
-            _ if self.uptime < max_ttl => {
-                let unused = self.uptime.saturating_sub(self.intact_for).as_secs();
-                format!("its server started {unused} s before the first client connected")
-            }
-            Start::FirstClient(why) => {
-                format!("counted from when the first client connected, because {why}")
-            }
-            _ => "counted from when the first client connected".to_owned(),
-        }
-    }
-
-    /// Returns whether the server may evict locks to free memory.
-    fn may_evict(&self) -> bool {
-        self.has_maxmemory && self.policy != "noeviction"
-    }
-}
-
-pub(crate) fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(bytes) => String::from_utf8(bytes.clone()).ok(),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
-    }
 }
 
 /// The server `run_id` of each node of a handle, by node index. Equal IDs reveal that two addresses

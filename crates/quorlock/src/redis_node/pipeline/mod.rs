@@ -281,6 +281,11 @@ impl<R: Batchable> Driver<R> {
         self.wire.end_handshake();
     }
 
+    /// Replaces the read limit with a fixed number of bytes, counted from now.
+    pub(crate) fn allow_only(&mut self, bytes: usize) {
+        self.wire.allow_only(bytes);
+    }
+
     fn has_output(&self) -> bool {
         self.sent < self.sending.len() || !self.is_flushed || !lock(&self.pipeline.queue).is_empty()
     }

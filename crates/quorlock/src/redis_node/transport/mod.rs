@@ -362,6 +362,11 @@ impl ReadLimited {
     pub(crate) fn end_handshake(&mut self) {
         (self.allowed, self.allowance_per_byte) = (MAX_ALLOWANCE, ALLOWANCE_PER_BYTE);
     }
+
+    /// Accepts at most `bytes` more, whatever the client sends.
+    pub(crate) fn allow_only(&mut self, bytes: usize) {
+        (self.allowed, self.allowance_per_byte) = (bytes, 0);
+    }
 }
 
 impl AsyncRead for ReadLimited {

@@ -49,7 +49,7 @@ fn read(client: &Client) -> Result<Address, Reason> {
     let login = info.redis_settings();
     let mut parameters = Parameters::default();
     parameters.db = Some(login.db());
-    Ok(Address { server, login: parameters.into_login(login)? })
+    Ok(Address { server, login: parameters.into_login(login)?, group: None })
 }
 
 /// Formats a host and port as they appear in a URL.

@@ -2,17 +2,20 @@
 
 #[cfg(feature = "redis-1")]
 mod client;
+pub(crate) mod group;
 mod url;
 
 use std::borrow::Cow;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use redis::{ConnectionAddr, RedisConnectionInfo};
 
 #[cfg(feature = "redis-1")]
 pub(crate) use self::client::{RedisClient, addresses_from_clients};
+use self::group::{GroupAddress, GroupKind};
 use crate::error::invalid_input::{InvalidInput, MAX_NODES};
 
 const DEFAULT_PORT: u16 = 6379;
@@ -25,6 +28,11 @@ const PLACEHOLDER: &str = "the host or port contains an unexpanded placeholder o
 
 /// Parses `host[:port]`. The returned host is lowercase and has no brackets or trailing dot.
 pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
+    host_and_port_or(text, DEFAULT_PORT)
+}
+
+/// Like [`host_and_port`], but with another default port.
+fn host_and_port_or(text: &str, default_port: u16) -> Result<(String, u16), &'static str> {
     if text.contains(['$', '{', '<']) {
         return Err(PLACEHOLDER);
     }
@@ -49,7 +57,7 @@ pub(crate) fn host_and_port(text: &str) -> Result<(String, u16), &'static str> {
         return Err("0.0.0.0 and [::] are wildcard addresses for listening; use an address that \
             clients can connect to");
     }
-    Ok((host, read_port(port)?))
+    Ok((host, read_port(port, default_port)?))
 }
 
 /// A message that explains what is wrong with a URL and how to fix it.
@@ -103,11 +111,15 @@ impl Server {
 
 /// The address of a node, which consists of a server, a database number and credentials.
 ///
-/// It is displayed as `host:port/db`. Neither `Display` nor `Debug` reveals the password.
+/// It is displayed as the node's default name, such as `host:port/db`. Neither `Display` nor
+/// `Debug` reveals a password.
 #[derive(Clone)]
 pub struct Address {
+    /// The node's server, or the first seed of a group.
     pub(crate) server: Server,
     pub(crate) login: RedisConnectionInfo,
+    /// `None` for an independent server.
+    pub(crate) group: Option<Arc<GroupAddress>>,
 }
 
 impl Address {
@@ -116,12 +128,17 @@ impl Address {
     }
 
     /// Returns the host name or IP address in lowercase and without brackets, or `None` for a Unix
-    /// socket.
+    /// socket. For a group, this is one of the hosts in the URL.
     pub fn host(&self) -> Option<&str> {
         match &self.server {
             Server::Tcp { host, .. } | Server::Tls { host, .. } => Some(host),
             Server::Unix { .. } => None,
         }
+    }
+
+    /// Returns whether the node is a group, whose primary can change, instead of a single server.
+    pub fn is_group(&self) -> bool {
+        self.group.is_some()
     }
 
     /// Returns whether connections to this node use TLS.
@@ -136,12 +153,41 @@ impl Address {
 
     /// Returns whether the URL contains a non-empty password.
     pub fn has_password(&self) -> bool {
-        self.login.password().is_some_and(|password| !password.is_empty())
+        let for_sentinels = self.group.as_ref().and_then(|group| match &group.kind {
+            GroupKind::Sentinel { login, .. } => login.as_ref(),
+        });
+        let logins = [&self.login].into_iter().chain(for_sentinels);
+        logins.filter_map(RedisConnectionInfo::password).any(|password| !password.is_empty())
     }
 
-    /// Returns the node's name in the form `host:port/db`.
+    /// Returns the node's name, which is `host:port/db` for an independent server.
     pub(crate) fn name(&self) -> String {
-        format!("{}/{}", self.server_name(), self.login.db())
+        match &self.group {
+            Some(group) => group.name(self.db()),
+            None => format!("{}/{}", self.server_name(), self.db()),
+        }
+    }
+
+    /// Returns the start of a URL that uses this server as a seed. `system` is the second half of
+    /// the scheme. Credentials are shown as placeholders.
+    pub(crate) fn group_url(&self, system: &str) -> String {
+        let scheme = if self.has_tls() { "rediss" } else { "redis" };
+        let login = match (self.user(), self.has_password()) {
+            (Some(_), _) => "USER:PASSWORD@",
+            (None, true) => ":PASSWORD@",
+            (None, false) => "",
+        };
+        let host = if self.host().is_some() { self.server_name() } else { "HOST:PORT".to_owned() };
+        format!("{scheme}+{system}://{login}{host}")
+    }
+
+    /// Returns whether both addresses certainly lead to the same server.
+    fn is_same_server(&self, other: &Self) -> bool {
+        match (&self.group, &other.group) {
+            (None, None) => self.server.is_same(&other.server),
+            (Some(group), Some(other)) => group.is_same(other),
+            _ => false,
+        }
     }
 
     /// Returns `host:port`, or the path of a Unix socket. The result does not depend on the
@@ -179,10 +225,15 @@ impl fmt::Debug for Address {
 /// the same server. The error never contains a password.
 pub fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, InvalidInput> {
     let urls: Vec<_> = texts.iter().flat_map(|text| split(text)).collect();
-    read_each(urls, |index, text| {
-        url::read(text)
+    let mut addresses = read_each(urls, |index, text| {
+        group::read(text)
+            .unwrap_or_else(|| url::read(text))
             .map_err(|reason| InvalidInput::BadUrl { index, reason: reason.into_owned() })
-    })
+    })?;
+    if let [Address { group: Some(group), .. }] = &mut addresses[..] {
+        Arc::make_mut(group).is_alone = true;
+    }
+    Ok(addresses)
 }
 
 /// Converts each of `nodes` to an address, and checks that the number of nodes is supported and
@@ -199,7 +250,7 @@ fn read_each<T>(
     let mut addresses: Vec<Address> = Vec::with_capacity(nodes.len());
     for (index, node) in nodes.into_iter().enumerate() {
         let address = read(index, node)?;
-        if let Some(other) = addresses.iter().find(|other| other.server.is_same(&address.server)) {
+        if let Some(other) = addresses.iter().find(|other| other.is_same_server(&address)) {
             return Err(if other.db() == address.db() {
                 InvalidInput::DuplicateNode { node: both_spellings(other.name(), address.name()) }
             } else {
@@ -219,12 +270,12 @@ fn read_each<T>(
 ///
 /// # Errors
 ///
-/// Returns an error if there are no nodes or too many, if a URL is invalid, or if two nodes are on
-/// the same server.
+/// Returns an error if there are no nodes or too many, if a URL is invalid or refers to a group, or
+/// if two nodes are on the same server.
 pub fn connections(
     texts: &[String],
 ) -> Result<Vec<(ConnectionAddr, RedisConnectionInfo)>, InvalidInput> {
-    let connection = |Address { server, login }| {
+    let connection = |Address { server, login, .. }| {
         let server = match server {
             Server::Tcp { host, port } => ConnectionAddr::Tcp(host, port),
             Server::Tls { host, port, .. } => {
@@ -234,7 +285,12 @@ pub fn connections(
         };
         (server, login)
     };
-    Ok(parse_addresses(texts)?.into_iter().map(connection).collect())
+    let addresses = parse_addresses(texts)?;
+    if let Some(index) = addresses.iter().position(Address::is_group) {
+        let reason = "this program needs the address of a single server, not a group".to_owned();
+        return Err(InvalidInput::BadUrl { index, reason });
+    }
+    Ok(addresses.into_iter().map(connection).collect())
 }
 
 /// Formats the name of a duplicate node, including both spellings if they differ.
@@ -369,12 +425,12 @@ fn host_char_error(char: char) -> Option<&'static str> {
 
 /// Parses the text after the host, which is either empty or a colon followed by an optional port
 /// number.
-fn read_port(text: &str) -> Result<u16, &'static str> {
+fn read_port(text: &str, default: u16) -> Result<u16, &'static str> {
     let digits = match text.strip_prefix(':') {
         None if !text.is_empty() => {
             return Err("expected a port, such as `:6379`, after the closing `]`");
         }
-        None | Some("") => return Ok(DEFAULT_PORT),
+        None | Some("") => return Ok(default),
         Some(digits) => digits,
     };
     // `parse` alone would accept a leading `+`.

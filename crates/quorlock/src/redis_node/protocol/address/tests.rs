@@ -142,7 +142,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("jdbc:redis://a", "unsupported scheme; expected"),
     ("https://a", "`rediss://`"),
     ("redis+tls://a", "`rediss://`"),
-    ("redis-sentinel://a:26379/main", "Sentinel"),
+    ("sentinel://a:26379/main", "`redis+sentinel://"),
     ("redis-cluster://a", "Cluster"),
     ("/run/redis.sock", "`unix:///path`"),
     ("redis-socket:///run/redis.sock", "`unix:///path`"),

@@ -14,6 +14,10 @@ use crate::redis_node::protocol::address::{
 const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after percent-decoding; \
     encode a literal `%` as `%25`, or use `credentials`";
 
+pub(crate) const NEEDS_TLS_FEATURE: &str = "TLS requires quorlock's `tls` feature";
+pub(crate) const SENTINEL_FORM: &str =
+    "redis+sentinel://[USER:PASSWORD@]HOST[:PORT][,HOST...]/GROUP[/DB]";
+
 /// The transport that a URL's scheme selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scheme {
@@ -52,8 +56,9 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
     let info = url.into_connection_info().map_err(|_| SOCKET)?;
     let ConnectionAddr::Unix(path) = info.addr().clone() else { return Err(SOCKET.into()) };
     check_decoded(&path)?;
+    parameters.group.refuse()?;
     let login = parameters.into_login(&RedisConnectionInfo::default())?;
-    Ok(Address { server: Server::Unix { path }, login })
+    Ok(Address { server: Server::Unix { path }, login, group: None })
 }
 
 pub(crate) const FRAGMENT: &str = "a fragment (after `#`) is not supported; select a database \
@@ -68,6 +73,32 @@ pub(crate) struct Parameters {
     user: Option<String>,
     password: Option<String>,
     pub(crate) tls_server_name: Option<String>,
+    pub(crate) group: GroupParameters,
+}
+
+/// The query parameters that only the URL of a group may have.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct GroupParameters {
+    pub(crate) name: Option<String>,
+    pub(crate) seeds: Vec<String>,
+    /// The user name for sentinels.
+    pub(crate) user: Option<String>,
+    /// The password for sentinels.
+    pub(crate) password: Option<String>,
+}
+
+impl GroupParameters {
+    /// Fails if any of these parameters is present.
+    fn refuse(&self) -> Result<(), Reason> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        Err(format!("it has a parameter that applies only to a group; {}", group_hint()).into())
+    }
+}
+
+fn group_hint() -> String {
+    format!("for Sentinel, use `{SENTINEL_FORM}`")
 }
 
 /// Parameters are ignored if their name, in lowercase and without `_` and `-`, contains one of
@@ -100,9 +131,7 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
     check_single(&rest.to_ascii_lowercase())?;
     match scheme {
         Scheme::Unix => read_socket(rest),
-        Scheme::Tls if !cfg!(feature = "tls") => {
-            Err("TLS requires quorlock's `tls` feature".into())
-        }
+        Scheme::Tls if !cfg!(feature = "tls") => Err(NEEDS_TLS_FEATURE.into()),
         scheme => {
             let rest = rest.strip_prefix("//");
             let rest = rest.ok_or("expected `//` after the scheme, as in `redis://HOST[:PORT]`")?;
@@ -113,8 +142,9 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
 
 /// Rejects a URL that contains a second URL. The password of the second URL could otherwise be
 /// displayed as part of a path or parameter.
-fn check_single(rest: &str) -> Result<(), &'static str> {
-    let urls = ["redis:/", "rediss:/", "valkey:/", "valkeys:/", "unix:/"];
+pub(crate) fn check_single(rest: &str) -> Result<(), &'static str> {
+    let urls =
+        ["redis:/", "rediss:/", "valkey:/", "valkeys:/", "unix:/", "sentinel://", "cluster://"];
     if urls.iter().any(|url| rest.contains(url)) {
         return Err(
             "it contains a second URL; separate nodes with commas, spaces or newlines only",
@@ -138,15 +168,15 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
             "unsupported scheme; use `rediss://` for TLS"
         }
         "file" | "redis-socket" | "redis+socket" | "valkey-socket" => SOCKET,
-        _ if word.contains("sentinel") || word.contains("cluster") => {
-            "Sentinel and Cluster are not supported; each node must be an independent server with \
-             its own `redis://` URL"
-        }
+        _ if word.contains("cluster") => "Redis Cluster is not supported",
         _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
         _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
         _ if word.contains('=') => "a variable name precedes the scheme; remove it",
         _ if word.starts_with('/') && !word.starts_with("//") => SOCKET,
         _ if word.starts_with(['"', '\'', '`', '“', '‘', '(', '-', '#']) => LEADING_SYMBOL,
+        _ if word.contains("sentinel") => {
+            return format!("unsupported scheme; {}", group_hint()).into();
+        }
         _ if has_scheme => {
             "unsupported scheme; expected `redis://`, `rediss://` (TLS) or `unix://`"
         }
@@ -157,17 +187,25 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
 
 /// Parses `[user:password@]host[:port][/db][?parameters]`.
 fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
-    let (authority, tail) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
-    let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
-    check_parts(text, login, tail)?;
+    let (login, host, tail) = split_parts(text)?;
     let (host, port) = host_and_port(host)?;
-    let (login, name) = read_login(login, tail, is_tls)?;
+    let mut parts = read_parts(login, tail, is_tls)?;
+    parts.parameters.group.refuse()?;
+    let name = parts.parameters.tls_server_name.take();
     let server = if is_tls {
         Server::Tls { name: name.unwrap_or_else(|| host.clone()), host, port }
     } else {
         Server::Tcp { host, port }
     };
-    Ok(Address { server, login })
+    Ok(Address { server, login: parts.into_login()?, group: None })
+}
+
+/// Splits the text after `://` into the credentials, the host and port, and the rest.
+pub(crate) fn split_parts(text: &str) -> Result<(&str, &str, &str), &'static str> {
+    let (authority, tail) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
+    let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
+    check_parts(text, login, tail)?;
+    Ok((login, host, tail))
 }
 
 /// Rejects a URL that would be split into parts differently than its author intended.
@@ -215,15 +253,28 @@ fn check_login(login: &str, tail: &str) -> Result<(), &'static str> {
     })
 }
 
-/// Parses the credentials before the host, and the database and parameters after it. Returns the
-/// connection settings and the `tls_server_name` parameter, if present.
+/// The parts of a URL other than its scheme and hosts.
+pub(crate) struct Parts {
+    before_host: RedisConnectionInfo,
+    /// The path without leading and trailing slashes.
+    pub(crate) path: String,
+    pub(crate) parameters: Parameters,
+}
+
+impl Parts {
+    /// Returns the connection settings. The path must be a database number, or empty.
+    pub(crate) fn into_login(mut self) -> Result<RedisConnectionInfo, Reason> {
+        if !self.path.is_empty() {
+            set(&mut self.parameters.db, database(&self.path)?, "database")?;
+        }
+        self.parameters.into_login(&self.before_host)
+    }
+}
+
+/// Parses the credentials before the host, and the path and parameters after it.
 ///
 /// Percent-decoding is left to the redis-rs parser.
-fn read_login(
-    login: &str,
-    tail: &str,
-    is_tls: bool,
-) -> Result<(RedisConnectionInfo, Option<String>), Reason> {
+pub(crate) fn read_parts(login: &str, tail: &str, is_tls: bool) -> Result<Parts, Reason> {
     // A password that was read from a file often ends with a newline.
     let login = login.trim_end_matches(['\t', '\n', '\r']);
     check_login(login, tail)?;
@@ -232,16 +283,12 @@ fn read_login(
     if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
         return Err(FRAGMENT.into());
     }
-    let mut parameters = read_parameters(url.query_pairs(), is_tls)?;
-    let path = url.path().trim_matches('/');
-    if !path.is_empty() {
-        set(&mut parameters.db, database(path)?, "database")?;
-    }
+    let parameters = read_parameters(url.query_pairs(), is_tls)?;
+    let path = url.path().trim_matches('/').to_owned();
     url.set_path("");
     url.set_query(None);
     let info = url.into_connection_info().map_err(|_| INVALID_UTF8)?;
-    let name = parameters.tls_server_name.take();
-    Ok((parameters.into_login(info.redis_settings())?, name))
+    Ok(Parts { before_host: info.redis_settings().clone(), path, parameters })
 }
 
 /// Returns whether the entire user name or password has the form `${NAME}`, `{{ name }}` or
@@ -305,6 +352,10 @@ fn check_decoded(path: &Path) -> Result<(), &'static str> {
 }
 
 impl Parameters {
+    pub(crate) fn with_login(user: Option<String>, password: Option<String>) -> Self {
+        Self { user, password, ..Self::default() }
+    }
+
     /// Combines these parameters with the user name and password that precede the host, and returns
     /// the connection settings.
     pub(crate) fn into_login(
@@ -350,11 +401,19 @@ pub(crate) fn read_parameters<'a>(
             "tlsservername" => {
                 set(&mut all.tls_server_name, server_name(&value, is_tls)?, "tls_server_name")?;
             }
+            "mastername" | "sentinelmasterid" | "sentinelservicename" => {
+                set(&mut all.group.name, value.into_owned(), "group's name")?;
+            }
+            "node" | "addr" => all.group.seeds.push(value.into_owned()),
+            "sentinelusername" => set(&mut all.group.user, value.into_owned(), "sentinel user")?,
+            "sentinelpassword" => {
+                set(&mut all.group.password, value.into_owned(), "sentinel password")?;
+            }
             _ if IGNORED.split(' ').any(|part| normalized.contains(part)) => {}
             _ if agrees_with_scheme(&normalized, &value, is_tls) => {}
             // Do not quote the name, because it may be the remainder of a password that contains
             // `&`.
-            _ if all.password.is_some() || value.is_empty() => {
+            _ if all.password.is_some() || all.group.password.is_some() || value.is_empty() => {
                 return Err(unsupported_parameter(&normalized, ""));
             }
             _ => return Err(unsupported_parameter(&normalized, &name)),
@@ -431,7 +490,7 @@ fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
         || normalized.contains("master")
         || normalized.contains("cluster")
     {
-        "each node must be an independent server, without Sentinel or Cluster"
+        &group_hint()
     } else if normalized.contains("prefix") {
         "use the `prefix` setting"
     } else {

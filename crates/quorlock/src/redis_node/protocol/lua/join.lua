@@ -7,6 +7,11 @@
 -- The record has the form `1 RUN_ID:MASTER_REPLID SINCE MAX_TTL NODES`. `SINCE` is the Unix time in
 -- milliseconds since which the node has not lost a lock.
 --
+-- If the node is a group, whose primary can change, the record starts with `2` and ends with the
+-- primary's configuration epoch. A record with another epoch is treated like that of another
+-- process. Clients accept only their own version, because those that connect to the primary
+-- directly would not notice a failover.
+--
 -- KEYS[1]  the key of the membership record
 -- ARGV[1]  the names of all nodes in the client's configuration
 -- ARGV[2]  the client's `max_ttl` (the longest TTL of any lock) in milliseconds
@@ -25,6 +30,8 @@
 --            the server process.
 -- ARGV[5]  optional: the `INFO` output that the client has read, if the server forbids `INFO` in
 --          scripts
+-- For a group, two more arguments follow: the epoch, and the time in milliseconds for which the
+-- previous primary may still grant locks.
 --
 -- Reply: { state, run_id, maxmemory_policy, maxmemory, record, span, uptime, from }, or an `UNFIT`
 -- error if `INFO` does not report `run_id` or `role`.
@@ -41,7 +48,14 @@
 --           `start` or the reason has the prefix `forgot ` if the record named a different process
 --           or was outdated.
 
-local info = ARGV[5] or redis.call('INFO')
+local clients_info = #ARGV ~= 6 and ARGV[5]
+local is_group = #ARGV >= 6
+local version, epoch, pause = '1', '', 0
+if is_group then
+  version, epoch, pause = '2', ' ' .. ARGV[#ARGV - 1], tonumber(ARGV[#ARGV])
+end
+
+local info = clients_info or redis.call('INFO')
 local function field(name)
   return string.match(info, '\n' .. name .. ':([^\r\n]*)') or ''
 end
@@ -66,7 +80,9 @@ local max_ttl = tonumber(ARGV[2])
 -- Returns the start time of the server process if the server can prove that it has lost no data
 -- since then. Otherwise returns nil and the reason.
 local function start()
-  if ARGV[5] then
+  if is_group then
+    return nil, 'another server may have been the primary'
+  elseif clients_info then
     return nil, 'the server forbids INFO in scripts'
   end
   local uptime, stats = tonumber(field('uptime_in_seconds')), redis.call('INFO', 'commandstats')
@@ -134,7 +150,9 @@ end
 local old = redis.call('GET', KEYS[1])
 -- A replica that loads its master's data keeps its `run_id`, but gets a different replication ID.
 local process = field('run_id') .. ':' .. field('master_replid')
-local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
+local format = is_group and '^2 (%S+) (%d+) (%d+) (%S+)( %d+)$' or '^1 (%S+) (%d+) (%d+) (%S+)$'
+local old_process, since, old_max_ttl, nodes, old_epoch = string.match(old or '', format)
+old_epoch = old_epoch or ''
 local from = 'known'
 if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2] then
   -- Replace a record that has a different `max_ttl`. Locks of its former users can last for the old
@@ -142,11 +160,11 @@ if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2
   -- and an expiry of twice the old `max_ttl`. If a former user returns in the meantime, it cancels
   -- the replacement: every version of quorlock rewrites the record without the zero, which also
   -- clears the expiry. If no client returns at all, the record expires and the next client writes a
-  -- new one.
+  -- new one. In a group, former users may get locks from the previous primary during the pause.
   local left = redis.call('PTTL', KEYS[1])
   if left < 0 then
-    left = 2 * old_max_ttl
-    old = string.format('1 %s 0%s %s %s', old_process, since, old_max_ttl, nodes)
+    left = 2 * old_max_ttl + pause
+    old = string.format('%s %s 0%s %s %s%s', version, old_process, since, old_max_ttl, nodes, old_epoch)
     redis.call('SET', KEYS[1], old, 'PX', string.format('%.0f', left))
   end
   if left > tonumber(old_max_ttl) then
@@ -156,7 +174,7 @@ if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2
 end
 if old and (not old_process or nodes ~= ARGV[1] or old_max_ttl ~= ARGV[2]) then
   return result('mismatch', old, 0, '')
-elseif old_process ~= process then
+elseif old_process ~= process or old_epoch ~= epoch then
   -- `durable` waives the quarantine after a restart, but not if the data came from another server.
   -- A promoted replica has its master's record, and reports its master's replication ID as
   -- `master_replid2`. After a restart from an append-only file, that field is all zeros.
@@ -180,7 +198,7 @@ end
 -- A clock that was set back must not lengthen the quarantine.
 since = math.min(tonumber(since), now)
 
-local record = string.format('1 %s %.0f %s %s', process, math.max(since, 0), ARGV[2], ARGV[1])
+local record = string.format('%s %s %.0f %s %s%s', version, process, math.max(since, 0), ARGV[2], ARGV[1], epoch)
 if record ~= old then
   redis.call('SET', KEYS[1], record)
 elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
@@ -191,7 +209,7 @@ elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
   redis.pcall('DEL', (string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:queue:')))
   redis.pcall('SET', KEYS[1], record)
 end
-if string.find(from, '^forgot ') then
+if string.find(from, '^forgot ') and not is_group then
   -- The new record does not reveal that an earlier one existed, so leave a key that tells
   -- `bootstrap.lua` that this server is not new. The key is named like a job's completion record,
   -- so that the same ACL permissions cover it. The part of the name that identifies the job's run

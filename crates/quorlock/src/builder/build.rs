@@ -1,0 +1,101 @@
+//! Validates a builder's settings, and creates the handle and its nodes.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::builder::Builder;
+use crate::client::Client;
+use crate::error::Error;
+use crate::error::invalid_input::InvalidInput;
+use crate::quorum::Nodes;
+use crate::quorum::lock_value::Label;
+use crate::quorum::membership::ExpectedMembership;
+use crate::quorum::node::Node;
+use crate::redis_node::{Address, Checker, Parts, RedisNode, Servers, Sockets};
+use crate::redlock::Redlock;
+use crate::runtime::Entropy;
+use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
+
+impl Builder {
+    /// Validates the settings and creates the handle.
+    ///
+    /// This does not connect to the nodes. The handle connects on the first lock request, or when
+    /// you call [`Redlock::connect`].
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::InvalidInput`] if a URL or setting is invalid.
+    /// - [`Error::NoRandomness`] if the operating system's random number generator is unavailable.
+    pub fn build(self) -> Result<Redlock, Error> {
+        self.settings.check()?;
+        let label = Label::parse(&self.label)?;
+        let sockets = Sockets {
+            #[cfg(feature = "tls")]
+            certificates: self.certificates,
+            ..Sockets::default()
+        };
+        let Self { nodes: addresses, settings, events, credentials, .. } = self;
+        let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
+        let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
+        if addresses.iter().any(Address::is_group) {
+            settings.check_for_group()?;
+        }
+        let connector = connector.unwrap_or_else(|| Arc::new(sockets));
+        let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {
+            Some(seed) => Entropy::seeded(seed),
+            None => Entropy::system()
+                .map_err(|source| Error::NoRandomness { source: Arc::new(source) })?,
+        });
+        let client = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
+        let names = names(&addresses, settings.node_names.as_deref())?;
+        let assertion = match &nodes {
+            Some(_) => None,
+            None => settings.assertion(names.iter().cloned())?,
+        };
+        let servers = Arc::new(Servers::default());
+        let coalescer = WriteCoalescer::default();
+        let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
+        let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
+            let checker = assertion.clone().map(|assertion| Checker {
+                assertion: ExpectedMembership { is_group: address.is_group(), ..assertion },
+                servers: Arc::clone(&servers),
+                index,
+                db: address.db(),
+            });
+            Box::new(RedisNode::new(Parts {
+                name,
+                address,
+                checker,
+                client_name: client_name(client),
+                credentials: credentials.clone(),
+                connector: Arc::clone(&connector),
+                clock: Arc::clone(&clock),
+                entropy: Arc::clone(&entropy),
+                spawner: Arc::clone(&spawner),
+                services: Arc::clone(&services),
+                events: events.clone(),
+            }))
+        };
+        let own = addresses.into_iter().zip(names).enumerate();
+        let list = nodes.unwrap_or_else(|| own.map(connected).collect());
+        settings.check_certify_on(list.len())?;
+        let nodes = Nodes::new(list, clock, spawner, events, coalescer);
+        Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label, self.queues)))
+    }
+}
+
+/// Returns the node names that the caller configured, or derives them from the addresses.
+fn names(addresses: &[Address], given: Option<&[String]>) -> Result<Vec<String>, InvalidInput> {
+    match given {
+        None => Ok(addresses.iter().map(Address::name).collect()),
+        Some(names) if names.len() == addresses.len() => Ok(names.to_vec()),
+        Some(names) => Err(InvalidInput::NodeNames { names: names.len(), nodes: addresses.len() }),
+    }
+}
+
+/// Returns the name under which the client's connections appear in `CLIENT LIST`. The client's lock
+/// values start with the same UUID.
+fn client_name(client: Uuid) -> String {
+    format!("quorlock:{client}")
+}

@@ -1,0 +1,162 @@
+//! Connects to one witness, logs in, and asks it for the primary.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use futures::future::join;
+use redis::{RedisConnectionInfo, RedisError, RedisResult, Value};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::redis_node::NodeCore;
+use crate::redis_node::group::round::Answer;
+use crate::redis_node::group::{Group, sentinel};
+use crate::redis_node::login::{Handshake, closed_without_reply, credentials, log_in, read, words};
+use crate::redis_node::pipeline::{Driver, NodeDriver, NodePipeline};
+use crate::redis_node::protocol::address::group::{Endpoint, GroupKind};
+use crate::redis_node::protocol::reply::{is_unknown_command, login_failure};
+use crate::redis_node::transport::{Abort, ReadLimited};
+use crate::runtime::event_loop::WriteCoalescer;
+
+/// The maximum size of one answer. That of the largest supported group has about 40 kB.
+const MAX_ANSWER_BYTES: usize = 256 << 10;
+
+/// An open connection to a witness. It performs I/O only while a question is being asked.
+pub(crate) struct Contact {
+    pipeline: Arc<NodePipeline>,
+    driver: NodeDriver,
+}
+
+/// Asks the witness at `endpoint`, on the connection `contact` if there is one. Returns the answer
+/// and the connection to use next time.
+///
+/// # Errors
+///
+/// Fails if the witness gives no valid answer within [`CONNECT_TIMEOUT`]. The connection is then
+/// closed.
+pub(crate) async fn ask(
+    node: &NodeCore,
+    group: &Group,
+    endpoint: &Endpoint,
+    contact: Option<Contact>,
+) -> Result<(Contact, Answer), Failure> {
+    let answered = async {
+        // After a failure, try a new connection. The witness may have closed this one while it was
+        // idle, or may now require a password.
+        if let Some(mut contact) = contact
+            && let Ok(answer) = contact.ask(group, endpoint, None).await
+        {
+            return Ok((contact, answer));
+        }
+        let mut contact = Contact::open(node, group, endpoint).await?;
+        let answer = contact.log_in_and_ask(node, group, endpoint).await?;
+        Ok((contact, answer))
+    };
+    tokio::select! {
+        biased;
+        answered = answered => answered,
+        () = node.sleep(CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
+    }
+}
+
+impl Contact {
+    async fn open(node: &NodeCore, group: &Group, endpoint: &Endpoint) -> Result<Self, Failure> {
+        // Questions change nothing, so it does not matter if one is delivered after the close.
+        let wire = node.connector.connect(group.address.server(endpoint), Abort::default()).await;
+        let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
+        let (pipeline, driver) =
+            Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
+        Ok(Self { pipeline, driver })
+    }
+
+    /// Asks the first question on a new connection.
+    async fn log_in_and_ask(
+        &mut self,
+        node: &NodeCore,
+        group: &Group,
+        endpoint: &Endpoint,
+    ) -> Result<Answer, Failure> {
+        let GroupKind::Sentinel { name, login } = &group.address.kind;
+        // Many sentinels have no password, and those need not see the password of the servers.
+        let mut result = self.ask(group, endpoint, None).await;
+        if result.as_ref().is_err_and(is_denied) {
+            let login = match login {
+                Some(login) => login.clone(),
+                None => credentials(node).await?,
+            };
+            result = self.ask(group, endpoint, Some(login)).await;
+        }
+        let Err(failure) = result else { return result };
+        let hint = if is_denied(&failure) {
+            "the parameters `sentinel_username` and `sentinel_password` set a login for sentinels"
+                .to_owned()
+        } else if is_unknown_command(&failure) {
+            "this server is not a sentinel; list the sentinels in the URL, usually on port 26379"
+                .to_owned()
+        } else if failure.reason().starts_with("ERR No such master") {
+            let info =
+                drive(&mut self.driver, self.pipeline.ask(words(&["INFO", "sentinel"]))).await;
+            sentinel::unknown_group(name, &read::<String>(&info).unwrap_or_default())
+        } else {
+            return Err(failure);
+        };
+        let reason = failure.reason();
+        Err(failure.with_details(format!("{reason} ({hint})")))
+    }
+
+    /// Sends the question, preceded by `AUTH` if `login` has a password.
+    async fn ask(
+        &mut self,
+        group: &Group,
+        endpoint: &Endpoint,
+        login: Option<RedisConnectionInfo>,
+    ) -> Result<Answer, Failure> {
+        let login = login.filter(|login| login.password().is_some()).map(|login| login.set_db(0));
+        let logged_in = async {
+            let Some(login) = &login else { return Ok(()) };
+            log_in(&self.pipeline, false, login, Handshake::Minimal).await.map(drop)
+        };
+        let GroupKind::Sentinel { name, .. } = &group.address.kind;
+        let question = sentinel::question(name);
+        self.driver.allow_only(MAX_ANSWER_BYTES);
+        let (logged_in, replies) =
+            drive(&mut self.driver, join(logged_in, self.pipeline.ask_all(&question))).await;
+        logged_in?;
+        let password = login.as_ref().and_then(RedisConnectionInfo::password).unwrap_or_default();
+        let replies: RedisResult<Vec<Value>> = replies.into_iter().collect();
+        let replies = replies.map_err(|error| question_failure(error, group, password))?;
+        sentinel::answer(&replies, endpoint).ok_or_else(|| {
+            Failure::with_source(NodeErrorKind::Misconfigured, "its answer is malformed")
+        })
+    }
+}
+
+/// Performs a connection's I/O until `work` has finished.
+async fn drive<T>(driver: &mut NodeDriver, work: impl Future<Output = T>) -> T {
+    let mut work = std::pin::pin!(work);
+    tokio::select! {
+        biased;
+        output = &mut work => output,
+        // The connection has closed, so all commands have their results.
+        _ = poll_fn(|cx| driver.poll_replies(cx, &mut |_, _| ())) => work.await,
+    }
+}
+
+fn question_failure(error: RedisError, group: &Group, password: &str) -> Failure {
+    if error.is_connection_dropped() {
+        return closed_without_reply(!group.address.has_tls(), error);
+    }
+    let failure = login_failure(error, password);
+    match failure.kind() {
+        // The server has rejected the question for a reason that is not known to be temporary.
+        NodeErrorKind::Unclear => {
+            Failure::with_source(NodeErrorKind::Misconfigured, failure.reason())
+        }
+        _ => failure,
+    }
+}
+
+fn is_denied(failure: &Failure) -> bool {
+    let reason = failure.reason();
+    ["NOAUTH", "NOPERM", "WRONGPASS"].iter().any(|code| reason.starts_with(code))
+}

@@ -1,0 +1,136 @@
+//! Lets a *group* act as one node. A group is a primary that Sentinel monitors.
+//!
+//! A failover does not stop the old primary, so two servers may be willing to grant the same lock.
+//! The group's *witnesses*, which are all of its sentinels, decide which one counts. Each witness
+//! names a *term*: the ID of the primary and its configuration epoch. The client asks all witnesses
+//! in a *round*, and a term is *confirmed* if more than half of them name it.
+//!
+//! # Rules
+//!
+//! 1. The client connects only to the primary of a confirmed term, and only if the server at that
+//!    address has the term's ID (`route.rs`).
+//! 2. A reply counts only if its term was confirmed by a round that began at most one second before
+//!    the reply was read, or later. Until then the reply is held back. If another term is
+//!    confirmed, the connection is closed (`gate.rs`).
+//! 3. The membership record includes the epoch, so the first client of each term writes a new
+//!    record (`join.lua`).
+//! 4. Until that record is older than the *pause* of 1.2 seconds, a connection carries no request
+//!    that acquires or renews a lock. The quarantine follows the pause (`term.rs`).
+//!
+//! Any two majorities share a witness, and that witness named the old term before the new one (A8).
+//! So every round that confirmed the old term began before the new record was written, and covers
+//! replies for less than the pause. Every reply of the old primary that counts therefore precedes
+//! the first such request to the new one. To the rest of the library, a failover looks like a node
+//! that has restarted with older data, apart from one rule for renewals (`hold/audit.rs`).
+//!
+//! `round.rs` counts the witnesses' answers, `rounds.rs` runs the rounds, and `contact.rs` talks to
+//! one witness. `sentinel.rs` has the question that a witness is asked.
+
+mod contact;
+pub(crate) mod gate;
+mod round;
+pub(crate) mod rounds;
+pub(crate) mod route;
+pub(crate) mod sentinel;
+pub(crate) mod term;
+
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use tokio::sync::Notify;
+
+use self::term::{Confirmations, Primary};
+use crate::error::Failure;
+use crate::redis_node::protocol::address::group::GroupAddress;
+use crate::runtime::clock::Clock;
+use crate::runtime::lock;
+
+/// What a handle knows about one group. Its connections request rounds, and the task in `rounds.rs`
+/// runs them one at a time.
+pub(crate) struct Group {
+    address: Arc<GroupAddress>,
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+    round_requested: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    confirmations: Confirmations,
+    /// Whether a round has been requested and has not finished yet.
+    is_round_due: bool,
+    /// The tasks to wake when a round finishes.
+    waiting: Vec<Waker>,
+}
+
+impl Group {
+    pub(crate) fn new(address: Arc<GroupAddress>, clock: Arc<dyn Clock>) -> Self {
+        Self { address, clock, state: Mutex::default(), round_requested: Notify::new() }
+    }
+
+    /// Returns the primary that a new round confirms.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a round finishes without a majority.
+    async fn confirm(&self) -> Result<Primary, Failure> {
+        let asked = self.clock.now();
+        poll_fn(|cx| self.poll_rounds(cx, |rounds| rounds.since(asked))).await
+    }
+
+    /// Returns the result of `decide`. While there is none, this keeps a round running, and wakes
+    /// the task when that round finishes.
+    fn poll_rounds<T>(
+        &self,
+        cx: &Context<'_>,
+        decide: impl FnOnce(&Confirmations) -> Option<T>,
+    ) -> Poll<T> {
+        let mut state = lock(&self.state);
+        if !state.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+            state.waiting.push(cx.waker().clone());
+        }
+        let decided = decide(&state.confirmations);
+        if decided.is_none() {
+            self.request_round(&mut state);
+        }
+        decided.map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Requests a round if the reply to a request that is sent now might otherwise be held back.
+    pub(crate) fn refresh(&self) {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        if state.confirmations.needs_refresh(now) {
+            self.request_round(&mut state);
+        }
+    }
+
+    fn request_round(&self, state: &mut State) {
+        if !std::mem::replace(&mut state.is_round_due, true) {
+            self.round_requested.notify_one();
+        }
+    }
+
+    async fn round_due(&self) {
+        while !lock(&self.state).is_round_due {
+            self.round_requested.notified().await;
+        }
+    }
+
+    /// Records the outcome of the round that started at `began`.
+    fn finish_round(&self, began: Instant, outcome: Result<Primary, Failure>) {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        state.confirmations.record(began, now, outcome);
+        state.is_round_due = false;
+        drop(state);
+        self.wake_waiting();
+    }
+
+    fn wake_waiting(&self) {
+        let waiting = std::mem::take(&mut lock(&self.state).waiting);
+        waiting.into_iter().for_each(Waker::wake);
+    }
+}

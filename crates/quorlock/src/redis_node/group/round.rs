@@ -1,0 +1,186 @@
+//! Counts the answers of a group's witnesses in one round.
+//!
+//! The hosts in the URL are only *seeds*. Each answer lists all witnesses, and the majority is
+//! taken of every ID that the round's answers list. Answers are counted by the witness's ID, so a
+//! witness with two addresses has one vote.
+//!
+//! A witness's old address may now belong to another group. Once a round has succeeded, an answer
+//! therefore counts only if its ID was listed in that round, or by another answer that counts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::group::term::Primary;
+use crate::redis_node::protocol::address::group::{Endpoint, MAX_WITNESSES};
+
+/// The minimum number of witnesses. With two, the survivor of a crash is not a majority.
+const MIN_WITNESSES: usize = 3;
+/// The maximum length of an ID. Redis and Valkey use 40 characters.
+const MAX_ID_BYTES: usize = 64;
+/// How many different answers an error describes, and how many addresses it lists for each.
+const MAX_SHOWN: usize = 4;
+
+/// The ID of each witness, with the addresses at which it may be reached.
+pub(crate) type Roster = BTreeMap<String, BTreeSet<Endpoint>>;
+
+/// The answer of one witness.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Answer {
+    /// The witness's own ID.
+    pub(crate) id: String,
+    /// All witnesses that it knows, including itself.
+    pub(crate) roster: Roster,
+    /// The number of votes that the group's configuration requires, even if a majority is fewer.
+    pub(crate) quorum: usize,
+    /// The primary, or `None` if the witness cannot identify one.
+    pub(crate) primary: Option<Primary>,
+}
+
+/// Returns `text` if it is a plausible ID, which is safe to store and to show in messages.
+pub(crate) fn read_id(text: &str) -> Option<String> {
+    let is_valid = (1..=MAX_ID_BYTES).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    is_valid.then(|| text.to_owned())
+}
+
+/// One round in progress.
+pub(crate) struct Round<'a> {
+    seeds: &'a [Endpoint],
+    /// The witnesses according to the last successful round. It is empty if there has been none.
+    known: &'a Roster,
+    /// The witnesses that the counted answers list.
+    listed: Roster,
+    quorum: usize,
+    /// The vote of each counted witness, by its ID.
+    votes: BTreeMap<String, Option<Primary>>,
+    /// The answers that do not count unless another answer lists their IDs.
+    strangers: Vec<(Endpoint, Answer)>,
+    /// The ID of the witness at each address that has replied, or the failure.
+    heard: BTreeMap<Endpoint, Result<String, Failure>>,
+}
+
+impl<'a> Round<'a> {
+    pub(crate) fn new(seeds: &'a [Endpoint], known: &'a Roster) -> Self {
+        let (listed, votes, heard) = Default::default();
+        Self { seeds, known, listed, quorum: 0, votes, strangers: Vec::new(), heard }
+    }
+
+    /// Returns the addresses to ask, as far as they are known yet. `at_seeds` has the ID that last
+    /// answered at each seed. Those witnesses need not be asked at their other addresses too.
+    pub(crate) fn addresses(&self, at_seeds: &BTreeMap<Endpoint, String>) -> BTreeSet<Endpoint> {
+        let listed = self.listed.iter().filter(|_| self.listed.len() <= MAX_WITNESSES);
+        let others = self.known.iter().chain(listed);
+        let others = others.filter(|(id, _)| !at_seeds.values().any(|seed| seed == *id));
+        others.flat_map(|(_, endpoints)| endpoints).chain(self.seeds).cloned().collect()
+    }
+
+    pub(crate) fn has_heard(&self, endpoint: &Endpoint) -> bool {
+        self.heard.contains_key(endpoint)
+    }
+
+    /// Records the result of a question that was sent during this round.
+    pub(crate) fn record(&mut self, endpoint: Endpoint, result: Result<Answer, Failure>) {
+        let id = result.as_ref().map(|answer| answer.id.clone()).map_err(Failure::clone);
+        self.heard.insert(endpoint.clone(), id);
+        self.strangers.extend(result.ok().map(|answer| (endpoint, answer)));
+        while let Some(index) = self.strangers.iter().position(|(at, it)| self.counts(at, &it.id)) {
+            let (_, answer) = self.strangers.swap_remove(index);
+            for (id, endpoints) in answer.roster {
+                self.listed.entry(id).or_default().extend(endpoints);
+            }
+            self.quorum = self.quorum.max(answer.quorum);
+            self.votes.insert(answer.id, answer.primary);
+        }
+    }
+
+    fn counts(&self, endpoint: &Endpoint, id: &str) -> bool {
+        self.known.contains_key(id)
+            || self.listed.contains_key(id)
+            || (self.known.is_empty() && self.seeds.contains(endpoint))
+    }
+
+    /// Returns the number of witnesses that must name the same term.
+    fn needed(&self) -> usize {
+        self.quorum.max(self.listed.len() / 2 + 1)
+    }
+
+    /// Returns the primary if enough witnesses have named its term.
+    pub(crate) fn confirmed(&self) -> Option<&Primary> {
+        if !(MIN_WITNESSES..=MAX_WITNESSES).contains(&self.listed.len()) {
+            return None;
+        }
+        let named = || self.votes.values().flatten();
+        named().find(|one| named().filter(|other| other.term == one.term).count() >= self.needed())
+    }
+
+    /// Returns the roster for the next round, or `None` if it is unchanged.
+    ///
+    /// If only strangers answer at the seeds, all witnesses may have been replaced. The next round
+    /// then starts from the seeds, as that of a new handle would.
+    pub(crate) fn into_roster(self) -> Option<Roster> {
+        if self.confirmed().is_some() {
+            return Some(self.listed);
+        }
+        let has_new_seed = self.strangers.iter().any(|(at, _)| self.seeds.contains(at));
+        (self.votes.is_empty() && has_new_seed).then(Roster::new)
+    }
+
+    /// Explains why the round has not confirmed a term. `asked` are the addresses that it has
+    /// asked, `noun` is the plural for the witnesses, and `silence` describes a missing reply.
+    pub(crate) fn failure(&self, asked: &BTreeSet<Endpoint>, noun: &str, silence: &str) -> Failure {
+        let results = || asked.iter().map(|endpoint| self.heard.get(endpoint));
+        let count = self.listed.len();
+        let have_all_answered = results().all(|result| matches!(result, Some(Ok(_))));
+        if count > MAX_WITNESSES || ((1..MIN_WITNESSES).contains(&count) && have_all_answered) {
+            let why = format!(
+                "a group needs {MIN_WITNESSES} to {MAX_WITNESSES} {noun}, but this one has {count}"
+            );
+            return Failure::with_source(NodeErrorKind::Misconfigured, why);
+        }
+        let misconfigured = results()
+            .filter(|result| matches!(result, Some(Err(why)) if why.kind().is_config_problem()));
+        let kind = match misconfigured.count() * 2 > asked.len() {
+            true => NodeErrorKind::Misconfigured,
+            false => NodeErrorKind::Unconfirmed,
+        };
+        let summary = match count {
+            0 => format!("none of its {noun} gave a usable answer"),
+            1..MIN_WITNESSES => format!("at least {MIN_WITNESSES} {noun} must be known"),
+            _ => format!("{} of its {count} {noun} must name the same primary", self.needed()),
+        };
+        Failure::with_source(kind, format!("{summary}: {}", self.describe(asked, silence)))
+    }
+
+    /// Lists what each address has answered, combining equal answers.
+    fn describe(&self, asked: &BTreeSet<Endpoint>, silence: &str) -> String {
+        let mut by_answer: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for endpoint in asked {
+            let answer = match self.heard.get(endpoint) {
+                None => silence.to_owned(),
+                Some(Err(failure)) => failure.reason(),
+                Some(Ok(id)) => match self.votes.get(id) {
+                    None => "belongs to another group".to_owned(),
+                    Some(None) => "cannot identify the primary".to_owned(),
+                    Some(Some(Primary { term, endpoint })) => {
+                        format!("names {endpoint} (ID {:.8}, epoch {})", term.id, term.epoch)
+                    }
+                },
+            };
+            by_answer.entry(answer).or_default().push(endpoint.to_string());
+        }
+        let line = |(answer, at): (String, _)| format!("{}: {answer}", abridged(at, ", "));
+        abridged(by_answer.into_iter().map(line).collect(), "; ")
+    }
+}
+
+/// Joins the first [`MAX_SHOWN`] items, and counts the rest.
+pub(crate) fn abridged(mut items: Vec<String>, separator: &str) -> String {
+    if let hidden @ 1.. = items.len().saturating_sub(MAX_SHOWN) {
+        items.truncate(MAX_SHOWN);
+        items.push(format!("and {hidden} more"));
+    }
+    items.join(separator)
+}
+
+#[cfg(test)]
+mod tests;

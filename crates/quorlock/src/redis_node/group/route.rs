@@ -1,0 +1,80 @@
+//! Resolves a node to the server that one connection attempt should reach.
+
+use std::sync::Arc;
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::NodeCore;
+use crate::redis_node::group::gate::Gate;
+use crate::redis_node::login::{read, run_id, words};
+use crate::redis_node::pipeline::NodePipeline;
+use crate::redis_node::protocol::address::Server;
+use crate::redis_node::protocol::reply::failure;
+use crate::redis_node::transport::{Abort, Wire};
+
+/// The server of an independent node, or the confirmed primary of a group.
+pub(crate) struct Route {
+    pub(crate) server: Server,
+    /// `None` for an independent node.
+    pub(crate) gate: Option<Arc<Gate>>,
+}
+
+impl Route {
+    /// Finds the node's server. For a group, this asks the witnesses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the witnesses do not confirm a primary.
+    pub(crate) async fn resolve(node: &NodeCore) -> Result<Self, Failure> {
+        let Some(group) = &node.group else {
+            return Ok(Self { server: node.address.server.clone(), gate: None });
+        };
+        let primary = group.confirm().await?;
+        let server = group.address.server(&primary.endpoint);
+        Ok(Self { server, gate: Some(Arc::new(Gate::new(Arc::clone(group), primary))) })
+    }
+
+    /// Opens a stream to the server.
+    pub(crate) async fn open(
+        &self,
+        node: &NodeCore,
+        abort: Abort,
+    ) -> Result<Box<dyn Wire>, Failure> {
+        let wire = node.connector.connect(self.server.clone(), abort).await;
+        let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
+        Ok(match &self.gate {
+            Some(gate) => gate.guard(wire),
+            None => wire,
+        })
+    }
+
+    /// Checks that a group's server is the one that the witnesses mean. One address can lead to two
+    /// running servers, for example while a container is being replaced.
+    pub(crate) async fn verify(&self, pipeline: &NodePipeline) -> Result<(), Failure> {
+        let Some(gate) = &self.gate else { return Ok(()) };
+        let reply = pipeline.ask(words(&["INFO", "server"])).await;
+        let id = read::<String>(&reply).and_then(|info| run_id(&info));
+        reply.map_err(failure)?;
+        if id.as_ref() == Some(&gate.primary.term.id) {
+            return Ok(());
+        }
+        let why = format!(
+            "its ID is not the one that the {} name; it has just restarted, or this address leads \
+             to another server",
+            gate.group.address.kind.witnesses()
+        );
+        Err(Failure::with_source(NodeErrorKind::Unconfirmed, why))
+    }
+
+    /// Completes the result of a connection attempt. For a group, the attempt fails if its term has
+    /// ended, and a failure of the server includes the server's address.
+    pub(crate) fn conclude<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
+        let Some(gate) = &self.gate else { return result };
+        if let Some(failure) = gate.closed() {
+            return Err(failure);
+        }
+        result.map_err(|failure| {
+            let details = format!("primary {}: {}", gate.primary.endpoint, failure.reason());
+            failure.with_details(details)
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! The question that a sentinel is asked, and the parser for its answer.
+
+use std::collections::BTreeMap;
+
+use redis::{Cmd, FromRedisValue, Value};
+
+use crate::redis_node::group::round::{Answer, Roster, abridged, read_id};
+use crate::redis_node::group::term::{Primary, Term};
+use crate::redis_node::login::words;
+use crate::redis_node::protocol::address::group::{Endpoint, is_plain_group_name};
+
+/// The fields with which a sentinel describes a server or another sentinel.
+type Fields = BTreeMap<String, String>;
+
+/// Returns the commands that ask a sentinel about the group `name`.
+///
+/// During a failover, `MASTER` still describes the old primary but already has the new epoch, so
+/// the address comes from `GET-MASTER-ADDR-BY-NAME`. The epoch is read first. If a failover falls
+/// between the two commands, the new epoch is then never attributed to the old primary.
+pub(crate) fn question(name: &str) -> Vec<Cmd> {
+    let about_group = ["MASTER", "GET-MASTER-ADDR-BY-NAME", "REPLICAS", "SENTINELS"]
+        .map(|subcommand| words(&["SENTINEL", subcommand, name]));
+    [words(&["SENTINEL", "MYID"])].into_iter().chain(about_group).collect()
+}
+
+/// Parses the replies to [`question`] from the sentinel at `asked`. Returns `None` if they are
+/// malformed.
+pub(crate) fn answer(replies: &[Value], asked: &Endpoint) -> Option<Answer> {
+    let [id, group, address, Value::Array(replicas), Value::Array(others)] = replies else {
+        return None;
+    };
+    let id = read_id(&parse::<String>(id)?)?;
+    let group: Fields = parse(group)?;
+    let (epoch, quorum) =
+        (group.get("config-epoch")?.parse().ok()?, group.get("quorum")?.parse().ok()?);
+    let mut roster = Roster::from([(id.clone(), [asked.clone()].into())]);
+    for other in others {
+        let other: Fields = parse(other)?;
+        // A sentinel whose address was taken over has port 0. It still counts as a witness.
+        roster.entry(read_id(other.get("runid")?)?).or_default().extend(endpoint(&other));
+    }
+    let [host, port] = &parse::<Vec<String>>(address)?[..] else { return None };
+    let address = Endpoint::announced(host, port)?;
+    let replicas: Vec<Fields> = replicas.iter().map(parse).collect::<Option<_>>()?;
+    let mut servers = [&group].into_iter().chain(&replicas);
+    let server = servers.find(|server| endpoint(server).as_ref() == Some(&address));
+    // The `run_id` is empty until the sentinel has reached the server.
+    let run_id = server.and_then(|server| read_id(server.get("runid")?));
+    let primary = run_id.map(|id| Primary { term: Term { id, epoch }, endpoint: address });
+    Some(Answer { id, roster, quorum, primary })
+}
+
+fn parse<T: FromRedisValue>(value: &Value) -> Option<T> {
+    T::from_redis_value_ref(value).ok()
+}
+
+fn endpoint(fields: &Fields) -> Option<Endpoint> {
+    Endpoint::announced(fields.get("ip")?, fields.get("port")?)
+}
+
+/// Returns the names of the groups in the output of `INFO sentinel`.
+pub(crate) fn group_names(info: &str) -> Vec<String> {
+    let names = info.lines().filter_map(|line| line.split_once(":name=")?.1.split(',').next());
+    names.filter(|name| is_plain_group_name(name)).map(str::to_owned).collect()
+}
+
+/// Explains that a sentinel does not monitor the group `name`, given its `INFO sentinel`.
+pub(crate) fn unknown_group(name: &str, info: &str) -> String {
+    let names: Vec<_> = group_names(info).iter().map(|name| format!("`{name}`")).collect();
+    match names.is_empty() {
+        true => format!("it does not monitor a group named `{name}`"),
+        false => format!("it monitors {}, but not `{name}`", abridged(names, ", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn list(text: &str) -> Value {
+        let word = |word: &str| Value::BulkString(word.replace("''", "").into());
+        Value::Array(text.split(' ').map(word).collect())
+    }
+
+    /// Returns the replies of a sentinel that names `address` as the primary.
+    fn replies(address: &str) -> Vec<Value> {
+        vec![
+            Value::BulkString("s1".into()),
+            list("name main ip 10.0.0.1 port 6379 runid old config-epoch 7 quorum 2"),
+            list(address),
+            Value::Array(vec![
+                list("ip 2001:DB8::2 port 6379 runid new"),
+                list("ip Redis-3.example port 6379 runid ''"),
+            ]),
+            Value::Array(vec![list("ip ::1 port 26379 runid s2"), list("ip a port 0 runid s3")]),
+        ]
+    }
+
+    fn read(replies: &[Value]) -> Option<Answer> {
+        answer(replies, &Endpoint { host: "seed".to_owned(), port: 1 })
+    }
+
+    #[test]
+    fn the_run_id_is_that_of_the_server_at_the_named_address() {
+        let named = |address| {
+            let Primary { term, endpoint } = read(&replies(address)).unwrap().primary?;
+            Some(format!("{endpoint} {} {}", term.id, term.epoch))
+        };
+        assert_eq!(named("10.0.0.1 6379").unwrap(), "10.0.0.1:6379 old 7");
+        assert_eq!(named("2001:db8::2 6379").unwrap(), "[2001:db8::2]:6379 new 7");
+        assert_eq!(named("redis-3.example 6379"), None, "the sentinel has not reached it");
+        assert_eq!(named("10.0.0.1 6380"), None);
+    }
+
+    #[test]
+    fn the_roster_has_the_sentinel_itself_and_those_without_an_address() {
+        let Answer { id, roster, quorum, .. } = read(&replies("10.0.0.1 6379")).unwrap();
+        let shown = roster.iter().map(|(id, at)| (&**id, at.first().map(Endpoint::to_string)));
+        let at = |text: &str| Some(text.to_owned());
+        let expected = [("s1", at("seed:1")), ("s2", at("[::1]:26379")), ("s3", None)];
+        assert_eq!((&*id, quorum, shown.collect::<Vec<_>>()), ("s1", 2, expected.into()));
+    }
+
+    #[test]
+    fn a_malformed_reply_is_not_an_answer() {
+        let valid = replies("10.0.0.1 6379");
+        assert_eq!(read(&valid[..4]), None);
+        for (index, reply) in [
+            (0, Value::BulkString("two\nlines".into())),
+            (0, Value::BulkString(vec![b'a'; 65])),
+            (1, list("ip a port 1 config-epoch -1 quorum 2")),
+            (1, list("ip a port 1 config-epoch 1")),
+            (2, Value::Nil),
+            (2, list("a\u{1b}b 6379")),
+            (3, Value::Int(1)),
+            (4, Value::Nil),
+            (4, Value::Array(vec![list("ip a port 1")])),
+        ] {
+            let mut replies = valid.clone();
+            replies[index] = reply;
+            assert_eq!(read(&replies), None, "{:?}", replies[index]);
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Tests that held locks survive planned changes of a real group's primary.
+
+use std::time::Duration;
+
+use quorlock::{Event, Redlock};
+use quorlock_testkit::group::{Failover, Group, GroupBuilder, Member, PREFIX};
+
+use super::real::{builder, ready, start};
+use crate::support::{Events, eventually};
+
+/// A TTL that outlasts a planned failover and the pause, even on a busy machine.
+const TTL: Duration = Duration::from_secs(12);
+
+async fn has_key(server: &Member, name: &str) -> bool {
+    server.query::<bool>(&["EXISTS", &format!("{PREFIX}{name}")]).await.unwrap()
+}
+
+/// Holds a lock while `change` makes another server the primary, and checks that the lock is
+/// renewed there, and that it still excludes another client after the quarantine.
+async fn a_held_lock_survives(group: GroupBuilder, change: impl AsyncFnOnce(&Group, &Redlock)) {
+    let Some(group) = start(group.least_rights()).await else { return };
+    let events = Events::default();
+    let holder = ready(builder(group.url(), TTL).observer(events.clone())).await;
+    let guard = holder.lock("held").fenced().await.unwrap();
+    let old = group.primary().await.unwrap();
+    for replica in group.replicas_of(old).await {
+        let keys = async || replica.query::<Vec<String>>(&["KEYS", "*:held"]).await.unwrap();
+        eventually("the lock is replicated", async || keys().await.len() == 2).await;
+    }
+
+    change(&group, &holder).await;
+    let new = group.successor_of(old).await.unwrap();
+    let other = ready(builder(group.url(), TTL)).await;
+    assert!(other.try_lock("held").await.unwrap().is_none());
+    assert!(guard.is_valid() && has_key(new, "held").await);
+    assert_eq!(events.count(|event| matches!(event, Event::Lost { .. })), 0);
+
+    let token = guard.fencing_token();
+    guard.release().await.unwrap();
+    assert!(other.lock("held").fenced().await.unwrap().fencing_token() > token);
+}
+
+async fn fail_over(group: &Group, _: &Redlock) {
+    group.fail_over(Failover::Planned).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_held_lock_survives_a_planned_sentinel_failover() {
+    a_held_lock_survives(Group::sentinel(), fail_over).await;
+}

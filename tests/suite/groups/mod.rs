@@ -1,0 +1,13 @@
+//! Tests of groups, which are nodes whose primary can change.
+//!
+//! `scripted` provides witnesses that say whatever a test wants, for tests in paused time. `real`
+//! starts real servers. Without one, its tests report that they were skipped.
+
+#![expect(clippy::unwrap_used, reason = "the helpers in this directory are test code too")]
+
+mod failover;
+mod real;
+mod scripted;
+mod setup;
+mod terms;
+mod witnesses;
