@@ -38,11 +38,12 @@ impl Redlock {
     /// - `unix:///path` connects to a Unix socket.
     /// - `redis+sentinel://[user:password@]host[:port][,host...]/group[/db]` uses a primary that at
     ///   least three sentinels monitor. The hosts are sentinels, and their port defaults to 26379.
-    ///   `rediss+sentinel://` uses TLS.
+    /// - `redis+cluster://[user:password@]host[:port][,host...]` uses a cluster of at least three
+    ///   members. The [`prefix`](Builder::prefix) must contain a hash tag.
     ///
-    /// The last form is a *group*, which counts as one node and can be the only one. Locks stay
-    /// exclusive when its primary changes, but it then grants no new locks for
-    /// [`max_ttl`](Builder::max_ttl) plus 1.2 seconds.
+    /// The last two forms are *groups*, and use TLS if the scheme starts with `rediss+`. A group
+    /// counts as one node and can be the only one. Locks stay exclusive when its primary changes,
+    /// but it then grants no new locks for [`max_ttl`](Builder::max_ttl) plus 1.2 seconds.
     ///
     /// A single string can contain several URLs separated by commas, whitespace or newlines, so you
     /// can pass an environment variable directly:
@@ -238,6 +239,9 @@ impl Builder {
     /// For example, with the prefix `lock:`, the lock `invoice:42` is stored under
     /// `lock:invoice:42`. Clients with different prefixes do not exclude each other.
     ///
+    /// If a node is a cluster, the prefix must contain a hash tag, as `{locks}:` does. All keys are
+    /// then in one slot, and braces in lock names have no effect on that.
+    ///
     /// Defaults to no prefix, so that quorlock and other Redlock libraries exclude each other when
     /// they lock the same name. A prefix is rejected if it starts with `quorlock:` or leaves no
     /// room for a name within the key limit of 1,024 bytes.
@@ -308,9 +312,10 @@ impl Builder {
     /// must use the same names. Set them explicitly if different clients reach the nodes at
     /// different addresses.
     ///
-    /// Defaults to `host:port/db` for a server, and `sentinel/GROUP/DB` for a Sentinel group. If a
-    /// group is one of several nodes, its name also includes the hosts in its URL. There must be
-    /// exactly one name per URL, and names must be unique and 1 to 255 bytes long.
+    /// Defaults to `host:port/db` for a server, `sentinel/GROUP/DB` for a Sentinel group, and
+    /// `cluster` for a cluster. If a group is one of several nodes, its name also includes the
+    /// hosts in its URL. There must be exactly one name per URL, and names must be unique and 1 to
+    /// 255 bytes long.
     pub fn node_names<N: Into<String>>(mut self, names: impl IntoIterator<Item = N>) -> Self {
         self.settings.node_names = Some(names.into_iter().map(Into::into).collect());
         self

@@ -1,6 +1,6 @@
 //! Tests that held locks survive planned changes of a real group's primary.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorlock::{Event, Redlock};
 use quorlock_testkit::group::{Failover, Group, GroupBuilder, Member, PREFIX};
@@ -47,4 +47,32 @@ async fn fail_over(group: &Group, _: &Redlock) {
 #[tokio::test]
 async fn a_held_lock_survives_a_planned_sentinel_failover() {
     a_held_lock_survives(Group::sentinel(), fail_over).await;
+}
+
+#[tokio::test]
+async fn a_held_lock_survives_a_planned_cluster_failover() {
+    a_held_lock_survives(Group::cluster(), fail_over).await;
+}
+
+#[tokio::test]
+async fn a_held_lock_survives_a_slot_migration_and_a_release_during_it_arrives_afterwards() {
+    let migrate = async |group: &Group, holder: &Redlock| {
+        let released = holder.lock("released").await.unwrap();
+        let source = group.primary().await.unwrap();
+        let target = group.other_shard(source).await.unwrap();
+        let migration = group.begin_migration(source, target).await.unwrap();
+        migration.move_keys(|key| key.ends_with("released")).await.unwrap();
+
+        let error = holder.try_lock("new").await.unwrap_err();
+        assert!(error.is_worth_retrying() && error.to_string().contains("ASK"), "{error}");
+        let started = Instant::now();
+        drop(released.release().await);
+        let moved = target.query::<Vec<String>>(&["KEYS", "*released"]).await.unwrap();
+        assert_eq!(moved.len(), 1, "the client must not follow the redirection");
+
+        migration.finish().await.unwrap();
+        eventually("the key is gone", async || !has_key(target, "released").await).await;
+        assert!(started.elapsed() < TTL * 2 / 3, "the key has expired instead of being released");
+    };
+    a_held_lock_survives(Group::cluster().replicas(0), migrate).await;
 }

@@ -71,6 +71,11 @@ async fn every_kind_of_lock_works_with_sentinel_and_minimal_permissions() {
     every_kind_of_lock_works(Group::sentinel()).await;
 }
 
+#[tokio::test]
+async fn every_kind_of_lock_works_in_a_cluster_with_minimal_permissions() {
+    every_kind_of_lock_works(Group::cluster()).await;
+}
+
 async fn tls_is_verified(group: GroupBuilder) {
     let directory = tempfile::tempdir().unwrap();
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
@@ -99,6 +104,11 @@ async fn sentinel_works_with_tls_and_host_names() {
     tls_is_verified(Group::sentinel()).await;
 }
 
+#[tokio::test]
+async fn a_cluster_works_with_tls_and_host_names() {
+    tls_is_verified(Group::cluster().replicas(0)).await;
+}
+
 async fn ipv6_works(group: GroupBuilder) {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
         return eprintln!("skipped: this machine has no IPv6 loopback address");
@@ -113,6 +123,39 @@ async fn sentinel_works_with_ipv6() {
 }
 
 #[tokio::test]
+async fn a_cluster_works_with_ipv6() {
+    ipv6_works(Group::cluster().replicas(0)).await;
+}
+
+#[tokio::test]
+async fn a_wrong_url_for_a_cluster_is_answered_with_the_right_one() {
+    let Some(group) = start(Group::cluster().replicas(0)).await else { return };
+    // The first member owns the slot, and the second redirects to it.
+    for (member, db) in [(0, 0), (1, 0), (0, 2)] {
+        let member = group.servers()[member].addr();
+        let message = refusal(builder(format!("redis://{member}/{db}"), SHORT_TTL)).await;
+        assert!(message.contains(&format!("`redis+cluster://{member}`")), "{message}");
+        assert!(message.contains("a hash tag, such as `{locks}:`"), "{message}");
+    }
+}
+
+#[test]
+fn a_cluster_needs_a_prefix_with_a_hash_tag() {
+    let build = |prefix| Redlock::builder(["redis+cluster://a"]).prefix(prefix).build();
+    for (prefix, fixed) in [
+        ("", "{locks}:"),
+        ("app:", "{app}:"),
+        ("a/b", "{a/b}"),
+        ("{}{a}", "{locks}:"),
+        ("{a", "{locks}:"),
+    ] {
+        let message = build(prefix).unwrap_err().to_string();
+        assert!(message.ends_with(&format!("set `prefix` to `{fixed}`")), "{message}");
+        assert!(build(fixed).is_ok());
+    }
+}
+
+#[tokio::test]
 async fn a_wrong_url_for_sentinel_is_answered_with_the_right_one() {
     let Some(group) = start(Group::sentinel()).await else { return };
     let (sentinel, server) = (group.sentinels()[0].addr(), group.servers()[0].addr());
@@ -121,6 +164,7 @@ async fn a_wrong_url_for_sentinel_is_answered_with_the_right_one() {
         (format!("redis://{sentinel}/2"), format!("`redis+sentinel://{sentinel}/{NAME}/2`")),
         (format!("redis+sentinel://{sentinel}/x"), format!("it monitors `{NAME}`, but not `x`")),
         (format!("redis+sentinel://{server}/{NAME}"), "is not a sentinel".to_owned()),
+        (format!("redis+cluster://{server}"), "use `redis://` for a single server".to_owned()),
     ] {
         let message = refusal(builder(url, SHORT_TTL)).await;
         assert!(message.contains(&expected), "{message}");

@@ -12,7 +12,7 @@ use crate::quorum::Nodes;
 use crate::quorum::lock_value::Label;
 use crate::quorum::membership::ExpectedMembership;
 use crate::quorum::node::Node;
-use crate::redis_node::{Address, Checker, Parts, RedisNode, Servers, Sockets};
+use crate::redis_node::{Address, Checker, Parts, RedisNode, Servers, Sockets, hash_tag};
 use crate::redlock::Redlock;
 use crate::runtime::Entropy;
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
@@ -40,6 +40,9 @@ impl Builder {
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
         if addresses.iter().any(Address::is_group) {
             settings.check_for_group()?;
+        }
+        if addresses.iter().any(Address::is_cluster) && hash_tag(&settings.prefix).is_none() {
+            return Err(InvalidInput::NoHashTag { prefix: settings.prefix }.into());
         }
         let connector = connector.unwrap_or_else(|| Arc::new(sockets));
         let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {

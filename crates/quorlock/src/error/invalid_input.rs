@@ -217,6 +217,24 @@ pub enum InvalidInput {
         /// The name of the setting.
         setting: &'static str,
     },
+    /// A node is a cluster, and the [`prefix`](crate::Builder::prefix) has no hash tag.
+    #[error(
+        "a cluster needs a key prefix with a hash tag, which keeps all locks in one slot: set `prefix` to `{}`",
+        with_hash_tag(prefix).escape_debug()
+    )]
+    NoHashTag {
+        /// The prefix that was set, which may be empty.
+        prefix: String,
+    },
+}
+
+/// Returns a prefix that resembles `prefix` and has a hash tag.
+fn with_hash_tag(prefix: &str) -> String {
+    let tag = prefix.trim_end_matches(|char: char| char.is_ascii_punctuation());
+    if tag.is_empty() || prefix.contains(['{', '}']) {
+        return EXAMPLE_PREFIX.to_owned();
+    }
+    format!("{{{tag}}}{}", &prefix[tag.len()..])
 }
 
 impl fmt::Debug for InvalidInput {
@@ -225,6 +243,8 @@ impl fmt::Debug for InvalidInput {
     }
 }
 
+/// The prefix that errors suggest for a cluster.
+pub(crate) const EXAMPLE_PREFIX: &str = "{locks}:";
 /// The maximum number of nodes per handle. A set of nodes is stored as a 64-bit mask.
 pub(crate) const MAX_NODES: usize = 64;
 /// The number of entries that per-node lists store inline before they allocate.

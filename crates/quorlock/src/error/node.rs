@@ -166,7 +166,8 @@ pub enum NodeErrorKind {
     /// The node is a replica, which can lose keys when it synchronizes with its primary. Nothing
     /// was sent.
     Replica,
-    /// The node is a member of a Redis Cluster. Nothing was sent.
+    /// The node is a member of a Redis Cluster, but its URL is not a `redis+cluster://` URL. Nothing
+    /// was sent.
     Cluster,
     /// Another configured URL points to the same server, which would then be counted twice. Nothing
     /// was sent.
@@ -198,8 +199,8 @@ pub enum NodeErrorKind {
     /// The node has extended the key, but does not count toward the quorum for this renewal. Check
     /// the node's clock.
     ClockRanAhead,
-    /// The node is a group, and no majority of its sentinels names the same running primary.
-    /// Nothing was sent.
+    /// The node is a group, and no majority of its sentinels or cluster members names the same
+    /// running primary. Nothing was sent.
     ///
     /// This is normal for a moment during a failover. Otherwise, too many of them are unreachable.
     Unconfirmed,
@@ -228,7 +229,7 @@ impl fmt::Display for NodeErrorKind {
             Self::Quarantined => "in quarantine",
             Self::Forgot => "lost its data during the request",
             Self::Replica => "a replica: each node must be an independent server",
-            Self::Cluster => "part of a cluster: each node must be an independent server",
+            Self::Cluster => "part of a cluster",
             Self::SameServer => {
                 "the same server as another node: each node must be an independent server"
             }

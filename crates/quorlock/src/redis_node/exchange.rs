@@ -164,6 +164,9 @@ impl NodeCore {
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
             session.received += arrived.len() as u64;
+            if session.connection.gate.is_some() {
+                session.reinterpret(arrived);
+            }
         }
         for (sent, outcome) in &mut *arrived {
             match (outcome, sent.release) {
@@ -437,6 +440,15 @@ impl Session {
         let is_full = || self.is_full() && !request.verb.needs_confirmation();
         let refusal = self.check.eligibility.refusal(request.verb, || clock.now());
         refusal.or_else(|| is_full().then(|| NodeErrorKind::Overloaded.into()))
+    }
+
+    /// Applies [`Connection::reinterpret`] to the failures among these replies.
+    fn reinterpret(&self, arrived: &mut [(InFlight, Outcome)]) {
+        for (_, outcome) in arrived {
+            if let Outcome::Reply(Reply::Failed(failure)) = outcome {
+                *failure = self.connection.reinterpret(failure.clone());
+            }
+        }
     }
 
     #[cold]

@@ -45,6 +45,15 @@ impl Connection {
         self.protocol != ProtocolVersion::RESP2
     }
 
+    /// Returns what the server's error means on this connection. For a group, a redirection is a
+    /// temporary failure instead of a sign of a wrong URL.
+    pub(crate) fn reinterpret(&self, failure: Failure) -> Failure {
+        match &self.gate {
+            Some(gate) => gate.reinterpret(failure),
+            None => failure,
+        }
+    }
+
     /// Sets the connection name, unless the server might hang up on that command.
     pub(crate) fn rename(&self, name: &str) {
         if self.handshake != Handshake::Minimal {

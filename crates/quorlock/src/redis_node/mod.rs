@@ -74,6 +74,7 @@ use self::bootstrap::bootstrap;
 use self::eligibility::{Eligibility, Step, count_quarantine_from_server_start, has_kept_its_data};
 use self::exchange::{Identity, Session, Submission};
 use self::group::Group;
+pub(crate) use self::group::cluster::hash_tag;
 use self::group::rounds::with_rounds;
 use self::inquiry::holders;
 use self::listen::listen;
@@ -132,10 +133,14 @@ impl RedisNode {
             Some(checker) => peers::with_max_ttl(&parts.client_name, checker.assertion.max_ttl),
             None => parts.client_name,
         };
+        // The builder rejects a group without a checker.
+        let record = parts.checker.as_ref().map_or("", |checker| &checker.assertion.marker);
         let group = parts.address.group.clone();
+        let group =
+            group.map(|group| Arc::new(Group::new(group, record, Arc::clone(&parts.clock))));
         let core = NodeCore {
             name: parts.name.into(),
-            group: group.map(|group| Arc::new(Group::new(group, Arc::clone(&parts.clock)))),
+            group,
             address: parts.address,
             checker: parts.checker,
             client_name,
@@ -280,7 +285,13 @@ impl Node for RedisNode {
         listing: Listing,
     ) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         let (core, keys) = (Arc::clone(&self.core), keys.to_vec());
-        Box::pin(async move { holders(&core, keys, listing).await })
+        Box::pin(async move {
+            let holders = holders(&core, keys, listing).await;
+            holders.map_err(|failure| match &lock(&core.state).link {
+                Link::Up(session) => session.connection.reinterpret(failure),
+                _ => failure,
+            })
+        })
     }
 
     fn count_quarantine_from_server_start(&self) -> BoxFuture<'static, bool> {

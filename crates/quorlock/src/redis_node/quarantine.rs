@@ -63,6 +63,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::membership::{Durability, Eviction, ExpectedMembership};
 use crate::redis_node::NodeCore;
 use crate::redis_node::eligibility::{CheckReason, Eligibility};
+use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::group::term::{PAUSE, Pause};
 use crate::redis_node::inquiry::OtherClients;
 use crate::redis_node::join_reply::{JoinReply, Start, text};
@@ -74,6 +75,7 @@ use crate::redis_node::protocol::command::{Claim, ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::takeover::{note_takeover, users_of_record};
 use crate::redis_node::tracking::{enable_tracking, track_next};
+use crate::redis_node::wrong_url::cluster_member;
 use crate::runtime::clock::{millis, saturating_add};
 use crate::runtime::lock;
 
@@ -201,7 +203,7 @@ impl Checker {
     ) -> (NodeCheck, bool) {
         loop {
             let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
-            let reply = self.run_script_in_term(connection, findings).await;
+            let reply = self.run_script_in_term(connection, node, findings).await;
             // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
             let (joined, tracking) = match reply {
@@ -269,17 +271,24 @@ impl Checker {
     async fn run_script_in_term(
         &self,
         connection: &Connection,
+        node: &NodeCore,
         findings: &mut Findings,
     ) -> Result<(JoinReply, Tracking), Failure> {
         let claim = findings.claim.as_ref();
-        let Some(gate) = &connection.gate else { return self.run_script(connection, claim).await };
+        let Some(gate) = &connection.gate else {
+            return match self.run_script(connection, claim).await {
+                Ok((joined, _)) if joined.state == "cluster" => Err(cluster_member(&node.address)),
+                Err(why) if Redirection::of(&why).is_some() => Err(cluster_member(&node.address)),
+                result => result,
+            };
+        };
         if !std::mem::take(&mut findings.is_confirmed) {
             gate.confirm().await?;
         }
         match self.run_script(connection, claim).await {
             Ok((joined, _)) if joined.state == "replica" => Err(gate.step_down()),
             Err(failure) if failure.kind() == NodeErrorKind::Replica => Err(gate.step_down()),
-            result => result,
+            result => result.map_err(|failure| gate.reinterpret(failure)),
         }
     }
 
@@ -358,7 +367,6 @@ impl Checker {
         match joined.state.as_str() {
             "joined" => {}
             "replica" => return refused(NodeErrorKind::Replica),
-            "cluster" => return refused(NodeErrorKind::Cluster),
             _ => {
                 let why =
                     self.assertion.mismatch(&joined.record, users.and_then(OtherClients::remedy));

@@ -1,7 +1,8 @@
-//! Shows the URL to use when a `redis://` URL leads to a sentinel.
+//! Shows the URL to use when a `redis://` URL leads to a sentinel or a cluster member.
 
 use redis::{RedisResult, Value};
 
+use crate::error::invalid_input::EXAMPLE_PREFIX;
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::group::sentinel::group_names;
 use crate::redis_node::login::{read, words};
@@ -18,6 +19,9 @@ pub(crate) async fn explain_login(
         return failure;
     }
     let info = pipeline.ask(words(&["INFO", "server"])).await;
+    if address.db() != 0 && has_mode(&info, "cluster") {
+        return cluster_member(address);
+    }
     refuse_sentinel(pipeline, address, &info).await.err().unwrap_or(failure)
 }
 
@@ -38,6 +42,16 @@ pub(crate) async fn refuse_sentinel(
     let url = format!("{}/{name}{db}", address.group_url("sentinel"));
     let why = format!("this server is a Sentinel: use the URL `{url}`{others}");
     Err(Failure::with_source(NodeErrorKind::Misconfigured, why))
+}
+
+/// Returns the failure for a cluster member that was given as an independent server.
+pub(crate) fn cluster_member(address: &Address) -> Failure {
+    let db = if address.db() == 0 { "" } else { ", without a database number," };
+    let why = format!(
+        "use the URL `{}`{db} and a key prefix with a hash tag, such as `{EXAMPLE_PREFIX}`",
+        address.group_url("cluster")
+    );
+    Failure::with_source(NodeErrorKind::Cluster, why)
 }
 
 /// Returns whether `INFO server` reports this `redis_mode`, which Valkey calls `server_mode`.

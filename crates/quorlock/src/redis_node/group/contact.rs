@@ -10,7 +10,7 @@ use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::redis_node::NodeCore;
 use crate::redis_node::group::round::Answer;
-use crate::redis_node::group::{Group, sentinel};
+use crate::redis_node::group::{Group, cluster, sentinel};
 use crate::redis_node::login::{Handshake, closed_without_reply, credentials, log_in, read, words};
 use crate::redis_node::pipeline::{Driver, NodeDriver, NodePipeline};
 use crate::redis_node::protocol::address::group::{Endpoint, GroupKind};
@@ -76,7 +76,15 @@ impl Contact {
         group: &Group,
         endpoint: &Endpoint,
     ) -> Result<Answer, Failure> {
-        let GroupKind::Sentinel { name, login } = &group.address.kind;
+        let GroupKind::Sentinel { name, login } = &group.address.kind else {
+            let result = self.ask(group, endpoint, Some(credentials(node).await?)).await;
+            return result.map_err(|failure| match failure.reason() {
+                reason if reason.contains("cluster support disabled") => {
+                    failure.with_details(format!("{reason} (use `redis://` for a single server)"))
+                }
+                _ => failure,
+            });
+        };
         // Many sentinels have no password, and those need not see the password of the servers.
         let mut result = self.ask(group, endpoint, None).await;
         if result.as_ref().is_err_and(is_denied) {
@@ -116,8 +124,10 @@ impl Contact {
             let Some(login) = &login else { return Ok(()) };
             log_in(&self.pipeline, false, login, Handshake::Minimal).await.map(drop)
         };
-        let GroupKind::Sentinel { name, .. } = &group.address.kind;
-        let question = sentinel::question(name);
+        let question = match &group.address.kind {
+            GroupKind::Sentinel { name, .. } => sentinel::question(name),
+            GroupKind::Cluster => cluster::question(),
+        };
         self.driver.allow_only(MAX_ANSWER_BYTES);
         let (logged_in, replies) =
             drive(&mut self.driver, join(logged_in, self.pipeline.ask_all(&question))).await;
@@ -125,7 +135,11 @@ impl Contact {
         let password = login.as_ref().and_then(RedisConnectionInfo::password).unwrap_or_default();
         let replies: RedisResult<Vec<Value>> = replies.into_iter().collect();
         let replies = replies.map_err(|error| question_failure(error, group, password))?;
-        sentinel::answer(&replies, endpoint).ok_or_else(|| {
+        let answer = match group.address.kind {
+            GroupKind::Sentinel { .. } => sentinel::answer(&replies, endpoint),
+            GroupKind::Cluster => cluster::answer(&replies, endpoint, group.slot),
+        };
+        answer.ok_or_else(|| {
             Failure::with_source(NodeErrorKind::Misconfigured, "its answer is malformed")
         })
     }

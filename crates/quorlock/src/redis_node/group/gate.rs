@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::group::Group;
+use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::group::term::{Primary, Ruling};
 use crate::redis_node::protocol::address::group::Endpoint;
 use crate::redis_node::transport::Wire;
@@ -56,6 +57,16 @@ impl Gate {
         let (endpoint, witnesses) = (&self.primary.endpoint, self.group.address.kind.witnesses());
         let why = format!("its {witnesses} name {endpoint}, which is not the primary anymore");
         self.close(Failure::with_source(NodeErrorKind::Unconfirmed, why))
+    }
+
+    /// Turns a cluster's redirection into a temporary failure. If the slot has moved for good, this
+    /// also closes the connection.
+    pub(crate) fn reinterpret(&self, failure: Failure) -> Failure {
+        let Some(redirection) = Redirection::of(&failure) else { return failure };
+        if redirection == Redirection::Moved {
+            self.step_down();
+        }
+        Failure::with_source(NodeErrorKind::Refused, failure.reason())
     }
 
     /// Makes the next read fail, and returns `why`.

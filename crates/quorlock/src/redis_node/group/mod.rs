@@ -1,9 +1,10 @@
-//! Lets a *group* act as one node. A group is a primary that Sentinel monitors.
+//! Lets a *group* act as one node. A group is a primary that Sentinel monitors, or the member of a
+//! cluster that owns the slot of the handle's key prefix.
 //!
 //! A failover does not stop the old primary, so two servers may be willing to grant the same lock.
-//! The group's *witnesses*, which are all of its sentinels, decide which one counts. Each witness
-//! names a *term*: the ID of the primary and its configuration epoch. The client asks all witnesses
-//! in a *round*, and a term is *confirmed* if more than half of them name it.
+//! The group's *witnesses*, which are all sentinels or all cluster members, decide which one
+//! counts. Each witness names a *term*: the ID of the primary and its configuration epoch. The
+//! client asks all witnesses in a *round*, and a term is *confirmed* if more than half name it.
 //!
 //! # Rules
 //!
@@ -24,8 +25,9 @@
 //! that has restarted with older data, apart from one rule for renewals (`hold/audit.rs`).
 //!
 //! `round.rs` counts the witnesses' answers, `rounds.rs` runs the rounds, and `contact.rs` talks to
-//! one witness. `sentinel.rs` has the question that a witness is asked.
+//! one witness. Only the question differs between `sentinel.rs` and `cluster.rs`.
 
+pub(crate) mod cluster;
 mod contact;
 pub(crate) mod gate;
 mod round;
@@ -51,6 +53,8 @@ use crate::runtime::lock;
 /// runs them one at a time.
 pub(crate) struct Group {
     address: Arc<GroupAddress>,
+    /// The hash slot of the handle's keys, which matters only in a cluster.
+    slot: u16,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     round_requested: Notify,
@@ -66,8 +70,10 @@ struct State {
 }
 
 impl Group {
-    pub(crate) fn new(address: Arc<GroupAddress>, clock: Arc<dyn Clock>) -> Self {
-        Self { address, clock, state: Mutex::default(), round_requested: Notify::new() }
+    /// Creates the group for a handle whose membership record is at the key `record`.
+    pub(crate) fn new(address: Arc<GroupAddress>, record: &str, clock: Arc<dyn Clock>) -> Self {
+        let slot = cluster::slot(record);
+        Self { address, slot, clock, state: Mutex::default(), round_requested: Notify::new() }
     }
 
     /// Returns the primary that a new round confirms.

@@ -8,6 +8,7 @@
 //! therefore counts only if its ID was listed in that round, or by another answer that counts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::group::term::Primary;
@@ -34,6 +35,16 @@ pub(crate) struct Answer {
     pub(crate) quorum: usize,
     /// The primary, or `None` if the witness cannot identify one.
     pub(crate) primary: Option<Primary>,
+    pub(crate) remarks: Remarks,
+}
+
+/// The parts of an answer that only matter for diagnosis.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Remarks {
+    /// How long a sentinel waits before it considers the primary to be down.
+    pub(crate) detection: Option<Duration>,
+    /// Whether a cluster member is moving the keys of the slot to or from another member.
+    pub(crate) is_migrating: bool,
 }
 
 /// Returns `text` if it is a plausible ID, which is safe to store and to show in messages.

@@ -8,6 +8,7 @@ use crate::redis_node::group::gate::Gate;
 use crate::redis_node::login::{read, run_id, words};
 use crate::redis_node::pipeline::NodePipeline;
 use crate::redis_node::protocol::address::Server;
+use crate::redis_node::protocol::address::group::GroupKind;
 use crate::redis_node::protocol::reply::failure;
 use crate::redis_node::transport::{Abort, Wire};
 
@@ -51,8 +52,11 @@ impl Route {
     /// running servers, for example while a container is being replaced.
     pub(crate) async fn verify(&self, pipeline: &NodePipeline) -> Result<(), Failure> {
         let Some(gate) = &self.gate else { return Ok(()) };
-        let reply = pipeline.ask(words(&["INFO", "server"])).await;
-        let id = read::<String>(&reply).and_then(|info| run_id(&info));
+        let is_cluster = matches!(gate.group.address.kind, GroupKind::Cluster);
+        let command = if is_cluster { ["CLUSTER", "MYID"] } else { ["INFO", "server"] };
+        let reply = pipeline.ask(words(&command)).await;
+        let id =
+            read::<String>(&reply).and_then(|it| if is_cluster { Some(it) } else { run_id(&it) });
         reply.map_err(failure)?;
         if id.as_ref() == Some(&gate.primary.term.id) {
             return Ok(());

@@ -1,10 +1,11 @@
 //! The question that a sentinel is asked, and the parser for its answer.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use redis::{Cmd, FromRedisValue, Value};
 
-use crate::redis_node::group::round::{Answer, Roster, abridged, read_id};
+use crate::redis_node::group::round::{Answer, Remarks, Roster, abridged, read_id};
 use crate::redis_node::group::term::{Primary, Term};
 use crate::redis_node::login::words;
 use crate::redis_node::protocol::address::group::{Endpoint, is_plain_group_name};
@@ -47,7 +48,9 @@ pub(crate) fn answer(replies: &[Value], asked: &Endpoint) -> Option<Answer> {
     // The `run_id` is empty until the sentinel has reached the server.
     let run_id = server.and_then(|server| read_id(server.get("runid")?));
     let primary = run_id.map(|id| Primary { term: Term { id, epoch }, endpoint: address });
-    Some(Answer { id, roster, quorum, primary })
+    let detection = group.get("down-after-milliseconds").and_then(|millis| millis.parse().ok());
+    let remarks = Remarks { detection: detection.map(Duration::from_millis), is_migrating: false };
+    Some(Answer { id, roster, quorum, primary, remarks })
 }
 
 fn parse<T: FromRedisValue>(value: &Value) -> Option<T> {

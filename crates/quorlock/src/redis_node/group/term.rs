@@ -23,7 +23,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(1200);
 /// ID of whichever server it reaches.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Term {
-    /// The server's `run_id`.
+    /// The server's `run_id`, or its ID in the cluster.
     pub(crate) id: String,
     /// The configuration epoch, which grows with every failover.
     pub(crate) epoch: u64,

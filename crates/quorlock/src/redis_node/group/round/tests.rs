@@ -21,6 +21,7 @@ fn answer(index: usize, witnesses: Range<usize>, epoch: u64) -> Answer {
         roster: roster(witnesses),
         quorum: 0,
         primary: Some(primary),
+        remarks: Remarks::default(),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Parses the URL of a group, which is a primary that Sentinel monitors.
+//! Parses the URL of a group, which is a cluster or a primary that Sentinel monitors.
 
 use std::fmt;
 use std::net::Ipv6Addr;
@@ -7,19 +7,32 @@ use std::sync::Arc;
 use redis::RedisConnectionInfo;
 
 use crate::redis_node::protocol::address::url::{
-    GroupParameters, NEEDS_TLS_FEATURE, Parameters, SENTINEL_FORM, check_single, read_parts,
-    split_parts,
+    CLUSTER_FORM, GroupParameters, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
+    check_single, read_parts, split_parts,
 };
 use crate::redis_node::protocol::address::{
-    Address, Reason, Server, host_and_port, host_and_port_or, is_same_host,
+    Address, DEFAULT_PORT, Reason, Server, host_and_port, host_and_port_or, is_same_host,
 };
 
 /// The maximum number of witnesses in a group. Every handle connects to each of them.
 pub(crate) const MAX_WITNESSES: usize = 64;
 
-const SENTINEL_PORT: u16 = 26379;
 /// The maximum length of a group's name, which leaves room for the rest of the node's name.
 const MAX_GROUP_NAME_BYTES: usize = 200;
+
+/// The parts of the URL syntax that differ between Sentinel and Cluster.
+struct Syntax {
+    /// The form to show in errors.
+    form: &'static str,
+    default_port: u16,
+    /// Interprets the parameters, and removes anything but the database from the path.
+    read_kind: fn(&mut Parts) -> Result<GroupKind, Reason>,
+}
+
+const SENTINEL: Syntax =
+    Syntax { form: SENTINEL_FORM, default_port: 26379, read_kind: read_sentinel };
+const CLUSTER: Syntax =
+    Syntax { form: CLUSTER_FORM, default_port: DEFAULT_PORT, read_kind: read_cluster };
 
 /// The host and port of a witness or a primary.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,6 +71,7 @@ pub(crate) enum GroupKind {
         /// The login for the sentinels, if it differs from the login for the servers.
         login: Option<RedisConnectionInfo>,
     },
+    Cluster,
 }
 
 impl GroupKind {
@@ -65,12 +79,14 @@ impl GroupKind {
     pub(crate) fn witnesses(&self) -> &'static str {
         match self {
             Self::Sentinel { .. } => "sentinels",
+            Self::Cluster => "cluster members",
         }
     }
 
     fn name(&self) -> Option<&str> {
         match self {
             Self::Sentinel { name, .. } => Some(name),
+            Self::Cluster => None,
         }
     }
 }
@@ -110,6 +126,7 @@ impl GroupAddress {
     pub(crate) fn name(&self, db: i64) -> String {
         let name = match &self.kind {
             GroupKind::Sentinel { name, .. } => format!("sentinel/{name}/{db}"),
+            GroupKind::Cluster => "cluster".to_owned(),
         };
         let seeds: Vec<_> = self.seeds.iter().map(Endpoint::to_string).collect();
         if self.is_alone { name } else { format!("{name}/{}", seeds.join("+")) }
@@ -135,14 +152,15 @@ pub(crate) fn read(text: &str) -> Option<Result<Address, Reason>> {
         _ => return None,
     };
     match system {
-        "sentinel" => Some(read_group(rest, is_tls)),
+        "sentinel" => Some(read_group(rest, is_tls, &SENTINEL)),
+        "cluster" => Some(read_group(rest, is_tls, &CLUSTER)),
         _ => None,
     }
 }
 
 /// Parses `//[user:password@]host[:port][,host...][/path][?parameters]`.
-fn read_group(text: &str, is_tls: bool) -> Result<Address, Reason> {
-    let expected = |what: &str| Reason::from(format!("{what}; expected `{SENTINEL_FORM}`"));
+fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reason> {
+    let expected = |what: &str| Reason::from(format!("{what}; expected `{}`", syntax.form));
     check_single(&text.to_ascii_lowercase())?;
     if is_tls && !cfg!(feature = "tls") {
         return Err(NEEDS_TLS_FEATURE.into());
@@ -153,25 +171,40 @@ fn read_group(text: &str, is_tls: bool) -> Result<Address, Reason> {
         return Err(expected("a fragment (after `#`) is not supported; encode `#` as `%23`"));
     }
     let mut parts = read_parts(login, tail, is_tls)?;
-    let GroupParameters { name, seeds, user, password } =
-        std::mem::take(&mut parts.parameters.group);
-    let seeds = read_seeds(hosts, &seeds, SENTINEL_PORT).map_err(expected)?;
-    let name = match name {
-        Some(name) => name,
-        None => take_name(&mut parts.path).map_err(expected)?,
-    };
-    if !is_group_name(&name) {
-        return Err(expected("the group's name must be 1 to 200 printable ASCII characters"));
-    }
-    let has_login = [&user, &password].into_iter().flatten().any(|given| !given.is_empty());
-    let login =
-        Parameters::with_login(user, password).into_login(&RedisConnectionInfo::default())?;
-    let kind = GroupKind::Sentinel { name, login: has_login.then_some(login) };
+    let seeds = read_seeds(hosts, &parts.parameters.group.seeds, syntax.default_port);
+    let seeds = seeds.map_err(expected)?;
+    let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why))?;
     let tls_server_name = parts.parameters.tls_server_name.take();
     let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
     let first = group.seeds.first().ok_or_else(|| expected("the host is missing"))?;
     let (server, login) = (group.server(first), parts.into_login()?);
     Ok(Address { server, login, group: Some(Arc::new(group)) })
+}
+
+fn read_sentinel(parts: &mut Parts) -> Result<GroupKind, Reason> {
+    let GroupParameters { name, user, password, .. } = std::mem::take(&mut parts.parameters.group);
+    let name = match name {
+        Some(name) => name,
+        None => take_name(&mut parts.path)?,
+    };
+    if !is_group_name(&name) {
+        return Err("the group's name must be 1 to 200 printable ASCII characters".into());
+    }
+    let has_login = [&user, &password].into_iter().flatten().any(|given| !given.is_empty());
+    let login =
+        Parameters::with_login(user, password).into_login(&RedisConnectionInfo::default())?;
+    Ok(GroupKind::Sentinel { name, login: has_login.then_some(login) })
+}
+
+fn read_cluster(parts: &mut Parts) -> Result<GroupKind, Reason> {
+    let GroupParameters { name: None, user: None, password: None, .. } = parts.parameters.group
+    else {
+        return Err("it has a parameter that applies only to Sentinel".into());
+    };
+    if !parts.path.bytes().all(|digit| digit == b'0') || parts.parameters.db.unwrap_or(0) != 0 {
+        return Err("only database 0 can be used in a cluster".into());
+    }
+    Ok(GroupKind::Cluster)
 }
 
 /// Parses the comma-separated `hosts`, and the additional seeds from the URL's parameters.

@@ -141,6 +141,11 @@ impl Address {
         self.group.is_some()
     }
 
+    /// Returns whether the node is a cluster, which is one kind of [group](Self::is_group).
+    pub fn is_cluster(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| matches!(group.kind, GroupKind::Cluster))
+    }
+
     /// Returns whether connections to this node use TLS.
     pub fn has_tls(&self) -> bool {
         matches!(self.server, Server::Tls { .. })
@@ -155,6 +160,7 @@ impl Address {
     pub fn has_password(&self) -> bool {
         let for_sentinels = self.group.as_ref().and_then(|group| match &group.kind {
             GroupKind::Sentinel { login, .. } => login.as_ref(),
+            GroupKind::Cluster => None,
         });
         let logins = [&self.login].into_iter().chain(for_sentinels);
         logins.filter_map(RedisConnectionInfo::password).any(|password| !password.is_empty())

@@ -143,7 +143,7 @@ const REFUSED: &[(&str, &str)] = &[
     ("https://a", "`rediss://`"),
     ("redis+tls://a", "`rediss://`"),
     ("sentinel://a:26379/main", "`redis+sentinel://"),
-    ("redis-cluster://a", "Cluster"),
+    ("cluster://a", "`redis+cluster://"),
     ("/run/redis.sock", "`unix:///path`"),
     ("redis-socket:///run/redis.sock", "`unix:///path`"),
     ("\"redis://a\"", "quotation mark"),

@@ -17,6 +17,7 @@ const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after p
 pub(crate) const NEEDS_TLS_FEATURE: &str = "TLS requires quorlock's `tls` feature";
 pub(crate) const SENTINEL_FORM: &str =
     "redis+sentinel://[USER:PASSWORD@]HOST[:PORT][,HOST...]/GROUP[/DB]";
+pub(crate) const CLUSTER_FORM: &str = "redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST...]";
 
 /// The transport that a URL's scheme selects.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +99,7 @@ impl GroupParameters {
 }
 
 fn group_hint() -> String {
-    format!("for Sentinel, use `{SENTINEL_FORM}`")
+    format!("use `{SENTINEL_FORM}` for Sentinel, or `{CLUSTER_FORM}` for Redis Cluster")
 }
 
 /// Parameters are ignored if their name, in lowercase and without `_` and `-`, contains one of
@@ -168,13 +169,12 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
             "unsupported scheme; use `rediss://` for TLS"
         }
         "file" | "redis-socket" | "redis+socket" | "valkey-socket" => SOCKET,
-        _ if word.contains("cluster") => "Redis Cluster is not supported",
         _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
         _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
         _ if word.contains('=') => "a variable name precedes the scheme; remove it",
         _ if word.starts_with('/') && !word.starts_with("//") => SOCKET,
         _ if word.starts_with(['"', '\'', '`', '“', '‘', '(', '-', '#']) => LEADING_SYMBOL,
-        _ if word.contains("sentinel") => {
+        _ if word.contains("sentinel") || word.contains("cluster") => {
             return format!("unsupported scheme; {}", group_hint()).into();
         }
         _ if has_scheme => {

@@ -69,7 +69,7 @@ if field('run_id') == '' or field('role') == '' then
   return redis.error_reply('UNFIT INFO reports no ' .. missing)
 elseif field('role') ~= 'master' then
   return result('replica', '', 0, '')
-elseif field('cluster_enabled') == '1' then
+elseif field('cluster_enabled') == '1' and not is_group then
   return result('cluster', '', 0, '')
 end
 

@@ -44,10 +44,28 @@ fn the_spellings_of_other_clients_mean_the_same_group() {
 }
 
 #[test]
+fn a_cluster_is_named_after_its_seeds_only_if_there_are_other_nodes() {
+    for url in [
+        "redis+cluster://a,b:7001",
+        "redis-cluster://u:p@b:7001,a/0",
+        "valkey+cluster://a:6379/?node=b:7001",
+        "redis+cluster://a?addr=b:7001&db=0",
+        #[cfg(feature = "tls")]
+        "rediss+cluster://a,b:7001",
+    ] {
+        assert_eq!(names(url), ["cluster"], "{url}");
+        assert_eq!(full_name(url), "cluster/a:6379+b:7001", "{url}");
+    }
+    assert!(parse("redis+cluster://a,b redis+cluster://c").is_ok());
+    let twice = parse("redis+cluster://a,b redis+cluster://b");
+    assert!(matches!(twice, Err(InvalidInput::DuplicateNode { .. })), "{twice:?}");
+}
+
+#[test]
 fn sentinels_have_their_own_login_only_if_the_url_gives_one() {
     let logins = |url: &str| {
         let Address { login: servers, group, .. } = parse(url).unwrap().remove(0);
-        let GroupKind::Sentinel { login, .. } = &group.unwrap().kind;
+        let GroupKind::Sentinel { login, .. } = &group.unwrap().kind else { panic!("{url}") };
         let show = |it: &RedisConnectionInfo| format!("{:?} {:?}", it.username(), it.password());
         (show(&servers), login.as_ref().map(show))
     };
@@ -97,6 +115,11 @@ fn an_invalid_group_url_is_rejected_without_revealing_a_password() {
         ("sentinel://:S3cret@a/g", SENTINEL_FORM),
         ("redis://:S3cret@a?master_name=g", SENTINEL_FORM),
         ("redis://a?sentinel_password=S3cret", SENTINEL_FORM),
+        ("redis+cluster://:S3cret@a/1", "only database 0"),
+        ("redis+cluster://a?db=1", "only database 0"),
+        ("redis+cluster://a/main", CLUSTER_FORM),
+        ("redis+cluster://a?sentinel_password=S3cret", "only to Sentinel"),
+        ("redis://:S3cret@a?addr=b", CLUSTER_FORM),
         (&many, "more than 64 hosts"),
         (&long, "1 to 200"),
     ] {
