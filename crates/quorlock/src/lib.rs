@@ -380,15 +380,18 @@ mod manual {
 #[doc(hidden)]
 pub mod seam {
     pub use crate::error::Failure;
+    pub use crate::error::invalid_input::EXAMPLE_PREFIX;
     pub use crate::error::invalid_input::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
     pub use crate::redis_node::protocol::scripts as text;
-    pub use crate::redis_node::{Abort, Connector, Server, Wire, connections};
+    pub use crate::redis_node::{
+        Abort, Connector, GroupSurvey, Server, Wire, WitnessSurvey, WitnessView, connections,
+    };
     pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
     pub use crate::runtime::clock::{Clock, Spawner};
-    pub use crate::settings::DEFAULT_MAX_TTL;
+    pub use crate::settings::{DEFAULT_MAX_TTL, DEFAULT_TTL};
 
     /// The history of jobs, which the CLI reads and writes.
     pub mod history {
@@ -403,7 +406,7 @@ pub mod seam {
     /// Entry points for fuzzing the parsers of replies, URLs and names.
     pub mod fuzz {
         pub use crate::redis_node::fuzz::{
-            Read, Way, first_answer, keys, nodes, replies, replies_to_readers,
+            Read, Way, first_answer, keys, nodes, replies, replies_to_readers, witness_answers,
         };
     }
 }

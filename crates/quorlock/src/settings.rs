@@ -15,7 +15,7 @@ use crate::resources::{Keys, Resources};
 use crate::retry::Retry;
 
 /// The default for `Builder::ttl`.
-pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(10);
+pub const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// How long `lock` keeps retrying without a quorum if there is no wait timeout.
 pub(crate) const NO_QUORUM_LIMIT: Duration = Duration::from_secs(10);
 

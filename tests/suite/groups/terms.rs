@@ -118,6 +118,11 @@ async fn g1_only_releases_reach_a_new_primary_during_the_pause_and_locks_are_ren
     assert_eq!(renewals(), 0);
     sleep(100 * MS).await;
     assert_eq!(renewals(), 1);
+    let failovers = events.all().into_iter().filter_map(|event| match event {
+        Event::NodeFailedOver { primary, epoch, .. } => Some(format!("{primary} {epoch}")),
+        _ => None,
+    });
+    assert_eq!(failovers.collect::<Vec<_>>(), ["p1:6379 1"]);
     sleep(2 * TTL).await;
     kept.release().await.unwrap();
 }

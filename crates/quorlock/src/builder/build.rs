@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::join_all;
 use uuid::Uuid;
 
 use crate::builder::Builder;
@@ -12,10 +13,13 @@ use crate::quorum::Nodes;
 use crate::quorum::lock_value::Label;
 use crate::quorum::membership::ExpectedMembership;
 use crate::quorum::node::Node;
-use crate::redis_node::{Address, Checker, Parts, RedisNode, Servers, Sockets, hash_tag};
+use crate::redis_node::{
+    Address, Checker, GroupSurvey, Parts, RedisNode, Servers, Sockets, hash_tag,
+};
 use crate::redlock::Redlock;
 use crate::runtime::Entropy;
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
+use crate::settings::Settings;
 
 impl Builder {
     /// Validates the settings and creates the handle.
@@ -28,6 +32,23 @@ impl Builder {
     /// - [`Error::InvalidInput`] if a URL or setting is invalid.
     /// - [`Error::NoRandomness`] if the operating system's random number generator is unavailable.
     pub fn build(self) -> Result<Redlock, Error> {
+        self.build_and_inspect(|_| {})
+    }
+
+    /// Asks the witnesses of every node, and returns `None` for a node that is not a group. This is
+    /// for `quorlock doctor`, and is not part of the stable API.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`build`](Self::build) would.
+    #[doc(hidden)]
+    pub async fn survey_groups(self) -> Result<Vec<Option<GroupSurvey>>, Error> {
+        let mut surveys = Vec::new();
+        self.build_and_inspect(|node| surveys.push(node.survey()))?;
+        Ok(join_all(surveys).await)
+    }
+
+    fn build_and_inspect(self, mut inspect: impl FnMut(&RedisNode)) -> Result<Redlock, Error> {
         self.settings.check()?;
         let label = Label::parse(&self.label)?;
         let sockets = Sockets {
@@ -38,12 +59,7 @@ impl Builder {
         let Self { nodes: addresses, settings, events, credentials, .. } = self;
         let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
-        if addresses.iter().any(Address::is_group) {
-            settings.check_for_group()?;
-        }
-        if addresses.iter().any(Address::is_cluster) && hash_tag(&settings.prefix).is_none() {
-            return Err(InvalidInput::NoHashTag { prefix: settings.prefix }.into());
-        }
+        check_groups(&addresses, &settings)?;
         let connector = connector.unwrap_or_else(|| Arc::new(sockets));
         let entropy = Arc::new(match seed.or_else(|| connector.next_seed()) {
             Some(seed) => Entropy::seeded(seed),
@@ -66,7 +82,7 @@ impl Builder {
                 index,
                 db: address.db(),
             });
-            Box::new(RedisNode::new(Parts {
+            let node = RedisNode::new(Parts {
                 name,
                 address,
                 checker,
@@ -78,7 +94,9 @@ impl Builder {
                 spawner: Arc::clone(&spawner),
                 services: Arc::clone(&services),
                 events: events.clone(),
-            }))
+            });
+            inspect(&node);
+            Box::new(node)
         };
         let own = addresses.into_iter().zip(names).enumerate();
         let list = nodes.unwrap_or_else(|| own.map(connected).collect());
@@ -86,6 +104,17 @@ impl Builder {
         let nodes = Nodes::new(list, clock, spawner, events, coalescer);
         Ok(Redlock::new(Client::new(nodes, settings, entropy, client, label, self.queues)))
     }
+}
+
+/// Checks that the settings suit the groups among the nodes.
+fn check_groups(addresses: &[Address], settings: &Settings) -> Result<(), InvalidInput> {
+    if addresses.iter().any(Address::is_group) {
+        settings.check_for_group()?;
+    }
+    if addresses.iter().any(Address::is_cluster) && hash_tag(&settings.prefix).is_none() {
+        return Err(InvalidInput::NoHashTag { prefix: settings.prefix.clone() });
+    }
+    Ok(())
 }
 
 /// Returns the node names that the caller configured, or derives them from the addresses.

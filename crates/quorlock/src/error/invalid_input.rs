@@ -244,7 +244,7 @@ impl fmt::Debug for InvalidInput {
 }
 
 /// The prefix that errors suggest for a cluster.
-pub(crate) const EXAMPLE_PREFIX: &str = "{locks}:";
+pub const EXAMPLE_PREFIX: &str = "{locks}:";
 /// The maximum number of nodes per handle. A set of nodes is stored as a 64-bit mask.
 pub(crate) const MAX_NODES: usize = 64;
 /// The number of entries that per-node lists store inline before they allocate.

@@ -35,6 +35,7 @@ const NODE_QUARANTINES: &str = "quorlock_node_quarantines_total";
 const NODE_EVICTS: &str = "quorlock_node_evicts";
 const NODE_MAY_EVICT: &str = "quorlock_node_may_evict_total";
 const NODE_DOWNS: &str = "quorlock_node_downs_total";
+const NODE_FAILOVERS: &str = "quorlock_node_failovers_total";
 const NODE_FAILURES: &str = "quorlock_node_failures_total";
 const OWED_RELEASES: &str = "quorlock_owed_releases_total";
 const OLD_CONNECTIONS_LEFT: &str = "quorlock_old_connections_left_total";
@@ -57,6 +58,7 @@ const COUNTERS: &[(&str, &str)] = &[
     (REPAIRS, "Keys of held locks that were missing on the node and were restored."),
     (CLOCK_ANOMALIES, "Keys of held locks that were about to expire too early on the node."),
     (NODE_DOWNS, "Number of times the node went down."),
+    (NODE_FAILOVERS, "Number of times the group got a new primary or configuration epoch."),
     (NODE_QUARANTINES, "Number of times the node entered quarantine."),
     (NODE_MAY_EVICT, "Number of times the node was found to allow eviction of lock keys."),
     (NODE_FAILURES, "Errors from the node in operations that failed, by reason."),
@@ -193,6 +195,7 @@ impl Observer for MetricsObserver {
             Event::HeldAfterClose { .. } => {}
             Event::NodeConnected { node, owed } => node_connected(node, *owed),
             Event::NodeDown { error } => node_down(error),
+            Event::NodeFailedOver { node, .. } => count_for_node(NODE_FAILOVERS, node),
             Event::NodeQuarantined { node, .. } => node_quarantined(node),
             Event::NodeVotes { node } => node_votes(node),
             Event::NodeRefused { error } => node_refused(error),

@@ -245,10 +245,21 @@ pub enum Event {
         /// The name of the node and the reason.
         error: NodeError,
     },
+    /// A node that is a group has a new primary, or its primary has a new configuration epoch. The
+    /// handle has connected to that primary, and a quarantine normally follows.
+    #[non_exhaustive]
+    NodeFailedOver {
+        /// The name of the node.
+        node: Arc<str>,
+        /// The address of the primary, as `host:port`.
+        primary: String,
+        /// The primary's configuration epoch.
+        epoch: u64,
+    },
     /// A node entered quarantine and temporarily refuses new locks.
     ///
-    /// The node is new, or was restarted or flushed, so it may have lost locks that clients still
-    /// hold. It still accepts renewals, repairs and releases.
+    /// The node is new, was restarted or flushed, or has failed over, so it may have lost locks that
+    /// clients still hold. It still accepts renewals, repairs and releases.
     #[non_exhaustive]
     NodeQuarantined {
         /// The name of the node.
@@ -266,7 +277,8 @@ pub enum Event {
     ///
     /// The possible reasons are:
     ///
-    /// - The node is a replica, a cluster member, or the same server as another node.
+    /// - The node is a replica, a cluster member with a `redis://` URL, or the same server as
+    ///   another node.
     /// - Its other clients use a different node list or `max_ttl`.
     /// - The Redis user lacks an ACL permission.
     /// - The node may evict keys, and

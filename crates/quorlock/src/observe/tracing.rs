@@ -15,7 +15,7 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
@@ -80,6 +80,7 @@ impl Observer for TracingObserver {
                 info!(target: "quorlock", %node, owed, "node connected");
             }
             Event::NodeDown { error } => warn!(target: "quorlock", ?error, "node down"),
+            Event::NodeFailedOver { node, primary, epoch } => log_failover(node, primary, *epoch),
             Event::NodeQuarantined { node, ends_in } => {
                 warn!(target: "quorlock", %node, ?ends_in, "node in quarantine");
             }
@@ -119,6 +120,10 @@ fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Durat
     let failed = Some(reset_failures(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
     warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
+}
+
+fn log_failover(node: &str, primary: &str, epoch: u64) {
+    warn!(target: "quorlock", %node, %primary, epoch, "node failed over");
 }
 
 fn log_repair(resources: &Resources, node: &str) {
@@ -285,6 +290,7 @@ mod tests {
         let events = [
             Event::NodeConnected { node: node(), owed: 2 },
             Event::NodeDown { error: error() },
+            Event::NodeFailedOver { node: node(), primary: "p:1".into(), epoch: 7 },
             Event::NodeQuarantined { node: node(), ends_in: Duration::from_secs(1) },
             Event::NodeVotes { node: node() },
             Event::NodeRefused { error: error() },
@@ -296,6 +302,7 @@ mod tests {
         let expected = [
             "INFO quorlock: node connected node=n owed=2",
             "WARN quorlock: node down error=n: the key is gone",
+            "WARN quorlock: node failed over node=n primary=p:1 epoch=7",
             "WARN quorlock: node in quarantine node=n ends_in=1s",
             "INFO quorlock: node grants new locks node=n",
             "WARN quorlock: node is unusable error=n: the key is gone",

@@ -130,6 +130,10 @@ async fn serve(node: &Arc<NodeCore>, unwanted: &mut Unwanted<'_>) -> Ended {
     };
     let Connection { pipeline, gate, .. } = opened.connection.clone();
     let stable = saturating_add(node.clock.now(), STABLE_AFTER);
+    if let Some(gate) = gate.as_ref().filter(|gate| gate.note_connected()) {
+        let (primary, epoch) = (gate.primary.endpoint.to_string(), gate.primary.term.epoch);
+        node.events.emit(|| Event::NodeFailedOver { node: Arc::clone(&node.name), primary, epoch });
+    }
     let (origin, mut driver) = mark_up(node, opened);
     // `FuturesUnordered` polls only the futures that were woken, not all of them on every reply.
     let mut ends = FuturesUnordered::<BoxFuture<'_, Option<NodeErrorKind>>>::new();

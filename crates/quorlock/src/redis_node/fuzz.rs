@@ -1,5 +1,6 @@
 //! Entry points for fuzzing the parsers that handle external input: replies, URLs and lock names.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,7 +13,10 @@ use uuid::Uuid;
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
+use crate::redis_node::group::round::{Roster, Round};
+use crate::redis_node::group::{cluster, sentinel};
 use crate::redis_node::pipeline::decoder::Decoder;
+use crate::redis_node::protocol::address::group::Endpoint;
 use crate::redis_node::protocol::address::parse_addresses;
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply;
@@ -130,6 +134,22 @@ pub fn nodes(text: &str) -> Result<Vec<String>, InvalidInput> {
     Ok(all.iter().map(super::Address::name).collect())
 }
 
+/// Interprets `bytes` as the replies of a sentinel and of a cluster member. For each interpretation
+/// that is valid, returns the message of a round that has only this answer.
+pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
+    let mut stream = Stream { rest: bytes, size: usize::MAX, is_pending: true };
+    let mut decoder = Decoder::new();
+    let replies: Vec<_> = std::iter::from_fn(|| next_reply(&mut decoder, &mut stream)).collect();
+    let (seed, known) = (Endpoint { host: "seed".to_owned(), port: 1 }, Roster::new());
+    let answers = [sentinel::answer(&replies, &seed), cluster::answer(&replies, &seed, 0)];
+    let message = |answer| {
+        let mut round = Round::new(std::slice::from_ref(&seed), &known);
+        round.record(seed.clone(), Ok(answer));
+        round.failure(&round.addresses(&BTreeMap::new()), "witnesses", "no reply").reason()
+    };
+    answers.into_iter().flatten().map(message).collect()
+}
+
 /// Returns the lock keys for the resources in `names`.
 ///
 /// # Errors
@@ -144,10 +164,13 @@ pub fn keys(names: &[&str], prefix: &str) -> Result<Vec<String>, InvalidInput> {
 /// Returns `None` if they do not start with a complete, valid reply.
 pub fn first_answer(bytes: &[u8], size: usize) -> Option<Value> {
     let mut stream = Stream { rest: bytes, size: size.max(1), is_pending: true };
-    let mut decoder = Decoder::new();
+    next_reply(&mut Decoder::new(), &mut stream)
+}
+
+fn next_reply(decoder: &mut Decoder, stream: &mut Stream<'_>) -> Option<Value> {
     loop {
         if let Poll::Ready(parsed) =
-            decoder.poll_next(&mut stream, &mut Context::from_waker(Waker::noop()))
+            decoder.poll_next(stream, &mut Context::from_waker(Waker::noop()))
         {
             return parsed.ok();
         }

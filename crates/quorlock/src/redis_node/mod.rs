@@ -76,6 +76,7 @@ use self::exchange::{Identity, Session, Submission};
 use self::group::Group;
 pub(crate) use self::group::cluster::hash_tag;
 use self::group::rounds::with_rounds;
+pub use self::group::survey::{GroupSurvey, WitnessSurvey, WitnessView};
 use self::inquiry::holders;
 use self::listen::listen;
 pub(crate) use self::login::AskCredentials;
@@ -163,6 +164,12 @@ impl RedisNode {
         };
         let alive = watch::Sender::new(());
         Self { core: Arc::new(core), services: parts.services, alive }
+    }
+
+    /// Asks all witnesses of the node, or returns `None` if it is not a group.
+    pub(crate) fn survey(&self) -> BoxFuture<'static, Option<GroupSurvey>> {
+        let core = Arc::clone(&self.core);
+        Box::pin(async move { Some(group::survey::survey(&core, core.group.as_ref()?).await) })
     }
 
     /// Starts the connection task, unless it is already running.

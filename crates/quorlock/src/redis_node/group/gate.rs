@@ -18,6 +18,7 @@ use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::group::term::{Primary, Ruling};
 use crate::redis_node::protocol::address::group::Endpoint;
 use crate::redis_node::transport::Wire;
+use crate::runtime::lock;
 
 /// Ties one connection to one term.
 pub(crate) struct Gate {
@@ -37,6 +38,14 @@ impl Gate {
     /// Returns `wire` with this gate in front of everything that is read from it.
     pub(super) fn guard(self: &Arc<Self>, wire: Box<dyn Wire>) -> Box<dyn Wire> {
         Box::new(GatedWire { wire, gate: Arc::clone(self), held: None })
+    }
+
+    /// Records that this connection is now the node's connection. Returns whether the previous one
+    /// belonged to another term.
+    pub(crate) fn note_connected(&self) -> bool {
+        let term = &self.primary.term;
+        let previous = lock(&self.group.state).connected_term.replace(term.clone());
+        previous.is_some_and(|previous| previous != *term)
     }
 
     /// Checks with a new round that the connection's term is still the current one.

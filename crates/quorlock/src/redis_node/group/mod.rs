@@ -30,10 +30,11 @@
 pub(crate) mod cluster;
 mod contact;
 pub(crate) mod gate;
-mod round;
+pub(crate) mod round;
 pub(crate) mod rounds;
 pub(crate) mod route;
 pub(crate) mod sentinel;
+pub(crate) mod survey;
 pub(crate) mod term;
 
 use std::future::poll_fn;
@@ -43,7 +44,7 @@ use std::time::Instant;
 
 use tokio::sync::Notify;
 
-use self::term::{Confirmations, Primary};
+use self::term::{Confirmations, Primary, Term};
 use crate::error::Failure;
 use crate::redis_node::protocol::address::group::GroupAddress;
 use crate::runtime::clock::Clock;
@@ -65,6 +66,8 @@ struct State {
     confirmations: Confirmations,
     /// Whether a round has been requested and has not finished yet.
     is_round_due: bool,
+    /// The term of the most recent connection that completed its handshake.
+    connected_term: Option<Term>,
     /// The tasks to wake when a round finishes.
     waiting: Vec<Waker>,
 }

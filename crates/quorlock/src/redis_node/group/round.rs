@@ -85,6 +85,10 @@ impl<'a> Round<'a> {
         others.flat_map(|(_, endpoints)| endpoints).chain(self.seeds).cloned().collect()
     }
 
+    pub(crate) fn listed(&self) -> &Roster {
+        &self.listed
+    }
+
     pub(crate) fn has_heard(&self, endpoint: &Endpoint) -> bool {
         self.heard.contains_key(endpoint)
     }
@@ -111,7 +115,7 @@ impl<'a> Round<'a> {
     }
 
     /// Returns the number of witnesses that must name the same term.
-    fn needed(&self) -> usize {
+    pub(crate) fn needed(&self) -> usize {
         self.quorum.max(self.listed.len() / 2 + 1)
     }
 

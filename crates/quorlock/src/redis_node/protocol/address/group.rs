@@ -124,12 +124,17 @@ impl GroupAddress {
     /// name includes the seeds, because two groups can have the same name (H4, different node
     /// lists).
     pub(crate) fn name(&self, db: i64) -> String {
-        let name = match &self.kind {
-            GroupKind::Sentinel { name, .. } => format!("sentinel/{name}/{db}"),
-            GroupKind::Cluster => "cluster".to_owned(),
-        };
+        let name = self.short_name(db);
         let seeds: Vec<_> = self.seeds.iter().map(Endpoint::to_string).collect();
         if self.is_alone { name } else { format!("{name}/{}", seeds.join("+")) }
+    }
+
+    /// Returns the node's name without the seeds.
+    pub(crate) fn short_name(&self, db: i64) -> String {
+        match &self.kind {
+            GroupKind::Sentinel { name, .. } => format!("sentinel/{name}/{db}"),
+            GroupKind::Cluster => "cluster".to_owned(),
+        }
     }
 
     /// Returns whether both addresses certainly mean the same group.

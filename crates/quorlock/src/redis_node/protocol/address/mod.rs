@@ -156,14 +156,28 @@ impl Address {
         self.login.username()
     }
 
-    /// Returns whether the URL contains a non-empty password.
+    /// Returns whether the URL contains a non-empty password for the node's servers, as opposed to
+    /// one for its sentinels.
+    pub fn has_server_password(&self) -> bool {
+        self.login.password().is_some_and(|password| !password.is_empty())
+    }
+
+    /// Returns a name for each host in the URL. Unlike the node's name, these distinguish groups on
+    /// different hosts. This is for the `quorlock` CLI, and is not part of the stable API.
+    #[doc(hidden)]
+    pub fn locations(&self) -> Vec<String> {
+        let Some(group) = &self.group else { return vec![self.name()] };
+        group.seeds.iter().map(|seed| format!("{}/{seed}", group.short_name(self.db()))).collect()
+    }
+
+    /// Returns whether the URL contains any non-empty password.
     pub fn has_password(&self) -> bool {
         let for_sentinels = self.group.as_ref().and_then(|group| match &group.kind {
             GroupKind::Sentinel { login, .. } => login.as_ref(),
             GroupKind::Cluster => None,
         });
-        let logins = [&self.login].into_iter().chain(for_sentinels);
-        logins.filter_map(RedisConnectionInfo::password).any(|password| !password.is_empty())
+        let for_sentinels = for_sentinels.and_then(RedisConnectionInfo::password);
+        self.has_server_password() || for_sentinels.is_some_and(|password| !password.is_empty())
     }
 
     /// Returns the node's name, which is `host:port/db` for an independent server.
@@ -175,8 +189,9 @@ impl Address {
     }
 
     /// Returns the start of a URL that uses this server as a seed. `system` is the second half of
-    /// the scheme. Credentials are shown as placeholders.
-    pub(crate) fn group_url(&self, system: &str) -> String {
+    /// the scheme. Credentials are shown as placeholders. This is not part of the stable API.
+    #[doc(hidden)]
+    pub fn group_url(&self, system: &str) -> String {
         let scheme = if self.has_tls() { "rediss" } else { "redis" };
         let login = match (self.user(), self.has_password()) {
             (Some(_), _) => "USER:PASSWORD@",
