@@ -82,6 +82,9 @@ const URLS: &[&str] = &[
     "http://u:S3CRET@a",
     "host:6379",
     "",
+    "redis+sentinel://u:S3CRET@a,b:26380,[::1]/main/2?sentinel_password=S3CRET",
+    "rediss-sentinel://a/0?sentinelServiceName=main&node=b:1&sentinelPassword=S3CRET",
+    "redis+cluster://:S3CRET@a:7001,b:7002?addr=c,redis+sentinel://a/main",
     // Passwords with characters that would normally terminate a host or a URL.
     "redis://u:57#S3CRET@a",
     "redis://S3CRET/3?x@a",
@@ -111,6 +114,7 @@ const NESTING_PREFIXES: &[&str] =
 
 pub(super) fn replies() -> Vec<Vec<u8>> {
     let mut all = owned(REPLIES);
+    all.extend(witness_answers());
     for nest in NESTING_PREFIXES {
         all.push(format!("{}:1\r\n", nest.repeat(DEEP)).into_bytes());
         // The maximum depth that the `redis` crate accepts.
@@ -123,6 +127,28 @@ pub(super) fn replies() -> Vec<Vec<u8>> {
     all.push(format!("-ERR {}\r\n", "x".repeat(65_536)).into_bytes());
     all.push(format!("$65536\r\n{}\r\n", "x".repeat(65_536)).into_bytes());
     all
+}
+
+/// Returns the answers of a sentinel and of a cluster member.
+fn witness_answers() -> [Vec<u8>; 2] {
+    let bulk = |text: &str| format!("${}\r\n{text}\r\n", text.len());
+    // Simple strings have no length, so most mutations leave them valid.
+    let list =
+        |text: &str| format!("*{}\r\n+{}\r\n", text.split(' ').count(), text.replace(' ', "\r\n+"));
+    let sentinel = format!(
+        "+s1\r\n{}{}*1\r\n{}*2\r\n{}{}",
+        list("ip 10.0.0.1 port 6379 runid a1 config-epoch 7 quorum 2"),
+        list("::1 6380"),
+        list("ip ::1 port 6380 runid b2"),
+        list("ip host.example port 26379 runid s2"),
+        list("ip 10.0.0.3 port 0 runid s3"),
+    );
+    let cluster = bulk(
+        "a1 :6379@16379 myself,master - 0 0 1 connected 0-99 200 [0->-b2]\n\
+         b2 ::1:6380@16380,host.example master - 0 5 7 connected 100-199\n\
+         c3 10.0.0.3:6379@16379, slave b2 0 5 7 connected\n",
+    );
+    [sentinel, cluster].map(String::into_bytes)
 }
 
 pub(super) fn urls() -> Vec<Vec<u8>> {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-use quorlock::seam::fuzz::{keys, nodes};
+use quorlock::seam::fuzz::{keys, nodes, witness_answers};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -19,13 +19,16 @@ const MAX_KEY_BYTES: usize = 1024;
 const MAX_NAMES: usize = 64;
 const RESERVED_PREFIX: &str = "quorlock:";
 
+/// The longest acceptable error about witnesses. It has room for a few host names of maximum length.
+const MAX_MESSAGE_BYTES: usize = 2048;
+
 /// The password used by the URLs in the corpus.
 const SECRET: &str = "S3CRET";
 
 /// A part of the library that can be fuzzed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The parser for replies from a node.
+    /// The parsers for replies from a node, a sentinel or a cluster member.
     Reply,
     /// The parser for node URLs.
     Url,
@@ -44,7 +47,7 @@ impl Target {
     /// Returns a description of the problem if the library handles the input incorrectly.
     pub fn check(self, input: &[u8]) -> Result<(), String> {
         match self {
-            Self::Reply => reply::check(input),
+            Self::Reply => reply::check(input).and_then(|()| check_witness(input)),
             Self::Url => check_urls(&String::from_utf8_lossy(input)),
             Self::Names => check_names(&String::from_utf8_lossy(input)),
         }
@@ -116,6 +119,14 @@ fn check_names(text: &str) -> Result<(), String> {
     }
 }
 
+/// Checks that nothing a witness says can make an error long, or add control characters to it.
+fn check_witness(input: &[u8]) -> Result<(), String> {
+    let is_unsafe =
+        |text: &String| text.len() > MAX_MESSAGE_BYTES || text.contains(char::is_control);
+    let unsafe_message = witness_answers(input).into_iter().find(is_unsafe);
+    unsafe_message.map_or(Ok(()), |message| Err(format!("unsafe message: {message:?}")))
+}
+
 /// Checks that errors are a single line, that no error or node name reveals the password, and that
 /// parsing a node's name as a URL yields the same name.
 fn check_urls(text: &str) -> Result<(), String> {
@@ -142,8 +153,11 @@ fn check_urls(text: &str) -> Result<(), String> {
     if is_secret_outside_addresses(text) {
         check_no_secret(&names.join(","))?;
     }
-    // A Unix socket is named after its path, which does not parse as a `redis://` URL.
-    for name in names.iter().filter(|name| !name.starts_with('/')) {
+    // The names of Unix sockets and groups do not parse as `redis://` URLs.
+    let is_server = |name: &&String| {
+        !["", "sentinel", "cluster"].contains(&name.split('/').next().unwrap_or_default())
+    };
+    for name in names.iter().filter(is_server) {
         let again = nodes(&format!("redis://{name}"));
         if again.as_ref() != Ok(&vec![name.clone()]) {
             return Err(format!("node name {name:?} does not round-trip: got {again:?}"));
@@ -162,14 +176,22 @@ fn check_no_secret(message: &str) -> Result<(), String> {
 }
 
 /// Returns `true` if the password is not part of any host name or socket path. It may appear before
-/// a host's `@` or after a `?`. Each URL in `text` is checked separately.
+/// a host's `@` or after a `?`, except in a parameter that names a group or its hosts. Each URL in
+/// `text` is checked separately.
 fn is_secret_outside_addresses(text: &str) -> bool {
     let text = text.to_ascii_uppercase();
     let mut is_socket = false;
     text.split(":/").all(|url| {
         let address = if is_socket { url } else { url.rsplit('@').next().unwrap_or_default() };
         is_socket = url.ends_with("UNIX");
-        !address.split(['?', '#']).next().unwrap_or_default().contains(SECRET)
+        let (before_query, query) = address.split_once(['?', '#']).unwrap_or((address, ""));
+        let is_address = |name: &str| {
+            let name = name.replace(['_', '-'], "");
+            ["MASTER", "SERVICENAME", "NODE", "ADDR"].iter().any(|part| name.contains(part))
+        };
+        let mut parameters = query.split('&').filter_map(|parameter| parameter.split_once('='));
+        !before_query.contains(SECRET)
+            && !parameters.any(|(name, value)| is_address(name) && value.contains(SECRET))
     })
 }
 
@@ -187,6 +209,12 @@ mod tests {
                 assert_eq!(target.check(&input), Ok(()), "{target} {number}");
             }
         }
+    }
+
+    #[test]
+    fn the_corpus_has_a_valid_answer_from_each_kind_of_witness() {
+        let corpus = Target::Reply.corpus();
+        assert_eq!(corpus.iter().flat_map(|input| witness_answers(input)).count(), 2);
     }
 
     #[test]
