@@ -33,7 +33,9 @@ use crate::failure::{finish, report_usage};
 /// Run commands under a distributed lock on Redis or Valkey
 ///
 /// quorlock works like flock, but across hosts. A client holds a lock once it has acquired it on a
-/// majority (a quorum) of independent Redis or Valkey servers, called nodes.
+/// majority (a quorum) of independent Redis or Valkey servers, called nodes. A Sentinel group
+/// (redis+sentinel://HOST,HOST,HOST/GROUP) or a Redis Cluster (redis+cluster://HOST,HOST,HOST) can
+/// also be a node.
 #[derive(Parser)]
 #[command(name = "quorlock", version = env!("QUORLOCK_VERSION"), arg_required_else_help = true)]
 #[command(after_help = help::SHORT_FOOTER)]

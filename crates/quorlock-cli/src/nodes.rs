@@ -137,7 +137,7 @@ async fn wait_reason(redlock: &Redlock, names: &[String]) -> Option<String> {
         let is_only_quarantine =
             nodes.iter().all(|(_, status)| matches!(status, NodeStatus::Quarantined { .. }));
         let summary = if is_only_quarantine {
-            "a quarantine is normal after a server is started or flushed"
+            "a quarantine is normal after a server is started, flushed or promoted"
         } else {
             "too few nodes are ready to grant locks"
         };

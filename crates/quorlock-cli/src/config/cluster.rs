@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorlock::seam::DEFAULT_TTL;
 use quorlock::tools::{Address, parse_addresses};
 use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
@@ -118,6 +119,10 @@ impl Cluster {
         SETTINGS.into_iter().filter_map(|(name, _)| source(name)).collect()
     }
 
+    pub(crate) fn ttl(&self) -> Duration {
+        self.ttl.unwrap_or(DEFAULT_TTL)
+    }
+
     /// Returns the Redis key of the lock `name`.
     pub(crate) fn key(&self, name: &str) -> String {
         format!("{}{name}", self.prefix.as_deref().unwrap_or_default())
@@ -131,7 +136,7 @@ impl Cluster {
             Access {
                 user: user.filter(|user| !user.is_empty()).unwrap_or("default").to_owned(),
                 // A user without a password logs in with an empty one.
-                has_password: user.is_some() || address.has_password(),
+                has_password: user.is_some() || address.has_server_password(),
                 address,
             }
         };
@@ -210,7 +215,10 @@ fn source_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
         InvalidInput::ZeroLimit { .. } => &["time_limit"],
         InvalidInput::DriftFactor { .. } => &["drift_factor"],
         InvalidInput::Label { .. } => &["label"],
-        InvalidInput::KeyTooLong { .. } | InvalidInput::ReservedPrefix { .. } => &["prefix"],
+        InvalidInput::KeyTooLong { .. }
+        | InvalidInput::ReservedPrefix { .. }
+        | InvalidInput::NoHashTag { .. } => &["prefix"],
+        InvalidInput::NotForGroups { .. } => &["durable_nodes"],
         // If only one of these is set, it may conflict with the other's default.
         _ => &["ttl", "max_ttl"],
     };
@@ -294,7 +302,7 @@ impl Login {
         if let Some((second, _)) = given.next() {
             return Err(format!("{}: `{second}` is also set; remove one", source(name)));
         }
-        if nodes.iter().any(Address::has_password) {
+        if nodes.iter().any(Address::has_server_password) {
             let source = source(name);
             return Err(format!("{source}: a node's URL also contains a password; remove one"));
         }

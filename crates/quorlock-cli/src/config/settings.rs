@@ -350,7 +350,8 @@ impl RawSetting {
 /// is invalid. That error is reported later, if the list is used.
 fn node_set(nodes: &RawSetting) -> BTreeSet<String> {
     let nodes = parse_addresses(&nodes.values).unwrap_or_default().into_iter();
-    let names = nodes.map(|address| address.to_string().to_lowercase());
+    // Two groups can have the same name, so compare their hosts.
+    let names = nodes.flat_map(|address| address.locations()).map(|name| name.to_lowercase());
     names.map(|name| name.replace("localhost:", "127.0.0.1:")).collect()
 }
 

@@ -305,3 +305,26 @@ fn removing_credentials_leaves_the_rest_of_the_urls_unchanged() {
         assert_eq!(settings::without_logins(urls).as_deref(), expected);
     }
 }
+
+#[test]
+fn the_hosts_of_a_group_are_one_node_and_only_they_get_its_password() {
+    let file = "nodes = 'redis+sentinel://a,b,c/g?sentinel_password=s'\npassword = 'p'";
+    let has_login = |url: &str| {
+        let host = Host::new().with_default_file(file);
+        let cluster = host.resolve(&nodes(&[url])).unwrap();
+        assert_eq!(cluster.access().len(), 1);
+        data(&cluster).contains_key("login")
+    };
+    assert!(Host::new().with_default_file(file).read().contains_key("login"));
+    assert!(has_login("redis+sentinel://c,a/g"));
+    assert!(!has_login("redis+sentinel://x,y,z/g"), "another group with the same name");
+    let error = Host::new().error(&nodes(&["redis+sentinel://a/g?sentinel_password=s"]));
+    assert!(error.starts_with("--nodes must not contain a password"), "{error}");
+}
+
+#[test]
+fn a_cluster_without_a_hash_tag_is_shown_the_prefix_to_use() {
+    let host = Host::new().with("QUORLOCK_PREFIX", "cron:");
+    let error = host.error(&nodes(&["redis+cluster://a,b"]));
+    assert!(error.starts_with("QUORLOCK_PREFIX: ") && error.ends_with("`{cron}:`"), "{error}");
+}

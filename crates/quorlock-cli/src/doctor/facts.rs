@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join};
+use quorlock::seam::GroupSurvey;
 use quorlock::seam::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
@@ -24,6 +25,7 @@ pub(crate) struct Facts {
     pub(crate) has_durable_nodes: bool,
     /// How long an acquisition waits for the nodes to reply.
     pub(crate) request_timeout: Duration,
+    pub(crate) ttl: Duration,
 }
 
 impl Facts {
@@ -49,6 +51,8 @@ pub(crate) struct Node {
     pub(crate) status: Status,
     /// The server's details, or `None` if the server could not be queried.
     pub(crate) server: Option<Server>,
+    /// The answers of the sentinels or cluster members, if the node is a group.
+    pub(crate) survey: Option<GroupSurvey>,
 }
 
 impl Node {
@@ -191,8 +195,14 @@ const MAX_ROUND_TRIPS: usize = 5;
 const MAX_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// The settings that must be read with `CONFIG GET`, because `INFO` does not report them.
-const SETTINGS: [&str; 5] =
-    ["timeout", "save", "appendonly", "appendfsync", "no-appendfsync-on-rewrite"];
+const SETTINGS: [&str; 6] = [
+    "timeout",
+    "save",
+    "appendonly",
+    "appendfsync",
+    "no-appendfsync-on-rewrite",
+    "cluster-node-timeout",
+];
 
 /// Connects to the nodes and queries each server.
 ///
@@ -201,15 +211,16 @@ const SETTINGS: [&str; 5] =
 /// Fails only if the handle is unusable. An unresponsive node is recorded in the result instead.
 pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Facts, Failure> {
     let prefix = cluster.key("");
-    let statuses = redlock.connect().await?;
+    let (statuses, surveys) =
+        try_join(redlock.connect(), cluster.builder().survey_groups()).await?;
     let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let probe = |node| Probe { redlock, node, record: &record };
     let probes = statuses
         .iter()
         .map(|(node, _)| timeout(PROBE_TIMEOUT, probe_with_keys(probe(node), &prefix)));
     let servers = join_all(probes).await;
-    let nodes = statuses.iter().zip(cluster.access()).zip(servers);
-    let nodes = nodes.map(|(((name, node_status), access), server)| {
+    let nodes = statuses.iter().zip(cluster.access()).zip(servers).zip(surveys);
+    let nodes = nodes.map(|((((name, node_status), access), server), survey)| {
         // A node may have stopped responding since it was connected.
         let unreachable = |message| Status::Unusable { kind: NodeErrorKind::NoAnswer, message };
         let (status, server) = match (Status::from(node_status), server) {
@@ -220,7 +231,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
             (_, Ok(Err(error))) => (unreachable(without_node(&error)), None),
             (_, Err(_)) => (unreachable(format!("no reply within {PROBE_TIMEOUT:?}")), None),
         };
-        Node { name: name.clone(), access, status, server }
+        Node { name: name.clone(), access, status, server, survey }
     });
     let mut nodes: Vec<_> = nodes.collect();
     let can_bootstrap = redlock.can_bootstrap().await;
@@ -239,6 +250,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         prefix,
         has_durable_nodes: cluster.has_durable_nodes,
         request_timeout: redlock.time_limit(),
+        ttl: cluster.ttl(),
     })
 }
 

@@ -249,6 +249,7 @@ fn node(node: &Node) -> Value {
     json!({
         "node": node.name,
         "grants": node.grants(),
+        "primary": node.survey.as_ref().and_then(|survey| survey.primary.as_ref()),
         "quarantine_s": node.status.quarantine_secs(),
         "version": server.and_then(|server| server.info.get("redis_version")),
         "latency_ms": measured.map(|server| millis(server.latency.as_secs_f64())),
@@ -278,6 +279,7 @@ mod tests {
             },
             status: Status::Grants,
             server: Some(Server::default()),
+            survey: None,
         };
         let mut nodes = ["a", "b", "c"].map(node);
         for node in &mut nodes[..2] {
@@ -292,6 +294,7 @@ mod tests {
             prefix,
             has_durable_nodes: false,
             request_timeout,
+            ttl: Duration::from_secs(10),
         };
         report(&facts, &evaluate(&facts), false)
     }

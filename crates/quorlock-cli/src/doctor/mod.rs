@@ -2,6 +2,7 @@
 
 mod facts;
 mod findings;
+mod groups;
 mod refusals;
 mod rules;
 mod usage;
@@ -20,7 +21,8 @@ use crate::nodes::with_handle;
 ///
 /// Inspects the configuration, state and clock of every server, using the same credentials as the
 /// clients. It does not acquire any locks. Like any client, it stores the node list on servers that
-/// do not have one yet.
+/// do not have one yet. For a Sentinel group or a cluster, it also compares the answers of all
+/// sentinels or cluster members.
 ///
 /// Some fixes are safe only on a server that is dedicated to locks, and the report marks them as
 /// such. If a server holds other data, is a replica or belongs to a cluster, the report suggests an

@@ -8,10 +8,12 @@
 use std::net::IpAddr;
 
 use quorlock::NodeErrorKind;
+use quorlock::seam::EXAMPLE_PREFIX;
 use quorlock::tools::{Address, MEMBERSHIP_KEY_PREFIX, key_patterns};
 
 use crate::doctor::facts::{Facts, Node, Server, Status, is_key_denied};
 use crate::doctor::findings::{Problem, Severity};
+use crate::doctor::groups::unconfirmed;
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
 use crate::failure::is_denied;
 
@@ -20,17 +22,23 @@ pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> 
     if let Some(left) = node.status.quarantine_secs() {
         return Some(quarantined(facts).with_detail(format!("for another {left}s")));
     }
+    let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
+    let is_stray_member = !node.access.address.is_group()
+        && node.server.as_ref().is_some_and(Server::is_cluster_member);
     let problem = match &node.status {
+        Status::Unusable { kind, message }
+            if has_no_primary || *kind == NodeErrorKind::Unconfirmed =>
+        {
+            unconfirmed(message)
+        }
         // A cluster member may also be refused as a replica, or redirect the node check to another
         // member. Report it as a cluster member in either case.
-        Status::Unusable { .. } if node.server.as_ref().is_some_and(Server::is_cluster_member) => {
-            cluster()
-        }
+        Status::Unusable { .. } if is_stray_member => cluster(node),
         Status::Grants | Status::Quarantined { .. } => {
             from_message(node.write_error()?, node, facts)
         }
         Status::Unusable { kind: NodeErrorKind::Replica, .. } => replica(node),
-        Status::Unusable { kind: NodeErrorKind::Cluster, .. } => cluster(),
+        Status::Unusable { kind: NodeErrorKind::Cluster, .. } => cluster(node),
         Status::Unusable { kind: NodeErrorKind::SameServer, .. } => same_server(node, facts),
         Status::Unusable { kind: NodeErrorKind::ConfigMismatch, message } => {
             mismatch(message, facts)
@@ -65,7 +73,7 @@ fn quarantined(facts: &Facts) -> Problem {
     let what = "is in quarantine";
     let why = "The node does not grant new locks yet, because it may have forgotten locks that are \
                still held. This happens if the server is new, has restarted, has lost its data or \
-               was a replica. It also happens after a change of `max_ttl`.";
+               has taken over in a failover. It also happens after a change of `max_ttl`.";
     Problem::new("quarantine", severity, what, why, fix)
 }
 
@@ -81,12 +89,17 @@ fn replica(node: &Node) -> Problem {
     problem("replica", "is a replica", why, REPLACE_NODE).with_detail(detail)
 }
 
-const REPLACE_NODE: &str = "replace this node with an independent server (docs/maintenance.md)";
+const REPLACE_NODE: &str = "use an independent server, or the URL of the Sentinel group\n\
+                            (docs/deployment.md)";
 
-fn cluster() -> Problem {
-    let why = "A cluster failover can lose locks. Do not reconfigure this server, because the \
-               cluster depends on it.";
-    problem("cluster", "is part of a cluster", why, REPLACE_NODE)
+fn cluster(node: &Node) -> Problem {
+    let why = "A `redis://` URL would not notice a failover. Do not reconfigure this server, \
+               because the cluster depends on it.";
+    let fix = format!(
+        "use the URL `{}`\nand a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`",
+        node.access.address.group_url("cluster")
+    );
+    Problem::new("cluster", Severity::Error, "is part of a cluster", why, fix)
 }
 
 fn same_server(node: &Node, facts: &Facts) -> Problem {
@@ -188,6 +201,11 @@ const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md
 fn from_message(message: &str, node: &Node, facts: &Facts) -> Problem {
     if let Some(problem) = access_denied(message, node, facts) {
         return problem;
+    }
+    if let Some((_, advice)) = message.split_once("this server is a Sentinel: ") {
+        let why = "A sentinel stores no locks, but it can name the primary that does.";
+        let fix = advice.strip_suffix(')').unwrap_or(advice).to_owned();
+        return Problem::new("sentinel", Severity::Error, "is a Sentinel", why, fix);
     }
     if message.contains("OOM ") {
         let why = "The server has no memory left to store locks.";

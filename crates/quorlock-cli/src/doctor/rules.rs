@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Severity, findings};
+use crate::doctor::groups;
 use crate::doctor::refusals::{self, is_loopback, with_memory_fix};
 use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
 
@@ -11,9 +12,19 @@ use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 19] = [
+const RULES: [Rule; 29] = [
     refusals::cannot_grant_locks,
     refusals::missing_permissions,
+    groups::mixed_seeds,
+    groups::misconfigured_witnesses,
+    groups::wrong_announcements,
+    groups::migration,
+    groups::dead_witnesses,
+    groups::disagreement,
+    groups::low_quorum,
+    groups::slow_witnesses,
+    groups::many_witnesses,
+    groups::short_ttl,
     evicts,
     not_durable,
     nearly_full,
@@ -43,8 +54,8 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
 
 /// Reports nodes that share a host if the failure of that host would leave no quorum.
 fn on_one_host(node: &Node, facts: &Facts) -> Option<Problem> {
-    let own = node.access.address.host()?;
-    let is_on_host = |node: &&Node| node.access.address.host() == Some(own);
+    let own = fixed_host(node)?;
+    let is_on_host = |node: &&Node| fixed_host(node) == Some(own);
     let nodes_on_host = facts.nodes.iter().filter(is_on_host).count();
     let loses_quorum = facts.nodes.len() - nodes_on_host < facts.quorum();
     (nodes_on_host > 1 && loses_quorum).then(|| {
@@ -56,9 +67,20 @@ fn on_one_host(node: &Node, facts: &Facts) -> Option<Problem> {
     })
 }
 
-fn node_count(_: &Node, facts: &Facts) -> Option<Problem> {
+/// Returns the node's host, unless the node is a group, which has several.
+fn fixed_host(node: &Node) -> Option<&str> {
+    let address = &node.access.address;
+    address.host().filter(|_| !address.is_group())
+}
+
+fn node_count(node: &Node, facts: &Facts) -> Option<Problem> {
     let nodes = facts.nodes.len();
     let (severity, what, why) = match nodes {
+        1 if node.access.address.is_group() => (
+            Severity::Note,
+            "is the only node",
+            "After every failover, no client can acquire a lock for `max_ttl` plus 1.2 seconds.",
+        ),
         1 => (
             Severity::Note,
             "is the only node",
@@ -248,11 +270,12 @@ fn old_version(node: &Node, _: &Facts) -> Option<Problem> {
 /// Reports a node that has replicas. They may belong to a Sentinel group or a managed service, so
 /// the fix does not suggest detaching them.
 fn has_replicas(node: &Node, _: &Facts) -> Option<Problem> {
-    let server = node.server.as_ref().filter(|_| !node.is_unusable())?;
+    let server =
+        node.server.as_ref().filter(|_| !node.is_unusable() && !node.access.address.is_group())?;
     let why = "If the node's address follows a failover, the old and the new primary can grant the \
                same lock. Sentinel and many managed services do not stop the old primary.";
-    let fix = "keep the replicas, and use an address that always points to this server\n\
-               (docs/servers.md, \"Replicas and failover\")";
+    let fix = "keep the replicas, and use an address that always points to this server,\n\
+               or use a `redis+sentinel://` URL (docs/deployment.md)";
     (server.number("connected_slaves") > 0)
         .then(|| Problem::new("replicas", Severity::Note, "has replicas", why, fix))
 }

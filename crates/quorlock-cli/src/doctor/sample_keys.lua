@@ -8,7 +8,7 @@
 -- application data, and is not counted.
 
 local record = redis.call('GET', KEYS[1])
-local max_ttl = tonumber(string.match(record or '', '^1 %S+ %d+ (%d+) ')) or math.huge
+local max_ttl = tonumber(string.match(record or '', '^[12] %S+ %d+ (%d+) ')) or math.huge
 local page = redis.pcall('SCAN', '0', 'COUNT', '200')
 if page.err then
   return { record and 1 or 0, 0 }

@@ -7,6 +7,7 @@ mod at_most;
 mod cron;
 mod due;
 mod exit_codes;
+mod groups;
 mod history;
 mod history_alerts;
 mod history_cost;

@@ -14,6 +14,8 @@ use crate::doctor::findings::Severity::{Error, Note, Warning};
 use crate::doctor::findings::{Finding, Severity};
 use crate::doctor::rules::evaluate;
 
+mod groups;
+
 fn address(url: String) -> Address {
     parse_addresses(&[url]).expect("the URL should be valid").remove(0)
 }
@@ -26,6 +28,7 @@ fn node(number: usize) -> Node {
         access: Access { address, user: "app".to_owned(), has_password: true },
         status: Status::Grants,
         server: Some(Server { clock: Some(clock), ..Server::default() }),
+        survey: None,
     }
 }
 
@@ -37,6 +40,7 @@ fn cluster(nodes: usize) -> Facts {
         prefix: "app:".to_owned(),
         has_durable_nodes: false,
         request_timeout: Duration::from_millis(500),
+        ttl: Duration::from_secs(10),
     }
 }
 
@@ -200,12 +204,7 @@ const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
         "replica",
         "an independent server",
     ),
-    (
-        Cluster,
-        "part of a cluster: each node must be an independent server",
-        "cluster",
-        "an independent server",
-    ),
+    (Cluster, "part of a cluster", "cluster", "`rediss+cluster://10.0.0.1:6379`"),
     (
         SameServer,
         "the same server as another node: each node must be an independent server",

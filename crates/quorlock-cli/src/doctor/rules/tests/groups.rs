@@ -1,0 +1,104 @@
+//! Tests the rules about the witnesses of a group.
+
+use quorlock::seam::{GroupSurvey, WitnessSurvey, WitnessView};
+
+use super::*;
+
+fn witness(number: usize) -> WitnessSurvey {
+    let view = WitnessView {
+        id: format!("id{number}"),
+        knows: ["id0", "id1", "id2"].map(str::to_owned).into(),
+        term: Some(("p".to_owned(), 1)),
+        primary: Some("p:1".to_owned()),
+        quorum: 2,
+        detection: Some(Duration::from_secs(5)),
+        ..WitnessView::default()
+    };
+    let (address, listed_as) = (format!("w{number}:1"), Some(view.id.clone()));
+    WitnessSurvey { address, is_seed: true, listed_as, answer: Ok(view) }
+}
+
+/// Returns the facts for a healthy Sentinel group that is the only node.
+fn group() -> Facts {
+    let mut facts = Facts { ttl: Duration::from_secs(30), ..cluster(1) };
+    let (witnesses, primary) = ((0..3).map(witness).collect(), Some("p:1".to_owned()));
+    facts.nodes[0].access.address = address("rediss+sentinel://w0:1/main".to_owned());
+    facts.nodes[0].survey = Some(GroupSurvey { count: 3, needed: 2, primary, witnesses });
+    info(&[("connected_slaves", "2")])(&mut facts.nodes[0]);
+    facts
+}
+
+/// Returns the findings other than the note that the group is the only node.
+fn rules(facts: &Facts) -> Vec<(Severity, &'static str)> {
+    let findings = evaluate(facts);
+    for line in findings.iter().flat_map(|finding| finding.problem.fix.lines()) {
+        assert!(line.len() <= 73, "too long for a terminal: {line}");
+    }
+    let all = findings.iter().map(|finding| (finding.problem.severity, finding.problem.rule));
+    all.filter(|(_, rule)| *rule != "number").collect()
+}
+
+fn after(change: impl FnOnce(&mut GroupSurvey)) -> Vec<(Severity, &'static str)> {
+    let mut facts = group();
+    change(facts.nodes[0].survey.as_mut().unwrap());
+    rules(&facts)
+}
+
+fn view(survey: &mut GroupSurvey, number: usize) -> &mut WitnessView {
+    survey.witnesses[number].answer.as_mut().unwrap()
+}
+
+#[test]
+fn a_healthy_group_has_no_findings_unless_a_failover_outlasts_the_ttl() {
+    assert_eq!(rules(&group()), []);
+    let short = Facts { ttl: Duration::from_secs(29), ..group() };
+    assert_eq!(rules(&short), [(Warning, "failover-ttl")]);
+    let among_three =
+        Facts { nodes: [short.nodes.clone(), vec![node(2), node(3)]].concat(), ..short };
+    assert_eq!(rules(&among_three), []);
+}
+
+#[test]
+fn a_witness_that_fails_is_reported_according_to_the_cause() {
+    let failing = |kind: NodeErrorKind| after(|it| it.witnesses[2].answer = Err(kind.into()));
+    assert_eq!(failing(Down), [(Warning, "witness-down")]);
+    assert_eq!(failing(Misconfigured), [(Error, "witness-rights")]);
+    let announced = WitnessSurvey { is_seed: false, answer: Err(Down.into()), ..witness(2) };
+    assert_eq!(after(|it| it.witnesses.push(announced)), [(Error, "announced")]);
+    assert_eq!(after(|it| drop(it.witnesses.pop())), [(Warning, "witness-down")], "no address");
+}
+
+#[test]
+fn seeds_that_know_nothing_of_each_other_must_name_the_same_primary() {
+    let isolate = |survey: &mut GroupSurvey| view(survey, 2).knows = ["x".to_owned()].into();
+    let rename = |survey: &mut GroupSurvey| view(survey, 2).term = Some(("q".to_owned(), 1));
+    assert_eq!(after(isolate), []);
+    assert_eq!(after(rename), [(Warning, "disagreement")]);
+    let both = after(|survey| {
+        isolate(survey);
+        rename(survey);
+    });
+    assert_eq!(both, [(Error, "seeds"), (Warning, "disagreement")]);
+}
+
+#[test]
+fn risky_settings_and_states_of_a_group_are_warnings() {
+    assert_eq!(after(|it| view(it, 1).quorum = 1), [(Warning, "sentinel-quorum")]);
+    assert_eq!(after(|it| view(it, 1).is_migrating = true), [(Warning, "migration")]);
+    let slow = |count| {
+        after(|it| (0..count).for_each(|i| view(it, i).latency = Duration::from_millis(251)))
+    };
+    assert_eq!([slow(1), slow(2)], [vec![], vec![(Warning, "witness-slow")]]);
+    let is_many = |count| after(|it| it.count = count).contains(&(Warning, "witnesses"));
+    assert_eq!([is_many(16), is_many(17)], [false, true]);
+}
+
+#[test]
+fn a_permission_that_the_witnesses_deny_is_not_fixed_on_the_primary() {
+    let mut facts = group();
+    unusable(Misconfigured, "misconfigured (w0:1: NOPERM may not run the 'x')")(
+        &mut facts.nodes[0],
+    );
+    facts.nodes[0].survey = Some(GroupSurvey::default());
+    assert_eq!(rules(&facts), [(Error, "unconfirmed")]);
+}
