@@ -2,8 +2,9 @@
 //!
 //! quorlock implements the [Redlock] algorithm: a client holds a lock once it has acquired it on a
 //! majority of independent servers, called *nodes*. Locks keep working while a minority of the
-//! nodes is down. A lock is renewed automatically while you hold it, and your work is canceled if
-//! the lock is lost.
+//! nodes is down. A node can also be a Sentinel group or a Redis Cluster, whose locks stay
+//! exclusive through a failover. A lock is renewed automatically while you hold it, and your work
+//! is canceled if the lock is lost.
 //!
 //! The crate also provides read-write locks, semaphores, leader election, fencing tokens, and jobs
 //! that succeed once across several hosts. It runs on [tokio](https://tokio.rs).
@@ -231,7 +232,7 @@
 // takes over the lease and the caller receives a guard. Otherwise, or if the future is dropped,
 // step 5 rolls the attempt back by deleting its keys.
 //
-// Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A7) in `docs/guarantees.md`,
+// Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A8) in `docs/guarantees.md`,
 // and to the hazards (H1, H2 and so on) in `docs/how-it-works.md`.
 
 mod acquire;
@@ -308,14 +309,17 @@ pub mod concepts {}
 /// [anomalies]: crate::Event::ClockAnomaly
 /// [concepts]: crate::concepts
 /// [counters]: crate::Builder::certify_on
+/// [deployment]: crate::Redlock::builder
 /// [errors]: crate::Error
 /// [failover]: crate#the-manual
 /// [fencing]: crate::FencingToken
 /// [fencing-design]: crate#the-manual
+/// [group-design]: crate#the-manual
 /// [jobs]: crate::LockRequest::run_job
 /// [limits]: crate#the-manual
 /// [name-returns]: crate#the-manual
 /// [one-server]: crate#the-manual
+/// [operators]: crate#the-manual
 /// [payment]: crate#the-manual
 /// [permissions]: crate#the-manual
 /// [persistence]: crate#the-manual
@@ -353,6 +357,8 @@ mod manual {
     mod readme_of_the_repository {}
     #[doc = include_str!("../docs/alternatives.md")]
     mod alternatives {}
+    #[doc = include_str!("../docs/deployment.md")]
+    mod deployment {}
     #[doc = include_str!("../docs/errors.md")]
     mod errors {}
     #[doc = include_str!("../docs/fencing.md")]
