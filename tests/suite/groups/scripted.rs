@@ -35,6 +35,8 @@ pub(super) struct Witness {
     /// The ID of that primary.
     pub(super) run_id: String,
     pub(super) epoch: u64,
+    /// The ID that it lists for a replica at the host `p1`.
+    replica: String,
     /// The time from reading its state to sending the answer.
     pub(super) delay: Duration,
     pub(super) is_down: bool,
@@ -77,6 +79,7 @@ impl World {
             host: "p0".to_owned(),
             run_id: self.servers[0].run_id(),
             epoch: 0,
+            replica: self.servers[1].run_id(),
             delay: Duration::ZERO,
             is_down: false,
             password: None,
@@ -193,7 +196,11 @@ impl Witness {
                 list(&format!("ip {host} port 6379 runid {run_id} config-epoch {epoch} quorum 2"))
             }
             ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"] => list(&format!("{host} 6379")),
-            ["SENTINEL", "REPLICAS", "main"] => array(Vec::new()),
+            ["SENTINEL", "REPLICAS", "main"] if host == "p1" => array(Vec::new()),
+            ["SENTINEL", "REPLICAS", "main"] => array(vec![list(&format!(
+                "ip p1 port 6379 runid {} role-reported slave",
+                self.replica
+            ))]),
             ["SENTINEL", "SENTINELS", "main"] => {
                 let others = self.knows.clone().filter(|other| other != id);
                 array(others.map(|it| list(&format!("ip w{it} port 26379 runid id{it}"))).collect())

@@ -140,6 +140,34 @@ async fn g1_the_pause_does_not_end_while_the_record_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_held_lock_is_renewed_before_the_sentinels_have_read_the_new_primarys_id() {
+    let world = World::new(3);
+    let guard = world.ready().await.lock("invoice").await.unwrap();
+    world.replicate("invoice");
+    world.name(0..3, 1, 1);
+    world.change(0..3, |it| it.run_id.clear());
+    sleep(TTL / 3 + 2 * PAUSE).await;
+    guard.extend().await.unwrap();
+    assert_eq!(world.servers[1].accepted(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_change_of_max_ttl_starts_over_after_a_failover() {
+    let world = World::new(3);
+    world.builder().build().unwrap().connect().await.unwrap();
+    sleep(10 * MS).await;
+    let redlock = world.builder().ttl(100 * MS).max_ttl(100 * MS).build().unwrap();
+    redlock.connect().await.unwrap();
+    sleep(TTL).await;
+    // The mark was replicated. A former client may since have canceled it on the old primary.
+    world.replicate(RECORD);
+    world.name(0..3, 1, 1);
+    let started = Instant::now();
+    let _guard = redlock.lock("a").wait_for(MINUTE).await.unwrap();
+    assert!(started.elapsed() >= PAUSE + TTL, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failover_during_a_quarantine_is_noticed_without_any_request() {
     let world = World::new(3);
     let redlock = world.builder().build().unwrap();

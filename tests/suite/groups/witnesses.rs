@@ -122,6 +122,18 @@ async fn a_busy_handle_asks_twice_per_second_without_waiting_and_an_idle_one_nev
 }
 
 #[tokio::test(start_paused = true)]
+async fn frequent_attempts_to_reach_a_crashed_primary_share_their_rounds() {
+    let world = World::new(3);
+    let redlock = ready(world.builder().ttl(3000 * MS)).await;
+    let guard = redlock.lock("a").await.unwrap();
+    let asked = world.witness(1).questions;
+    world.servers[0].crash();
+    guard.lost().await;
+    let rounds = world.witness(1).questions - asked;
+    assert!((4..=13).contains(&rounds), "{rounds} rounds in three seconds");
+}
+
+#[tokio::test(start_paused = true)]
 async fn slow_witnesses_are_blamed_instead_of_the_primary() {
     let world = World::new(3);
     let redlock = ready(world.builder().time_limit(100 * MS)).await;

@@ -141,7 +141,10 @@ pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
     let mut decoder = Decoder::new();
     let replies: Vec<_> = std::iter::from_fn(|| next_reply(&mut decoder, &mut stream)).collect();
     let (seed, known) = (Endpoint { host: "seed".to_owned(), port: 1 }, Roster::new());
-    let answers = [sentinel::answer(&replies, &seed), cluster::answer(&replies, &seed, 0)];
+    let answers = [
+        sentinel::answer(&replies, &seed, &mut sentinel::Memory::default(), SystemClock.now()),
+        cluster::answer(&replies, &seed, 0),
+    ];
     let message = |answer| {
         let mut round = Round::new(std::slice::from_ref(&seed), &known);
         round.record(seed.clone(), Ok(answer));

@@ -25,6 +25,7 @@ const MAX_ANSWER_BYTES: usize = 256 << 10;
 pub(crate) struct Contact {
     pipeline: Arc<NodePipeline>,
     driver: NodeDriver,
+    memory: sentinel::Memory,
 }
 
 /// Asks the witness at `endpoint`, on the connection `contact` if there is one. Returns the answer
@@ -66,7 +67,7 @@ impl Contact {
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         let (pipeline, driver) =
             Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
-        Ok(Self { pipeline, driver })
+        Ok(Self { pipeline, driver, memory: sentinel::Memory::default() })
     }
 
     /// Asks the first question on a new connection.
@@ -136,7 +137,9 @@ impl Contact {
         let replies: RedisResult<Vec<Value>> = replies.into_iter().collect();
         let replies = replies.map_err(|error| question_failure(error, group, password))?;
         let answer = match group.address.kind {
-            GroupKind::Sentinel { .. } => sentinel::answer(&replies, endpoint),
+            GroupKind::Sentinel { .. } => {
+                sentinel::answer(&replies, endpoint, &mut self.memory, group.clock.now())
+            }
             GroupKind::Cluster => cluster::answer(&replies, endpoint, group.slot),
         };
         answer.ok_or_else(|| {

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -54,7 +54,7 @@ impl Gate {
     ///
     /// Otherwise, this closes the connection and returns the reason.
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
-        match self.group.confirm().await {
+        match self.group.confirm(Duration::ZERO).await {
             Ok(primary) if primary.term == self.primary.term => Ok(()),
             Ok(primary) => Err(self.close(replaced_by(&primary.endpoint))),
             Err(failure) => Err(self.close(failure)),

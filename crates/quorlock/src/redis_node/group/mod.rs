@@ -40,7 +40,7 @@ pub(crate) mod term;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
@@ -79,13 +79,14 @@ impl Group {
         Self { address, slot, clock, state: Mutex::default(), round_requested: Notify::new() }
     }
 
-    /// Returns the primary that a new round confirms.
+    /// Returns the primary that a round confirms which began at most `max_age` ago.
     ///
     /// # Errors
     ///
     /// Fails if a round finishes without a majority.
-    async fn confirm(&self) -> Result<Primary, Failure> {
-        let asked = self.clock.now();
+    async fn confirm(&self, max_age: Duration) -> Result<Primary, Failure> {
+        let now = self.clock.now();
+        let asked = now.checked_sub(max_age).unwrap_or(now);
         poll_fn(|cx| self.poll_rounds(cx, |rounds| rounds.since(asked))).await
     }
 

@@ -18,6 +18,9 @@ use crate::redis_node::protocol::address::group::{Endpoint, MAX_WITNESSES};
 const MIN_WITNESSES: usize = 3;
 /// The maximum length of an ID. Redis and Valkey use 40 characters.
 const MAX_ID_BYTES: usize = 64;
+/// The maximum number of addresses at which one witness is asked. This bounds the connections that
+/// answers can cause.
+const MAX_ADDRESSES: usize = 4;
 /// How many different answers an error describes, and how many addresses it lists for each.
 const MAX_SHOWN: usize = 4;
 
@@ -101,7 +104,9 @@ impl<'a> Round<'a> {
         while let Some(index) = self.strangers.iter().position(|(at, it)| self.counts(at, &it.id)) {
             let (_, answer) = self.strangers.swap_remove(index);
             for (id, endpoints) in answer.roster {
-                self.listed.entry(id).or_default().extend(endpoints);
+                let listed = self.listed.entry(id).or_default();
+                listed
+                    .extend(endpoints.into_iter().take(MAX_ADDRESSES.saturating_sub(listed.len())));
             }
             self.quorum = self.quorum.max(answer.quorum);
             self.votes.insert(answer.id, answer.primary);
@@ -119,13 +124,13 @@ impl<'a> Round<'a> {
         self.quorum.max(self.listed.len() / 2 + 1)
     }
 
-    /// Returns the primary if enough witnesses have named its term.
+    /// Returns the primary if enough witnesses have named its term and its address.
     pub(crate) fn confirmed(&self) -> Option<&Primary> {
         if !(MIN_WITNESSES..=MAX_WITNESSES).contains(&self.listed.len()) {
             return None;
         }
         let named = || self.votes.values().flatten();
-        named().find(|one| named().filter(|other| other.term == one.term).count() >= self.needed())
+        named().find(|one| named().filter(|other| other == one).count() >= self.needed())
     }
 
     /// Returns the roster for the next round, or `None` if it is unchanged.

@@ -1,6 +1,7 @@
 //! Resolves a node to the server that one connection attempt should reach.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::NodeCore;
@@ -11,6 +12,10 @@ use crate::redis_node::protocol::address::Server;
 use crate::redis_node::protocol::address::group::GroupKind;
 use crate::redis_node::protocol::reply::failure;
 use crate::redis_node::transport::{Abort, Wire};
+
+/// How long connection attempts share the outcome of a round. Attempts are frequent while a primary
+/// is down, which is just when its witnesses have other work to do.
+const ROUND_REUSE: Duration = Duration::from_millis(250);
 
 /// The server of an independent node, or the confirmed primary of a group.
 pub(crate) struct Route {
@@ -29,7 +34,7 @@ impl Route {
         let Some(group) = &node.group else {
             return Ok(Self { server: node.address.server.clone(), gate: None });
         };
-        let primary = group.confirm().await?;
+        let primary = group.confirm(ROUND_REUSE).await?;
         let server = group.address.server(&primary.endpoint);
         Ok(Self { server, gate: Some(Arc::new(Gate::new(Arc::clone(group), primary))) })
     }

@@ -1,7 +1,7 @@
 //! The question that a sentinel is asked, and the parser for its answer.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redis::{Cmd, FromRedisValue, Value};
 
@@ -12,6 +12,40 @@ use crate::redis_node::protocol::address::group::{Endpoint, is_plain_group_name}
 
 /// The fields with which a sentinel describes a server or another sentinel.
 type Fields = BTreeMap<String, String>;
+
+/// How long the IDs in a [`Memory`] may be used. This covers the ten seconds for which a sentinel
+/// may lack the ID of a new primary, and the time between two renewals of a short lock.
+const MEMORY_SPAN: Duration = Duration::from_secs(20);
+
+/// The replicas that one sentinel listed before a failover.
+///
+/// When a sentinel switches to a new primary, it discards the `run_id` and does not read it again
+/// for up to ten seconds. Locks with a short TTL would be lost in that time. The client therefore
+/// uses the ID that the same sentinel has just listed for the replica at that address.
+#[derive(Debug, Default)]
+pub(crate) struct Memory {
+    /// When the answer arrived, and its epoch.
+    answered: Option<(Instant, u64)>,
+    replicas: BTreeMap<Endpoint, String>,
+}
+
+impl Memory {
+    fn new(now: Instant, epoch: u64, replicas: &[Fields]) -> Self {
+        // A replaced primary is listed as a replica too, even while it still acts as a primary.
+        let is_replica = |it: &&Fields| it.get("role-reported").is_some_and(|role| role == "slave");
+        let entry = |it: &Fields| Some((endpoint(it)?, read_id(it.get("runid")?)?));
+        let replicas = replicas.iter().filter(is_replica).filter_map(entry).collect();
+        Self { answered: Some((now, epoch)), replicas }
+    }
+
+    /// Returns the ID of the replica at `address`, which has become the primary in `epoch`.
+    fn promoted(&self, address: &Endpoint, epoch: u64, now: Instant) -> Option<String> {
+        let (answered, earlier_epoch) = self.answered?;
+        let applies =
+            earlier_epoch < epoch && now.saturating_duration_since(answered) <= MEMORY_SPAN;
+        self.replicas.get(address).filter(|_| applies).cloned()
+    }
+}
 
 /// Returns the commands that ask a sentinel about the group `name`.
 ///
@@ -25,8 +59,13 @@ pub(crate) fn question(name: &str) -> Vec<Cmd> {
 }
 
 /// Parses the replies to [`question`] from the sentinel at `asked`. Returns `None` if they are
-/// malformed.
-pub(crate) fn answer(replies: &[Value], asked: &Endpoint) -> Option<Answer> {
+/// malformed. `memory` belongs to the connection on which they arrived.
+pub(crate) fn answer(
+    replies: &[Value],
+    asked: &Endpoint,
+    memory: &mut Memory,
+    now: Instant,
+) -> Option<Answer> {
     let [id, group, address, Value::Array(replicas), Value::Array(others)] = replies else {
         return None;
     };
@@ -47,6 +86,10 @@ pub(crate) fn answer(replies: &[Value], asked: &Endpoint) -> Option<Answer> {
     let server = servers.find(|server| endpoint(server).as_ref() == Some(&address));
     // The `run_id` is empty until the sentinel has reached the server.
     let run_id = server.and_then(|server| read_id(server.get("runid")?));
+    if run_id.is_some() && endpoint(&group).as_ref() == Some(&address) {
+        *memory = Memory::new(now, epoch, &replicas);
+    }
+    let run_id = run_id.or_else(|| memory.promoted(&address, epoch, now));
     let primary = run_id.map(|id| Primary { term: Term { id, epoch }, endpoint: address });
     let detection = group.get("down-after-milliseconds").and_then(|millis| millis.parse().ok());
     let remarks = Remarks { detection: detection.map(Duration::from_millis), is_migrating: false };
@@ -79,6 +122,7 @@ pub(crate) fn unknown_group(name: &str, info: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::clock::{Clock, SystemClock};
 
     fn list(text: &str) -> Value {
         let word = |word: &str| Value::BulkString(word.replace("''", "").into());
@@ -100,7 +144,30 @@ mod tests {
     }
 
     fn read(replies: &[Value]) -> Option<Answer> {
-        answer(replies, &Endpoint { host: "seed".to_owned(), port: 1 })
+        read_with(replies, &mut Memory::default(), SystemClock.now())
+    }
+
+    fn read_with(replies: &[Value], memory: &mut Memory, now: Instant) -> Option<Answer> {
+        answer(replies, &Endpoint { host: "seed".to_owned(), port: 1 }, memory, now)
+    }
+
+    #[test]
+    fn a_missing_id_is_that_of_a_replica_that_was_listed_just_before_the_failover() {
+        let id_after = |role: &str, epoch: u64, seconds: u64| {
+            let (mut memory, now, mut replies) =
+                (Memory::default(), SystemClock.now(), replies("10.0.0.1 6379"));
+            replies[3] =
+                Value::Array(vec![list(&format!("ip b port 1 runid new role-reported {role}"))]);
+            read_with(&replies, &mut memory, now).unwrap();
+            replies[1] = list(&format!("ip b port 1 runid '' config-epoch {epoch} quorum 2"));
+            (replies[2], replies[3]) = (list("b 1"), Value::Array(Vec::new()));
+            let later = now + Duration::from_secs(seconds);
+            read_with(&replies, &mut memory, later).unwrap().primary.map(|primary| primary.term.id)
+        };
+        assert_eq!(id_after("slave", 8, 20).as_deref(), Some("new"));
+        assert_eq!(id_after("slave", 8, 21), None, "too long ago");
+        assert_eq!(id_after("slave", 7, 0), None, "no failover");
+        assert_eq!(id_after("master", 8, 0), None, "a replaced primary");
     }
 
     #[test]

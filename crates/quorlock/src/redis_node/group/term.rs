@@ -19,8 +19,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(1200);
 
 /// A period in which one server is the primary of a group.
 ///
-/// The address is not part of a term. Witnesses may spell it differently, and the client checks the
-/// ID of whichever server it reaches.
+/// The address is not part of a term, so a connection outlives a change of the announced address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Term {
     /// The server's `run_id`, or its ID in the cluster.
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_connection_needs_a_round_that_began_after_it_asked() {
+    fn a_confirmation_needs_a_round_that_began_after_it_asked() {
         let (mut rounds, now) = (Confirmations::default(), SystemClock.now());
         rounds.record(now, now + 9 * MS, Ok(primary("a", 1)));
         assert!(matches!(rounds.since(now), Some(Ok(_))));

@@ -7,6 +7,7 @@ use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
+use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::protocol::command::{ExpectedRecord, Form, REPLIES_WITH_INFO, uses_script};
 
 /// The result of interpreting a server's response.
@@ -60,7 +61,10 @@ pub(crate) fn read(
         Err(error) => {
             let failure = request_failure(error, &request.lock_value.secret_text());
             // A user who lacks a permission for the queue cannot have an entry to remove.
-            if request.verb == Verb::Dequeue && failure.kind() == NodeErrorKind::Misconfigured {
+            if request.verb == Verb::Dequeue
+                && failure.kind() == NodeErrorKind::Misconfigured
+                && Redirection::of(&failure).is_none()
+            {
                 return Outcome::Reply(Reply::Released { deleted: 0, others: 0 });
             }
             Outcome::Reply(Reply::Failed(failure))
@@ -203,7 +207,7 @@ fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome 
     let failure = request_failure(error, &release.lock_value.secret_text());
     match failure.kind() {
         NodeErrorKind::Disconnected => Outcome::Reply(Reply::Failed(failure)),
-        _ if is_temporary => Outcome::TryNextForm,
+        _ if is_temporary || Redirection::of(&failure).is_some() => Outcome::TryNextForm,
         _ => Outcome::FormRefused,
     }
 }

@@ -61,6 +61,29 @@ fn votes_for_different_terms_do_not_add_up() {
 }
 
 #[test]
+fn one_witness_cannot_choose_the_address_of_the_primary() {
+    let (seeds, known) = ([at(0)], Roster::new());
+    let mut round = Round::new(&seeds, &known);
+    let mut wrong = answer(0, 0..3, 1);
+    wrong.primary.as_mut().unwrap().endpoint = at(66);
+    round.record(at(0), Ok(wrong));
+    assert_eq!([round.hear(1, 0..3, 1), round.hear(2, 0..3, 1)], [None, Some(1)]);
+    assert_eq!(round.confirmed().unwrap().endpoint, at(99));
+}
+
+#[test]
+fn a_witness_is_asked_at_four_addresses_at_most() {
+    let (seeds, known) = ([at(0)], Roster::new());
+    let mut round = Round::new(&seeds, &known);
+    for first in [100, 5000] {
+        let mut answer = answer(0, 0..3, 1);
+        answer.roster.insert("id2".to_owned(), (first..first + 4000).map(at).collect());
+        round.record(at(0), Ok(answer));
+    }
+    assert_eq!(round.addresses(&BTreeMap::new()).len(), 2 + 4);
+}
+
+#[test]
 fn a_witness_with_two_addresses_has_one_vote() {
     let (seeds, known) = ([at(0), at(7)], Roster::new());
     let mut round = Round::new(&seeds, &known);

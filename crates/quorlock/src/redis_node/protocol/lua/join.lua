@@ -162,6 +162,10 @@ if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2
   -- clears the expiry. If no client returns at all, the record expires and the next client writes a
   -- new one. In a group, former users may get locks from the previous primary during the pause.
   local left = redis.call('PTTL', KEYS[1])
+  if is_group and (old_process ~= process or old_epoch ~= epoch) then
+    -- The mark of an earlier primary proves nothing, because its cancellation may have been lost.
+    left, old_process, old_epoch, since = -1, process, epoch, string.format('%.0f', now)
+  end
   if left < 0 then
     left = 2 * old_max_ttl + pause
     old = string.format('%s %s 0%s %s %s%s', version, old_process, since, old_max_ttl, nodes, old_epoch)
