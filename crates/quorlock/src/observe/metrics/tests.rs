@@ -227,7 +227,9 @@ fn the_manual_lists_exactly_the_recorded_metrics_and_their_kinds() {
         let observer = MetricsObserver::new();
         one_of_each().iter().for_each(|event| observer.observe(event));
     });
-    let rows: Vec<_> = DOCUMENT.lines().filter(|line| line.starts_with("| `quorlock_")).collect();
+    // An earlier section lists the metrics that the CLI exports.
+    let (_, section) = DOCUMENT.split_once("\n## Metrics\n").unwrap();
+    let rows: Vec<_> = section.lines().filter(|line| line.starts_with("| `quorlock_")).collect();
     let mut names = BTreeMap::new();
     for (key, ..) in recorder.snapshotter().snapshot().into_vec() {
         let kind = match key.kind() {
