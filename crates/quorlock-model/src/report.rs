@@ -1,12 +1,12 @@
 //! Checks a variant and reports the result, including the shortest counterexample.
 
 use std::fmt;
+use std::hash::Hash;
 use std::time::{Duration, Instant};
 
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::action::{self, Action, Client, Message};
-use crate::model::Quorlock;
 use crate::node::{Acquire, Extend, Node};
 use crate::state::State;
 use crate::variants::{Expected, Variant};
@@ -42,16 +42,36 @@ impl Outcome {
 
 /// Explores the states of `variant` until a property is violated or no state is left.
 pub fn check(variant: &Variant) -> Outcome {
+    explore(variant.model(), lines)
+}
+
+/// A function that formats a counterexample.
+pub type Describe<M> = fn(&[(<M as Model>::State, Option<<M as Model>::Action>)]) -> Vec<String>;
+
+/// Explores the states of `model` until a property is violated or no state is left.
+pub fn explore<M>(model: M, describe: Describe<M>) -> Outcome
+where
+    M: Model + Copy + Send + Sync + 'static,
+    M::State: Clone + Hash + PartialEq + Send + Sync,
+    M::Action: Clone + PartialEq,
+{
     reset_peak_memory();
     let (start, before) = (Instant::now(), cpu_time());
-    let model = variant.model();
-    let checker = search(model, None);
-    let mut found = counterexample(&checker, model);
+    let search = |depth: Option<usize>| {
+        let builder = model.checker().finish_when(HasDiscoveries::AnyFailures);
+        // Use a single thread, so that the search is strictly breadth-first and deterministic.
+        match depth {
+            Some(depth) => builder.target_max_depth(depth).spawn_bfs().join(),
+            None => builder.spawn_bfs().join(),
+        }
+    };
+    let checker = search(None);
+    let mut found = counterexample(&checker, describe);
     // The search runs slightly past the first violation, so its counterexample may not be the
     // shortest. Repeat it with a depth limit until it finds no shorter one.
     while let Some((_, steps)) = &found {
-        let shorter = search(model, Some(steps.len() + 1));
-        match counterexample(&shorter, model) {
+        let shorter = search(Some(steps.len() + 1));
+        match counterexample(&shorter, describe) {
             None => break,
             better => found = better,
         }
@@ -72,31 +92,26 @@ pub fn check(variant: &Variant) -> Outcome {
     }
 }
 
-fn search(model: Quorlock, depth: Option<usize>) -> impl Checker<Quorlock> {
-    let builder = model.checker().finish_when(HasDiscoveries::AnyFailures);
-    // Use a single thread, so that the search is strictly breadth-first and deterministic.
-    match depth {
-        Some(depth) => builder.target_max_depth(depth).spawn_bfs().join(),
-        None => builder.spawn_bfs().join(),
-    }
-}
-
-fn witnesses(model: &Quorlock) -> Vec<&'static str> {
+fn witnesses(model: &impl Model) -> Vec<&'static str> {
     let all = model.properties().into_iter();
     all.filter(|property| !property.expectation.discovery_is_failure())
         .map(|property| property.name)
         .collect()
 }
 
-fn counterexample(
-    checker: &impl Checker<Quorlock>,
-    model: Quorlock,
-) -> Option<(&'static str, Vec<String>)> {
-    let safety_properties = model.properties().into_iter();
+fn counterexample<M: Model>(
+    checker: &impl Checker<M>,
+    describe: Describe<M>,
+) -> Option<(&'static str, Vec<String>)>
+where
+    M::State: Clone + PartialEq,
+    M::Action: Clone + PartialEq,
+{
+    let safety_properties = checker.model().properties().into_iter();
     safety_properties
         .filter(|property| property.expectation.discovery_is_failure())
         .find_map(|property| Some((property.name, checker.discovery(property.name)?)))
-        .map(|(name, path)| (name, lines(&path.into_vec())))
+        .map(|(name, path)| (name, describe(&path.into_vec())))
 }
 
 impl fmt::Display for Outcome {

@@ -2,8 +2,9 @@
 
 use std::process::ExitCode;
 
-use quorlock_model::report;
-use quorlock_model::variants::{self, Expected, Size, Variant};
+use quorlock_model::group;
+use quorlock_model::report::{self, Outcome};
+use quorlock_model::variants::{self, Expected, Size};
 
 const HELP: &str = "\
 Check quorlock's algorithm in every state that a few nodes and attempts can reach.
@@ -21,12 +22,22 @@ Usage:
 The exit status is 0 if every variant gives the expected result, and 1 otherwise.
 
 The search is limited to 5 nodes, 3 attempts, a TTL of 3 ticks, 2 renewals per
-lease and 3 faults. See crates/quorlock-model/README.md for the properties and results.";
+lease and 3 faults. A Sentinel group or cluster has at most 3 witnesses and 2
+failovers. See crates/quorlock-model/README.md for the properties and results.";
+
+/// A variant of either model.
+struct Variant {
+    name: &'static str,
+    description: &'static str,
+    expected: Expected,
+    size: Size,
+    check: Box<dyn Fn() -> Outcome>,
+}
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args().skip(1).collect();
     let words: Vec<_> = words.iter().map(String::as_str).collect();
-    let all = variants::all();
+    let all = all_variants();
     match words[..] {
         ["list"] => {
             for Variant { name, description, size, .. } in all {
@@ -51,6 +62,19 @@ fn main() -> ExitCode {
     }
 }
 
+fn all_variants() -> Vec<Variant> {
+    let independent = variants::all().into_iter().map(|variant| {
+        let variants::Variant { name, description, expected, size, .. } = variant;
+        let check = Box::new(move || report::check(&variant));
+        Variant { name, description, expected, size, check }
+    });
+    let groups = group::variants::all().into_iter().map(|variant| {
+        let group::variants::Variant { name, description, expected, size, .. } = variant;
+        Variant { name, description, expected, size, check: Box::new(move || variant.check()) }
+    });
+    independent.chain(groups).collect()
+}
+
 fn are_known(names: &[&str], all: &[Variant]) -> bool {
     let is_known = |name: &&str| all.iter().any(|variant| variant.name == *name);
     !names.is_empty() && names.iter().all(is_known)
@@ -60,7 +84,7 @@ fn check<'a>(chosen: impl IntoIterator<Item = &'a Variant>) -> ExitCode {
     let mut all_as_expected = true;
     for variant in chosen {
         println!("{}: {}", variant.name, variant.description);
-        let outcome = report::check(variant);
+        let outcome = (variant.check)();
         let is_expected = outcome.matches(variant.expected);
         println!("  {outcome}");
         if !is_expected {
