@@ -3,6 +3,7 @@
 //! This is the Unix implementation. `windows.rs` provides the same interface for Windows.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
@@ -27,6 +28,11 @@ pub(crate) fn reaper(directory: &Path, run: &str, mode: &str) -> Command {
     command.args(["-c", include_str!("reaper.sh"), "quorlock-testkit-reaper"]);
     command.arg(directory).args([run, mode]);
     command
+}
+
+/// Returns the user and group IDs of a file's owner, in the form `UID:GID`.
+pub(crate) fn owner(path: &Path) -> io::Result<String> {
+    path.metadata().map(|file| format!("{}:{}", file.uid(), file.gid()))
 }
 
 /// Reads the monotonic clock, which is shared by all processes on the host.

@@ -27,6 +27,10 @@ pub(crate) fn reaper(directory: &Path, _run: &str, _mode: &str) -> Command {
     command
 }
 
+pub(crate) fn owner(_path: &Path) -> io::Result<String> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 /// Reads the wall clock, because the standard library has no other clock that is shared between
 /// processes.
 pub(crate) fn monotonic() -> io::Result<Duration> {

@@ -40,18 +40,33 @@ impl ContainerNode {
         network: Arc<Network>,
         index: usize,
     ) -> Result<Self, Error> {
+        let args = ["--protected-mode", "no", "--save", "", "--appendonly", "no"];
+        Self::start_with(image, network, index, &[], &args).await
+    }
+
+    /// Like [`start`](Self::start), with additional `options` for the engine, and with these `args`
+    /// for the server.
+    pub(crate) async fn start_with(
+        image: &str,
+        network: Arc<Network>,
+        index: usize,
+        options: &[String],
+        args: &[&str],
+    ) -> Result<Self, Error> {
+        let options = options.iter().map(String::as_str);
+        let command: Vec<_> = options.chain([image, "redis-server"]).chain(args.to_vec()).collect();
         let (name, address) = (network.container(index), network.hosts[index]);
         let mut node = Self { name, address, published: None, network };
         // Another program can take the port between our check and the engine's bind.
         for _ in 1..PORT_TRIES {
-            match node.create(image).await {
+            match node.create(&command).await {
                 Err(error) if mentions(&error, &PORT_IS_TAKEN) => {
                     run(&["rm", "--force", "--volumes", &node.name]).await?;
                 }
                 result => return result.map(|()| node),
             }
         }
-        node.create(image).await.map(|()| node)
+        node.create(&command).await.map(|()| node)
     }
 
     /// Returns the address at which this process reaches the server.
@@ -96,7 +111,8 @@ impl ContainerNode {
         run_when_port_is_free(&[verb, &self.name]).await
     }
 
-    async fn create(&mut self, image: &str) -> Result<(), Error> {
+    /// Runs the container. `command` is the end of the command line, including the image.
+    async fn create(&mut self, command: &[&str]) -> Result<(), Error> {
         if self.network.publishes_ports {
             let none = || self.network.failed("no loopback port is free".to_owned());
             self.published = Some(free_loopback().ok_or_else(none)?);
@@ -107,8 +123,7 @@ impl ContainerNode {
         // Choose the port here, because the engine would pick a different one on every start.
         let publish = self.published.map(|published| format!("{published}:{NODE_PORT}"));
         args.extend(publish.iter().flat_map(|publish| ["--publish", publish]));
-        args.extend([image, "redis-server", "--protected-mode", "no"]);
-        args.extend(["--save", "", "--appendonly", "no"]);
+        args.extend(command);
         run(&args).await.map(drop)
     }
 }

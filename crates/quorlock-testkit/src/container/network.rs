@@ -22,7 +22,9 @@ pub(crate) struct Network {
     pub(super) name: String,
     pub(super) label: String,
     size: usize,
-    pub(super) hosts: Vec<Ipv4Addr>,
+    pub(crate) hosts: Vec<Ipv4Addr>,
+    /// The address of this machine on the network, if the containers are directly reachable.
+    pub(crate) local_address: Option<Ipv4Addr>,
     /// Whether this process reaches the containers through ports published on loopback.
     pub(super) publishes_ports: bool,
 }
@@ -36,15 +38,24 @@ impl Network {
         run.uses_containers()?;
         let name = format!("quorlock-{}-{}", run.id(), run.next_serial());
         let label = format!("{RUN_LABEL}={}", run.id());
-        let mut network = Self { name, label, size, hosts: Vec::new(), publishes_ports };
+        let mut network =
+            Self { name, label, size, hosts: Vec::new(), local_address: None, publishes_ports };
         let subnet = network.create_with_chosen_subnet().await?;
         // With Docker Engine on Linux, this machine is the gateway and reaches containers directly.
         // With Docker Desktop and rootless engines, the network is in a VM or another namespace.
         network.publishes_ports |= TcpListener::bind((subnet.gateway, 0)).is_err();
+        network.local_address = (!network.publishes_ports).then_some(subnet.gateway);
         network.hosts = subnet
             .pick_hosts(size)
             .ok_or_else(|| network.failed(format!("{subnet} is too small")))?;
         Ok(network)
+    }
+
+    /// Returns the output of `redis-server --version` in `image`.
+    pub(crate) async fn server_version(&self, image: &str) -> Result<String, Error> {
+        let options =
+            ["run", "--rm", "--pull", "never", "--network", "none", "--label", &self.label];
+        run(&[&options[..], &[image, "redis-server", "--version"]].concat()).await
     }
 
     pub(super) fn container(&self, index: usize) -> String {

@@ -2,23 +2,25 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use socket2::{Domain, Socket, Type};
 
 use super::config::{Addresses, Settings, slot};
-use super::migration::id;
 use super::network::Network;
+use super::runner::Machines;
 use super::state::{check_link, until};
 use super::{Certificates, Group, Member, Topology};
 use crate::access::{NEWER_RIGHTS, USER};
 use crate::backend::{self, Backend};
 use crate::error::Error;
-use crate::{notice, open_files, selection};
+use crate::{container, notice, open_files, selection};
 
 const MAX_MEMBERS: usize = 100;
+/// The ports of the first container. Each member has different ones, because they identify it.
+const CONTAINER_PORTS: [u16; 2] = [7000, 17_000];
 const SLOTS: usize = 16_384;
 /// The first version of Redis with `bind-source-addr`, `cluster-port` and `SENTINEL DEBUG`.
 const MIN_VERSION: u32 = 7;
@@ -28,6 +30,7 @@ const MIN_VERSION: u32 = 7;
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct GroupBuilder {
     settings: Settings,
+    backend: Backend,
     is_proxied: bool,
     loopback: IpAddr,
 }
@@ -49,7 +52,22 @@ impl GroupBuilder {
             uses_hostnames: false,
             tls: None,
         };
-        Self { settings, is_proxied: false, loopback: Ipv4Addr::LOCALHOST.into() }
+        Self {
+            settings,
+            backend: Backend::Processes,
+            is_proxied: false,
+            loopback: Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+
+    /// Sets the backend. The default is [`Backend::Processes`], even if `QUORLOCK_BACKEND` selects
+    /// containers, because processes start much faster.
+    ///
+    /// Containers must be directly reachable, as with Docker Engine on Linux. They cannot be combined
+    /// with [`hostnames`](Self::hostnames) or [`ipv6`](Self::ipv6).
+    pub fn backend(mut self, backend: Backend) -> Self {
+        self.backend = backend;
+        self
     }
 
     /// Sets the number of replicas for each primary.
@@ -123,20 +141,19 @@ impl GroupBuilder {
     /// - [`Error::InvalidGroup`] if the settings contradict each other.
     /// - [`Error::BackendUnavailable`] if this machine cannot run the group, or if
     ///   `QUORLOCK_BACKEND` is `embedded`.
-    /// - [`Error::NotReady`] or [`Error::Io`] if a member fails to start.
+    /// - [`Error::NotReady`], [`Error::Engine`] or [`Error::Io`] if a member fails to start.
     /// - [`Error::Unsettled`] if the members do not find each other.
     pub async fn start(self) -> Result<Group, Error> {
         self.validate().map_err(Error::InvalidGroup)?;
-        let server = self.find_server().await?;
+        let machines = self.find_machines().await?;
         open_files::raise_limit();
-        let network = self
-            .is_proxied
-            .then(|| Network::new(self.loopback, (0..self.size()).map(Network::loopback_source)));
-        let allocated = (0..self.size()).map(|index| self.allocate(index, network.as_ref()));
+        let network = self.is_proxied.then(|| self.network(&machines));
+        let allocated = (0..self.size()).map(|it| self.allocate(it, &machines, network.as_ref()));
         let (addresses, ports): (Vec<_>, Vec<_>) =
             allocated.collect::<io::Result<_>>().map_err(Error::io("a local port"))?;
-        let member =
-            |(index, ports)| Member::new(&server, &self.settings, index, &addresses, ports);
+        let member = |(index, ports)| {
+            Member::new(machines.clone(), &self.settings, index, &addresses, ports)
+        };
         let members = ports.into_iter().enumerate().map(member).collect::<Result<_, _>>()?;
         let group = Group { settings: self.settings, members, network };
         group.assemble().await?;
@@ -175,50 +192,90 @@ impl GroupBuilder {
             Topology::Cluster if shards == 0 => "a cluster needs a shard",
             Topology::Cluster if sentinels != 0 => "a cluster has no sentinels",
             _ if self.is_proxied && self.loopback.is_ipv6() => "a proxied group cannot use IPv6",
+            _ if self.backend == Backend::Containers
+                && (self.settings.uses_hostnames || self.loopback.is_ipv6()) =>
+            {
+                "containers cannot use `localhost` or `::1`"
+            }
             _ => return Ok(()),
         };
         Err(problem.to_owned())
     }
 
-    async fn find_server(&self) -> Result<PathBuf, Error> {
-        let unavailable = |reason: &str| Err(Backend::Processes.unavailable(reason));
-        if selection::requested()? == Some(Backend::Embedded) {
-            return unavailable("a group needs real servers, but QUORLOCK_BACKEND is embedded");
-        }
-        let server = backend::server().await?;
-        let output = tokio::process::Command::new(&server).arg("--version").output().await;
-        let version = output.map_err(Error::io(&server))?.stdout;
-        if major_version(&String::from_utf8_lossy(&version)).is_some_and(|it| it < MIN_VERSION) {
-            return unavailable("the test kit's groups need Redis 7.0 or later");
+    async fn find_machines(&self) -> Result<Machines, Error> {
+        let unavailable = |reason: &str| Err(self.backend.unavailable(reason));
+        if self.backend == Backend::Embedded || selection::requested()? == Some(Backend::Embedded) {
+            return unavailable("a group needs real servers, but the embedded backend is selected");
         }
         let ip = if self.is_proxied { Network::loopback_source(0) } else { self.loopback };
         if TcpListener::bind((ip, 0)).is_err() {
             return unavailable(&format!("this machine does not have the loopback address {ip}"));
         }
-        Ok(server)
+        let (machines, version) = match self.backend {
+            Backend::Containers => self.containers().await?,
+            _ => processes().await?,
+        };
+        if major_version(&version).is_some_and(|major| major < MIN_VERSION) {
+            return unavailable("the test kit's groups need Redis 7.0 or later");
+        }
+        Ok(machines)
+    }
+
+    /// Creates the network for the containers, and also returns the version of their server.
+    async fn containers(&self) -> Result<(Machines, String), Error> {
+        let image = backend::image().await?;
+        let network = Arc::new(container::Network::create(self.size()).await?);
+        if network.local_address.is_none() {
+            return Err(self.backend.unavailable("a group cannot use published ports"));
+        }
+        let tls = self.settings.tls.iter().cloned();
+        let mut shared_files: Vec<_> =
+            tls.flat_map(|it| [it.authority, it.certificate, it.key]).collect();
+        shared_files.sort();
+        shared_files.dedup();
+        let version = network.server_version(&image).await?;
+        Ok((Machines::Containers { image, network, shared_files }, version))
+    }
+
+    fn network(&self, machines: &Machines) -> Network {
+        match machines {
+            Machines::Processes(_) => {
+                Network::new(self.loopback, (0..self.size()).map(Network::loopback_source))
+            }
+            Machines::Containers { network, .. } => {
+                let ip = network.local_address.map_or(self.loopback, IpAddr::from);
+                Network::new(ip, network.hosts.iter().copied().map(IpAddr::from))
+            }
+        }
     }
 
     /// Chooses the addresses of a member. Returns them with the sockets that reserve its ports.
     fn allocate(
         &self,
         index: usize,
+        machines: &Machines,
         network: Option<&Network>,
     ) -> io::Result<(Addresses, Vec<Socket>)> {
         let mut reserved = Vec::new();
-        let mut port = || {
-            let (private, socket) = reserve_port(self.loopback)?;
-            reserved.push(socket);
+        let mut port = |first_container_port: u16| {
+            let private = if let Machines::Containers { network, .. } = machines {
+                (network.hosts[index], first_container_port + index as u16).into()
+            } else {
+                let (private, socket) = reserve_port(self.loopback)?;
+                // Only Linux lets a server listen on a port that another socket is bound to.
+                reserved.extend(cfg!(target_os = "linux").then_some(socket));
+                private
+            };
             io::Result::Ok((private, network.map_or(Ok(private), |it| it.expose(index, private))?))
         };
-        let (private, public) = port()?;
-        let bus = match self.settings.topology {
+        let (private, public) = port(CONTAINER_PORTS[0])?;
+        let (private_bus, public_bus) = match self.settings.topology {
             Topology::Sentinel => (0, 0),
-            Topology::Cluster => port().map(|(private, public)| (private.port(), public.port()))?,
+            Topology::Cluster => port(CONTAINER_PORTS[1]).map(|it| (it.0.port(), it.1.port()))?,
         };
-        let source = network.map(|_| Network::loopback_source(index));
-        // Only Linux lets a server listen on a port that another socket is bound to.
-        reserved.retain(|_| cfg!(target_os = "linux"));
-        Ok((Addresses { private, public, private_bus: bus.0, public_bus: bus.1, source }, reserved))
+        let needs_source = network.is_some() && matches!(machines, Machines::Processes(_));
+        let source = needs_source.then(|| Network::loopback_source(index));
+        Ok((Addresses { private, public, private_bus, public_bus, source }, reserved))
     }
 }
 
@@ -260,7 +317,7 @@ impl Group {
             }
         }
         for (index, replica) in self.members.iter().enumerate().skip(shards) {
-            let primary = id(&self.members[index % shards]).await?;
+            let primary = self.members[index % shards].id().await?;
             until("each replica knows its primary", || async {
                 Ok(replica.command(&["CLUSTER", "REPLICATE", &primary]).await?)
             })
@@ -268,6 +325,14 @@ impl Group {
         }
         Ok(())
     }
+}
+
+/// Finds the server executable, and also returns its version.
+async fn processes() -> Result<(Machines, String), Error> {
+    let server = backend::server().await?;
+    let output = tokio::process::Command::new(&server).arg("--version").output().await;
+    let version = String::from_utf8_lossy(&output.map_err(Error::io(&server))?.stdout).into_owned();
+    Ok((Machines::Processes(server), version))
 }
 
 /// Grants those of [`NEWER_RIGHTS`] that the server supports, and keeps them across restarts.

@@ -83,7 +83,7 @@ pub(super) struct Addresses {
     pub(super) private_bus: u16,
     /// The port that the server announces for the cluster bus.
     pub(super) public_bus: u16,
-    /// The source address of the server's outgoing connections, by which the proxies identify it.
+    /// The source address that the server must use so that the proxies can identify it.
     pub(super) source: Option<IpAddr>,
 }
 
@@ -170,8 +170,7 @@ impl Settings {
 
     fn sentinel_lines(&self, index: usize, all: &[Addresses]) -> Vec<String> {
         let endpoint = |it: Addresses| format!("{} {}", self.host(it), it.public.port());
-        // The ports are reserved, so no two running groups have the same IDs.
-        let id = |it: Addresses| format!("{:040x}", it.private.port());
+        let id = |it: Addresses| sha1_smol::Sha1::from(it.private.to_string()).digest();
         let mut lines = Vec::new();
         if self.uses_hostnames {
             lines

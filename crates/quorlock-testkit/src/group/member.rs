@@ -2,8 +2,6 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::Child;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,11 +11,12 @@ use tokio::time::{Instant, sleep};
 
 use super::config::{ADMIN_PASSWORD, Addresses, Settings, without_discovered_state};
 use super::network::Host;
+use super::runner::{Machines, Runner};
 use crate::access::{self, READY_TIMEOUT, query};
 use crate::error::Error;
+use crate::process;
 use crate::proxy::wire::lock;
 use crate::reaper::Run;
-use crate::{platform, process};
 
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// How long a sentinel stays passive after it was paused (TILT mode). The default is 30 seconds.
@@ -30,8 +29,7 @@ const TILT_MILLISECONDS: &str = "3000";
 pub struct Member {
     index: usize,
     is_sentinel: bool,
-    server: PathBuf,
-    directory: PathBuf,
+    runner: Runner,
     /// The URL that the test kit itself uses, with full permissions.
     url: String,
     initial_configuration: String,
@@ -39,17 +37,17 @@ pub struct Member {
     _reserved_ports: Vec<Socket>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct State {
     addresses: Addresses,
-    child: Option<Child>,
+    is_down: bool,
     is_paused: bool,
 }
 
 impl Member {
     /// Writes the configuration of member `index`, without starting it.
     pub(super) fn new(
-        server: &Path,
+        machines: Machines,
         settings: &Settings,
         index: usize,
         all: &[Addresses],
@@ -63,11 +61,10 @@ impl Member {
         let member = Self {
             index,
             is_sentinel: index >= settings.servers(),
-            server: server.to_owned(),
             initial_configuration: settings.configuration(index, all, &directory),
-            directory,
+            runner: Runner::new(machines, index, directory),
             url,
-            state: Mutex::new(State { addresses: all[index], child: None, is_paused: false }),
+            state: Mutex::new(State { addresses: all[index], is_down: true, is_paused: false }),
             _reserved_ports: reserved_ports,
         };
         member.configure(&member.initial_configuration)?;
@@ -97,7 +94,7 @@ impl Member {
     /// Returns whether the member is neither paused nor crashed.
     pub fn is_running(&self) -> bool {
         let state = lock(&self.state);
-        state.child.is_some() && !state.is_paused
+        !state.is_down && !state.is_paused
     }
 
     /// Sends a command with full permissions and returns the reply. Partitions do not affect it.
@@ -138,31 +135,48 @@ impl Member {
         Ok(value.unwrap_or_default().to_owned())
     }
 
+    /// Returns the ID of a cluster member or a sentinel.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`query`](Self::query).
+    pub async fn id(&self) -> Result<String, Error> {
+        self.query(&[if self.is_sentinel { "SENTINEL" } else { "CLUSTER" }, "MYID"]).await
+    }
+
     /// Pauses the member. It still accepts connections, but executes nothing.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if the process cannot be signaled.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn pause(&self) -> Result<(), Error> {
-        self.set_paused(true)
+        self.set_paused(true).await
     }
 
     /// Resumes a [paused](Self::pause) member.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if the process cannot be signaled.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn resume(&self) -> Result<(), Error> {
-        self.set_paused(false)
+        self.set_paused(false).await
     }
 
     /// Kills the member, even if it is paused.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Io`] if the process cannot be killed.
+    /// Returns [`Error::Engine`] or [`Error::Io`] if a call to the container engine or the
+    /// operating system fails.
     pub async fn crash(&self) -> Result<(), Error> {
-        self.kill()
+        if !lock(&self.state).is_down {
+            self.runner.kill().await?;
+        }
+        let mut state = lock(&self.state);
+        (state.is_down, state.is_paused) = (true, false);
+        Ok(())
     }
 
     /// Restarts a crashed member at the same address, and waits until it responds.
@@ -172,16 +186,13 @@ impl Member {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NotReady`] or [`Error::Io`] if the member fails to start.
+    /// Returns [`Error::NotReady`], [`Error::Engine`] or [`Error::Io`] if the member fails to start.
     pub async fn restart(&self) -> Result<(), Error> {
-        {
-            let mut state = lock(&self.state);
-            if state.child.is_some() {
-                return Ok(());
-            }
-            let args: &[&str] = if self.is_sentinel { &["--sentinel"] } else { &[] };
-            state.child = Some(process::launch(&self.server, &self.directory, args)?);
+        if !lock(&self.state).is_down {
+            return Ok(());
         }
+        self.runner.start(if self.is_sentinel { &["--sentinel"] } else { &[] }).await?;
+        lock(&self.state).is_down = false;
         self.wait_until_ready().await?;
         if self.is_sentinel {
             self.command(&["SENTINEL", "DEBUG", "tilt-period", TILT_MILLISECONDS]).await?;
@@ -203,7 +214,7 @@ impl Member {
 
     /// Returns the member's log since it was first started.
     pub fn logs(&self) -> String {
-        process::read_log(&self.directory)
+        self.runner.log()
     }
 
     pub(super) fn addresses(&self) -> Addresses {
@@ -212,7 +223,7 @@ impl Member {
 
     /// Makes a crashed sentinel announce a different address when it restarts.
     pub(super) fn announce(&self, public: SocketAddr) -> Result<(), Error> {
-        let file = process::configuration_file(&self.directory);
+        let file = process::configuration_file(self.runner.directory());
         let current = fs::read_to_string(&file).map_err(Error::io(file))?;
         let line = |addr: SocketAddr| format!("sentinel announce-port {}", addr.port());
         self.configure(&current.replace(&line(self.addr()), &line(public)))?;
@@ -222,27 +233,20 @@ impl Member {
 
     /// Stops the member for good. If that fails, the reaper stops it later.
     pub(super) fn stop(&self) {
-        let _ = self.kill();
+        let _ = self.runner.kill_process();
     }
 
-    fn kill(&self) -> Result<(), Error> {
-        let mut state = lock(&self.state);
-        state.is_paused = false;
-        let Some(child) = state.child.take() else { return Ok(()) };
-        process::kill(child, &self.directory).map_err(Error::io(&self.server))
-    }
-
-    fn set_paused(&self, is_paused: bool) -> Result<(), Error> {
-        let mut state = lock(&self.state);
-        let Some(child) = &state.child else { return Ok(()) };
-        let signal = if is_paused { platform::freeze } else { platform::thaw };
-        signal(child.id()).map_err(Error::io(&self.server))?;
-        state.is_paused = is_paused;
+    async fn set_paused(&self, is_paused: bool) -> Result<(), Error> {
+        let state = *lock(&self.state);
+        if !state.is_down && state.is_paused != is_paused {
+            self.runner.set_paused(is_paused).await?;
+            lock(&self.state).is_paused = is_paused;
+        }
         Ok(())
     }
 
     fn configure(&self, text: &str) -> Result<(), Error> {
-        let file = process::configuration_file(&self.directory);
+        let file = process::configuration_file(self.runner.directory());
         fs::write(&file, text).map_err(Error::io(file))
     }
 
@@ -250,7 +254,7 @@ impl Member {
         let deadline = Instant::now() + READY_TIMEOUT;
         // Unlike `PING`, `INFO` also works on a replica that is loading its data.
         while let Err(error) = self.command(&["INFO", "server"]).await {
-            if self.has_exited() || Instant::now() > deadline {
+            if self.runner.has_exited() || Instant::now() > deadline {
                 let problem = format!("the server did not start: {error}");
                 return Err(Error::NotReady {
                     node: self.description(),
@@ -263,10 +267,6 @@ impl Member {
         Ok(())
     }
 
-    fn has_exited(&self) -> bool {
-        lock(&self.state).child.as_mut().is_none_or(|child| !matches!(child.try_wait(), Ok(None)))
-    }
-
     fn description(&self) -> String {
         format!("{} ({})", self.name(), self.addr())
     }
@@ -275,13 +275,6 @@ impl Member {
 /// Two members are equal only if they are the same member of the same group.
 impl PartialEq for Member {
     fn eq(&self, other: &Self) -> bool {
-        self.directory == other.directory
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.stop();
-        let _ = fs::remove_dir_all(&self.directory);
+        self.runner.directory() == other.runner.directory()
     }
 }

@@ -55,7 +55,7 @@ impl Group {
     pub async fn migrate_slot_atomically(&self, target: &Member) -> Result<(), Error> {
         let (source, slot) = (self.primary().await?, slot().to_string());
         if supports(source, "cluster|migrateslots").await? {
-            let id = id(target).await?;
+            let id = target.id().await?;
             let order = ["CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", &slot, &slot, "NODE", &id];
             source.command(&order).await?;
         } else if supports(target, "cluster|migration").await? {
@@ -76,8 +76,8 @@ impl Group {
         source: &'a Member,
         target: &'a Member,
     ) -> Result<Migration<'a>, Error> {
-        set_slot(target, &["IMPORTING", &id(source).await?]).await?;
-        set_slot(source, &["MIGRATING", &id(target).await?]).await?;
+        set_slot(target, &["IMPORTING", &source.id().await?]).await?;
+        set_slot(source, &["MIGRATING", &target.id().await?]).await?;
         Ok(Migration { group: self, source, target })
     }
 }
@@ -113,7 +113,7 @@ impl Migration<'_> {
     /// Returns [`Error::Command`] if a server rejects a command.
     pub async fn finish(self) -> Result<(), Error> {
         while self.move_keys(|_| true).await? > 0 {}
-        let id = id(self.target).await?;
+        let id = self.target.id().await?;
         set_slot(self.target, &["NODE", &id]).await?;
         set_slot(self.source, &["NODE", &id]).await
     }
@@ -127,10 +127,6 @@ impl Migration<'_> {
         set_slot(self.source, &["STABLE"]).await?;
         set_slot(self.target, &["STABLE"]).await
     }
-}
-
-pub(super) async fn id(member: &Member) -> Result<String, Error> {
-    member.query(&["CLUSTER", "MYID"]).await
 }
 
 async fn set_slot(member: &Member, state: &[&str]) -> Result<(), Error> {

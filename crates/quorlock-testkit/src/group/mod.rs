@@ -29,12 +29,15 @@
 //! ```
 
 mod builder;
+pub mod competition;
 mod config;
 mod failover;
 mod member;
 mod migration;
 mod network;
 mod partition;
+mod plain;
+mod runner;
 mod state;
 
 use std::fmt::Write;

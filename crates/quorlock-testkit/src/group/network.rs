@@ -162,9 +162,11 @@ impl Network {
         }
     }
 
-    pub(super) fn heal(&self) {
+    /// Removes the cuts between the pairs of hosts that `which` selects.
+    pub(super) fn heal(&self, which: impl Fn(Host, Host) -> bool) {
         let mut routes = lock(&self.routes);
-        for pair in std::mem::take(&mut routes.cuts) {
+        for pair in routes.cuts.clone().into_iter().filter(|(one, other)| which(*one, *other)) {
+            routes.cuts.remove(&pair);
             let link = routes.link(pair);
             link.established.release();
             link.unanswered.reset();

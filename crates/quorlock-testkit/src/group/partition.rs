@@ -38,11 +38,24 @@ impl Group {
         self.cut(hosts, &others)
     }
 
+    /// Replaces all cuts with those that [`isolate`](Self::isolate) makes. Unlike healing first, this
+    /// lets no data cross between hosts that are separated both before and after.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`cut`](Self::cut).
+    pub fn repartition(&self, hosts: &[Host]) -> Result<(), Error> {
+        self.isolate(hosts)?;
+        self.network("partition")?
+            .heal(|one, other| hosts.contains(&one) == hosts.contains(&other));
+        Ok(())
+    }
+
     /// Removes all cuts. Stalled connections deliver their data, and connections that were attempted
     /// during a cut are reset.
     pub fn heal(&self) {
         if let Some(network) = &self.network {
-            network.heal();
+            network.heal(|_, _| true);
         }
     }
 

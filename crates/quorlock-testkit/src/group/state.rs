@@ -7,12 +7,12 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::config::slot;
-use super::{Group, Member, NAME, Topology};
+use super::{Group, Member, NAME, PREFIX, Topology};
 use crate::error::Error;
 
 /// The time allowed for a group to reach a state. It covers several failed elections.
 const TIMEOUT: Duration = Duration::from_secs(90);
-const POLL_EVERY: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 
 type Fields = HashMap<String, String>;
 
@@ -54,6 +54,23 @@ impl Group {
         let views: Vec<_> = views.into_iter().flatten().flatten().collect();
         let votes = |view: &View| views.iter().filter(|other| *other == view).count();
         views.iter().copied().find(|view| 2 * votes(view) > self.witnesses().len())
+    }
+
+    /// Returns the majority's view and the primary's `run_id`, if the group could serve a client right
+    /// now: the primary accepts writes, and a majority of the witnesses knows its current process.
+    pub async fn serving_view(&self) -> Option<(View, String)> {
+        let view = self.majority_view().await?;
+        let primary = &self.members[view.primary];
+        primary.command(&["DEL", PREFIX]).await.ok()?;
+        let run_id = primary.info("run_id").await.ok()?;
+        // A sentinel can take ten seconds to notice that a server has restarted.
+        let mut informed = 0;
+        for sentinel in self.sentinels() {
+            let known = known_members(sentinel).await.unwrap_or_default();
+            informed += usize::from(known.iter().any(|it| field(it, "runid") == run_id));
+        }
+        let is_known = self.sentinels().is_empty() || 2 * informed > self.sentinels().len();
+        is_known.then_some((view, run_id))
     }
 
     /// Waits until more than half of all witnesses name the same primary, and returns it.
@@ -133,10 +150,7 @@ impl Group {
     /// Checks that the sentinel is active, and is connected to every running member.
     async fn check_sentinel(&self, sentinel: &Member, primary: &Member) -> Result<(), Obstacle> {
         require(sentinel.info("sentinel_tilt").await? == "0", sentinel, "is in TILT mode")?;
-        let mut known: Vec<Fields> = vec![sentinel.query(&["SENTINEL", "MASTER", NAME]).await?];
-        for list in ["REPLICAS", "SENTINELS"] {
-            known.extend(sentinel.query::<Vec<Fields>>(&["SENTINEL", list, NAME]).await?);
-        }
+        let known = known_members(sentinel).await?;
         for member in self.members.iter().filter(|it| it.is_running() && *it != sentinel) {
             let port = member.addr().port().to_string();
             let role = match member {
@@ -221,6 +235,15 @@ pub(super) fn require(condition: bool, member: &Member, otherwise: &str) -> Resu
 
 pub(super) async fn check_link(replica: &Member) -> Result<(), Obstacle> {
     require(replica.info("master_link_status").await? == "up", replica, "is not synchronized")
+}
+
+/// Returns a sentinel's description of the primary, each replica and each other sentinel.
+async fn known_members(sentinel: &Member) -> Result<Vec<Fields>, Error> {
+    let mut known = vec![sentinel.query(&["SENTINEL", "MASTER", NAME]).await?];
+    for list in ["REPLICAS", "SENTINELS"] {
+        known.extend(sentinel.query::<Vec<Fields>>(&["SENTINEL", list, NAME]).await?);
+    }
+    Ok(known)
 }
 
 fn field<'a>(fields: &'a Fields, name: &str) -> &'a str {

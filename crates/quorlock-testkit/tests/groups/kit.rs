@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorlock_testkit::group::{Certificates, Failover, Group, Member, PREFIX, Side, Topology};
-use quorlock_testkit::{Error, scratch_folder};
+use quorlock_testkit::group::{Certificates, Failover, Group, GroupBuilder, Member, PREFIX, Side};
+use quorlock_testkit::{Backend, Error, scratch_folder};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
@@ -42,8 +42,8 @@ fn certificates() -> Result<Certificates, Box<dyn std::error::Error>> {
     Ok(Certificates { authority: certificate.clone(), certificate, key })
 }
 
-async fn a_partition_leaves_two_primaries(topology: Topology) -> TestResult {
-    let Some(group) = Group::builder(topology).proxied().start_or_skip().await? else {
+async fn a_partition_leaves_two_primaries(builder: GroupBuilder) -> TestResult {
+    let Some(group) = builder.proxied().start_or_skip().await? else {
         return Ok(());
     };
     let old = group.primary().await?;
@@ -62,12 +62,32 @@ async fn a_partition_leaves_two_primaries(topology: Topology) -> TestResult {
 
 #[tokio::test]
 async fn a_partition_leaves_a_sentinel_group_with_two_primaries() -> TestResult {
-    a_partition_leaves_two_primaries(Topology::Sentinel).await
+    a_partition_leaves_two_primaries(Group::sentinel()).await
 }
 
 #[tokio::test]
 async fn a_partition_leaves_a_cluster_with_two_primaries() -> TestResult {
-    a_partition_leaves_two_primaries(Topology::Cluster).await
+    a_partition_leaves_two_primaries(Group::cluster()).await
+}
+
+#[tokio::test]
+async fn a_group_of_containers_can_be_partitioned_paused_and_restarted() -> TestResult {
+    if Backend::from_env().await? != Backend::Containers {
+        eprintln!("skipped: the backend is not containers");
+        return Ok(());
+    }
+    a_partition_leaves_two_primaries(Group::sentinel().replicas(1).backend(Backend::Containers))
+        .await?;
+    let builder = Group::cluster().replicas(0).tls(certificates()?).backend(Backend::Containers);
+    let Some(group) = builder.start_or_skip().await? else { return Ok(()) };
+    let owner = group.primary().await?;
+    let (id, run_id) = (owner.id().await?, owner.info("run_id").await?);
+    owner.pause().await?;
+    owner.crash().await?;
+    owner.restart().await?;
+    assert_eq!(group.settle().await?.id().await?, id);
+    assert_ne!(owner.info("run_id").await?, run_id);
+    Ok(())
 }
 
 #[tokio::test]
@@ -179,6 +199,7 @@ async fn contradictory_settings_are_rejected() {
         Group::cluster().shards(0),
         Group::cluster().shards(51),
         Group::cluster().proxied().ipv6(),
+        Group::cluster().backend(Backend::Containers).hostnames(),
     ] {
         let description = format!("{builder:?}");
         assert!(matches!(builder.start().await, Err(Error::InvalidGroup(_))), "{description}");

@@ -2,5 +2,6 @@
 //! it was skipped.
 
 mod kit;
+mod scenarios;
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
