@@ -17,7 +17,7 @@ use crate::{
     ledger::{Audit, Ledger},
     live::View,
     nodes::{Fault, NodeAccess, Nodes, POLL_INTERVAL},
-    options::{Options, TTL},
+    options::{Compared, Options, TTL},
     record::{Probe, Record},
     screen::{Screen, shows_dashboard},
     workers::{Assignment, Workers},
@@ -108,7 +108,7 @@ impl Demo {
         let probe = Probe::start(redlock.clone(), "probe".to_owned(), clock);
         screen.print_line(&format!("using {} nodes ({})", nodes.count(), nodes.backend()));
         let controls = Controls::new(Arc::clone(&nodes), workers.processes());
-        let compared = options.compare.map(|_| Record::default());
+        let compared = (options.compare == Some(Compared::Single)).then(Record::default);
         screen.watch(View {
             nodes: Arc::clone(&nodes),
             redlock: redlock.clone(),

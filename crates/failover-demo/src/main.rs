@@ -2,6 +2,7 @@
 
 mod attached;
 mod client;
+mod comparison;
 mod controls;
 mod demo;
 mod ledger;
@@ -14,6 +15,7 @@ mod record;
 mod report;
 mod screen;
 mod script;
+mod sentinel;
 mod single;
 mod steps;
 mod workers;
@@ -25,7 +27,7 @@ use quorlock_testkit::platform::Interrupt;
 
 use crate::{
     demo::Demo,
-    options::Options,
+    options::{Compared, Options},
     page::{Page, Timeline},
     report::Report,
     single::Single,
@@ -59,9 +61,12 @@ async fn run(options: Options) -> Result<ExitCode> {
     };
     let quit = demo.screen.quit();
     let play = async {
-        let compared =
-            OptionFuture::from(Single::start_if_requested(&demo).await.map(Single::play));
-        tokio::join!(script::play(&mut demo), compared)
+        let single = OptionFuture::from(Single::start_if_requested(&demo).await.map(Single::play));
+        let sentinel = (options.compare == Some(Compared::Sentinel))
+            .then(|| sentinel::play(demo.nodes.replica_backend(), demo.clock));
+        let (played, single, sentinel) =
+            tokio::join!(script::play(&mut demo), single, OptionFuture::from(sentinel));
+        (played, single.or(sentinel))
     };
     let played = tokio::select! {
         biased;

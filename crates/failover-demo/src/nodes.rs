@@ -157,7 +157,7 @@ impl Nodes {
         }
     }
 
-    /// Returns the backend for the single-server comparison, or the reason why no replica can be
+    /// Returns the backend for a comparison, or the reason why no replica can be
     /// started.
     pub(crate) fn replica_backend(&self) -> std::result::Result<Backend, String> {
         match &self.kind {

@@ -78,6 +78,8 @@ pub(crate) enum BackendName {
 pub(crate) enum Compared {
     /// One Redis primary that fails over to a replica, as in a managed Redis service
     Single,
+    /// A plain lock and quorlock on the same Sentinel group, through the same partition
+    Sentinel,
 }
 
 impl Options {

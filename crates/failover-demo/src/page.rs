@@ -16,20 +16,14 @@ use quorlock_testkit::{
 
 use crate::{
     Result,
+    comparison::{self, Comparison},
     demo::{LEDGER, Results},
     nodes::Fault,
     outcome::StepResult,
-    record::CLIENTS,
     report::{Report, StepSummary, Summary},
-    single::{self, Comparison, SERVERS},
 };
 
 const TITLE: &str = "How a quorlock lock behaves when Redis nodes fail";
-
-const COMPARISON_HEADING: &str = "For comparison, without quorlock: \
-    one Redis primary that fails over to a replica\n\
-    The failover monitor cannot reach the primary and promotes the replica. \
-    Client A can still reach the primary, so both servers grant the lock.";
 
 /// The report file. It is opened before the demo starts, so that a bad path fails immediately.
 #[derive(Debug)]
@@ -78,8 +72,8 @@ fn html(report: &Report, timeline: &Timeline) -> String {
         "<p>The workers compete for the lock <code>{LEDGER}</code>. Each of the other locks is used \
          in one step only.</p>"
     );
-    if let Some(single::Summary { seen, .. }) = &report.summary.compare {
-        let _ = write!(body, "<h2>Why not use a single Redis server?</h2><p>{}</p>", Text(seen));
+    if let Some(comparison::Summary { heading, seen, .. }) = &report.summary.compare {
+        let _ = write!(body, "<h2>{heading}</h2><p>{}</p>", Text(seen));
     }
     body.push_str("<h2>Step by step</h2><ol class=\"steps\">");
     report.summary.steps.iter().for_each(|step| write_step(&mut body, step));
@@ -163,6 +157,8 @@ pub(crate) struct Timeline {
     nodes: Vec<String>,
     chapters: Vec<Chapter>,
     beside: Option<Beside>,
+    /// The time until both the script and the comparison had finished.
+    length: Duration,
 }
 
 impl Timeline {
@@ -192,11 +188,8 @@ impl Timeline {
             workers: clients(&results.history),
             nodes: results.nodes.clone(),
             chapters: played.iter().map(chapter).collect(),
-            beside: compared.map(|_| Beside {
-                title: COMPARISON_HEADING.to_owned(),
-                workers: CLIENTS.map(str::to_owned).to_vec(),
-                nodes: SERVERS.map(str::to_owned).to_vec(),
-            }),
+            beside: compared.and_then(|comparison| comparison.lanes.clone()),
+            length: compared.map_or(end, |it| it.history.end().max(end)).saturating_sub(begin),
         }
     }
 
@@ -227,7 +220,7 @@ impl Timeline {
     /// Returns the timeline in the form that the test kit draws.
     pub(crate) fn picture(&self) -> Picture<'_> {
         let (count, quorum) = (self.nodes.len(), self.nodes.len() / 2 + 1);
-        let whole = self.chapters.last().map(|last| Duration::ZERO..=*last.span.end());
+        let whole = self.chapters.last().map(|_| Duration::ZERO..=self.length);
         Picture {
             title: format!("With quorlock: one lock on {count} independent Redis nodes"),
             about: format!(

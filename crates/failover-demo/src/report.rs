@@ -6,10 +6,9 @@ use quorlock_testkit::checker::{Checker, Hold, Violation, holds};
 use serde::Serialize;
 
 use crate::{
-    Result,
+    Result, comparison,
     demo::Results,
     outcome::{Percentiles, StepResult, handovers},
-    single,
 };
 
 /// The maximum number of findings to print.
@@ -34,7 +33,7 @@ pub(crate) struct Summary {
     pub(crate) steps: Vec<StepSummary>,
     /// Present only with `--compare`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) compare: Option<single::Summary>,
+    pub(crate) compare: Option<comparison::Summary>,
 }
 
 #[derive(Debug, Serialize)]
@@ -59,11 +58,11 @@ pub(crate) struct StepSummary {
 }
 
 impl Report {
-    /// Checks the recorded data. The single-server comparison does not affect the verdict.
+    /// Checks the recorded data. In a comparison, only quorlock's results affect the verdict.
     pub(crate) fn new(
         played: &[StepResult],
         results: Results,
-        compare: Option<single::Summary>,
+        compare: Option<comparison::Summary>,
     ) -> Self {
         let Results { backend, history, audit, residue, resource, .. } = results;
         let found = Checker::new().residue(residue).check(&history);
@@ -72,10 +71,11 @@ impl Report {
         let residue_keys = count(|violation| matches!(violation, Violation::Residue(_)));
         let mut taken = holds(&history);
         taken.retain(|hold| hold.resource == resource);
+        let compared = compare.as_ref().and_then(|it| it.quorlock).map_or(0, |it| it.two_holders);
         let summary = Summary {
             backend,
             acquisitions: taken.len(),
-            violations: found.len() - lost_late - residue_keys + audit.anomalies.len(),
+            violations: found.len() - lost_late - residue_keys + audit.anomalies.len() + compared,
             lost_late,
             residue_keys,
             steps: played.iter().map(|step| StepSummary::new(step, &taken)).collect(),

@@ -1,4 +1,5 @@
-//! Runs the comparison: one Redis primary that fails over to a replica, as in a managed service.
+//! Runs a conventional lock on one Redis primary that fails over to a replica, as in a managed
+//! service.
 //!
 //! Two clients take turns holding a lock while the main script runs. The failover happens at the
 //! script's first fault.
@@ -17,20 +18,23 @@ use quorlock_testkit::{
     Backend, HostClock,
     checker::{Checker, Losses, Violation, holds},
     history::{History, Recorder},
-    picture::Note,
+    picture::{Beside, Note},
 };
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    comparison::{Comparison, SERVERS, Summary, lasting, two_holders},
     demo::{Demo, LEDGER},
     nodes::Conditions,
     options::TTL,
     record::{CLIENTS, Record},
 };
 
-/// The row labels of the two servers in the timeline.
-pub(crate) const SERVERS: [&str; 2] = ["primary", "replica"];
+const HEADING: &str = "Why not use a single Redis server?";
+const TITLE: &str = "For comparison, without quorlock: \
+    one Redis primary that fails over to a replica\n\
+    The failover monitor cannot reach the primary and promotes the replica. \
+    Client A can still reach the primary, so both servers grant the lock.";
 /// How long a client holds the lock. This is long enough to be visible in a timeline of the whole
 /// run.
 const HOLD_TIME: Duration = Duration::from_millis(400);
@@ -48,27 +52,6 @@ pub(crate) struct Single {
     clock: HostClock,
     conditions: Conditions,
     length: Duration,
-}
-
-/// The results of the comparison.
-#[derive(Debug)]
-pub(crate) struct Comparison {
-    pub(crate) summary: Summary,
-    pub(crate) history: History,
-    pub(crate) notes: Vec<Note>,
-}
-
-/// The `compare` section of the JSON report.
-#[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Summary {
-    /// The number of acquisitions.
-    pub(crate) turns: usize,
-    /// The number of times that a client acquired the lock while the other client held it.
-    pub(crate) two_holders: usize,
-    /// A description of the result.
-    pub(crate) seen: String,
-    /// The reason why the comparison was skipped, if it was.
-    pub(crate) skipped: Option<String>,
 }
 
 impl Single {
@@ -92,14 +75,9 @@ impl Single {
             Ok(lab) => self.fail_over(lab).await.map_err(|error| error.to_string()),
             Err(reason) => Err(reason.clone()),
         };
-        let history = self.record.history();
         match played {
-            Ok(notes) => Comparison::new(history, notes),
-            Err(reason) => {
-                let seen = format!("The single-server comparison was skipped: {reason}.");
-                let summary = Summary { seen, skipped: Some(reason), ..Summary::default() };
-                Comparison { summary, history, notes: Vec::new() }
-            }
+            Ok(notes) => compare(self.record.history(), notes),
+            Err(reason) => Comparison::skipped("single-server", HEADING, reason),
         }
     }
 
@@ -125,13 +103,13 @@ impl Single {
         a.actor = lab.client(CLIENTS[0]).await?;
         let is_over = || begun.elapsed() >= self.length;
         tokio::try_join!(a.take_turns(is_over), b.take_turns(is_over))?;
-        let note = |until: Duration, text: &str| {
-            let length = (until - cut_off).as_millis();
-            Note { at: cut_off, text: format!("{text} for {length} ms") }
-        };
         Ok(vec![
-            note(found, "unreachable: the failover monitor (but not client A) lost the primary"),
-            note(self.clock.now(), "promoted: the replica served clients"),
+            lasting(
+                "unreachable: the failover monitor (but not client A) lost the primary",
+                cut_off,
+                found,
+            ),
+            lasting("promoted: the replica served clients", cut_off, self.clock.now()),
         ])
     }
 }
@@ -189,27 +167,27 @@ impl<'a> Client<'a> {
     }
 }
 
-impl Comparison {
-    fn new(history: History, mut notes: Vec<Note>) -> Self {
-        let found = Checker::new().losses(Losses::Unheard).check(&history);
-        let overlaps = found.iter().filter_map(|violation| match violation {
-            Violation::Overlap { first, second } => {
-                Some((second.from, first.until.min(second.until)))
-            }
-            _ => None,
-        });
-        let overlaps: Vec<_> = overlaps.collect();
-        notes.extend(overlaps.iter().map(|(from, until)| {
-            let ([a, b], length) = (CLIENTS, (*until - *from).as_millis());
-            Note { at: *from, text: format!("two holders: {a} and {b} for {length} ms") }
-        }));
-        let (turns, two_holders) = (holds(&history).len(), overlaps.len());
-        let seen = format!(
-            "With one Redis primary and a replica, two clients held the lock simultaneously \
+/// Finds the periods in which both clients held the lock, and describes them.
+fn compare(history: History, mut notes: Vec<Note>) -> Comparison {
+    let found = Checker::new().losses(Losses::Unheard).check(&history);
+    let overlaps = found.iter().filter_map(|violation| match violation {
+        Violation::Overlap { first, second } => Some((second.from, first.until.min(second.until))),
+        _ => None,
+    });
+    let overlaps: Vec<_> = overlaps.collect();
+    notes.extend(overlaps.iter().map(|(from, until)| two_holders(CLIENTS, *from, *until)));
+    let (turns, two_holders) = (holds(&history).len(), overlaps.len());
+    let seen = format!(
+        "With one Redis primary and a replica, two clients held the lock simultaneously \
              {two_holders} times. The failover monitor lost contact with the primary and promoted \
              the replica. Client A could still reach the primary, so both servers granted the lock."
-        );
-        let summary = Summary { turns, two_holders, seen, skipped: None };
-        Self { summary, history, notes }
+    );
+    let summary = Summary { heading: HEADING, turns, two_holders, seen, ..Summary::default() };
+    let [workers, nodes] = [CLIENTS, SERVERS].map(|names| names.map(str::to_owned).to_vec());
+    Comparison {
+        summary,
+        history,
+        notes,
+        lanes: Some(Beside { title: TITLE.to_owned(), workers, nodes }),
     }
 }

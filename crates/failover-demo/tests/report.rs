@@ -1,8 +1,8 @@
-//! Tests the HTML and SVG reports and the single-server comparison by running the demo binary.
+//! Tests the HTML and SVG reports and the comparisons by running the demo binary.
 
 use std::{path::Path, process::Command};
 
-use quorlock_testkit::Backend;
+use quorlock_testkit::{Backend, group::Group};
 
 /// Runs a short demo, and returns its exit status and standard output.
 fn demo(arguments: &[&str]) -> (Option<i32>, String) {
@@ -92,4 +92,28 @@ async fn a_replica_failover_causes_two_holders_but_quorlock_does_not() {
     for label in ["Legend", "Clients", "Redis nodes", "step 4 client", "promoted to primary"] {
         assert!(picture.contains(&format!("{label}</text>")), "{label}");
     }
+}
+
+#[tokio::test]
+async fn a_partitioned_sentinel_group_gives_a_plain_lock_two_holders_and_quorlock_one() {
+    if Group::sentinel().replicas(0).sentinels(1).proxied().start_or_skip().await.unwrap().is_none()
+    {
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let (picture, json) = (directory.path().join("picture.svg"), directory.path().join("out.json"));
+    let comparison = ["--backend", "processes", "--compare", "sentinel"];
+    let (code, output) =
+        demo(&[comparison, ["--report", path(&picture), "--json", path(&json)]].concat());
+    assert_eq!(code, Some(0), "{output}");
+    let json: serde_json::Value =
+        serde_json::from_str(&std::fs::read_to_string(&json).unwrap()).unwrap();
+    let compare = &json["compare"];
+    assert!(compare["two_holders"].as_u64().unwrap() > 0, "{compare:#}");
+    assert!(compare["quorlock"]["turns"].as_u64().unwrap() >= 2, "{compare:#}");
+    assert_eq!(compare["quorlock"]["two_holders"], 0, "{compare:#}");
+    assert!(output.contains("quorlock had one holder at a time"), "{output}");
+    let picture = std::fs::read_to_string(&picture).unwrap();
+    assert!(picture.contains("two holders: plain A and plain B for "));
+    assert!(picture.contains("quorlock B</text>") && !picture.contains("two holders: quorlock"));
 }
