@@ -24,7 +24,7 @@ x-node: &node
   # A stopped node stays down. Start it manually to watch it go through quarantine.
   restart: "no"
   healthcheck:
-    # Avoid CMD-SHELL, because images built by docker/node-image have no shell.
+    # Avoid CMD-SHELL, so that the image needs no /bin/sh.
     test: ["CMD", "redis-cli", "ping"]
     interval: 2s
     timeout: 1s
