@@ -4,23 +4,20 @@
 //! servers' statistics before and after the measurement.
 
 use std::path::Path;
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use quorlock_testkit::{Cluster, Node};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use quorlock_testkit::{Cluster, Error as KitError, Node};
 use tokio::time::{sleep, timeout};
 
-use crate::Outcome;
+use crate::child::{ChildProcess, Measured};
 use crate::contender::{Name, Settings};
 use crate::load::{Job, Load};
-use crate::options::CHILD_ARG;
 use crate::rivals::{Rival, RivalServers};
 use crate::servers::{ServerStats, commandstats};
-use crate::stage::{DONE, FAILED, NOTED, READY, RESULT, one_line};
+use crate::stage::{DONE, READY, one_line};
 use crate::stats::{Figures, note, ratio};
 use crate::workload::{Case, Fault};
+use crate::{Outcome, groups};
 
 /// The number of nodes. Five is the customary size of a Redlock deployment.
 const NODES: usize = 5;
@@ -37,14 +34,16 @@ const MIN_SETS: u64 = 5;
 /// The figures of one run along with any non-fatal error, or the reason why the run failed.
 pub(crate) type RunResult = Result<(Figures, Option<String>), String>;
 
-/// The figures of a completed run, along with any non-fatal error.
-type Measured = Outcome<(Figures, Option<String>)>;
-
 pub(crate) async fn run_case(case: &Case, contender: Name, baseline: Option<&Path>) -> RunResult {
     let limit = TIME_MARGIN + 2 * (case.warm_up + case.window);
     match timeout(limit, measure_case(case, contender, baseline)).await {
         Ok(Ok(result)) => Ok(result),
-        Ok(Err(error)) => Err(format!("failed: {}", one_line(&error.to_string()))),
+        Ok(Err(error)) => Err(match error.downcast_ref() {
+            Some(KitError::BackendUnavailable { reason, .. }) if case.group.is_some() => {
+                format!("skipped: {reason}")
+            }
+            _ => format!("failed: {}", one_line(&error.to_string())),
+        }),
         // The timeout drops the future, which kills the child process and stops the nodes.
         Err(_) => Err(format!("> {} s", limit.as_secs())),
     }
@@ -55,6 +54,9 @@ async fn measure_case(case: &Case, contender: Name, baseline: Option<&Path>) -> 
         Some((program, contender)) => (program.to_owned(), contender),
         None => (std::env::current_exe()?, contender),
     };
+    if let Some(topology) = case.group {
+        return groups::measure(topology, &program, &job(case, contender, Vec::new())).await;
+    }
     let (mut figures, noted) = match Rival::of(contender) {
         Some(rival) => measure_rival(case, &program, contender, rival).await?,
         None => measure_on_redis(case, &program, contender).await?,
@@ -109,10 +111,10 @@ async fn measure_rival(case: &Case, program: &Path, contender: Name, rival: Riva
 }
 
 fn job(case: &Case, contender: Name, urls: Vec<String>) -> Job {
-    let has_fault = case.fault != Fault::None;
+    let (prefix, has_fault) = (String::new(), case.fault != Fault::None);
     Job {
         contender,
-        settings: Settings { urls, ttl: case.ttl, max_ttl: case.max_ttl, has_fault },
+        settings: Settings { urls, prefix, ttl: case.ttl, max_ttl: case.max_ttl, has_fault },
         load: case.load.clone(),
         warm_up: case.warm_up,
         window: case.window,
@@ -234,60 +236,6 @@ fn derive(figures: &mut Figures, case: &Case) {
     // has no infinity.
     if let (Some(&most), Some(&fewest)) = (figures.get("luckiest"), figures.get("unluckiest")) {
         note(figures, "most_to_fewest", most / fewest);
-    }
-}
-
-/// The measured child process, which is killed when this value is dropped.
-struct ChildProcess {
-    _child: Child,
-    stdin: ChildStdin,
-    lines: Lines<BufReader<ChildStdout>>,
-}
-
-impl ChildProcess {
-    fn start(program: &Path, job: &Job) -> Outcome<Self> {
-        let mut child = Command::new(program)
-            .args([CHILD_ARG, &serde_json::to_string(job)?])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()?;
-        let stdin = child.stdin.take().ok_or("stdin should be piped")?;
-        let stdout = child.stdout.take().ok_or("stdout should be piped")?;
-        Ok(Self { _child: child, stdin, lines: BufReader::new(stdout).lines() })
-    }
-
-    /// Reads the next line from the process, and fails unless it equals `expected`.
-    async fn line(&mut self, expected: &str) -> Outcome {
-        match self.next().await? {
-            line if line == expected => Ok(()),
-            line => Err(line.strip_prefix(FAILED).unwrap_or(&line).to_owned().into()),
-        }
-    }
-
-    async fn result(&mut self) -> Outcome<(Figures, Option<String>)> {
-        let (mut line, mut noted) = (self.next().await?, None);
-        if let Some(why) = line.strip_prefix(NOTED) {
-            noted = Some(why.to_owned());
-            line = self.next().await?;
-        }
-        match line.strip_prefix(RESULT) {
-            Some(figures) => Ok((serde_json::from_str(figures)?, noted)),
-            None => Err(line.strip_prefix(FAILED).unwrap_or(&line).to_owned().into()),
-        }
-    }
-
-    async fn resume(&mut self) -> Outcome {
-        self.stdin.write_all(b"\n").await?;
-        Ok(self.stdin.flush().await?)
-    }
-
-    async fn next(&mut self) -> Outcome<String> {
-        self.lines
-            .next_line()
-            .await?
-            .ok_or_else(|| "the measured process exited unexpectedly".into())
     }
 }
 

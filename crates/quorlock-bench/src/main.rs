@@ -2,7 +2,9 @@
 //!
 //! `quorlock-bench --help` describes the contenders and the method.
 
+mod child;
 mod contender;
+mod groups;
 mod host;
 mod load;
 mod options;

@@ -89,12 +89,17 @@ pub(crate) fn commandstats(info: &str) -> BTreeMap<String, u64> {
 }
 
 /// Parses the CPU seconds of the server process, excluding its children, from the output of `INFO`.
-fn cpu(info: &str) -> f64 {
-    let seconds = |line: &str| {
+pub(crate) fn cpu(info: &str) -> f64 {
+    sum(info, &["used_cpu_sys", "used_cpu_user"])
+}
+
+/// Adds up the values of `fields` in the output of `INFO`.
+pub(crate) fn sum(info: &str, fields: &[&str]) -> f64 {
+    let number = |line: &str| {
         let (name, value) = line.trim().split_once(':')?;
-        matches!(name, "used_cpu_sys" | "used_cpu_user").then(|| value.parse::<f64>().ok())?
+        fields.contains(&name).then(|| value.parse::<f64>().ok())?
     };
-    info.lines().filter_map(seconds).sum()
+    info.lines().filter_map(number).sum()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::value_parser;
+use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
 use crate::load::Load;
@@ -68,6 +69,8 @@ pub(crate) struct Case {
     pub(crate) name: String,
     pub(crate) load: Load,
     pub(crate) fault: Fault,
+    /// The kind of group that is the only node, or `None` for independent nodes.
+    pub(crate) group: Option<Topology>,
     /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
     pub(crate) ttl: Duration,
@@ -88,6 +91,7 @@ impl Case {
             name: name.into(),
             load,
             fault: Fault::None,
+            group: None,
             round_trip: Duration::ZERO,
             ttl: TTL,
             max_ttl: MAX_TTL,
@@ -118,6 +122,7 @@ impl Case {
     pub(crate) fn clients(&self) -> usize {
         match self.load {
             Load::Cycles { tasks: clients, .. } | Load::Contended { clients, .. } => clients,
+            Load::Paced { handles } => handles,
             Load::Held { .. } => 1,
         }
     }
@@ -126,7 +131,7 @@ impl Case {
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
-            Load::Contended { .. } | Load::Held { .. } => 1,
+            Load::Contended { .. } | Load::Held { .. } | Load::Paced { .. } => 1,
         }
     }
 }
@@ -142,8 +147,8 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 /// Returns the cases of all workloads, in the order in which they run.
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 8] =
-        [&latency, &throughput, &faults, &fenced, &contended, &many, &delay, &held];
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 9] =
+        [&latency, &throughput, &faults, &fenced, &contended, &many, &delay, &held, &groups];
     workloads.into_iter().flat_map(|cases| cases(scale)).collect()
 }
 
@@ -309,6 +314,35 @@ fn held(scale: Scale) -> Vec<Case> {
         contenders: vec![Name::Quorlock],
         ..case
     }]
+}
+
+/// Measures the throughput with a Sentinel group or a cluster as the only node, and the load on its
+/// witnesses.
+fn groups(scale: Scale) -> Vec<Case> {
+    /// A short TTL, because each case has to wait for the end of the quarantine.
+    const SHORT_TTL: Duration = Duration::from_secs(1);
+    /// Enough handles that their load stands out from a witness's background activity.
+    const HANDLES: usize = 50;
+    let throughput = &["group_to_direct", "cycles_per_s", "direct_cycles_per_s", "failures"];
+    let witnesses =
+        &["witness_commands_per_s", "witness_bytes_per_s", "witness_cpu_us_per_s", "failures"];
+    let mut cases = Vec::new();
+    for topology in [Topology::Sentinel, Topology::Cluster] {
+        let case = |name: String, load, shown| Case {
+            shown,
+            group: Some(topology),
+            ttl: SHORT_TTL,
+            max_ttl: SHORT_TTL,
+            contenders: vec![Name::Quorlock],
+            ..Case::new("groups", format!("{topology}, {name}"), load, scale)
+        };
+        for tasks in scale.some(&[1, 64], &[64]) {
+            let load = Load::Cycles { tasks, resources: 1 };
+            cases.push(case(counted(tasks, "task"), load, throughput));
+        }
+        cases.push(case(counted(HANDLES, "handle"), Load::Paced { handles: HANDLES }, witnesses));
+    }
+    cases
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::Outcome;
 /// Returns a quorlock builder with the settings that all of the benchmark's handles share.
 pub(crate) fn builder(settings: &Settings) -> quorlock::Builder {
     Redlock::builder(settings.urls.clone())
+        .prefix(&settings.prefix)
         .ttl(settings.ttl)
         .max_ttl(settings.max_ttl)
         // Use the same retry delays as the other contenders, so that the delays do not decide the

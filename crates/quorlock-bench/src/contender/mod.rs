@@ -102,6 +102,9 @@ impl fmt::Display for Name {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Settings {
     pub(crate) urls: Vec<String>,
+    /// The key prefix. Only quorlock uses this.
+    #[serde(default)]
+    pub(crate) prefix: String,
     pub(crate) ttl: Duration,
     /// How long a restarted node stays in quarantine. Only quorlock uses this.
     pub(crate) max_ttl: Duration,

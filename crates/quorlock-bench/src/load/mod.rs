@@ -5,6 +5,7 @@
 mod contended;
 mod cycles;
 mod held;
+mod paced;
 
 use std::time::Duration;
 
@@ -27,6 +28,9 @@ pub(crate) enum Load {
     Contended { clients: usize, hold: Duration },
     /// `locks` locks are held together and renewed automatically.
     Held { locks: usize },
+    /// `handles` clients with separate connections acquire and release uncontended locks, with a
+    /// short pause after each.
+    Paced { handles: usize },
 }
 
 /// The instructions that the parent passes to the child process.
@@ -84,5 +88,6 @@ async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Fi
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
         Load::Contended { clients, hold } => contended::run::<C>(job, clients, hold, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,
+        Load::Paced { handles } => paced::run::<C>(job, handles, stage).await,
     }
 }

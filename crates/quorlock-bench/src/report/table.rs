@@ -77,6 +77,11 @@ pub(crate) fn cell(row: &Summary, figure: &str) -> String {
 pub(crate) fn label(figure: &str) -> String {
     let known = match figure {
         "cycles_per_s" => "cycles/s",
+        "direct_cycles_per_s" => "direct cycles/s",
+        "group_to_direct" => "group/direct",
+        "witness_commands_per_s" => "witness commands/s/handle",
+        "witness_bytes_per_s" => "witness bytes/s/handle",
+        "witness_cpu_us_per_s" => "witness CPU us/s/handle",
         "holds_per_s" => "holds/s",
         "extends_per_s" => "extends/s",
         "commands_per_s" => "commands/s",
