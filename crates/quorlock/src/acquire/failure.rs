@@ -1,5 +1,6 @@
 //! Turns a failed attempt into an event, a decision on whether to retry, and an error.
 
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use crate::acquire::LockParams;
@@ -97,7 +98,7 @@ impl Client {
             end,
             Occupancy::is_foreign_key_decided,
         );
-        match self.unless_closed(survey).await {
+        match self.unless_closed(pin!(survey)).await {
             Ok(survey) => survey
                 .reject_foreign_keys()
                 .err()

@@ -23,6 +23,7 @@ pub(crate) mod round;
 mod shared_read;
 mod split_vote;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -135,7 +136,9 @@ impl Client {
             slot: slot(round_trip),
             is_untried: first.is_none(),
         };
-        let (started, mut waiter) = (limit.started(), None);
+        let started = limit.started();
+        let caller = self.caller(&params.spec, started);
+        let mut waiter = None;
         let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
         loop {
             if self.should_stop_retrying(params, &failure, &mut pacing.limit) {
@@ -154,7 +157,8 @@ impl Client {
                 return Err(error);
             }
             let free = if let AcquireFailure::Denied { by, .. } = failure {
-                let waiter = waiter.get_or_insert_with(|| self.waiter(params, started));
+                let waiter = waiter
+                    .get_or_insert_with(|| Waiter::new(&caller, &self.queues, params.locks()));
                 self.wait_for_turn(waiter, &timing, by).await?
             } else {
                 // A call that cannot reach a quorum must not hold up the calls behind it. It
@@ -192,22 +196,14 @@ impl Client {
                 free = waiter.wait(timing, denied_by) => free,
             }
         };
-        self.unless_closed(turn).await
+        // Pass a reference, because each nested `async fn` would store another copy of the future.
+        self.unless_closed(pin!(turn)).await
     }
 
-    /// Adds a call that began at `started` to the queue for its lock.
-    fn waiter<'a>(&'a self, params: &'a LockParams, started: Instant) -> Waiter<'a> {
+    /// Describes a call that began at `started`, for the wait queues.
+    fn caller<'a>(&'a self, spec: &'a LockSpec, started: Instant) -> Caller<'a> {
         let Self { nodes, entropy, waiter_keys, slow_nodes, id: client, .. } = self;
-        let caller = Caller {
-            spec: &params.spec,
-            started,
-            client: *client,
-            nodes,
-            entropy,
-            waiter_keys,
-            slow_nodes,
-        };
-        Waiter::new(caller, &self.queues, params.locks())
+        Caller { spec, started, client: *client, nodes, entropy, waiter_keys, slow_nodes }
     }
 
     /// Awaits `work`, or returns [`Error::Closed`] if the handle is closed first.

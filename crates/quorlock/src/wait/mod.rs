@@ -46,7 +46,7 @@ use crate::runtime::clock::saturating_add;
 
 /// A call that is waiting for a lock. Dropping it removes the call from the queues.
 pub(crate) struct Waiter<'a> {
-    caller: Caller<'a>,
+    caller: &'a Caller<'a>,
     // Fields are dropped in this order. Readers must be unblocked before they reach the front.
     intent: WriterIntent<'a>,
     local_entry: LocalEntry<'a>,
@@ -69,7 +69,7 @@ enum Wake {
 
 impl<'a> Waiter<'a> {
     /// Joins the handle's queue of calls that accept any one of `locks`.
-    pub(crate) fn new(caller: Caller<'a>, queues: &'a LocalQueues, locks: &'a [Keys]) -> Self {
+    pub(crate) fn new(caller: &'a Caller<'a>, queues: &'a LocalQueues, locks: &'a [Keys]) -> Self {
         let queue = QueueId::new(locks);
         let local_entry = queues.join(queue, caller.spec.access, caller.started, caller.now());
         Self {
@@ -102,7 +102,8 @@ impl<'a> Waiter<'a> {
                     self.node_entry.leave();
                     self.sleep_or_move(until.min(due)).await;
                 }
-                Turn::First if self.wait_as_first(timing, due).await => break,
+                // This future is large, so box it to keep the calls behind the first one small.
+                Turn::First if Box::pin(self.wait_as_first(timing, due)).await => break,
                 Turn::First => {}
             }
         }

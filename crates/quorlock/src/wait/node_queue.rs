@@ -31,7 +31,7 @@ pub(crate) struct Position {
 
 /// A call's entry in the queue on a node. Dropping it removes the entry in the background.
 pub(crate) struct NodeEntry<'a> {
-    caller: Caller<'a>,
+    caller: &'a Caller<'a>,
     pub(super) queue: QueueId,
     /// The node that may have the entry, and the guard that removes it.
     stored: Option<(usize, WaiterKey<'a>)>,
@@ -40,7 +40,7 @@ pub(crate) struct NodeEntry<'a> {
 
 impl<'a> NodeEntry<'a> {
     /// Creates the entry without sending anything.
-    pub(crate) fn new(caller: Caller<'a>, queue: QueueId) -> Self {
+    pub(crate) fn new(caller: &'a Caller<'a>, queue: QueueId) -> Self {
         Self { caller, queue, stored: None, was_front: false }
     }
 

@@ -21,7 +21,6 @@ use crate::runtime::{Entropy, lock, opaque_debug};
 use crate::wait::timing::SlowNodes;
 
 /// A waiting call, together with the parts of its handle that it needs.
-#[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub(crate) spec: &'a LockSpec,
     /// When the call began, which determines its position in the queue.
@@ -43,7 +42,7 @@ impl Caller<'_> {
     }
 
     /// Sleeps for `span`. A span of zero does not use the timer, which would round it up.
-    pub(crate) async fn sleep(self, span: Duration) {
+    pub(crate) async fn sleep(&self, span: Duration) {
         if !span.is_zero() {
             self.nodes.clock.sleep_until(saturating_add(self.now(), span)).await;
         }
@@ -52,7 +51,7 @@ impl Caller<'_> {
 
 /// A guard for a queue entry or writer-intent key. Dropping it removes the key in the background.
 pub(crate) struct WaiterKey<'a> {
-    caller: Caller<'a>,
+    caller: &'a Caller<'a>,
     /// The value that identifies the key's owner on the nodes.
     pub(crate) value: Arc<LockValue>,
 }
@@ -60,7 +59,12 @@ pub(crate) struct WaiterKey<'a> {
 impl<'a> WaiterKey<'a> {
     /// Creates the guard for a key that is about to be stored on the nodes `on`. `remove` is the verb
     /// that removes the key.
-    pub(crate) fn register(caller: Caller<'a>, spec: &LockSpec, on: NodeSet, remove: Verb) -> Self {
+    pub(crate) fn register(
+        caller: &'a Caller<'a>,
+        spec: &LockSpec,
+        on: NodeSet,
+        remove: Verb,
+    ) -> Self {
         let value = Arc::new(LockValue::new(caller.client, caller.entropy.bytes()));
         let request = spec.request(remove, &value, caller.now());
         lock(&caller.waiter_keys.0).insert(value.text(), Removal { on, request });

@@ -16,7 +16,7 @@ const READ_TIMEOUT_SLOTS: u32 = 8;
 
 /// Watches the locks that a call would accept.
 pub(crate) struct Watch<'a> {
-    caller: Caller<'a>,
+    caller: &'a Caller<'a>,
     locks: &'a [Keys],
     /// The lock keys. For a reader, their writer-intent keys follow.
     keys: Vec<Name>,
@@ -39,7 +39,7 @@ pub(crate) struct Snapshot {
 }
 
 impl<'a> Watch<'a> {
-    pub(crate) fn new(caller: Caller<'a>, locks: &'a [Keys]) -> Self {
+    pub(crate) fn new(caller: &'a Caller<'a>, locks: &'a [Keys]) -> Self {
         let mut keys = caller.spec.keys.as_slice().to_vec();
         if caller.spec.access == Access::Shared {
             keys.extend(caller.spec.keys.as_slice().iter().map(writer_intent_key));

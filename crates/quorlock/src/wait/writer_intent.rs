@@ -26,13 +26,13 @@ const BLOCKING_PERIODS: u128 = 10;
 
 /// A waiting writer's request to block new readers. Dropping it withdraws the request.
 pub(crate) struct WriterIntent<'a> {
-    caller: Caller<'a>,
+    caller: &'a Caller<'a>,
     key: Option<WaiterKey<'a>>,
     next_refresh: Instant,
 }
 
 impl<'a> WriterIntent<'a> {
-    pub(crate) fn new(caller: Caller<'a>) -> Self {
+    pub(crate) fn new(caller: &'a Caller<'a>) -> Self {
         Self { caller, key: None, next_refresh: caller.started }
     }
 
