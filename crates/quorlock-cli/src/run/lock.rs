@@ -165,6 +165,13 @@ async fn find_record(redlock: &Redlock, args: &RunArgs) -> Result<Option<Success
     Ok(args.once.success(redlock, &args.names).await?.filter(|_| !args.force))
 }
 
+/// Returns the reason to skip the run if it has succeeded while this host was waiting for the lock.
+///
+/// The lock can stay unavailable after a success, for example because a node is in quarantine.
+pub(crate) async fn already_done(redlock: &Redlock, args: &RunArgs) -> Option<Failure> {
+    find_record(redlock, args).await.ok()?.map(|success| done(args, &success))
+}
+
 fn done(args: &RunArgs, success: &Success) -> Failure {
     args.once.done(success, &args.quoted_names(), &args.command, args.verbose)
 }

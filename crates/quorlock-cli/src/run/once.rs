@@ -51,9 +51,9 @@ pub(crate) struct OnceArgs {
     /// 02:00" or "*:0/15", or a time such as 02:00.
     ///
     /// The run ID is the local date if the schedule has at most one run a day, and otherwise the
-    /// scheduled time in UTC. If `quorlock run` starts up to five minutes early, it sleeps until
-    /// the scheduled time, even with --no-wait. It stops waiting for the lock when the next run is
-    /// about to start.
+    /// scheduled time in UTC. If `quorlock run` starts up to five minutes early (or a quarter of
+    /// the interval, if that is less), it sleeps until the scheduled time, even with --no-wait. It
+    /// stops waiting for the lock when the next run is about to start.
     #[arg(long, visible_alias = "once-since", value_parser = schedule, conflicts_with = "once", requires = "names")]
     schedule: Option<String>,
     /// Interpret the schedule in this time zone, such as UTC or Europe/Berlin

@@ -23,7 +23,7 @@ use crate::run::command::Children;
 use crate::run::journal::Journal;
 use crate::run::link::{Link, Outcome, Report, receive_descriptors};
 use crate::run::listener::Listener;
-use crate::run::lock::{EventWatcher, Lock, handle};
+use crate::run::lock::{EventWatcher, Lock, already_done, handle};
 use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE, ShutdownState};
 use crate::run::{RunArgs, watch};
 use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
@@ -128,7 +128,10 @@ impl Supervisor {
                 Err(failure) if failure.is(Code::Held) => report_held(&self.args),
                 Err(failure) => report_failure(failure),
             },
-            () = self.args.once.is_late() => report_too_late(&self.args),
+            () = self.args.once.is_late() => match already_done(&redlock, &self.args).await {
+                Some(done) => report_failure(done),
+                None => report_too_late(&self.args),
+            },
         };
         self.listener.report(Report::Done(outcome));
         // The launcher exits now, but the slowest nodes may still need to receive the release.
@@ -327,7 +330,7 @@ fn report_held(args: &RunArgs) -> Outcome {
 fn report_too_late(args: &RunArgs) -> Outcome {
     let names = args.quoted_names();
     say(format_args!(
-        "{names}: gave up waiting for the lock because the next scheduled run is almost due; the holder may be stuck, so check `quorlock status`"
+        "{names}: gave up waiting for the lock because the next scheduled run is almost due; run `quorlock status` to see whether the holder is stuck or the nodes are unavailable"
     ));
     Outcome::Exit(args.busy_code)
 }

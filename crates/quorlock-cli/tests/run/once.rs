@@ -149,21 +149,39 @@ fn a_scheduled_job_uses_the_local_date_as_its_run_id() {
     assert!(printed.contains("TZ=UTC"), "{printed}");
 }
 
+/// Returns a time zone in which it is now eight seconds before 01:55.
+fn zone_just_before_01_55() -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 86_400;
+    let west = (now + 86_400 - (2 * 3_600 - 308)) % 86_400;
+    format!("XXX{}:{:02}:{:02}", west / 3_600, west / 60 % 60, west % 60)
+}
+
+#[test]
+fn a_host_that_stops_waiting_reports_nothing_if_the_run_has_succeeded() {
+    let nodes = Nodes::shared();
+    let zone = zone_just_before_01_55();
+    // The lock stays held after the success, so the second host never acquires it.
+    let options = "--hold-at-least 30s --once-since 02:00 outlasts";
+    let mut first = nodes.script(options, "echo held; sleep 2");
+    let mut first = Started::new(first.env("TZ", &zone));
+    assert_eq!(first.line(), "held");
+    let output = nodes.script(options, "echo ran").env("TZ", zone).output().unwrap();
+    assert_eq!((output.status.code(), text(&output)), skipped());
+    assert_eq!(first.wait().code(), Some(0));
+}
+
 #[test]
 fn the_wait_for_a_stuck_job_ends_five_minutes_before_the_next_run() {
     let nodes = Nodes::shared();
     let mut hangs = nodes.script("hangs", "echo held; sleep 60");
     let hangs = Started::new(hangs.stderr(Stdio::null()));
     assert_eq!(hangs.line(), "held");
-    // Construct a time zone in which it is now eight seconds before 01:55.
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 86_400;
-    let west = (now + 86_400 - (2 * 3_600 - 308)) % 86_400;
-    let zone = format!("XXX{}:{:02}:{:02}", west / 3_600, west / 60 % 60, west % 60);
+    let zone = zone_just_before_01_55();
     let output = nodes.script("--once-since 02:00 hangs", "echo ran").env("TZ", zone).output();
     let output = output.unwrap();
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(75), "{printed}");
-    assert!(printed.contains("the holder may be stuck"), "{printed}");
+    assert!(printed.contains("whether the holder is stuck"), "{printed}");
 }
 
 #[test]
