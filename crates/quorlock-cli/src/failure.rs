@@ -53,9 +53,24 @@ impl From<Code> for ExitCode {
 
 /// Prints clap's help output or usage error, and returns the corresponding exit status.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
-    // Ignore write errors, such as a closed standard output or a full disk.
-    let _ = error.print();
+    if error.use_stderr() && quotes_login(&error.to_string()) {
+        say(format_args!(
+            "{}: a URL is in the wrong place, and is not shown because it may contain a password; \
+             pass the nodes with `--nodes` or `QUORLOCK_NODES`",
+            error.kind()
+        ));
+    } else {
+        // Ignore write errors, such as a closed standard output or a full disk.
+        let _ = error.print();
+    }
     if error.use_stderr() { Code::Misuse } else { Code::Success }.into()
+}
+
+/// Returns whether a usage error quotes a URL that may contain credentials.
+fn quotes_login(message: &str) -> bool {
+    message.split_once("://").is_some_and(|(_, rest)| {
+        rest.contains('@') || rest.to_ascii_lowercase().contains("password=")
+    })
 }
 
 /// A signal that stops the CLI. These numbers are the same on every Unix system.
@@ -154,6 +169,9 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
             "a `--hold-at-least` of {hold_at_least:?} is too long: use at most {longest:?}, or \
              increase `max_ttl` on all clients"
         ),
+        InvalidInput::NoHashTag { .. } => {
+            format!("{error}, in the configuration file or with `QUORLOCK_PREFIX`")
+        }
         // `BadUrl` has only a free-form reason, which may suggest a method of the builder.
         InvalidInput::BadUrl { reason, .. } if reason.contains("`credentials`") => {
             format!("{error} (in the CLI, the `username` and `password_file` settings)")

@@ -305,6 +305,24 @@ async fn nodes_and_password_come_from_a_file() {
 }
 
 #[tokio::test]
+async fn a_usage_error_does_not_print_the_password_in_a_misplaced_url() {
+    let directory = tempfile::tempdir().unwrap();
+    let call = async |args: &[&str]| {
+        let mut command = program(&directory);
+        command.args(args);
+        execute(command, "").await
+    };
+    for url in ["redis://:hunter2@a", "redis+sentinel://a/b?sentinel_password=hunter2"] {
+        for args in [&[url][..], &["doctor", url], &["hold", "--ttl", url, "a"]] {
+            let (code, _, err) = call(args).await;
+            assert!(code == 125 && err.contains("`--nodes`") && !err.contains("hunter"), "{err}");
+        }
+    }
+    let (code, _, err) = call(&["doctor", "redis://a"]).await;
+    assert!(code == 125 && err.contains("unexpected argument 'redis://a'"), "{err}");
+}
+
+#[tokio::test]
 async fn a_placeholder_is_reported_but_does_not_change_the_keys() {
     let host = Host::ready().await;
     host.nodes.bootstrap("${STAGE}:", MAX_TTL).await.unwrap();

@@ -191,8 +191,8 @@ pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
     let needed = detection.saturating_add(FAILOVER_TIME).saturating_mul(3);
     (facts.ttl < needed).then(|| {
         let what = "takes too long to fail over for held locks to survive";
-        let why = "If the primary crashes, commands that hold a lock are stopped. Locks remain \
-                   exclusive.";
+        let why = "If the primary crashes, commands that hold a lock may be terminated. Locks \
+                   remain exclusive.";
         let fix = format!(
             "shorten `down-after-milliseconds` or `cluster-node-timeout`,\n\
              or set `ttl` and `max_ttl` to {needed:?}, which lengthens the quarantine"
