@@ -160,11 +160,13 @@ fn zone_just_before_01_55() -> String {
 fn a_host_that_stops_waiting_reports_nothing_if_the_run_has_succeeded() {
     let nodes = Nodes::shared();
     let zone = zone_just_before_01_55();
-    // The lock stays held after the success, so the second host never acquires it.
-    let options = "--hold-at-least 30s --once-since 02:00 outlasts";
-    let mut first = nodes.script(options, "echo held; sleep 2");
+    let options = "--once-since 02:00 outlasts";
+    let mut first = nodes.script(options, "echo held; sleep 3");
     let mut first = Started::new(first.env("TZ", &zone));
     assert_eq!(first.line(), "held");
+    // This client is ahead in the queue, so the second host never acquires the lock.
+    let _next = Started::new(nodes.script("outlasts", "sleep 60").stderr(Stdio::null()));
+    sleep(Duration::from_secs(1));
     let output = nodes.script(options, "echo ran").env("TZ", zone).output().unwrap();
     assert_eq!((output.status.code(), text(&output)), skipped());
     assert_eq!(first.wait().code(), Some(0));
