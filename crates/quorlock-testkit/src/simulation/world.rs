@@ -137,21 +137,7 @@ impl World {
     /// Starts the nodes. This must be called inside a runtime with paused time.
     pub(super) fn start(plan: &Plan) -> Self {
         let mut dice = plan.dice("wire");
-        let nodes: Vec<_> =
-            (0..plan.nodes).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
-        nodes.iter().for_each(EmbeddedNode::watch_foreign_changes);
-        for (node, beginning) in nodes.iter().zip(plan.node_starts()) {
-            if let NodeStart::Unused(age) = beginning {
-                node.bounce().expect("an in-memory node can always restart");
-                node.has_run_for(age);
-            }
-        }
-        if plan.node_starts().contains(&NodeStart::Bootstrapped) {
-            EmbeddedNode::bootstrap(&nodes, plan.max_ttl());
-        }
-        if plan.has(Kind::CrashRolledBack) {
-            nodes.iter().for_each(EmbeddedNode::remember_changes);
-        }
+        let nodes = Self::start_nodes(plan);
         let may_refuse =
             plan.ttls().iter().all(|ttl| *ttl <= MAX_TTL_FOR_REFUSED_KILL) && dice.chance(0.4);
         let share = if may_refuse { 0.7 } else { 0.0 };
@@ -195,6 +181,26 @@ impl World {
             max_ttl: plan.max_ttl(),
             wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }
+    }
+
+    /// Starts each node with the age and the membership record that the plan gives it.
+    fn start_nodes(plan: &Plan) -> Vec<EmbeddedNode> {
+        let nodes: Vec<_> =
+            (0..plan.nodes).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
+        nodes.iter().for_each(EmbeddedNode::watch_foreign_changes);
+        for (node, beginning) in nodes.iter().zip(plan.node_starts()) {
+            if let NodeStart::Unused(age) = beginning {
+                node.bounce().expect("an in-memory node can always restart");
+                node.has_run_for(age);
+            }
+        }
+        if plan.node_starts().contains(&NodeStart::Bootstrapped) {
+            EmbeddedNode::bootstrap(&nodes, plan.max_ttl());
+        }
+        if plan.has(Kind::CrashRolledBack) {
+            nodes.iter().for_each(EmbeddedNode::remember_changes);
+        }
+        nodes
     }
 
     /// Delays all requests on the currently open connections. They usually arrive after the client
