@@ -20,7 +20,7 @@ use crate::failure::Code;
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::{format, say};
 use crate::run::link::{Link, Notice, Outcome, Report, send_setup};
-use crate::run::shutdown::{LAUNCHER_MARGIN, LOSS_ADVICE, pause_message, time_to_kill};
+use crate::run::shutdown::{LOSS_ADVICE, launcher_kills_at, pause_message, time_to_kill};
 use crate::run::{RunArgs, supervisor};
 use crate::unix::lock_info::{ValidUntil, callers};
 use crate::unix::signals::{self, boot_time};
@@ -109,7 +109,7 @@ impl Launcher {
                 report = self.supervisor.next() => match report {
                     Some(Report::Started { command }) => {
                         under_lock = Pid::from_raw(command).map(|command| Tree { command });
-                        validity = self.kill_at().saturating_sub(boot_time());
+                        validity = self.kill_at().unwrap_or_default().saturating_sub(boot_time());
                     }
                     Some(Report::Stopped) => {
                         signals::stop();
@@ -133,8 +133,8 @@ impl Launcher {
                 }
                 received = self.signals.next() => self.supervisor.send(&Notice::Signal(received)),
                 // Unless the supervisor hangs, a renewal has moved the deadline by now.
-                () = alarm.at(limit), if under_lock.is_some() => {
-                    let (now, limit) = (boot_time(), self.kill_at());
+                () = alarm.at(limit.unwrap_or_default()), if under_lock.and(limit).is_some() => {
+                    let (now, Some(limit)) = (boot_time(), self.kill_at()) else { continue };
                     let Some(tree) = under_lock.filter(|_| now >= limit) else { continue };
                     // The supervisor's socket is still open, so its PID has not been reused.
                     let _ = kill_process(supervisor, Signal::KILL);
@@ -149,16 +149,17 @@ impl Launcher {
         }
     }
 
-    /// Returns the time at which the launcher kills any processes that are still running.
-    fn kill_at(&self) -> Duration {
-        self.valid_until.read().unwrap_or_default().saturating_sub(LAUNCHER_MARGIN)
+    /// Returns the time at which the launcher kills any processes that are still running, or `None`
+    /// if the command has finished.
+    fn kill_at(&self) -> Option<Duration> {
+        launcher_kills_at(self.valid_until.read())
     }
 
     /// Terminates the command after the supervisor has died. The lock is not being renewed, but it
     /// is valid until its deadline, so the processes get time to exit before SIGKILL.
     async fn shut_down_without_supervisor(&self, tree: Tree, alarm: &Alarm) -> Outcome {
         let processes = tree.terminate();
-        let limit = self.kill_at().saturating_sub(time_to_kill(processes));
+        let limit = self.kill_at().unwrap_or_default().saturating_sub(time_to_kill(processes));
         while !all_exited(tree) && boot_time() < limit {
             alarm.at(limit.min(boot_time() + Duration::from_millis(2))).await;
         }

@@ -9,7 +9,7 @@ use quorlock::LostReason;
 
 /// How long before the deadline the launcher kills all processes. The supervisor normally does so
 /// slightly earlier.
-pub(crate) const LAUNCHER_MARGIN: Duration = Duration::from_millis(10);
+const LAUNCHER_MARGIN: Duration = Duration::from_millis(10);
 /// The supervisor sends SIGKILL at least this long before the deadline.
 const KILL_MARGIN: Duration = Duration::from_millis(20);
 /// The extra margin per process. An idle host can kill 20 processes in this time.
@@ -196,6 +196,17 @@ impl ShutdownState {
     }
 }
 
+/// Returns when the launcher kills the command, given the `deadline` that it has read.
+///
+/// The supervisor publishes a deadline of zero once the command has finished. The launcher may read
+/// that before it receives the corresponding report, and must not mistake it for an expired lock.
+pub(crate) fn launcher_kills_at(deadline: Option<Duration>) -> Option<Duration> {
+    match deadline {
+        Some(Duration::ZERO) => None,
+        deadline => Some(deadline.unwrap_or_default().saturating_sub(LAUNCHER_MARGIN)),
+    }
+}
+
 /// Returns the explanation for a lock whose renewal was never attempted. The renewal was due a
 /// third of `validity` after the previous one, which gives a lower bound for the pause.
 pub(crate) fn pause_message(now: Duration, deadline: Duration, validity: Duration) -> String {
@@ -216,6 +227,13 @@ mod tests {
 
     fn s(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_launcher_does_not_kill_a_command_that_has_finished() {
+        assert_eq!(launcher_kills_at(Some(Duration::ZERO)), None);
+        assert_eq!(launcher_kills_at(Some(NOW)), Some(NOW - LAUNCHER_MARGIN));
+        assert_eq!(launcher_kills_at(None), Some(Duration::ZERO), "an unreadable deadline");
     }
 
     /// Returns the state for a lock that expires in ten seconds.
