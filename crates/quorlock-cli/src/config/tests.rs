@@ -326,5 +326,5 @@ fn the_hosts_of_a_group_are_one_node_and_only_they_get_its_password() {
 fn a_cluster_without_a_hash_tag_is_shown_the_prefix_to_use() {
     let host = Host::new().with("QUORLOCK_PREFIX", "cron:");
     let error = host.error(&nodes(&["redis+cluster://a,b"]));
-    assert!(error.starts_with("QUORLOCK_PREFIX: ") && error.ends_with("`{cron}:`"), "{error}");
+    assert!(error.starts_with("QUORLOCK_PREFIX: ") && error.contains("to `{cron}:`"), "{error}");
 }
