@@ -185,6 +185,9 @@ async fn g6_a_delayed_extension_from_a_stalled_holder_does_not_revive_the_lock()
     let limits = [("--time-limit", "60000")];
     let mut holder = start("hold", &cluster.urls(), &limits);
     holder.expect("acquired").await;
+    // Wait for the slowest node. A connection also looks idle between two steps of its handshake.
+    eventually("every node has the key", async || holders(&cluster, RESOURCE).await == "11111")
+        .await;
     let nodes_with_requests = buffer_traffic(&cluster).await;
     holder.send_line("extend").await;
     eventually("the extension is in flight", async || nodes_with_requests(&cluster) == 5).await;
