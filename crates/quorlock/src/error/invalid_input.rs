@@ -151,15 +151,6 @@ pub enum InvalidInput {
         /// The number of lock names.
         count: usize,
     },
-    /// A job that [records its history](crate::LockRequest::with_history) has a name that is not
-    /// UTF-8 or contains a control character.
-    #[error(
-        "the job `{resource}` cannot have a history: its name must be UTF-8 without control characters"
-    )]
-    HistoryName {
-        /// The name, with its control characters escaped.
-        resource: String,
-    },
     /// The drift factor is outside the range `0.0..1.0`.
     #[error(
         "invalid drift factor {factor}: expected at least 0 and less than 1 (the default is 0.01)"
@@ -207,6 +198,15 @@ pub enum InvalidInput {
     #[error("the key of resource `{resource}` begins with `{prefix}`, which is reserved for quorlock's own keys: choose another name or `prefix`", prefix = crate::error::invalid_input::RESERVED_PREFIX)]
     ReservedPrefix {
         /// The name of the resource.
+        resource: String,
+    },
+    /// A job that [records its history](crate::LockRequest::with_history) has a name that is not
+    /// UTF-8 or contains a control character.
+    #[error(
+        "the job `{resource}` cannot have a history: its name must be UTF-8 without control characters"
+    )]
+    HistoryName {
+        /// The name, with its control characters escaped.
         resource: String,
     },
     /// A setting that skips the quarantine was used although a node is a group.
