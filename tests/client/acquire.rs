@@ -69,6 +69,8 @@ async fn try_once(redlock: &Redlock, resource: &str) -> Result<Option<Guard>, Er
 
 /// Acquires and releases a lock, so that the connections are open before the test injects faults.
 async fn warm_up(redlock: &Redlock, resource: &str) -> Result<(), Error> {
+    // Acquiring waits only for a majority, so the other nodes could still be in their handshake.
+    redlock.connect().await?;
     let guard = redlock.lock(format!("{resource}:warm-up")).await?;
     guard.release().await.map(drop)
 }

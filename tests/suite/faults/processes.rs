@@ -78,16 +78,16 @@ async fn g1_a_client_stalled_past_its_deadline_while_acquiring_never_gets_a_guar
     client.expect("ready").await;
     let nodes_with_requests = buffer_traffic(&cluster).await;
     client.send_line("try").await;
-    eventually("a majority has been sent the acquire", async || nodes_with_requests(&cluster) >= 3)
-        .await;
+    eventually("the acquire is in flight", async || nodes_with_requests(&cluster) == 5).await;
     client.stall();
     let deadline = Instant::now() + VALIDITY;
     sleep_until(deadline.into()).await;
 
     (0..5).for_each(|index| cluster.proxy(index).release());
     let granted = Instant::now();
-    eventually("every node has granted the lock", async || {
-        holders(&cluster, RESOURCE).await == "11111" && all_replied(&cluster)
+    // For the two slowest nodes, the request that was counted may have been the warm-up's release.
+    eventually("a majority has granted the lock", async || {
+        holders(&cluster, RESOURCE).await.matches('1').count() >= 3 && all_replied(&cluster)
     })
     .await;
     client.resume();
