@@ -372,10 +372,11 @@ impl Nemesis {
             let offset = lock(&self.state).clock_offsets.remove(&number).unwrap_or_default();
             let by = Duration::from_millis(offset.unsigned_abs());
             let back = if offset > 0 { ClockJump::Backward } else { ClockJump::Forward };
+            node.jump_clock(by, back);
+            // Do this after the jump, which revives expired keys that no command has removed yet.
             if offset > 0 {
                 self.world.note_clock_set_back(number);
             }
-            node.jump_clock(by, back);
             node.set_clock_rate(1.0);
             self.world.stop_clock(number);
             for routes in &self.world.routes {

@@ -404,7 +404,7 @@ impl World {
         lock(&self.restored).contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
     }
 
-    /// Records that the node's clock is about to be set back. If the node refuses to close old
+    /// Records that the node's clock has just been set back. If the node refuses to close old
     /// connections, it may have keys that were set after their release (G4, exception 7).
     pub(super) fn note_clock_set_back(&self, node: usize) {
         let keys = self.keys(node).into_iter().filter(|_| self.refuses_kill[node]);
