@@ -133,7 +133,7 @@ impl ProcessNode {
     /// A server refuses to start if its configuration has an ACL rule for an unknown command. The
     /// rules are therefore tried at run time, and only the accepted ones are used for restarts.
     async fn grant_newer_commands(&mut self) {
-        if !matches!(self.access, Access::Restricted) {
+        if matches!(self.access, Access::Open) {
             return;
         }
         for rule in NEWER_RIGHTS {
