@@ -171,16 +171,18 @@ impl Nemesis {
             Kind::ErrorReply | Kind::ScriptFlush if !self.world.nodes[node].is_up() => return None,
             Kind::ErrorReply => {
                 self.world.fail(node);
+                let outlasts_a_ttl = self.plan.ttls().iter().any(|ttl| *ttl < length);
                 self.end_after((LastingFault::ErrorReply, 0, node), length, move |world| {
                     world.nodes[node].fail_with(None);
+                    if outlasts_a_ttl {
+                        world.note_long_rejection(node);
+                    }
                 });
                 return Some(length);
             }
             Kind::ClockJump => return self.jump(node, dice),
             Kind::ForeignWrite => return self.foreign_write(node, dice),
-            Kind::ClockRate => {
-                self.world.nodes[node].set_clock_rate(dice.within(0.5, MAX_CLOCK_RATE))
-            }
+            Kind::ClockRate => self.world.set_clock_rate(node, dice.within(0.5, MAX_CLOCK_RATE)),
             Kind::ScriptFlush => self.world.nodes[node].flush_scripts(),
             Kind::Flush => return self.flush(node).then_some(Duration::ZERO),
             Kind::ClockBeyondDrift => {

@@ -182,8 +182,8 @@ impl Simulation {
     }
 
     /// Returns the keys that surviving clients left on the nodes. Keys are ignored if a crash or a
-    /// returning server restored them, if undoing a clock jump has delayed the expiry that would
-    /// have removed them, or if their lock used `hold_at_least`.
+    /// returning server restored them, if a clock fault has delayed the expiry that would have
+    /// removed them, or if their lock used `hold_at_least`.
     fn residue(&self, handles: &[Redlock]) -> Vec<Residue> {
         let owners: Vec<String> = self.living().map(|client| handles[client].id()).collect();
         let mut found = Vec::new();

@@ -127,8 +127,10 @@ pub(super) struct World {
     dice: Mutex<Dice>,
     /// The keys that a crash or a returning server has restored.
     restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
-    /// The keys that only their expiry could remove, until the node's clock was set back.
+    /// The keys that only their expiry could remove, and whose expiry a clock fault has delayed.
     prolonged: Mutex<BTreeSet<(usize, Arc<str>)>>,
+    /// The nodes whose clocks have run slow.
+    slowed: Mutex<BTreeSet<usize>>,
     max_ttl: Duration,
     wipe_dice: Mutex<Dice>,
 }
@@ -178,6 +180,7 @@ impl World {
             dice: Mutex::new(dice),
             restored: Mutex::default(),
             prolonged: Mutex::default(),
+            slowed: Mutex::default(),
             max_ttl: plan.max_ttl(),
             wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }
@@ -309,6 +312,14 @@ impl World {
         injected
     }
 
+    /// Sets the speed of a node's clock, where 1.0 is the normal rate.
+    pub(super) fn set_clock_rate(&self, node: usize, rate: f64) {
+        if rate < 1.0 {
+            lock(&self.slowed).insert(node);
+        }
+        self.nodes[node].set_clock_rate(rate);
+    }
+
     /// Stops a node's clock so that its keys cannot expire.
     ///
     /// The clock keeps running on a node that refuses to close old connections, because a late
@@ -407,11 +418,25 @@ impl World {
     /// Records that the node's clock has just been set back. If the node refuses to close old
     /// connections, it may have keys that were set after their release (G4, exception 7).
     pub(super) fn note_clock_set_back(&self, node: usize) {
-        let keys = self.keys(node).into_iter().filter(|_| self.refuses_kill[node]);
-        lock(&self.prolonged).extend(keys.map(|key| (node, key.lock_value)));
+        if self.refuses_kill[node] {
+            self.note_prolonged(node);
+        }
     }
 
-    /// Returns whether [`Self::note_clock_set_back`] has recorded this key.
+    /// Records that the node has rejected commands for longer than a TTL. Clients then stop
+    /// resending their releases, although a slow clock may have kept the keys (G4, exception 6).
+    pub(super) fn note_long_rejection(&self, node: usize) {
+        if lock(&self.slowed).contains(&node) {
+            self.note_prolonged(node);
+        }
+    }
+
+    fn note_prolonged(&self, node: usize) {
+        let keys = self.keys(node);
+        lock(&self.prolonged).extend(keys.into_iter().map(|key| (node, key.lock_value)));
+    }
+
+    /// Returns whether this key may remain because a clock fault has delayed its expiry.
     pub(super) fn is_prolonged(&self, node: usize, key: &Key) -> bool {
         lock(&self.prolonged).contains(&(node, Arc::clone(&key.lock_value)))
     }
