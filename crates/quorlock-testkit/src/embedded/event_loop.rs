@@ -1,10 +1,9 @@
 //! Reads commands from a node's connections, executes them one at a time, and writes the replies.
 
 use std::io;
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use quorlock::seam::text;
 use redis_protocol::resp2::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 use tokio::net::TcpStream;
@@ -13,15 +12,11 @@ use tokio::time::{Instant, sleep_until};
 
 use super::command::keys_read;
 use super::keyspace::{Entry, Value};
+use super::ledger::Script;
 use super::reply::{Args, Protocol, Reply, lossy};
-use super::server::{ConnectionId, Event, Server, State};
-use super::session::{Client, Outgoing, Session};
+use super::server::{Event, Server, State};
+use super::session::{Client, ConnectionId, Outgoing, Session};
 use crate::proxy::wire::{Stream, Tcp, Wire, lock};
-
-/// The SHA-1 hash of the script that releases a batch of locks.
-static RELEASE_TOGETHER: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    sha1_smol::Sha1::from(text::RELEASE_TOGETHER).digest().to_string().into_bytes()
-});
 
 impl Server {
     /// Handles a command from a client.
@@ -74,6 +69,9 @@ impl Server {
         let watched = self.foreign_keys(&session, args);
         let reply = self.execute_and_record(&mut session, args);
         self.record_foreign_changes(&session, watched);
+        if let Some(ledger) = &mut self.ledger {
+            ledger.record(key, args, &reply, Instant::now());
+        }
         if joint_release(args).is_some() && !matches!(reply, Reply::Error(_)) {
             self.stats.joint_releases += 1;
         }
@@ -152,7 +150,7 @@ const READERS: &[u8] = b"00000000-0000-0000-0000-000000000000";
 
 /// Returns the keys and lock values if this command releases a batch of locks.
 fn joint_release(args: &Args) -> Option<impl Iterator<Item = (&Vec<u8>, &Vec<u8>)>> {
-    let is_joint_release = args.get(1) == Some(&*RELEASE_TOGETHER);
+    let is_joint_release = Script::identify(args.get(1)?) == Some(Script::ReleaseBatch);
     let (keys, values) =
         args.get(3..).filter(|_| is_joint_release)?.split_at_checked((args.len() - 3) / 2)?;
     Some(keys.iter().zip(values))

@@ -11,6 +11,7 @@ use super::clock::ClockJump;
 use super::event_loop::admitter;
 use super::info::{Mode, Role};
 use super::keyspace::{Changes, DATABASES, Entry, Keyspace};
+use super::ledger::{Account, Ledger};
 use super::reply::{Reply, lossy};
 use super::server::{Server, State};
 use super::session::Session;
@@ -69,6 +70,18 @@ impl EmbeddedNode {
     /// since [`watch_foreign_changes`](Self::watch_foreign_changes) was called.
     pub(crate) fn foreign_changes(&self) -> Vec<String> {
         self.with(|server| server.foreign_changes.clone().unwrap_or_default())
+    }
+
+    /// Starts recording the requests that [`account`](Self::account) summarizes.
+    pub(crate) fn keep_ledger(&self) {
+        self.with(|server| server.ledger = Some(Ledger::default()));
+    }
+
+    /// Returns what the node has done with the requests for `lock_value`, since
+    /// [`keep_ledger`](Self::keep_ledger) was called.
+    pub(crate) fn account(&self, lock_value: &str) -> Account {
+        self.with(|server| server.ledger.as_ref().map(|ledger| ledger.account(lock_value)))
+            .unwrap_or_default()
     }
 
     /// Crashes the node and rolls back up to `changes` of the most recent changes recorded since

@@ -27,8 +27,6 @@ pub(crate) struct ServerInfo {
     pub(crate) eviction_policy: String,
     /// The fields that a test has replaced, added or (with `None`) removed.
     pub(crate) overrides: BTreeMap<&'static str, Option<&'static str>>,
-    /// The state of client tracking when the current command began.
-    pub(crate) tracking: TrackingStats,
 }
 
 /// The size of a server's tracking table.
@@ -83,6 +81,7 @@ impl ServerInfo {
         &self,
         keyspace: &Keyspace,
         now_us: i64,
+        tracking: TrackingStats,
     ) -> [(&'static str, Vec<String>); 8] {
         let server = vec![
             format!("redis_version:{}", self.version),
@@ -100,8 +99,8 @@ impl ServerInfo {
         ];
         let stats = vec![
             "evicted_keys:0".to_owned(),
-            format!("tracking_total_keys:{}", self.tracking.keys),
-            format!("tracking_total_items:{}", self.tracking.items),
+            format!("tracking_total_keys:{}", tracking.keys),
+            format!("tracking_total_items:{}", tracking.items),
         ];
         let replication = vec![
             format!("role:{}", if self.role == Role::Master { "master" } else { "slave" }),
@@ -113,7 +112,7 @@ impl ServerInfo {
         let counts = self.called.iter().map(|name| format!("cmdstat_{name}:calls=1")).collect();
         let mut sections = [
             ("Server", server),
-            ("Clients", vec![format!("tracking_clients:{}", self.tracking.clients)]),
+            ("Clients", vec![format!("tracking_clients:{}", tracking.clients)]),
             ("Memory", memory),
             ("Stats", stats),
             ("Replication", replication),

@@ -3,7 +3,7 @@
 //! An [`EmbeddedNode`] speaks RESP and executes quorlock's actual Lua scripts. **It is a test
 //! double and must never be used as a lock server.** It has no persistence and implements only the
 //! commands that quorlock and its tests need. A differential test
-//! (`tests/embedded/differential.rs`) compares its replies with a real server's.
+//! (`tests/kit/embedded/differential.rs`) compares its replies with a real server's.
 //!
 //! Clients connect over loopback TCP ([`EmbeddedNode::tcp`]) or through in-memory pipes
 //! ([`EmbeddedNode::pipe`] and [`PipeNet`]). A node uses tokio's clock, so nodes connected through
@@ -23,6 +23,7 @@ mod event_loop;
 mod faults;
 mod info;
 mod keyspace;
+mod ledger;
 mod pipe_net;
 mod reply;
 mod script;
@@ -45,6 +46,7 @@ use self::clock::NodeClock;
 use self::event_loop::{Shared, admit, admitter};
 pub use self::info::{Mode, Role};
 use self::keyspace::Entry;
+pub(crate) use self::ledger::Release;
 pub use self::pipe_net::PipeNet;
 pub use self::reply::Reply;
 use self::reply::lossy;

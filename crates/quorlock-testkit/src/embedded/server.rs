@@ -6,9 +6,10 @@ use std::time::Duration;
 use super::clock::NodeClock;
 use super::info::{Role, ServerInfo, TrackingStats};
 use super::keyspace::{Changes, Entry, KeyEvent, Keyspace, Value};
+use super::ledger::Ledger;
 use super::reply::{Args, Reply, WRONG_TYPE, lossy};
 use super::script::Scripts;
-use super::session::{Client, Session};
+use super::session::{Client, ConnectionId, Session};
 use crate::proxy::wire::Port;
 
 /// The maximum number of commands in the log.
@@ -32,6 +33,8 @@ pub(crate) struct Server {
     /// The keys that a client modified or deleted without presenting their current value. This is
     /// `None` unless a test needs it.
     pub(crate) foreign_changes: Option<Vec<String>>,
+    /// What happened to each lock value. This is `None` unless a test needs it.
+    pub(crate) ledger: Option<Ledger>,
     pub(crate) scripts: Scripts,
     /// The key at which each `SCAN` cursor continues, starting with cursor 1.
     cursors: Vec<Vec<u8>>,
@@ -72,10 +75,6 @@ pub(crate) enum State {
     #[default]
     Down,
 }
-
-/// The server's boot count and the client ID. The client ID alone is not unique, because IDs start
-/// again from 1 after a restart.
-pub(crate) type ConnectionId = (u64, i64);
 
 /// An input from a client.
 #[derive(Debug)]
@@ -204,27 +203,21 @@ impl Server {
         true
     }
 
-    fn tracking_stats(&self) -> TrackingStats {
-        let live = || self.clients.values().map(|client| &client.session.tracking);
-        let tracked = || live().flat_map(|tracking| &tracking.keys);
-        TrackingStats {
-            clients: live().filter(|tracking| tracking.on).count(),
-            keys: tracked().chain(self.stale_tracking.keys()).collect::<BTreeSet<_>>().len(),
-            items: tracked().count() + self.stale_tracking.values().sum::<usize>(),
-        }
-    }
-
     /// Returns the script cache and a view of the state for a command from `session`.
     pub(crate) fn view(&mut self, session: &Session) -> (&mut Scripts, View<'_>) {
         let now_us = self.clock.now_us();
-        self.info.tracking = self.tracking_stats();
-        let (keyspace, key_events) = (&mut self.keyspace, &mut self.key_events);
-        let is_read_only = self.info.role == Role::Replica && !session.observer;
-        let (info, db) = (&mut self.info, session.db);
-        let canned = self.canned.as_ref().filter(|_| !session.observer);
-        let (cursors, clients) = (&mut self.cursors, &self.clients);
-        let view =
-            View { keyspace, key_events, cursors, clients, info, canned, is_read_only, db, now_us };
+        let view = View {
+            is_read_only: self.info.role == Role::Replica && !session.observer,
+            keyspace: &mut self.keyspace,
+            key_events: &mut self.key_events,
+            cursors: &mut self.cursors,
+            clients: &self.clients,
+            stale_tracking: &self.stale_tracking,
+            info: &mut self.info,
+            canned: self.canned.as_ref().filter(|_| !session.observer),
+            db: session.db,
+            now_us,
+        };
         (&mut self.scripts, view)
     }
 
@@ -312,6 +305,7 @@ pub(crate) struct View<'a> {
     /// The key at which each `SCAN` cursor continues, starting with cursor 1.
     pub(crate) cursors: &'a mut Vec<Vec<u8>>,
     pub(crate) clients: &'a BTreeMap<ConnectionId, Client>,
+    stale_tracking: &'a BTreeMap<Vec<u8>, usize>,
     pub(crate) info: &'a mut ServerInfo,
     pub(crate) canned: Option<&'a (&'static str, Reply)>,
     /// Whether write commands are rejected.
@@ -323,6 +317,16 @@ pub(crate) struct View<'a> {
 impl View<'_> {
     pub(crate) fn now_ms(&self) -> i64 {
         self.now_us / 1000
+    }
+
+    pub(crate) fn tracking_stats(&self) -> TrackingStats {
+        let live = || self.clients.values().map(|client| &client.session.tracking);
+        let tracked = || live().flat_map(|tracking| &tracking.keys);
+        TrackingStats {
+            clients: live().filter(|tracking| tracking.on).count(),
+            keys: tracked().chain(self.stale_tracking.keys()).collect::<BTreeSet<_>>().len(),
+            items: tracked().count() + self.stale_tracking.values().sum::<usize>(),
+        }
     }
 
     pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&mut Entry> {

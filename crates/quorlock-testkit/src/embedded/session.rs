@@ -12,6 +12,10 @@ use super::keyspace::KeyEvent;
 use super::reply::{Args, Outcome, Protocol, Reply};
 use crate::proxy::wire::Wire;
 
+/// The server's boot count and the client ID. The client ID alone is not unique, because IDs start
+/// again from 1 after a restart.
+pub(crate) type ConnectionId = (u64, i64);
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Session {
     pub(crate) id: i64,

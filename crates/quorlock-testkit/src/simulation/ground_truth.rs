@@ -9,18 +9,28 @@ use quorlock::Event;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::exemption::Exemption;
 use super::outcome::Finding;
 use super::plan::Plan;
 use super::world::{Key, MAX_CLOCK_RATE, World};
-use crate::embedded::EmbeddedNode;
 use crate::proxy::wire::lock;
+
+/// Whether a quorum of nodes stores a lock's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Holding {
+    NoQuorum,
+    /// A quorum stores the key now, but some of those nodes crashed or lacked it for a time. The
+    /// client may have received its reply while the key was missing.
+    Interrupted,
+    Continuous,
+}
 
 /// Checks that leases are backed by the nodes.
 ///
 /// For as long as a lease is valid, a quorum of nodes must either store its keys or refuse to grant
 /// the lock to any other client.
 pub(crate) struct Backing {
-    world: Arc<World>,
+    pub(super) world: Arc<World>,
     nodes: usize,
     /// The keys that each node stored when it crashed or was flushed, with the time of that fault.
     forgotten: Mutex<BTreeMap<usize, Vec<(Instant, Key)>>>,
@@ -52,15 +62,6 @@ impl Backing {
         }
     }
 
-    /// Returns whether a crash has ever restored an older state of any of these keys on `node`.
-    pub(crate) fn is_rolled_back<'a>(
-        &self,
-        node: usize,
-        mut resources: impl Iterator<Item = &'a str>,
-    ) -> bool {
-        resources.any(|resource| self.world.is_rolled_back(node, resource))
-    }
-
     /// Checks that a quorum will keep `resource` locked with `lock_value` for at least `needed`,
     /// even if the nodes' clocks run as fast as allowed.
     ///
@@ -87,11 +88,8 @@ impl Backing {
         (!self.is_quorum(nodes)).then_some(nodes)
     }
 
-    /// Returns whether a quorum has stored `lock_value` under `resource` without interruption.
-    ///
-    /// Keys that a crash or a repair restored do not count, because the client may have received
-    /// its reply while the key was missing.
-    pub(crate) fn is_held(&self, resource: &str, lock_value: &str) -> bool {
+    /// Returns whether a quorum of voting nodes stores `lock_value` under `resource`.
+    pub(crate) fn holding(&self, resource: &str, lock_value: &str) -> Holding {
         let (forgotten, repaired) = (lock(&self.forgotten), lock(&self.repaired));
         let is_repaired = |node, key: &Key| {
             repaired.contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
@@ -100,14 +98,24 @@ impl Backing {
             let mut known = forgotten.get(&node).into_iter().flatten();
             known.any(|(_, known)| known.key == key.key && known.lock_value == key.lock_value)
         };
-        let held = |node| {
-            // A quarantined node has lost its keys, so any key on it comes from a repair.
-            let grants_locks = self.world.quarantined_for(node).is_zero();
-            let keys = self.world.keys(node).into_iter().filter(|_| grants_locks);
-            let held = keys.filter(|key| !self.world.is_restored(node, key));
-            held.filter(|key| !was_lost(node, key) && !is_repaired(node, key)).collect()
+        // A quarantined node has lost its keys, so any key on it comes from a repair.
+        let stored = |node| {
+            let is_voting = self.world.quarantined_for(node).is_zero();
+            if is_voting { self.world.keys(node) } else { Vec::new() }
         };
-        self.is_quorum(self.count(resource, lock_value, held))
+        let uninterrupted = |node| {
+            let mut keys = stored(node);
+            keys.retain(|key| !self.world.is_restored(node, key));
+            keys.retain(|key| !was_lost(node, key) && !is_repaired(node, key));
+            keys
+        };
+        if self.is_quorum(self.count(resource, lock_value, uninterrupted)) {
+            Holding::Continuous
+        } else if self.is_quorum(self.count(resource, lock_value, stored)) {
+            Holding::Interrupted
+        } else {
+            Holding::NoQuorum
+        }
     }
 
     fn is_quorum(&self, nodes: usize) -> bool {
@@ -155,8 +163,6 @@ struct State {
     runs: BTreeMap<usize, Run>,
     /// The client whose run most recently reached a new step.
     latest: usize,
-    /// The last time at which a node may have lost completion records.
-    data_lost_at: Option<Duration>,
 }
 
 struct Run {
@@ -164,6 +170,34 @@ struct Run {
     step: JobStep,
     /// Notified when the run acquires the lock.
     granted: Arc<Notify>,
+    is_canceled: bool,
+}
+
+/// A successful run that released its lock while fewer than a quorum of nodes stored its record.
+pub(super) struct Shortfall {
+    pub(super) finding: Finding,
+    pub(super) succeeded_at: Duration,
+    is_canceled: bool,
+    is_lock_lost: bool,
+    /// The nodes that store the record.
+    recorded: BTreeSet<usize>,
+    quorum: usize,
+}
+
+impl Shortfall {
+    /// Returns the exemption that applies, given the nodes that have `lost` their data since the
+    /// success.
+    pub(super) fn exemption(&self, lost: &BTreeSet<usize>) -> Option<Exemption> {
+        if self.is_canceled {
+            Some(Exemption::JobCanceled)
+        } else if self.is_lock_lost {
+            Some(Exemption::JobLostItsLock)
+        } else if self.recorded.union(lost).count() >= self.quorum {
+            Some(Exemption::RecordsLost)
+        } else {
+            None
+        }
+    }
 }
 
 /// The last step that a run has reached.
@@ -195,6 +229,7 @@ impl Jobs {
             run_id: run_id.to_owned(),
             step: JobStep::Started,
             granted: Arc::clone(&granted),
+            is_canceled: false,
         };
         state.runs.insert(client, run);
         granted
@@ -235,14 +270,16 @@ impl Jobs {
         lock(&self.state).run_ids.get(run_id) == Some(&true)
     }
 
-    /// Records that a node may have lost completion records.
-    pub(super) fn record_data_loss(&self, now: Duration) {
-        lock(&self.state).data_lost_at = Some(now);
+    /// Records that a client's latest run was canceled.
+    pub(super) fn cancel(&self, client: usize) {
+        if let Some(run) = lock(&self.state).runs.get_mut(&client) {
+            run.is_canceled = true;
+        }
     }
 
     /// Returns a finding if fewer than `needed` nodes store the completion record for `run_id`.
     pub(super) fn check(&self, run_id: &str, needed: usize, at: Duration) -> Option<Finding> {
-        let nodes = self.records(run_id);
+        let nodes = self.records(run_id).len();
         (nodes < needed).then(|| {
             let text = format!(
                 "only {nodes} of {needed} required nodes have the record for run {run_id} at {at:?}"
@@ -251,15 +288,17 @@ impl Jobs {
         })
     }
 
-    fn records(&self, run_id: &str) -> usize {
-        let is_match =
-            |node: &&EmbeddedNode| node.run(&["GET", &completion_key(run_id)]).text().is_some();
-        self.world.nodes.iter().filter(is_match).count()
+    /// Returns the nodes that store the completion record for `run_id`.
+    fn records(&self, run_id: &str) -> BTreeSet<usize> {
+        let key = completion_key(run_id);
+        let has_record =
+            |node: &usize| self.world.nodes[*node].run(&["GET", &key]).text().is_some();
+        (0..self.nodes).filter(has_record).collect()
     }
 
     /// Tracks a run's lock through the library's events, and checks that a quorum stores the
     /// completion record by the time a successful run releases its lock.
-    pub(super) fn observe(&self, client: usize, event: &Event, at: Duration) -> Option<Finding> {
+    pub(super) fn observe(&self, client: usize, event: &Event, at: Duration) -> Option<Shortfall> {
         match event {
             Event::Acquired { resources, .. } if resources.names().eq([JOB]) => {
                 self.step(client, JobStep::Granted);
@@ -268,11 +307,17 @@ impl Jobs {
             Event::Released { resources, valid_for, .. } if resources.names().eq([JOB]) => {
                 let run = self.run(client);
                 self.step(client, JobStep::Released);
-                let Some((run_id, JobStep::Succeeded(since))) = run else { return None };
-                let may_have_lost_records =
-                    lock(&self.state).data_lost_at.is_some_and(|at| at >= since);
-                let is_exempt = valid_for.is_zero() || may_have_lost_records;
-                self.check(&run_id, self.nodes / 2 + 1, at).filter(|_| !is_exempt)
+                let Some((run_id, JobStep::Succeeded(succeeded_at))) = run else { return None };
+                let quorum = self.nodes / 2 + 1;
+                let is_canceled = lock(&self.state).runs[&client].is_canceled;
+                Some(Shortfall {
+                    finding: self.check(&run_id, quorum, at)?,
+                    succeeded_at,
+                    is_canceled,
+                    is_lock_lost: valid_for.is_zero(),
+                    recorded: self.records(&run_id),
+                    quorum,
+                })
             }
             _ => None,
         }
@@ -286,7 +331,7 @@ impl Jobs {
             JobStep::Started => return None,
             JobStep::Granted => "job killed: lock held",
             JobStep::Working => "job killed: working",
-            JobStep::Succeeded(_) => match self.records(&run_id) {
+            JobStep::Succeeded(_) => match self.records(&run_id).len() {
                 0 => "job killed: work done",
                 few if few <= self.nodes / 2 => "job killed: recording",
                 _ => "job killed: recorded",

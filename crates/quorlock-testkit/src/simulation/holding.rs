@@ -10,6 +10,8 @@ use quorlock::seam::{Clock, guard_of};
 use quorlock::{Error, Guard, LostReason};
 use tokio::time::sleep;
 
+use super::exemption::Exemption;
+use super::ground_truth::Holding;
 use super::operation_plan::{Ending, HoldAction, LockKind, OperationPlan, validity};
 use super::worker::{HeldLock, MS, Worker, request_timeout};
 use crate::history::{Event, Recorder, Verdict};
@@ -79,9 +81,16 @@ impl Worker {
     fn check_loss(&self, hold: &HeldLock, reason: LostReason) {
         self.check_stays_lost(hold);
         self.check_notice(hold, reason);
-        if reason == LostReason::MajorityGone && self.record.is_held(&self.name) {
-            let what = "the guard reported a lost majority, but a quorum still holds the lock";
-            self.report("false majority loss", what);
+        if reason != LostReason::MajorityGone {
+            return;
+        }
+        match self.record.holding(&self.name) {
+            Some(Holding::Continuous) => {
+                let what = "the guard reported a lost majority, but a quorum still holds the lock";
+                self.report("false majority loss", what);
+            }
+            Some(Holding::Interrupted) => self.counters.count_exemption(Exemption::InterruptedKey),
+            Some(Holding::NoQuorum) | None => {}
         }
     }
 
@@ -97,11 +106,14 @@ impl Worker {
         };
         // A lock that was acquired or resumed shortly before its deadline reports the loss
         // immediately.
-        let due = (deadline - notice).max(hold.since) + 2 * MS + self.process.lag();
-        let by = Clock::now(&self.process).saturating_duration_since(due);
+        let due = (deadline - notice).max(hold.since) + 2 * MS;
+        let late_by = Clock::now(&self.process).saturating_duration_since(due);
+        let by = late_by.saturating_sub(self.process.lag());
         if !by.is_zero() {
             let what = format!("the loss was reported {by:?} later than the notice period allows");
             self.report("loss notice too short", &what);
+        } else if !late_by.is_zero() {
+            self.counters.count_exemption(Exemption::PausedNotice);
         }
     }
 

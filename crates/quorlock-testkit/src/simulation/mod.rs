@@ -21,12 +21,14 @@
 //! | Holding thousands of concurrent locks | `burst` |
 //! | The order in which waiters acquire a lock | `fairness` |
 //! | Simulated nodes and connections | `world`, `route` |
-//! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results` |
+//! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results`, `residue` |
+//! | The exceptions that the checks allow | `exemption` |
 //! | Findings and statistics | `outcome` |
 //! | Rendering a run | `timeline` |
 //! | Minimizing a failing plan | `shrink` |
 
 mod burst;
+mod exemption;
 mod fairness;
 mod fault;
 mod ground_truth;
@@ -40,6 +42,7 @@ mod outcome;
 mod plan;
 mod process;
 mod record;
+mod residue;
 mod results;
 mod route;
 mod run;
@@ -48,6 +51,7 @@ mod timeline;
 mod worker;
 mod world;
 
+pub use self::exemption::Exemption;
 pub use self::fault::{Assumptions, Faults, Kind};
 pub use self::outcome::{Census, Finding, Outcome, Struck};
 pub use self::plan::{Dice, Plan};

@@ -171,18 +171,16 @@ impl Nemesis {
             Kind::ErrorReply | Kind::ScriptFlush if !self.world.nodes[node].is_up() => return None,
             Kind::ErrorReply => {
                 self.world.fail(node);
-                let outlasts_a_ttl = self.plan.ttls().iter().any(|ttl| *ttl < length);
                 self.end_after((LastingFault::ErrorReply, 0, node), length, move |world| {
                     world.nodes[node].fail_with(None);
-                    if outlasts_a_ttl {
-                        world.note_long_rejection(node);
-                    }
                 });
                 return Some(length);
             }
             Kind::ClockJump => return self.jump(node, dice),
             Kind::ForeignWrite => return self.foreign_write(node, dice),
-            Kind::ClockRate => self.world.set_clock_rate(node, dice.within(0.5, MAX_CLOCK_RATE)),
+            Kind::ClockRate => {
+                self.world.nodes[node].set_clock_rate(dice.within(0.5, MAX_CLOCK_RATE));
+            }
             Kind::ScriptFlush => self.world.nodes[node].flush_scripts(),
             Kind::Flush => return self.flush(node).then_some(Duration::ZERO),
             Kind::ClockBeyondDrift => {
@@ -273,7 +271,7 @@ impl Nemesis {
             if retained != RetainedData::Intact && longest > length {
                 self.counters.count_outcome(RESTART_WITHIN_TTL);
             }
-            self.record.record_data_loss(node, keys);
+            self.record.record_crash(node, keys, retained);
             let world = Arc::clone(&self.world);
             later(length, move || world.restart(node));
         }
@@ -375,11 +373,6 @@ impl Nemesis {
             let by = Duration::from_millis(offset.unsigned_abs());
             let back = if offset > 0 { ClockJump::Backward } else { ClockJump::Forward };
             node.jump_clock(by, back);
-            // Do this after the jump, which revives expired keys that no command has removed yet.
-            if offset > 0 {
-                self.world.note_clock_set_back(number);
-            }
-            node.set_clock_rate(1.0);
             self.world.stop_clock(number);
             for routes in &self.world.routes {
                 routes[number].cut(Flow::Pass, Flow::Pass);

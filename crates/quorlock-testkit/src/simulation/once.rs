@@ -98,8 +98,7 @@ impl Worker {
             () = sleep(job.cancel.unwrap_or(Duration::MAX)) => None,
         };
         if outcome.is_none() {
-            // A canceled run may release its lock before a quorum stores the completion record.
-            jobs.step(self.client, JobStep::Started);
+            jobs.cancel(self.client);
         }
         let has_started = has_started.load(Ordering::Relaxed);
         if has_started && has_record.load(Ordering::Relaxed) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
+use super::exemption::Exemption;
 use super::fault::Kind;
 use crate::checker::Violation;
 use crate::history::History;
@@ -103,7 +104,7 @@ impl fmt::Display for Finding {
 pub struct Census {
     /// How often each fault was injected.
     pub faults: BTreeMap<Kind, Struck>,
-    /// How often each outcome of an operation occurred.
+    /// How often each outcome of an operation occurred, and each [`Exemption`] was used.
     pub outcomes: BTreeMap<&'static str, u64>,
     /// The number of operations that the workers started.
     pub operations: u64,
@@ -119,6 +120,16 @@ pub struct Struck {
 }
 
 impl Census {
+    /// Returns how often each exemption was used, including those that were not used at all.
+    pub fn exemptions(&self) -> impl Iterator<Item = (Exemption, u64)> {
+        let count = |exemption: &Exemption| self.outcomes.get(exemption.name()).copied();
+        Exemption::ALL.iter().map(move |exemption| (*exemption, count(exemption).unwrap_or(0)))
+    }
+
+    pub(super) fn count_exemption(&mut self, exemption: Exemption) {
+        *self.outcomes.entry(exemption.name()).or_default() += 1;
+    }
+
     /// Adds the counts of another census.
     pub fn add(&mut self, other: &Self) {
         for (kind, struck) in &other.faults {
@@ -179,6 +190,10 @@ impl Counters {
 
     pub(crate) fn count_outcome(&self, outcome: &'static str) {
         *lock(&self.0.counts).census.outcomes.entry(outcome).or_default() += 1;
+    }
+
+    pub(crate) fn count_exemption(&self, exemption: Exemption) {
+        lock(&self.0.counts).census.count_exemption(exemption);
     }
 
     /// Counts an operation, which is in flight until the returned value is dropped.

@@ -2,6 +2,7 @@
 //! renewed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -9,10 +10,11 @@ use quorlock::seam::token_of;
 use quorlock::{Event, Guard, Observer, Resources};
 use tokio::time::Instant;
 
-use super::ground_truth::{Backing, Jobs};
+use super::exemption::Exemption;
+use super::ground_truth::{Backing, Holding, Jobs, Shortfall};
 use super::outcome::{Counters, Finding};
 use super::process::Process;
-use super::world::Key;
+use super::world::{Key, RetainedData};
 use crate::history::{History, Recorder, Verdict};
 use crate::picture::Note;
 use crate::proxy::wire::lock;
@@ -26,8 +28,8 @@ pub(crate) struct Record {
     backing: Arc<OnceLock<Backing>>,
     /// Tracks `run_once` jobs. This is unset if the clients do not run any.
     jobs: Arc<OnceLock<Jobs>>,
-    /// Set once all faults have ended.
-    healed: Arc<OnceLock<()>>,
+    /// When all faults ended.
+    healed: Arc<OnceLock<Instant>>,
 }
 
 #[derive(Debug, Default)]
@@ -38,9 +40,12 @@ struct Inner {
     /// The guard that each worker currently holds.
     held: BTreeMap<String, Held>,
     store: FencedStore,
-    /// The values of locks that use `hold_at_least`. Their keys remain after the release, until
-    /// they expire.
-    may_remain: BTreeSet<Arc<str>>,
+    /// The values of locks that use `hold_at_least`.
+    minimum_holds: BTreeSet<Arc<str>>,
+    /// The time and the node of every fault that may have destroyed data.
+    data_losses: Vec<(Duration, usize)>,
+    /// The ID of each client, with which its lock values start.
+    client_ids: BTreeMap<usize, String>,
 }
 
 #[derive(Clone, Debug)]
@@ -114,14 +119,40 @@ impl Record {
         }
     }
 
-    /// Records that a node may have lost these keys.
+    pub(crate) fn set_client_id(&self, client: usize, id: String) {
+        lock(&self.inner).client_ids.insert(client, id);
+    }
+
+    /// Returns the client that a lock value belongs to, or `None` for another program's value.
+    pub(crate) fn owner(&self, lock_value: &str) -> Option<usize> {
+        let inner = lock(&self.inner);
+        let found = inner.client_ids.iter().find(|(_, id)| lock_value.starts_with(*id));
+        found.map(|(client, _)| *client)
+    }
+
+    /// Records that a node may have lost its data, which included these lock keys.
     pub(crate) fn record_data_loss(&self, node: usize, keys: Vec<Key>) {
-        if let Some(jobs) = self.jobs() {
-            jobs.record_data_loss(self.now());
-        }
+        lock(&self.inner).data_losses.push((self.now(), node));
         if let Some(backing) = self.backing.get() {
             backing.record_data_loss(node, keys);
         }
+    }
+
+    /// Records that a node has crashed while it stored these lock keys.
+    pub(super) fn record_crash(&self, node: usize, keys: Vec<Key>, retained: RetainedData) {
+        if retained != RetainedData::Intact {
+            self.record_data_loss(node, keys);
+        } else if let Some(backing) = self.backing.get() {
+            // Clients cannot tell that the data is intact, so they may treat these keys as lost.
+            backing.record_data_loss(node, keys);
+        }
+    }
+
+    /// Returns the nodes that may have lost their data within `period`.
+    pub(crate) fn nodes_that_lost_data(&self, period: RangeInclusive<Duration>) -> BTreeSet<usize> {
+        let inner = lock(&self.inner);
+        let losses = inner.data_losses.iter().filter(|(at, _)| period.contains(at));
+        losses.map(|(_, node)| *node).collect()
     }
 
     /// See [`Backing::missing_quorum`].
@@ -134,18 +165,17 @@ impl Record {
         self.backing.get().and_then(|backing| backing.missing_quorum(resource, lock_value, needed))
     }
 
-    /// Returns whether a quorum is known to hold this worker's lock.
-    pub(crate) fn is_held(&self, worker: &str) -> bool {
-        let held = lock(&self.inner).held.get(worker).cloned();
-        self.backing.get().zip(held).is_some_and(|(backing, held)| {
-            held.resources.iter().all(|resource| backing.is_held(resource, &held.lock_value))
-        })
+    /// Returns whether a quorum stores this worker's lock, or `None` if that is not checked.
+    pub(crate) fn holding(&self, worker: &str) -> Option<Holding> {
+        let backing = self.backing.get()?;
+        let held = lock(&self.inner).held.get(worker).cloned()?;
+        held.resources.iter().map(|resource| backing.holding(resource, &held.lock_value)).min()
     }
 
     /// Records that all faults have ended. The nodes' clocks are reset after this call, when no
     /// lock is held.
     pub(crate) fn healed(&self) {
-        let _ = self.healed.set(());
+        let _ = self.healed.set(Instant::now());
         self.note("all faults healed");
     }
 
@@ -153,29 +183,8 @@ impl Record {
         self.healed.get().is_some()
     }
 
-    /// Checks a client's report that a node's clock runs too fast. Returns whether the plan may
-    /// violate the assumptions.
-    ///
-    /// Within the assumptions, such a report is a false alarm. The exception is a key that a crash
-    /// rolled back to an older state, because that key also expires early.
-    fn check_clock_anomaly(
-        &self,
-        client: usize,
-        node: &str,
-        resources: &Resources,
-        missing: Duration,
-    ) -> bool {
-        let Some(backing) = self.backing.get() else { return true };
-        let node = node_index(node).unwrap_or(usize::MAX);
-        if !self.is_healed() && !backing.is_rolled_back(node, resources.names()) {
-            let at = self.now();
-            let text = format!(
-                "c{client} reported a clock anomaly of {missing:?} on n{node} at {at:?}, \
-                 but that clock is within the allowed drift"
-            );
-            self.add_finding(Finding::new("false clock anomaly", text).at(at));
-        }
-        false
+    pub(crate) fn healed_at(&self) -> Option<Instant> {
+        self.healed.get().copied()
     }
 
     /// Records that a client has received the reply to its repair of `resources` on `node`.
@@ -243,15 +252,14 @@ impl Record {
         lock(&self.inner).held.get(worker).and_then(|held| held.deadline)
     }
 
-    /// Records that the keys of this worker's lock will remain after its release.
-    pub(crate) fn expect_keys_to_remain(&self, worker: &str) {
+    /// Records that this worker's lock uses `hold_at_least`.
+    pub(crate) fn record_minimum_hold(&self, worker: &str) {
         let inner = &mut *lock(&self.inner);
-        inner.may_remain.extend(inner.held.get(worker).map(|held| Arc::clone(&held.lock_value)));
+        inner.minimum_holds.extend(inner.held.get(worker).map(|held| Arc::clone(&held.lock_value)));
     }
 
-    /// Returns whether a key with this lock value may remain after its lock was released.
-    pub(crate) fn may_remain(&self, lock_value: &str) -> bool {
-        lock(&self.inner).may_remain.contains(lock_value)
+    pub(crate) fn has_minimum_hold(&self, lock_value: &str) -> bool {
+        lock(&self.inner).minimum_holds.contains(lock_value)
     }
 
     /// Removes a worker's guard from the record.
@@ -357,13 +365,47 @@ pub(crate) struct ClientEvents {
     pub(crate) counters: Counters,
 }
 
+impl ClientEvents {
+    /// Checks the client's report that a node's clock runs too fast.
+    ///
+    /// Within the assumptions, such a report is a false alarm. The exception is a key that a crash
+    /// rolled back to an older state, because that key also expires early.
+    fn check_clock_anomaly(&self, node: &str, resources: &Resources, missing: Duration) {
+        let Some(backing) = self.record.backing.get() else {
+            return self.counters.count_outcome("clock anomaly");
+        };
+        let client = self.client;
+        let node = node_index(node).unwrap_or(usize::MAX);
+        let id = lock(&self.record.inner).client_ids[&client].clone();
+        if resources.names().any(|resource| backing.world.is_rolled_back(node, resource, &id)) {
+            return self.counters.count_exemption(Exemption::RolledBackExpiry);
+        }
+        let at = self.record.now();
+        let text = format!(
+            "c{client} reported a clock anomaly of {missing:?} on n{node} at {at:?}, \
+             but that clock is within the allowed drift"
+        );
+        self.record.add_finding(Finding::new("false clock anomaly", text).at(at));
+    }
+
+    /// Checks a job that has released its lock while too few nodes stored its completion record.
+    fn check_shortfall(&self, shortfall: Shortfall) {
+        let since_success = shortfall.succeeded_at..=self.record.now();
+        let lost = self.record.nodes_that_lost_data(since_success);
+        match shortfall.exemption(&lost) {
+            Some(exemption) => self.counters.count_exemption(exemption),
+            None => self.record.add_finding(shortfall.finding),
+        }
+    }
+}
+
 impl Observer for ClientEvents {
     fn observe(&self, event: &Event) {
         let client = self.client;
         if let Some(jobs) = self.record.jobs()
-            && let Some(finding) = jobs.observe(client, event, self.record.now())
+            && let Some(shortfall) = jobs.observe(client, event, self.record.now())
         {
-            self.record.add_finding(finding);
+            self.check_shortfall(shortfall);
         }
         match event {
             Event::Acquired { rounds: 2, .. } => {
@@ -376,9 +418,7 @@ impl Observer for ClientEvents {
             Event::ClockAnomaly { node, resources, missing, .. } => {
                 self.record
                     .note(format!("c{client} detected a clock anomaly of {missing:?} on {node}"));
-                if self.record.check_clock_anomaly(client, node, resources, *missing) {
-                    self.counters.count_outcome("clock anomaly");
-                }
+                self.check_clock_anomaly(node, resources, *missing);
             }
             Event::Repaired { resources, node, .. } => {
                 self.record.note(format!("c{client} repaired {node}"));

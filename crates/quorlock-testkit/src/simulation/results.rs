@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 
 use quorlock::{Error, ReadGuard, ReleaseReport};
 
+use super::exemption::Exemption;
 use super::operation_plan::{Acquired, Call, OperationPlan, validity};
 use super::outcome::Finding;
 use super::worker::{HeldLock, MS, Worker};
 
-/// Returns whether so many nodes permanently reject the client that a quorum is impossible. A call
-/// does not keep waiting in that case.
-fn is_permanent(error: &Error) -> bool {
-    matches!(error, Error::NoQuorum { .. }) && !error.is_worth_retrying()
-}
-
-/// Returns whether a quarantine outlasts the remaining wait time. A call does not keep waiting in
-/// that case.
-fn outlasts(error: &Error, left: Duration) -> bool {
-    matches!(error, Error::Quarantined { ends_in, .. } if *ends_in + MS >= left)
+/// Returns the exemption that allows a call to fail with `error` while it has time `left` to wait.
+fn reason_to_give_up(error: &Error, left: Duration) -> Option<Exemption> {
+    match error {
+        Error::NoQuorum { .. } if !error.is_worth_retrying() => Some(Exemption::PermanentError),
+        Error::Quarantined { ends_in, .. } if *ends_in + MS >= left => {
+            Some(Exemption::LongQuarantine)
+        }
+        _ => None,
+    }
 }
 
 impl Worker {
@@ -31,12 +31,13 @@ impl Worker {
         took: Duration,
     ) {
         match (op.call, result) {
-            (Call::Lock(wait), Some(Err(error)))
-                if took < wait && !is_permanent(error) && !outlasts(error, wait - took) =>
-            {
-                self.report_wrong_result(format!(
-                    "gave up after {took:?} of a {wait:?} wait: {error}"
-                ));
+            (Call::Lock(wait), Some(Err(error))) if took < wait => {
+                match reason_to_give_up(error, wait - took) {
+                    Some(exemption) => self.counters.count_exemption(exemption),
+                    None => self.report_wrong_result(format!(
+                        "gave up after {took:?} of a {wait:?} wait: {error}"
+                    )),
+                }
             }
             (Call::TryLock, Some(Err(Error::Held { .. }))) | (Call::Lock(_), Some(Ok(None))) => {
                 self.report_wrong_result("the result does not match the kind of call".to_owned());

@@ -18,6 +18,7 @@ use quorlock::Redlock;
 use tokio::runtime;
 use tokio::time::{sleep, timeout};
 
+use super::exemption::Exemption;
 use super::fairness;
 use super::fault::{Assumptions, Kind};
 use super::ground_truth::{Backing, Jobs};
@@ -27,8 +28,9 @@ use super::outcome::{Counters, Finding, Outcome};
 use super::plan::Plan;
 use super::process::{Phase, Process, WallClock};
 use super::record::{ClientEvents, Record};
+use super::residue::Leftover;
 use super::worker::Worker;
-use super::world::{World, leak_tracking_entries};
+use super::world::{Key, World, leak_tracking_entries};
 use crate::checker::{Checker, Limit, Residue, Violation};
 
 /// A simulation that runs for this long in virtual time is considered hung.
@@ -107,7 +109,7 @@ impl Simulation {
         }
         self.nemesis.heal();
         sleep(SETTLED_WITHIN).await;
-        self.report_residue(&handles);
+        self.report_residue();
         self.report_foreign_changes();
         self.nemesis.run_clocks();
         self.lock_everything(&handles).await;
@@ -137,7 +139,9 @@ impl Simulation {
                 counters: self.counters.clone(),
             })
             .seed(self.plan.dice(&format!("c{client}")).number());
-        builder.build().expect("the simulation's client settings are valid")
+        let handle = builder.build().expect("the simulation's client settings are valid");
+        self.record.set_client_id(client, handle.id());
+        handle
     }
 
     /// Runs a client's workers until they finish or the client is killed.
@@ -181,29 +185,30 @@ impl Simulation {
         (0..self.plan.clients).filter(|client| self.processes[*client].phase() != Phase::Dead)
     }
 
-    /// Returns the keys that surviving clients left on the nodes. Keys are ignored if a crash or a
-    /// returning server restored them, if a clock fault has delayed the expiry that would have
-    /// removed them, or if their lock used `hold_at_least`.
-    fn residue(&self, handles: &[Redlock]) -> Vec<Residue> {
-        let owners: Vec<String> = self.living().map(|client| handles[client].id()).collect();
-        let mut found = Vec::new();
+    /// Reports every key that a client has left on a node, unless an exemption allows it.
+    fn report_residue(&self) {
         for node in 0..self.plan.nodes {
             for key in self.world.keys(node) {
-                let owner_is_alive = owners.iter().any(|owner| key.lock_value.starts_with(owner));
-                let is_exempt = self.world.is_restored(node, &key)
-                    || self.world.is_prolonged(node, &key)
-                    || self.record.may_remain(&key.lock_value);
-                if owner_is_alive && !is_exempt {
-                    found.push(Residue { node: format!("n{node}"), key: key.key });
+                let Some(owner) = self.record.owner(&key.lock_value) else { continue };
+                if let Some(exemption) = self.leftover(node, &key, owner).exemption() {
+                    self.counters.count_exemption(exemption);
+                } else {
+                    let residue = Residue { node: format!("n{node}"), key: key.key };
+                    self.record.add_finding(Violation::Residue(residue).into());
                 }
             }
         }
-        found
     }
 
-    fn report_residue(&self, handles: &[Redlock]) {
-        for residue in self.residue(handles) {
-            self.record.add_finding(Violation::Residue(residue).into());
+    fn leftover(&self, node: usize, key: &Key, owner: usize) -> Leftover {
+        let account = self.world.nodes[node].account(&key.lock_value);
+        Leftover {
+            is_owner_killed: self.processes[owner].phase() == Phase::Dead,
+            release: account.release,
+            uses_hold_at_least: self.record.has_minimum_hold(&key.lock_value),
+            has_outlived_its_ttl: account.due <= self.record.healed_at(),
+            is_kill_refused: self.world.refuses_kill[node],
+            is_restored: self.world.is_restored(node, key),
         }
     }
 
@@ -278,7 +283,7 @@ impl Simulation {
                 self.record.add_finding(Finding::new("close not confirmed", text));
             }
         }
-        self.report_residue(&handles);
+        self.report_residue();
         drop(handles);
         sleep(Duration::from_secs(3)).await;
         for client in self.living() {
@@ -291,6 +296,14 @@ impl Simulation {
         }
     }
 
+    /// Returns whether `violation` is about the tokens of two concurrent acquisitions, during which a
+    /// node may have lost its fencing counters (A5). The tokens then depend on the clients' clocks.
+    fn is_explained_by_lost_counters(&self, violation: &Violation) -> bool {
+        let Violation::TokenOrder { earlier, later } = violation else { return false };
+        let under_way = earlier.asked.min(later.asked)..=later.from;
+        violation.is_order_of_one_time() && !self.record.nodes_that_lost_data(under_way).is_empty()
+    }
+
     fn outcome(&self, hung: bool) -> Outcome {
         let (history, mut findings, notes) = self.record.take();
         let panics = self.processes.iter().flat_map(Process::panics);
@@ -298,15 +311,16 @@ impl Simulation {
         if hung {
             findings.push(Finding::new("hung", "the simulation did not finish"));
         }
-        let mut census = self.counters.census();
         let resources: Vec<_> =
             (0..self.plan.resources).map(|number| self.plan.resource(number)).collect();
         let limit = Limit { most: resources.len(), resources };
-        let mut violations = Checker::new().limit(limit).check(&history);
-        if self.plan.may_lose_counters() {
-            violations.retain(|violation| !violation.is_order_of_one_time());
+        for violation in Checker::new().limit(limit).check(&history) {
+            if self.is_explained_by_lost_counters(&violation) {
+                self.counters.count_exemption(Exemption::ConcurrentTokens);
+            } else {
+                findings.push(violation.into());
+            }
         }
-        findings.extend(violations.into_iter().map(Finding::from));
         let mut beyond = 0;
         if self.plan.assumptions == Assumptions::Broken {
             let all = findings.len();
@@ -318,6 +332,10 @@ impl Simulation {
             findings.retain(|finding| !finding.is_exclusion || before(finding));
             beyond = all - findings.len();
         }
+        for _ in 0..beyond {
+            self.counters.count_exemption(Exemption::BeyondAssumptions);
+        }
+        let mut census = self.counters.census();
         census.faults.retain(|kind: &Kind, _| self.plan.faults.contains(*kind));
         Outcome { history, findings, beyond, census, notes }
     }

@@ -9,6 +9,7 @@ use quorlock::seam::Clock;
 use quorlock::{Error, Guard, NodeErrorKind, Redlock};
 use tokio::time::{Instant, sleep};
 
+use super::exemption::Exemption;
 use super::fault::Kind;
 use super::operation_plan::{Acquired, Call, Ending, LockKind, OperationPlan, request, validity};
 use super::outcome::{Affected, Counters, Finding};
@@ -183,7 +184,7 @@ impl Worker {
             _ => {}
         }
         if !op.hold_at_least.is_zero() {
-            self.record.expect_keys_to_remain(&self.name);
+            self.record.record_minimum_hold(&self.name);
         }
         let deadline = guard.valid_until().map(|until| self.record.time(until, &self.process));
         let requested_at = deadline.unwrap_or_default().saturating_sub(validity(op.ttl));
@@ -311,6 +312,8 @@ impl Worker {
             let text = format!("{call} by {} at {at:?} took {took:?} (limit {bound:?})", self.name);
             let moments = vec![at, at + took];
             self.record.add_finding(Finding { moments, ..Finding::new("call too slow", text) });
+        } else if took + paused > bound {
+            self.counters.count_exemption(Exemption::PausedCall);
         }
         output
     }

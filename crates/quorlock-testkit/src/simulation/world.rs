@@ -121,16 +121,12 @@ pub(super) struct World {
     /// Whether each client uses RESP2, in which case nodes cannot notify it of lost keys.
     uses_resp2: Vec<bool>,
     /// Whether each node refuses to close old connections (`CLIENT KILL`).
-    refuses_kill: Vec<bool>,
+    pub(super) refuses_kill: Vec<bool>,
     /// The error that each node replies with during an `ErrorReply` fault.
     errors: Vec<&'static str>,
     dice: Mutex<Dice>,
     /// The keys that a crash or a returning server has restored.
     restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
-    /// The keys that only their expiry could remove, and whose expiry a clock fault has delayed.
-    prolonged: Mutex<BTreeSet<(usize, Arc<str>)>>,
-    /// The nodes whose clocks have run slow.
-    slowed: Mutex<BTreeSet<usize>>,
     max_ttl: Duration,
     wipe_dice: Mutex<Dice>,
 }
@@ -179,8 +175,6 @@ impl World {
             errors,
             dice: Mutex::new(dice),
             restored: Mutex::default(),
-            prolonged: Mutex::default(),
-            slowed: Mutex::default(),
             max_ttl: plan.max_ttl(),
             wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }
@@ -191,6 +185,7 @@ impl World {
         let nodes: Vec<_> =
             (0..plan.nodes).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
         nodes.iter().for_each(EmbeddedNode::watch_foreign_changes);
+        nodes.iter().for_each(EmbeddedNode::keep_ledger);
         for (node, beginning) in nodes.iter().zip(plan.node_starts()) {
             if let NodeStart::Unused(age) = beginning {
                 node.bounce().expect("an in-memory node can always restart");
@@ -312,23 +307,10 @@ impl World {
         injected
     }
 
-    /// Sets the speed of a node's clock, where 1.0 is the normal rate.
-    pub(super) fn set_clock_rate(&self, node: usize, rate: f64) {
-        if rate < 1.0 {
-            lock(&self.slowed).insert(node);
-        }
-        self.nodes[node].set_clock_rate(rate);
-    }
-
     /// Stops a node's clock so that its keys cannot expire.
-    ///
-    /// The clock keeps running on a node that refuses to close old connections, because a late
-    /// request there may leave a key that only expiry removes.
     pub(super) fn stop_clock(&self, node: usize) {
         restart_quarantine(&self.nodes[node], self.max_ttl);
-        if !self.refuses_kill[node] {
-            self.nodes[node].set_clock_rate(0.0);
-        }
+        self.nodes[node].set_clock_rate(0.0);
     }
 
     /// Returns the node's remaining quarantine, on its own clock. During a quarantine, a node
@@ -415,35 +397,12 @@ impl World {
         lock(&self.restored).contains(&(node, key.key.clone(), Arc::clone(&key.lock_value)))
     }
 
-    /// Records that the node's clock has just been set back. If the node refuses to close old
-    /// connections, it may have keys that were set after their release (G4, exception 7).
-    pub(super) fn note_clock_set_back(&self, node: usize) {
-        if self.refuses_kill[node] {
-            self.note_prolonged(node);
-        }
-    }
-
-    /// Records that the node has rejected commands for longer than a TTL. Clients then stop
-    /// resending their releases, although a slow clock may have kept the keys (G4, exception 6).
-    pub(super) fn note_long_rejection(&self, node: usize) {
-        if lock(&self.slowed).contains(&node) {
-            self.note_prolonged(node);
-        }
-    }
-
-    fn note_prolonged(&self, node: usize) {
-        let keys = self.keys(node);
-        lock(&self.prolonged).extend(keys.into_iter().map(|key| (node, key.lock_value)));
-    }
-
-    /// Returns whether this key may remain because a clock fault has delayed its expiry.
-    pub(super) fn is_prolonged(&self, node: usize, key: &Key) -> bool {
-        lock(&self.prolonged).contains(&(node, Arc::clone(&key.lock_value)))
-    }
-
-    /// Returns whether a crash has ever restored an older state of this key.
-    pub(super) fn is_rolled_back(&self, node: usize, key: &str) -> bool {
-        lock(&self.restored).iter().any(|(of, restored, _)| *of == node && restored == key)
+    /// Returns whether a crash has restored an older state of a key that belongs to the client with
+    /// the ID `owner`.
+    pub(super) fn is_rolled_back(&self, node: usize, key: &str, owner: &str) -> bool {
+        lock(&self.restored).iter().any(|(of, restored, lock_value)| {
+            *of == node && restored == key && lock_value.starts_with(owner)
+        })
     }
 }
 

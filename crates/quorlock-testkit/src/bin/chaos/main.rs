@@ -42,6 +42,8 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(3);
 pub(crate) const RESOURCES: [&str; 3] = ["r0", "r1", "r2"];
 /// The resource that is locked with `hold_at_least`. Its keys may outlive the release.
 pub(crate) const MIN_HOLD_RESOURCE: &str = "kept";
+/// The longest time that a client passes to `hold_at_least`.
+pub(crate) const LONGEST_MIN_HOLD: Duration = Duration::from_secs(2);
 /// The resource whose lease is handed from one process to another. If no process resumes the lease,
 /// its keys expire.
 pub(crate) const HANDOVER_RESOURCE: &str = "passed";

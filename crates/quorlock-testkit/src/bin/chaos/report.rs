@@ -1,5 +1,6 @@
 //! Performs the checks at the end of a run and reports the results.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::{BufWriter, Write as _};
@@ -9,14 +10,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::Redlock;
 use quorlock_testkit::checker::{Checker, Residue, Violation};
-use quorlock_testkit::history::History;
+use quorlock_testkit::history::{Action, History};
 use quorlock_testkit::picture::{Found, Picture};
 use tokio::time::sleep;
 
 use crate::store::{Store, StoreReport};
 use crate::testbed::{Record, Testbed};
 use crate::{
-    HANDOVER_RESOURCE, LEADER_RESOURCE, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES, Result, client,
+    HANDOVER_RESOURCE, LEADER_RESOURCE, LONGEST_MIN_HOLD, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES,
+    Result, client,
 };
 
 /// Extra time allowed for a key to expire, to account for clock differences and slow nodes.
@@ -27,13 +29,56 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(5);
 /// example, are kept for a day.
 const AUXILIARY_KEY_PREFIX: &str = "quorlock:";
 
+/// A documented exception that the checks allow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Exemption {
+    /// Restarted nodes lose their fencing counters, so the tokens of concurrent acquisitions are
+    /// not guaranteed to be ordered.
+    ConcurrentTokens,
+    MinimumHold,
+    TransferredLease,
+    PausedNotice,
+}
+
+impl Exemption {
+    const ALL: [Self; 4] =
+        [Self::ConcurrentTokens, Self::MinimumHold, Self::TransferredLease, Self::PausedNotice];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::ConcurrentTokens => "G2: concurrent tokens out of order",
+            Self::MinimumHold => "G4: key kept by hold_at_least",
+            Self::TransferredLease => "G4: key of a transferred lease",
+            Self::PausedNotice => "G5: late notice in a paused process",
+        }
+    }
+}
+
+/// How often each exemption was used.
+#[derive(Debug, Default)]
+pub(crate) struct Exemptions(BTreeMap<Exemption, u64>);
+
+impl Exemptions {
+    fn count(&mut self, exemption: Exemption) {
+        *self.0.entry(exemption).or_default() += 1;
+    }
+
+    fn print(&self) {
+        println!("\n{:<38}{:>10}", "exemption", "count");
+        for exemption in Exemption::ALL {
+            let times = self.0.get(&exemption).copied().unwrap_or_default();
+            println!("{:<38}{times:>10}", exemption.name());
+        }
+    }
+}
+
 /// Lets the clients run without faults for a while and shuts them down. Then checks for leftover
 /// keys and for locks that cannot be acquired.
 ///
 /// # Errors
 ///
 /// Returns an error if a node does not reply.
-pub(crate) async fn settle(testbed: &Testbed) -> Result<()> {
+pub(crate) async fn settle(testbed: &Testbed, exemptions: &mut Exemptions) -> Result<()> {
     // Wait for all quarantines to end, including one that a client only notices as another one
     // ends.
     sleep(MAX_TTL * 2 + SLACK).await;
@@ -41,15 +86,14 @@ pub(crate) async fn settle(testbed: &Testbed) -> Result<()> {
     // Search the whole value, because the value of a read lock lists all of its readers.
     let belongs_to_closed_client = |value: &str| client_ids.iter().any(|id| value.contains(id));
     for leftover in keys(testbed).await? {
-        // Keys may legitimately remain after a lease was handed over, or after a lock acquired with
-        // `hold_at_least` was released.
-        if belongs_to_closed_client(&leftover.value)
-            && ![MIN_HOLD_RESOURCE, HANDOVER_RESOURCE].contains(&leftover.residue.key.as_str())
-        {
-            testbed.record_violation(format!(
-                "{} after its client closed",
-                Violation::Residue(leftover.residue)
-            ));
+        if !belongs_to_closed_client(&leftover.value) {
+            continue;
+        }
+        if let Some(exemption) = leftover.exemption() {
+            exemptions.count(exemption);
+        } else {
+            let residue = Violation::Residue(leftover.residue);
+            testbed.record_violation(format!("{residue} after its client closed"));
         }
     }
     sleep(MAX_TTL + SLACK).await;
@@ -85,6 +129,19 @@ async fn shut_down_clients(testbed: &Testbed) -> Vec<String> {
 struct LeftoverKey {
     residue: Residue,
     value: String,
+    /// The key's remaining TTL, or `Duration::MAX` if it has none.
+    left: Duration,
+}
+
+impl LeftoverKey {
+    /// Returns the exemption that allows the key to remain after its client has closed.
+    fn exemption(&self) -> Option<Exemption> {
+        match self.residue.key.as_str() {
+            MIN_HOLD_RESOURCE if self.left <= LONGEST_MIN_HOLD => Some(Exemption::MinimumHold),
+            HANDOVER_RESOURCE => Some(Exemption::TransferredLease),
+            _ => None,
+        }
+    }
 }
 
 async fn keys(testbed: &Testbed) -> Result<Vec<LeftoverKey>> {
@@ -94,9 +151,12 @@ async fn keys(testbed: &Testbed) -> Result<Vec<LeftoverKey>> {
             if key.starts_with(AUXILIARY_KEY_PREFIX) {
                 continue;
             }
+            let left: i64 = redis::from_redis_value(node.command(&["PTTL", &key]).await?)?;
+            let left = u64::try_from(left).map_or(Duration::MAX, Duration::from_millis);
             // The key may have expired since it was listed.
             if let Some(value) = node.get(&key).await? {
-                leftover.push(LeftoverKey { residue: Residue { node: node.name(), key }, value });
+                let residue = Residue { node: node.name(), key };
+                leftover.push(LeftoverKey { residue, value, left });
             }
         }
     }
@@ -133,7 +193,11 @@ pub(crate) struct Verdict {
 /// # Errors
 ///
 /// Returns an error if the store is unreachable or a journal cannot be read.
-pub(crate) async fn judge(testbed: &Testbed, store: &Store) -> Result<Verdict> {
+pub(crate) async fn judge(
+    testbed: &Testbed,
+    store: &Store,
+    exemptions: &mut Exemptions,
+) -> Result<Verdict> {
     let mut history = History::new();
     let record = std::mem::take(&mut *testbed.record());
     for file in &record.journals {
@@ -142,14 +206,18 @@ pub(crate) async fn judge(testbed: &Testbed, store: &Store) -> Result<Verdict> {
     history.extend(record.events.iter().cloned());
     let mut found = record.found.clone();
     *testbed.record() = record;
-    let violations = Checker::new().check(&history);
-    // Restarted nodes lose their fencing counters, so the tokens of concurrent acquisitions are not
-    // guaranteed to be ordered.
-    let violations = violations.iter().filter(|violation| !violation.is_order_of_one_time());
-    found.extend(
-        violations
-            .map(|violation| Found { text: violation.to_string(), moments: violation.moments() }),
-    );
+    for violation in Checker::new().check(&history) {
+        if violation.is_order_of_one_time() {
+            exemptions.count(Exemption::ConcurrentTokens);
+        } else {
+            found.push(Found { text: violation.to_string(), moments: violation.moments() });
+        }
+    }
+    for event in history.events() {
+        if matches!(event.action, Action::Lost { lag, .. } if !lag.is_zero()) {
+            exemptions.count(Exemption::PausedNotice);
+        }
+    }
     let mut store = store.judge().await?;
     found.append(&mut store.found);
     Ok(Verdict { history, found, store })
@@ -223,6 +291,7 @@ pub(crate) struct Report<'a> {
     pub(crate) ended: Duration,
     pub(crate) record: &'a Record,
     pub(crate) verdict: &'a Verdict,
+    pub(crate) exemptions: &'a Exemptions,
     pub(crate) memory: Option<MemoryGrowth>,
 }
 
@@ -232,13 +301,14 @@ impl Report<'_> {
         self.verdict.found.is_empty() && !self.memory.is_some_and(|memory| memory.is_excessive())
     }
 
-    /// Prints the fault and outcome counts, the memory use and the violations.
+    /// Prints the counts of faults, outcomes and exemptions, the memory use and the violations.
     pub(crate) fn print(&self) {
         println!("{:<24}{:>10}", "fault", "count");
         self.record.faults.iter().for_each(|(name, times)| println!("{name:<24}{times:>10}"));
         println!("\n{:<38}{:>10}", "outcome", "count");
         let counts = &self.verdict.store.counts;
         counts.iter().for_each(|(name, times)| println!("{name:<38}{times:>10}"));
+        self.exemptions.print();
         if let Some(memory) = self.memory {
             println!("\n{memory}");
         }

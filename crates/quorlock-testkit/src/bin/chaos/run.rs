@@ -16,7 +16,7 @@ use crate::Result;
 use crate::nemesis::inject_faults;
 use crate::options::{Options, Plant};
 use crate::other_version::compete;
-use crate::report::{MemoryGrowth, Report, judge, settle};
+use crate::report::{Exemptions, MemoryGrowth, Report, judge, settle};
 use crate::store::{Address, Store, StoreConfig};
 use crate::testbed::{self, Testbed};
 
@@ -89,12 +89,20 @@ async fn run_and_report(
         () = sample_memory(&testbed, &mut memory) => {}
     }
     let ended = clock.now();
-    settle(&testbed).await?;
-    let verdict = judge(&testbed, &store).await?;
+    let mut exemptions = Exemptions::default();
+    settle(&testbed, &mut exemptions).await?;
+    let verdict = judge(&testbed, &store, &mut exemptions).await?;
     let record = std::mem::take(&mut *testbed.record());
     let memory = MemoryGrowth::of(&memory, options.length());
     let command = options.command(seed, testbed.cluster.backend());
-    let report = Report { command, ended, record: &record, verdict: &verdict, memory };
+    let report = Report {
+        command,
+        ended,
+        record: &record,
+        verdict: &verdict,
+        exemptions: &exemptions,
+        memory,
+    };
     report.print();
     if options.report.is_some() {
         report.write(&directory)?;

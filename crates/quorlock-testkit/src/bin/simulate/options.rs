@@ -169,7 +169,7 @@ impl Seeds {
 
 /// Returns the shell command that replays `plan`.
 pub(crate) fn replay_command(plan: &Plan) -> String {
-    format!("cargo run --release -p quorlock-testkit --bin simulate -- {plan}")
+    format!("cargo run --profile optimized -p quorlock-testkit --bin simulate -- {plan}")
 }
 
 fn seeds(text: &str) -> Result<Seeds, String> {

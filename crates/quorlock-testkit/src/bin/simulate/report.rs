@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use quorlock_testkit::simulation::{Assumptions, Census, Finding, Kind};
+use quorlock_testkit::simulation::{Assumptions, Census, Exemption, Finding, Kind};
 use sha1_smol::Sha1;
 
 use super::jobs::Verdict;
@@ -148,6 +148,7 @@ impl Display for Report<'_> {
         writeln!(f, "{} operations", census.operations)?;
         self.faults(f)?;
         self.outcomes(f)?;
+        self.exemptions(f)?;
         self.kinds(f)?;
         self.beyond(f)?;
         self.time(f)
@@ -169,7 +170,7 @@ impl Report<'_> {
     fn outcomes(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let seen = &self.tally.census.outcomes;
         let expected = self.expected();
-        let mut all: Vec<&str> = seen.keys().copied().chain(expected.iter().copied()).collect();
+        let mut all: Vec<&str> = self.seen_outcomes().chain(expected.iter().copied()).collect();
         all.sort_unstable();
         all.dedup();
         writeln!(f, "\n{:<24}{:>10}", "outcome", "times")?;
@@ -179,6 +180,20 @@ impl Report<'_> {
             writeln!(f, "{outcome:<24}{times:>10}{mark}")?;
         }
         Ok(())
+    }
+
+    fn exemptions(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        writeln!(f, "\n{:<40}{:>10}", "exemption", "times")?;
+        for (exemption, times) in self.tally.census.exemptions() {
+            writeln!(f, "{:<40}{times:>10}", exemption.name())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the outcomes that have occurred, without the exemptions.
+    fn seen_outcomes(&self) -> impl Iterator<Item = &'static str> {
+        let is_exemption = |name: &str| Exemption::ALL.iter().any(|it| it.name() == name);
+        self.tally.census.outcomes.keys().copied().filter(move |name| !is_exemption(name))
     }
 
     /// Returns the outcomes that must occur. Any other outcome is marked as unexpected.
@@ -201,7 +216,7 @@ impl Report<'_> {
             .iter()
             .filter(|outcome| is_missing(outcome, outcomes.get(*outcome).copied().unwrap_or(0)));
         let missing = missing.map(|outcome| format!("outcome never occurred: {outcome}"));
-        let unexpected = outcomes.keys().filter(|outcome| !expected.contains(outcome));
+        let unexpected = self.seen_outcomes().filter(|outcome| !expected.contains(outcome));
         let unexpected = unexpected.map(|outcome| format!("unexpected outcome: {outcome}"));
         faults.chain(missing).chain(unexpected).collect()
     }

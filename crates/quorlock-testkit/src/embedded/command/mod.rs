@@ -355,7 +355,7 @@ fn info(view: &mut View<'_>, args: &Args) -> Outcome {
         "Commandstats" => names(&["all", "everything", name]),
         _ => args.len() == 1 || names(&["all", "default", "everything", name]),
     };
-    let sections = view.info.sections(view.keyspace, view.now_us);
+    let sections = view.info.sections(view.keyspace, view.now_us, view.tracking_stats());
     let wanted: Vec<String> = sections
         .into_iter()
         .filter(|(name, _)| wanted(name))

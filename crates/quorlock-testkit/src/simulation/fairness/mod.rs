@@ -35,7 +35,8 @@ pub(super) async fn run(plan: &Plan, outcome: &mut Outcome) {
     }
     let mut stage = Stage::new(plan.nodes, &mut dice);
     let calls = compete(&mut stage, &mut dice).await;
-    let mut findings = Vec::from_iter(Log::new(&calls, stage.round_trip).check_order());
+    let log = Log::new(&calls, stage.round_trip);
+    let mut findings = Vec::from_iter(log.check_order(&mut outcome.census));
     findings.extend(kill_waiters(&mut stage, &mut dice).await);
     findings.extend(stage.panics().map(|message| Finding::panic(&message)));
     outcome.findings.extend(findings);

@@ -5,7 +5,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::simulation::outcome::Finding;
+use crate::simulation::exemption::Exemption;
+use crate::simulation::outcome::{Census, Finding};
 
 /// A call is entitled to go first if it began this much earlier than another.
 const HEAD_START: u32 = 3;
@@ -68,14 +69,19 @@ impl<'a> Log<'a> {
 
     /// Checks that every call without a timeout acquired the lock, and that no call overtook an
     /// earlier one except as the guarantee allows.
-    pub(super) fn check_order(&self) -> Option<Finding> {
-        self.calls.iter().find_map(|waiter| {
+    pub(super) fn check_order(&self, census: &mut Census) -> Option<Finding> {
+        for waiter in self.calls {
             if waiter.deadline.is_none() && waiter.acquired.is_none() {
                 return Some(self.finding("waiter starved", &format!("{waiter}")));
             }
-            let mut ahead = self.holds.iter().filter(|hold| self.overtakes(hold, waiter));
-            ahead.find_map(|hold| self.judge(hold, waiter))
-        })
+            for hold in self.holds.iter().filter(|hold| self.overtakes(hold, waiter)) {
+                match self.judge(hold, waiter) {
+                    Ok(exemption) => census.count_exemption(exemption),
+                    Err(finding) => return Some(finding),
+                }
+            }
+        }
+        None
     }
 
     /// Returns whether `hold` began while `waiter`, a clearly earlier call, was still in the queue.
@@ -86,23 +92,33 @@ impl<'a> Log<'a> {
             && !(hold.call.is_reader && waiter.is_reader)
     }
 
-    /// Returns a finding unless `hold` was allowed to overtake `waiter`.
-    fn judge(&self, hold: &Hold<'_>, waiter: &Call) -> Option<Finding> {
+    /// Returns the exemption that allowed `hold` to overtake `waiter`, or otherwise a finding.
+    fn judge(&self, hold: &Hold<'_>, waiter: &Call) -> Result<Exemption, Finding> {
         let call = hold.call;
-        if self.is_out_of_time(call, hold.from) || self.joins_a_reader(hold, waiter) {
-            return None;
+        if self.is_out_of_time(call, hold.from) {
+            return Ok(Exemption::LastAttempt);
+        }
+        if self.joins_a_reader(hold, waiter) {
+            return Ok(Exemption::JoinedReader);
         }
         // A reader may first have to await another attempt of its handle.
         let first_attempt = self.round_trip * if call.is_reader { 2 } else { 1 };
         if hold.from > call.began + first_attempt {
-            return Some(self.finding("waiter overtaken", &format!("{call} overtook {waiter}")));
+            return Err(self.finding("waiter overtaken", &format!("{call} overtook {waiter}")));
         }
         let is_earlier = |it: &&Hold<'_>| it.call.client == call.client && it.from < hold.from;
-        let previous = self.holds.iter().rfind(is_earlier)?;
-        self.must_queue(previous, call, waiter).then(|| {
-            let text = format!("{call} overtook {waiter}, right after {}", previous.call);
-            self.finding("holder did not queue", &text)
-        })
+        let previous = self.holds.iter().rfind(is_earlier);
+        let Some(previous) = previous.filter(|it| self.knows_of_waiter(it, call, waiter)) else {
+            return Ok(Exemption::FreeOnArrival);
+        };
+        if self.follows_a_departure(call) {
+            return Ok(Exemption::FirstWaiterLeft);
+        }
+        if previous.call.is_reader != call.is_reader {
+            return Ok(Exemption::ChangedAccess);
+        }
+        let text = format!("{call} overtook {waiter}, right after {}", previous.call);
+        Err(self.finding("holder did not queue", &text))
     }
 
     /// Returns whether `call` may make its last attempt at `now`, regardless of its position.
@@ -127,25 +143,27 @@ impl<'a> Log<'a> {
         call.is_reader && self.holds.iter().any(admits)
     }
 
-    /// Returns whether the handle's `previous` hold obliges `call` to go behind `waiter`.
-    fn must_queue(&self, previous: &Hold<'_>, call: &Call, waiter: &Call) -> bool {
+    /// Returns whether the handle had time to learn of `waiter` during its `previous` hold, and must
+    /// still remember it when `call` begins.
+    fn knows_of_waiter(&self, previous: &Hold<'_>, call: &Call, waiter: &Call) -> bool {
         let notice = NOTICE * self.round_trip;
         let is_noticed = previous.from.max(waiter.began) + notice <= previous.until.min(call.began);
         let pause = call.began.saturating_sub(previous.until);
-        // The first waiter sends the notice or sets the block, and its successor needs time to
-        // take over.
-        let has_just_left = |other: &Call| {
+        // A reader is not told about waiters. It is denied only while a writer blocks it.
+        let is_soon = if call.is_reader { pause <= self.round_trip } else { pause < MEMORY };
+        is_noticed && is_soon
+    }
+
+    /// Returns whether another call left the queue just before `call` began. The first waiter sends
+    /// the notice or sets the block, and its successor needs time to take over.
+    fn follows_a_departure(&self, call: &Call) -> bool {
+        let notice = NOTICE * self.round_trip;
+        self.calls.iter().any(|other| {
             let left = other.acquired.or(other.ended).unwrap_or(Duration::MAX);
             let is_leaving = left <= call.began || self.is_out_of_time(other, call.began);
             let has_waited = other.began < call.began && other.task != call.task;
             has_waited && is_leaving && left.saturating_add(notice) > call.began
-        };
-        // A reader is not told about waiters. It is denied only while a writer blocks it.
-        let is_soon = if call.is_reader { pause <= self.round_trip } else { pause < MEMORY };
-        previous.call.is_reader == call.is_reader
-            && is_noticed
-            && is_soon
-            && !self.calls.iter().any(has_just_left)
+        })
     }
 
     /// Checks that the waiters that were dead by `killed` did not delay `client` for too long.

@@ -10,7 +10,10 @@ use quorlock::{Error, Lease, Term};
 use tokio::time::{sleep, timeout};
 
 use super::worker::{Acquired, MANUAL_RENEWAL_TTL, Worker};
-use crate::{HANDOVER_RESOURCE, LEADER_RESOURCE, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES, Result};
+use crate::{
+    HANDOVER_RESOURCE, LEADER_RESOURCE, LONGEST_MIN_HOLD, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES,
+    Result,
+};
 
 /// The TTLs that most operations choose from.
 const TTLS: [Duration; 4] =
@@ -160,7 +163,7 @@ impl Worker {
 
     async fn hold_at_least(&mut self) -> Result<()> {
         let asked = self.begin_acquire(&[MIN_HOLD_RESOURCE]);
-        let least = self.dice.millis(100, 2_000);
+        let least = self.dice.millis(100, LONGEST_MIN_HOLD.as_millis() as u64);
         let outcome = self.redlock.try_lock(MIN_HOLD_RESOURCE).hold_at_least(least).await;
         let Some(mut held) = self.finish_acquire("hold_at_least", asked, outcome) else {
             return Ok(());

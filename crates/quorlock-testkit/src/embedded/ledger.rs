@@ -1,0 +1,212 @@
+//! Records what a node did with the requests that set and release each lock value.
+//!
+//! The simulation uses this to tell a key that G4 allows to remain from one that a client has
+//! forgotten to release.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use quorlock::seam::text;
+use tokio::time::Instant;
+
+use super::reply::{Args, Reply};
+use super::session::ConnectionId;
+
+/// What a node did with the most recent release of a lock value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Release {
+    /// No release has reached the node, or the client has set the key again since.
+    #[default]
+    Missing,
+    /// The node replied with an error.
+    Rejected,
+    /// The node executed the release.
+    Executed,
+    /// The node executed the release, which had overtaken a request on an older connection. That
+    /// request arrived afterward.
+    Overtook,
+}
+
+/// The history of one lock value on one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Account {
+    pub(crate) release: Release,
+    /// When the keys would expire if the node's clock were accurate.
+    pub(crate) due: Option<Instant>,
+    /// The connection on which the node last executed a release.
+    released_on: Option<ConnectionId>,
+}
+
+/// The accounts of all lock values that a node has seen. They survive its crashes.
+#[derive(Debug, Default)]
+pub(crate) struct Ledger(HashMap<Vec<u8>, Account>);
+
+impl Ledger {
+    pub(crate) fn account(&self, lock_value: &str) -> Account {
+        self.0.get(lock_value.as_bytes()).copied().unwrap_or_default()
+    }
+
+    /// Records a command that the node has answered with `reply` at `now`.
+    pub(super) fn record(&mut self, on: ConnectionId, args: &Args, reply: &Reply, now: Instant) {
+        let is_error = matches!(reply, Reply::Error(_));
+        match LockCommand::parse(args) {
+            Some(LockCommand::Set { lock_value, ttl }) if !is_error => {
+                let account = self.0.entry(lock_value.to_vec()).or_default();
+                account.due = account.due.max(Some(now + ttl));
+                account.release = match account.released_on {
+                    Some(newer) if newer > on => Release::Overtook,
+                    _ => Release::Missing,
+                };
+            }
+            Some(LockCommand::Release { lock_values }) => {
+                for lock_value in lock_values {
+                    let account = self.0.entry(lock_value.clone()).or_default();
+                    if is_error {
+                        account.release = Release::Rejected;
+                    } else {
+                        account.release = Release::Executed;
+                        account.released_on = Some(on);
+                    }
+                }
+            }
+            Some(LockCommand::Set { .. }) | None => {}
+        }
+    }
+}
+
+/// A command of the library that changes lock keys.
+enum LockCommand<'a> {
+    /// An acquisition, a renewal or a repair.
+    Set { lock_value: &'a [u8], ttl: Duration },
+    /// A release, which is delayed if the lock uses `hold_at_least`.
+    Release { lock_values: &'a Args },
+}
+
+impl<'a> LockCommand<'a> {
+    fn parse(args: &'a Args) -> Option<Self> {
+        let (name, rest) = args.split_first()?;
+        match (name.as_slice(), rest) {
+            (b"SET", [_key, lock_value, _nx, _px, ttl]) => Self::set(lock_value, ttl),
+            (b"DELEX" | b"DELIFEQ", [.., lock_value]) => {
+                Some(Self::Release { lock_values: std::slice::from_ref(lock_value) })
+            }
+            (b"EVAL" | b"EVALSHA", [script, key_count, words @ ..]) => {
+                let arguments = words.get(number(key_count)?..)?;
+                Self::script_call(Script::identify(script)?, arguments)
+            }
+            _ => None,
+        }
+    }
+
+    fn script_call(script: Script, arguments: &'a Args) -> Option<Self> {
+        match script {
+            Script::Set => Self::set(arguments.first()?, arguments.get(1)?),
+            Script::Release => Some(Self::Release { lock_values: arguments.get(..1)? }),
+            Script::ReleaseBatch => Some(Self::Release { lock_values: arguments }),
+        }
+    }
+
+    fn set(lock_value: &'a [u8], ttl: &[u8]) -> Option<Self> {
+        Some(Self::Set { lock_value, ttl: Duration::from_millis(number(ttl)?) })
+    }
+}
+
+fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
+    std::str::from_utf8(word).ok()?.parse().ok()
+}
+
+/// The effect that one of the library's scripts has on lock keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Script {
+    Set,
+    Release,
+    ReleaseBatch,
+}
+
+const SCRIPTS: [(&str, Script); 9] = [
+    (text::ACQUIRE, Script::Set),
+    (text::ACQUIRE_FENCED, Script::Set),
+    (text::EXTEND, Script::Set),
+    (text::REPAIR, Script::Set),
+    (text::READ, Script::Set),
+    (text::RELEASE, Script::Release),
+    (text::EXPIRE, Script::Release),
+    (text::LEAVE, Script::Release),
+    (text::RELEASE_TOGETHER, Script::ReleaseBatch),
+];
+
+/// The SHA-1 hash of each entry in [`SCRIPTS`].
+static HASHES: LazyLock<[String; SCRIPTS.len()]> =
+    LazyLock::new(|| SCRIPTS.map(|(source, _)| sha1_smol::Sha1::from(source).digest().to_string()));
+
+impl Script {
+    /// Identifies a script by its hash or its source.
+    pub(super) fn identify(word: &[u8]) -> Option<Self> {
+        for ((source, script), hash) in SCRIPTS.iter().zip(HASHES.iter()) {
+            if word == hash.as_bytes() || word == source.as_bytes() {
+                return Some(*script);
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: ConnectionId = (1, 1);
+    const NEW: ConnectionId = (1, 2);
+
+    fn record(ledger: &mut Ledger, on: ConnectionId, words: &[&str], reply: &Reply) {
+        let args: Vec<_> = words.iter().map(|word| word.as_bytes().to_vec()).collect();
+        ledger.record(on, &args, reply, Instant::now());
+    }
+
+    fn set(ledger: &mut Ledger, on: ConnectionId, lock_value: &str) {
+        record(ledger, on, &["SET", "k", lock_value, "NX", "PX", "100"], &Reply::ok());
+    }
+
+    fn release(ledger: &mut Ledger, on: ConnectionId, lock_value: &str, reply: &Reply) {
+        record(ledger, on, &["EVAL", text::RELEASE, "1", "k", lock_value], reply);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejection_concerns_only_the_lock_value_that_was_released() {
+        let mut ledger = Ledger::default();
+        set(&mut ledger, OLD, "released");
+        set(&mut ledger, OLD, "forgotten");
+        release(&mut ledger, OLD, "released", &Reply::error("OOM"));
+        assert_eq!(ledger.account("released").release, Release::Rejected);
+        assert_eq!(ledger.account("forgotten").release, Release::Missing);
+        let due = Instant::now() + Duration::from_millis(100);
+        assert_eq!(ledger.account("released").due, Some(due));
+
+        release(&mut ledger, OLD, "released", &Reply::Int(1));
+        assert_eq!(ledger.account("released").release, Release::Executed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_release_overtakes_only_a_request_on_an_older_connection() {
+        for (released_on, set_on, expected) in [
+            (NEW, OLD, Release::Overtook),
+            (NEW, NEW, Release::Missing),
+            (OLD, NEW, Release::Missing),
+        ] {
+            let mut ledger = Ledger::default();
+            release(&mut ledger, released_on, "v", &Reply::Int(0));
+            set(&mut ledger, set_on, "v");
+            assert_eq!(ledger.account("v").release, expected, "{released_on:?} {set_on:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_releases_each_of_its_lock_values() {
+        let mut ledger = Ledger::default();
+        let batch = ["EVAL", text::RELEASE_TOGETHER, "2", "j", "k", "u", "v"];
+        record(&mut ledger, OLD, &batch, &Reply::Int(1));
+        let releases = ["u", "v", "k"].map(|lock_value| ledger.account(lock_value).release);
+        assert_eq!(releases, [Release::Executed, Release::Executed, Release::Missing]);
+    }
+}

@@ -1,0 +1,113 @@
+//! Names every case in which a check accepts what it would otherwise report.
+
+/// A documented exception that the simulation's checks allow.
+///
+/// [`Census::exemptions`](super::Census::exemptions) tells how often each one was used. A count
+/// that grows after a change to the library deserves the same attention as a failing seed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Exemption {
+    /// Mutual exclusion failed after a fault beyond the assumptions.
+    BeyondAssumptions,
+    /// Two concurrent acquisitions got their fencing tokens in the opposite order of their leases,
+    /// and a node lost its counters while they were under way.
+    ConcurrentTokens,
+    /// A key remained because its client was killed.
+    KilledClient,
+    /// A key remained because its lock used `hold_at_least`, and the node executed its release.
+    MinimumHold,
+    /// A key remained because the node rejected its release, and a clock fault then kept the key
+    /// beyond its TTL.
+    RejectedRelease,
+    /// A key remained because its release overtook the request that set it, on a node that refused
+    /// to close the old connection.
+    OvertakenRequest,
+    /// A key remained because the node returned to older data that contained it.
+    RestoredKey,
+    /// A client reported a clock anomaly for one of its keys that a crash had rolled back.
+    RolledBackExpiry,
+    /// A guard reported a lost majority although a quorum has its key, because some of those nodes
+    /// had lacked the key for a time.
+    InterruptedKey,
+    /// A loss was reported late because the process was paused.
+    PausedNotice,
+    /// A call exceeded its time bound because the process was paused.
+    PausedCall,
+    /// A call gave up before its wait timeout, because too many nodes denied it a permission.
+    PermanentError,
+    /// A call gave up before its wait timeout, because a quarantine would have outlasted it.
+    LongQuarantine,
+    /// A job released its lock without a quorum of completion records, because the lock was lost.
+    JobLostItsLock,
+    /// A job released its lock without a quorum of completion records, because it was canceled.
+    JobCanceled,
+    /// A job released its lock without a quorum of completion records, because the missing nodes
+    /// had lost their data since the job succeeded.
+    RecordsLost,
+    /// A call overtook a waiter on its last attempt.
+    LastAttempt,
+    /// A reader overtook a waiter by joining an earlier reader.
+    JoinedReader,
+    /// A call overtook a waiter by finding the lock free on its first attempt.
+    FreeOnArrival,
+    /// A former holder overtook a waiter, because the first waiter had only just left the queue.
+    FirstWaiterLeft,
+    /// A former holder overtook a waiter after switching between reading and writing.
+    ChangedAccess,
+}
+
+impl Exemption {
+    /// All exemptions, in the order of the guarantees that they concern.
+    pub const ALL: &[Self] = &[
+        Self::BeyondAssumptions,
+        Self::ConcurrentTokens,
+        Self::KilledClient,
+        Self::MinimumHold,
+        Self::RejectedRelease,
+        Self::OvertakenRequest,
+        Self::RestoredKey,
+        Self::RolledBackExpiry,
+        Self::InterruptedKey,
+        Self::PausedNotice,
+        Self::PausedCall,
+        Self::PermanentError,
+        Self::LongQuarantine,
+        Self::JobLostItsLock,
+        Self::JobCanceled,
+        Self::RecordsLost,
+        Self::LastAttempt,
+        Self::JoinedReader,
+        Self::FreeOnArrival,
+        Self::FirstWaiterLeft,
+        Self::ChangedAccess,
+    ];
+
+    /// Returns a short description, which is also the exemption's key in
+    /// [`Census::outcomes`](super::Census::outcomes).
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::BeyondAssumptions => "G1: two holders beyond the assumptions",
+            Self::ConcurrentTokens => "G2: concurrent tokens after data loss",
+            Self::KilledClient => "G4: key of a killed client",
+            Self::MinimumHold => "G4: key kept by hold_at_least",
+            Self::RejectedRelease => "G4: key whose release was rejected",
+            Self::OvertakenRequest => "G4: key set after its release",
+            Self::RestoredKey => "G4: key restored with older data",
+            Self::RolledBackExpiry => "G5: anomaly from a rolled-back expiry",
+            Self::InterruptedKey => "G5: loss of a key that came back",
+            Self::PausedNotice => "G5: late notice in a paused process",
+            Self::PausedCall => "G7: slow call in a paused process",
+            Self::PermanentError => "G7: wait ended by a permanent error",
+            Self::LongQuarantine => "G7: wait ended by a long quarantine",
+            Self::JobLostItsLock => "G9: no record before the lock was lost",
+            Self::JobCanceled => "G9: no record before a cancellation",
+            Self::RecordsLost => "G9: records lost before the release",
+            Self::LastAttempt => "G10: overtaken by a last attempt",
+            Self::JoinedReader => "G10: overtaken by a joining reader",
+            Self::FreeOnArrival => "G10: overtaken during a handover",
+            Self::FirstWaiterLeft => "G10: overtaken after a waiter left",
+            Self::ChangedAccess => "G10: overtaken after a change of access",
+        }
+    }
+}
