@@ -125,6 +125,14 @@ fn public_enums_and_their_struct_variants_are_non_exhaustive() {
     assert_none(exhaustive.filter(|violation| !violation.contains("`InvalidInput::")));
 }
 
+/// `Cargo.toml` turns debug assertions off for these crates, so one would never run.
+#[test]
+fn the_test_kit_and_the_tests_have_no_debug_assertions() {
+    let sources = under(&["crates/quorlock-testkit", "tests"]);
+    let others = sources.iter().filter(|source| !source.path.ends_with("project/tidy.rs"));
+    assert_none(others.flat_map(|source| source.occurrences(&["debug_assert"])));
+}
+
 #[test]
 fn every_select_is_biased() {
     let all: Vec<_> = library();
@@ -270,6 +278,37 @@ mod rejects {
             cycle("fn a() { crate::b::c::go() }\n", "pub(super) use crate::a::A;\n"),
             expected
         );
+    }
+
+    #[test]
+    fn an_import_cycle_in_a_program() {
+        let crates = imports::by_crate(&[
+            file("lib.rs", "mod a;\n"),
+            file("a.rs", ""),
+            file("bin/tool/main.rs", "mod a;\nmod b;\n"),
+            file("bin/tool/a.rs", "use crate::b::B;\n"),
+            file("bin/tool/b.rs", "use crate::a::A;\n"),
+        ]);
+        let cycles: Vec<_> = crates.values().map(Imports::cycle).collect();
+        assert_eq!(cycles, [None, Some(vec!["a".to_owned(), "b".to_owned()])]);
+    }
+
+    #[test]
+    fn an_import_cycle_through_a_submodule() {
+        let cycle = |parent: &str, child: &str| {
+            let files = [
+                file("a/mod.rs", &format!("mod b;\n{parent}\n")),
+                file("a/b.rs", child),
+                file("c.rs", "use crate::a::A;\n"),
+            ];
+            Imports::of(&files.iter().collect::<Vec<_>>()).cycle().map(|cycle| cycle.join(" "))
+        };
+        for parent in ["use self::b::B;", "use b::B as D;", "fn a() { b::go() }"] {
+            for child in ["use crate::c::C;\n", "fn b() { super::super::c::go() }\n"] {
+                assert_eq!(cycle(parent, child).as_deref(), Some("a a/b c"), "{parent} {child}");
+            }
+            assert_eq!(cycle(parent, "use super::A;\n"), None, "{parent}");
+        }
     }
 
     #[test]

@@ -8,14 +8,21 @@ use super::source::{Source, paths};
 /// Maps each module of a crate to the modules that it imports. The crate root is omitted, because
 /// it declares and re-exports the other modules.
 #[derive(Debug, Default)]
-pub(super) struct Imports(BTreeMap<String, BTreeSet<String>>);
+pub(super) struct Imports {
+    all: Graph,
+    /// The same without the imports of a module's own submodules through `self::` or their name.
+    without_submodules: Graph,
+}
+
+type Graph = BTreeMap<String, BTreeSet<String>>;
 
 /// Groups the files by crate and returns the import graph of each crate.
 pub(super) fn by_crate(all: &[Source]) -> BTreeMap<String, Imports> {
     let mut crates: BTreeMap<String, Vec<&Source>> = BTreeMap::new();
-    for source in all.iter().filter(|source| source.path.contains("/src/")) {
-        let name = source.path.split("/src/").next().unwrap_or_default();
-        crates.entry(name.to_owned()).or_default().push(source);
+    for source in all {
+        if let Some(directory) = source.crate_directory() {
+            crates.entry(directory.to_owned()).or_default().push(source);
+        }
     }
     crates.into_iter().map(|(name, files)| (name, Imports::of(&files))).collect()
 }
@@ -29,38 +36,37 @@ impl Imports {
             let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
             ends.map(|end| &path[..end]).rfind(|part| modules.contains(*part)).map(str::to_owned)
         };
-        let mut imports = BTreeMap::new();
+        let mut imports = Self::default();
         for source in files {
             let module = source.module();
-            let mut used: BTreeSet<_> =
-                used(source).iter().filter_map(|path| module_of(path)).collect();
-            used.remove(&module);
-            if !is_root(&module) {
-                imports.insert(module, used);
+            if is_root(&module) {
+                continue;
+            }
+            let all = imports.all.entry(module.clone()).or_default();
+            let without_submodules = imports.without_submodules.entry(module.clone()).or_default();
+            for path in written_paths(source) {
+                let used = module_of(&resolve(&module, &path));
+                let Some(used) = used.filter(|used| *used != module) else { continue };
+                if path.starts_with("crate/") || path.starts_with("super/") {
+                    without_submodules.insert(used.clone());
+                }
+                all.insert(used);
             }
         }
-        Self(imports)
+        imports
     }
 
     /// Returns a cycle, if there is one. Each module in it imports the next, and the last imports
     /// the first.
+    ///
+    /// A module that is split into submodules may use them while they use it. A cycle is therefore
+    /// allowed if it has both a `self::` import and an import from an enclosing module.
     pub(super) fn cycle(&self) -> Option<Vec<String>> {
-        let mut left = self.0.clone();
-        // A module that imports none of the remaining modules cannot be part of a cycle.
-        while let Some(free) =
-            left.iter().find(|(_, used)| !used.iter().any(|it| left.contains_key(it)))
-        {
-            let free = free.0.clone();
-            left.remove(&free);
+        let mut without_parents = self.all.clone();
+        for (module, used) in &mut without_parents {
+            used.retain(|used| !module.starts_with(&format!("{used}/")));
         }
-        let mut chain = vec![left.keys().next()?.clone()];
-        loop {
-            let next = left[chain.last()?].iter().find(|used| left.contains_key(*used))?.clone();
-            if let Some(start) = chain.iter().position(|seen| *seen == next) {
-                return Some(chain.split_off(start));
-            }
-            chain.push(next);
-        }
+        find_cycle(self.without_submodules.clone()).or_else(|| find_cycle(without_parents))
     }
 
     /// Reports imports from a higher layer, modules that are missing from `layers`, and entries in
@@ -69,7 +75,7 @@ impl Imports {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
         let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));
         let mut violations = Vec::new();
-        for (module, used) in &self.0 {
+        for (module, used) in &self.all {
             let Some(own) = layer(&top(module)) else {
                 violations.push(format!("`{module}` is missing from the source map"));
                 continue;
@@ -79,11 +85,29 @@ impl Imports {
                 higher.map(|used| format!("`{module}` imports `{used}` from a higher layer")),
             );
         }
-        let known: BTreeSet<_> = self.0.keys().map(|module| top(module)).collect();
+        let known: BTreeSet<_> = self.all.keys().map(|module| top(module)).collect();
         let gone = layers.iter().flatten().filter(|name| !known.contains(*name));
         violations
             .extend(gone.map(|name| format!("the source map has `{name}`, which does not exist")));
         violations
+    }
+}
+
+fn find_cycle(mut left: Graph) -> Option<Vec<String>> {
+    // A module that imports none of the remaining modules cannot be part of a cycle.
+    while let Some(free) =
+        left.iter().find(|(_, used)| !used.iter().any(|it| left.contains_key(it)))
+    {
+        let free = free.0.clone();
+        left.remove(&free);
+    }
+    let mut chain = vec![left.keys().next()?.clone()];
+    loop {
+        let next = left[chain.last()?].iter().find(|used| left.contains_key(*used))?.clone();
+        if let Some(start) = chain.iter().position(|seen| *seen == next) {
+            return Some(chain.split_off(start));
+        }
+        chain.push(next);
     }
 }
 
@@ -101,31 +125,47 @@ pub(super) fn layers(page: &str) -> Vec<Vec<String>> {
     cells.map(names).collect()
 }
 
-/// Returns the paths that a file imports or mentions, relative to the crate root.
-fn used(source: &Source) -> Vec<String> {
-    let module = source.module();
-    let parent = module.rsplit_once('/').map_or("", |(parent, _)| parent);
-    let mut used = Vec::new();
+/// Returns the paths within the crate that a file imports or mentions, with `/` as the separator.
+fn written_paths(source: &Source) -> Vec<String> {
+    let mut starts = vec!["crate".to_owned(), "super".to_owned(), "self".to_owned()];
+    starts.extend(source.submodules());
+    let mut written = Vec::new();
     let mut statement = String::new();
     for (_, line) in source.code() {
-        let starts = line.starts_with("use ") || line.starts_with("pub") && line.contains(" use ");
-        if starts || !statement.is_empty() {
+        let is_import =
+            line.starts_with("use ") || line.starts_with("pub") && line.contains(" use ");
+        if is_import || !statement.is_empty() {
             statement += line.trim();
             if let Some(import) = statement.strip_suffix(';') {
-                let path = import.split_once("use ").map_or("", |(_, path)| path);
-                used.extend(expanded(path).iter().filter_map(|path| {
-                    let path = path.replace("::", "/").replace(' ', "");
-                    let from_parent =
-                        path.strip_prefix("super/").map(|path| format!("{parent}/{path}"));
-                    from_parent.or_else(|| path.strip_prefix("crate/").map(str::to_owned))
-                }));
+                let tree = import.split_once("use ").map_or("", |(_, tree)| tree);
+                let imported = expanded(tree).into_iter();
+                written.extend(imported.map(|path| path.replace("::", "/").replace(" as ", "/")));
                 statement.clear();
             }
         } else {
-            used.extend(paths(line, "crate::"));
+            for start in &starts {
+                let rests = paths(line, &format!("{start}::"));
+                let rests = rests.iter().filter(|rest| !rest.is_empty());
+                written.extend(rests.map(|rest| format!("{start}/{rest}")));
+            }
         }
     }
-    used.iter().map(|path| path.trim_start_matches('/').to_owned()).collect()
+    written.retain(|path| starts.iter().any(|start| path.split('/').next() == Some(start)));
+    written
+}
+
+/// Converts a `path` that is written in `module` into a path from the crate root.
+fn resolve(module: &str, path: &str) -> String {
+    let mut resolved: Vec<&str> = module.split('/').collect();
+    for name in path.split('/') {
+        match name {
+            "crate" => resolved.clear(),
+            "super" => _ = resolved.pop(),
+            "self" => {}
+            _ => resolved.push(name),
+        }
+    }
+    resolved.join("/")
 }
 
 /// Expands a use tree. For example, `a::{b, c::{d, e}}` becomes `a::b`, `a::c::d` and `a::c::e`.

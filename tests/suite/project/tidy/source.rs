@@ -49,10 +49,29 @@ pub(super) fn without_tests(all: &[Source]) -> Vec<Source> {
 }
 
 impl Source {
+    /// Returns the directory of the crate's root module, or `None` if the file is not under `src`.
+    /// Each program in `src/bin` is a separate crate.
+    pub(super) fn crate_directory(&self) -> Option<&str> {
+        let (package, inside) = self.path.split_once("/src/")?;
+        let program = inside.strip_prefix("bin/").and_then(|rest| rest.split_once('/'));
+        let directory = match program {
+            Some((name, _)) => format!("{package}/src/bin/{name}/"),
+            None => format!("{package}/src/"),
+        };
+        self.path.get(..directory.len())
+    }
+
     /// Returns the module path with `/` as the separator, such as `retry` or `redis_node/pipeline`.
     pub(super) fn module(&self) -> String {
-        let inside = self.path.split_once("/src/").map_or(&*self.path, |(_, inside)| inside);
+        let inside = &self.path[self.crate_directory().map_or(0, str::len)..];
         inside.trim_end_matches(".rs").trim_end_matches("/mod").to_owned()
+    }
+
+    /// Returns the names of the modules that this file declares and that have their own files.
+    pub(super) fn submodules(&self) -> Vec<String> {
+        let declared =
+            self.code().filter_map(|(_, line)| line.split_once("mod ")?.1.strip_suffix(';'));
+        declared.map(str::to_owned).collect()
     }
 
     /// Returns the lines that are not comments, with their line numbers.

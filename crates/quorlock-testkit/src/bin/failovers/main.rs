@@ -22,7 +22,7 @@ use clap::Parser;
 use futures::{StreamExt, stream};
 use quorlock_testkit::Backend;
 
-use self::scenario::Scenario;
+use self::scenario::{Expected, Scenario};
 use self::stage::{Settings, Stage};
 use self::verdict::Verdict;
 
@@ -134,8 +134,12 @@ async fn run_all(scenarios: &[Scenario], options: &Options) -> ExitCode {
 /// Runs a scenario. It is repeated only if quorlock passed but the plain lock did not fail.
 async fn run(scenario: &Scenario, settings: Settings) -> Verdict {
     for _ in 0..ATTEMPTS {
-        let verdict = match Stage::new(scenario, settings).await {
-            Ok(stage) => verdict::judge(scenario, &stage, stage.play(scenario).await),
+        let verdict = match Stage::new((scenario.group)(), settings).await {
+            Ok(stage) => {
+                let is_refused = scenario.expected == Expected::Refusal;
+                let played = stage.play(scenario.script, is_refused).await;
+                verdict::judge(scenario, &stage, played)
+            }
             Err(error) => {
                 println!("{:32} COULD NOT RUN: {error}", scenario.name);
                 Verdict::Broken

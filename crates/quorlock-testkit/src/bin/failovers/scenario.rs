@@ -1,13 +1,8 @@
 //! Defines a scenario: a group, a script of faults, and the results that it must produce.
 
-use futures::future::LocalBoxFuture;
 use quorlock_testkit::group::GroupBuilder;
 
-use crate::Result;
-use crate::stage::Stage;
-
-/// Injects the faults of a scenario.
-pub(crate) type Script = for<'a> fn(&'a Stage) -> LocalBoxFuture<'a, Result>;
+use crate::stage::Script;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scenario {

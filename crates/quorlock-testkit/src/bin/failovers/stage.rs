@@ -7,14 +7,13 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{LocalBoxFuture, join_all};
 use quorlock_testkit::group::competition::{Competition, Locker};
-use quorlock_testkit::group::{Group, Host, Member, Side};
+use quorlock_testkit::group::{Group, GroupBuilder, Host, Member, Side};
 use quorlock_testkit::{Backend, HostClock};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::Result;
-use crate::scenario::{Expected, Scenario};
 
 pub(crate) const A: Host = Host::Clients(Side::A);
 pub(crate) const B: Host = Host::Clients(Side::B);
@@ -31,6 +30,9 @@ const PAUSE: Duration = Duration::from_millis(1200);
 /// How long the group itself may take to get a working primary.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_EVERY: Duration = Duration::from_millis(500);
+
+/// Injects the faults of a scenario.
+pub(crate) type Script = for<'a> fn(&'a Stage) -> LocalBoxFuture<'a, Result>;
 
 /// The command-line settings that apply to every scenario.
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +72,8 @@ pub(crate) struct Stage {
 
 impl Stage {
     /// Starts the group and the clients.
-    pub(crate) async fn new(scenario: &Scenario, settings: Settings) -> Result<Self> {
-        let group = (scenario.group)().backend(settings.backend).proxied().start().await?;
+    pub(crate) async fn new(group: GroupBuilder, settings: Settings) -> Result<Self> {
+        let group = group.backend(settings.backend).proxied().start().await?;
         let clock = HostClock::new()?;
         let mut entrants = Vec::new();
         for locker in [Locker::Plain, Locker::Quorlock] {
@@ -96,11 +98,12 @@ impl Stage {
         })
     }
 
-    /// Waits until all clients hold their locks, and then runs the script.
-    pub(crate) async fn play(&self, scenario: &Scenario) -> Result {
+    /// Waits until all clients hold their locks, and then runs `script`. If the group
+    /// `is_refused` by quorlock, this waits only for the clients of the plain lock.
+    pub(crate) async fn play(&self, script: Script, is_refused: bool) -> Result {
         let is_ready = |entrant: &Entrant| {
             let spans = entrant.clients.spans();
-            (scenario.expected == Expected::Refusal && entrant.locker == Locker::Quorlock)
+            (is_refused && entrant.locker == Locker::Quorlock)
                 || KEPT
                     .iter()
                     .all(|(name, _)| spans.iter().any(|it| it.name == *name && it.is_held))
@@ -116,7 +119,7 @@ impl Stage {
         self.began.set(self.clock.now());
         tokio::select! {
             biased;
-            played = (scenario.script)(self) => played,
+            played = script(self) => played,
             never = self.measure_stalls() => match never {},
         }
     }

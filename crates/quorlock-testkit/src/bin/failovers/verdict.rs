@@ -62,7 +62,7 @@ pub(crate) fn judge(scenario: &Scenario, stage: &Stage, played: Result) -> Verdi
     let (verdict, remark) = match &played {
         _ if !failures.is_empty() => (Verdict::Failed, "FAILED".to_owned()),
         Err(error) if matches!(error.downcast_ref(), Some(Error::FaultUnavailable { .. })) => {
-            (Verdict::Skipped, format!("skipped: {error}"))
+            (Verdict::Skipped, format!("SKIPPED: {error}"))
         }
         Err(error) => (Verdict::Broken, format!("COULD NOT RUN: {error}")),
         Ok(()) if is_harmless => {
