@@ -186,6 +186,7 @@ mod reaper;
 mod seed;
 mod selection;
 pub mod simulation;
+mod skip;
 
 pub use self::{
     access::{NEWER_RIGHTS, Tls, USER, rights},
@@ -196,6 +197,7 @@ pub use self::{
     host_clock::HostClock,
     node::Node,
     reaper::scratch_folder,
+    skip::skip,
 };
 
 /// Prints a message to standard error. Unlike `eprintln!`, this bypasses the output capture of the

@@ -313,12 +313,21 @@ impl Node {
         self.wait_until_reachable(*state).await
     }
 
-    /// Restores the node to its initial state: running and reachable, with no keys, scripts or
-    /// connections.
-    pub(crate) async fn reset(&self) -> Result<(), Error> {
+    /// Ends all faults on the node.
+    pub(crate) async fn revive(&self) -> Result<(), Error> {
         self.resume().await?;
         self.restart().await?;
-        self.reconnect().await?;
+        self.reconnect().await
+    }
+
+    /// Returns whether a quorlock client is connected to the node.
+    pub(crate) async fn has_lock_clients(&self) -> Result<bool, Error> {
+        let clients: String = self.query(&["CLIENT", "LIST"]).await?;
+        Ok(clients.contains(" name=quorlock:"))
+    }
+
+    /// Closes all connections to a running node, and deletes its keys and scripts.
+    pub(crate) async fn reset(&self) -> Result<(), Error> {
         // Close the connections before deleting the keys, so that a command in flight cannot create
         // a key afterward.
         for kind in ["normal", "pubsub"] {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
 
 use crate::access::Access;
 use crate::backend::{self, Backend};
@@ -25,6 +26,9 @@ const PROCESS_CLUSTERS: usize = 8;
 /// The timeout for obtaining a cluster. A whole test suite takes about this long, so a test that
 /// waits longer is probably waiting for a cluster that it holds itself.
 const MAX_WAIT: Duration = Duration::from_secs(300);
+/// How long the clients of an earlier test have to exit before their servers are discarded.
+const CLIENT_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The servers of one cluster, and the permit to use them. Dropping the lease returns both to the
 /// pool.
@@ -109,6 +113,23 @@ async fn start(backend: Backend, access: Access, size: usize) -> Result<Vec<Node
     Ok(nodes)
 }
 
+/// Prepares the servers of an earlier test for the next one. Returns `false` if a client of the
+/// earlier test is still running.
+///
+/// Such a client would reconnect, notice that the data is gone, and put the nodes into quarantine.
+async fn reset(nodes: &[Node]) -> Result<bool, Error> {
+    try_join_all(nodes.iter().map(Node::revive)).await?;
+    let deadline = Instant::now() + CLIENT_EXIT_TIMEOUT;
+    while try_join_all(nodes.iter().map(Node::has_lock_clients)).await?.contains(&true) {
+        if Instant::now() > deadline {
+            return Ok(false);
+        }
+        sleep(CLIENT_POLL_INTERVAL).await;
+    }
+    try_join_all(nodes.iter().map(Node::reset)).await?;
+    Ok(true)
+}
+
 #[derive(Debug)]
 struct Pool {
     permits: Arc<Semaphore>,
@@ -155,8 +176,9 @@ impl Pool {
     /// Takes an idle cluster and resets it. Any cluster that cannot be reset is stopped.
     async fn take_reset(&self, access: Access, size: usize) -> Option<Vec<Node>> {
         while let Some(nodes) = self.take(access, size) {
-            match try_join_all(nodes.iter().map(Node::reset)).await {
-                Ok(_) => return Some(nodes),
+            match reset(&nodes).await {
+                Ok(true) => return Some(nodes),
+                Ok(false) => {}
                 Err(error) => eprintln!(
                     "quorlock-testkit: discarding a cluster that failed to reset: {error}"
                 ),
@@ -199,7 +221,7 @@ mod tests {
         match Backend::Processes.check().await {
             Ok(()) => Some(Box::leak(Box::new(Pool::new(1)))),
             Err(error) => {
-                eprintln!("skipped: {error}");
+                crate::skip(error);
                 None
             }
         }
@@ -227,6 +249,21 @@ mod tests {
             assert_eq!(node.keys().await.unwrap(), Vec::<String>::new());
         }
         drop(pool.take(Access::Open, 3));
+    }
+
+    #[tokio::test]
+    async fn a_client_that_outlives_its_test_cannot_reach_the_next_one() {
+        let Some(pool) = pool_of_one().await else { return };
+        let lease = pool.lease(Backend::Processes, Access::Open, 1).await.unwrap();
+        let survivor = quorlock::Redlock::builder([lease.nodes()[0].url()]).build().unwrap();
+        survivor.connect().await.unwrap();
+        let first = addresses(&lease);
+        drop(lease);
+
+        let lease = pool.lease(Backend::Processes, Access::Open, 1).await.unwrap();
+        assert_ne!(addresses(&lease), first);
+        drop(lease);
+        drop(pool.take(Access::Open, 1));
     }
 
     #[tokio::test]

@@ -223,7 +223,7 @@ mod tests {
     fn a_run_whose_pid_was_reused_counts_as_exited() {
         let this = RunId::of_this_process();
         if start_time(this.pid).is_none() {
-            eprintln!("skipped: start times are unavailable without /proc");
+            crate::skip("start times are unavailable without /proc");
             return;
         }
         assert!(RunId { started: this.started + 1, ..this }.has_exited());

@@ -16,7 +16,7 @@ use super::{Certificates, Group, Member, Topology};
 use crate::access::{NEWER_RIGHTS, USER};
 use crate::backend::{self, Backend};
 use crate::error::Error;
-use crate::{container, notice, open_files, selection};
+use crate::{container, open_files, selection, skip};
 
 const MAX_MEMBERS: usize = 100;
 /// The ports of the first container. Each member has different ones, because they identify it.
@@ -169,8 +169,7 @@ impl GroupBuilder {
     pub async fn start_or_skip(self) -> Result<Option<Group>, Error> {
         match self.start().await {
             Err(Error::BackendUnavailable { reason, .. }) => {
-                let thread = std::thread::current();
-                notice(&format!("skipped {}: {reason}", thread.name().unwrap_or("a test")));
+                skip(reason);
                 Ok(None)
             }
             result => result.map(Some),
