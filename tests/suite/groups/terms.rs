@@ -55,6 +55,26 @@ async fn g1_an_answer_from_before_a_round_does_not_count_in_it() {
     assert_eq!(world.servers[1].accepted(), 1);
 }
 
+/// The witnesses may have read their state as soon as the round began. A slow round that covered
+/// replies for a second after its end would outlast the pause of the next primary.
+#[tokio::test(start_paused = true)]
+async fn g1_a_slow_round_covers_replies_only_for_a_second_after_it_began() {
+    let world = World::new(3);
+    let redlock = world.ready().await;
+    world.change(0..3, |it| it.delay = 900 * MS);
+    let fail_over = async {
+        sleep(10 * MS).await;
+        world.name(0..3, 1, 1);
+        sleep(PAUSE).await;
+    };
+    let (first, ()) = tokio::join!(redlock.try_lock("first").into_future(), fail_over);
+    assert!(matches!(first, Ok(Some(_))), "the round should confirm the old primary: {first:?}");
+
+    // Other clients may use the new primary from now on.
+    redlock.try_lock("a").await.expect_err("a grant of the old primary must not count");
+    assert!(world.servers[0].keys().contains(&"a".to_owned()), "the old primary has granted it");
+}
+
 #[tokio::test(start_paused = true)]
 async fn g1_a_server_with_another_id_is_not_used() {
     let world = World::new(3);

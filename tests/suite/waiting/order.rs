@@ -7,7 +7,7 @@ use futures::future::join_all;
 use quorlock::{InMemory, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::support::{MS, TTL, pipes};
 use crate::waiting::notifications::{FALLBACK_POLL, handle, handle_with_retry, spawn_waiter};
@@ -201,6 +201,42 @@ async fn a_reader_that_never_leaves_does_not_block_other_readers_forever() {
         sleep(TTL + FALLBACK_POLL[1]).await;
         assert!(first.try_read("r").await.unwrap().is_none(), "the block should resume");
         writing.abort();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_writer_that_keeps_waiting_admits_readers_in_every_eleventh_period() {
+    let (nodes, net, _) = pipes(3);
+    let [first, writer, other] = [(); 3].map(|()| handle(&nodes, &net));
+    let _forever = first.read("r").await.unwrap();
+    let begun = Instant::now();
+    let _writing = tokio::spawn(writer.lock("r").into_future());
+    let mut open_periods = Vec::new();
+    for period in 0..35 {
+        // The writer needs up to half of a period to notice that a new one has begun.
+        sleep_until(begun + period * TTL + 3 * TTL / 4).await;
+        if other.try_read("r").await.unwrap().is_some() {
+            open_periods.push(period);
+        }
+    }
+    assert_eq!(open_periods, [10, 21, 32]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_the_holder_of_any_slot_goes_to_the_back_when_it_asks_again() {
+    // Each handle checks the slots in its own order, so try several to cover both positions.
+    for slots in [["a", "b"], ["b", "a"]].repeat(6) {
+        let (nodes, net, _) = pipes(3);
+        let [holder, other, waiter] = [(); 3].map(|()| handle(&nodes, &net));
+        let guard = holder.any_of(["a", "b"]).await.unwrap();
+        let _other_slot = other.any_of(["a", "b"]).await.unwrap();
+        let waiting = tokio::spawn(waiter.any_of(slots).into_future());
+        sleep(HOLD).await;
+
+        drop(guard);
+        let again = timeout(HOLD, holder.any_of(["a", "b"]).into_future()).await;
+        assert!(again.is_err(), "the holder overtook the waiter");
+        assert!(waiting.is_finished(), "the waiter should have the slot");
     }
 }
 

@@ -56,3 +56,26 @@ async fn g10_the_queue_moves_away_from_a_node_that_replies_too_late() {
     let all = futures::future::join_all(waiters);
     timeout(5 * time_limit, all).await.expect("only the first handover should wait for the node");
 }
+
+/// A handle that kept avoiding the node would stay in a different queue than all other clients.
+#[tokio::test(start_paused = true)]
+async fn g10_the_queue_returns_to_a_slow_node_that_has_recovered() {
+    let (nodes, net, builder) = pipes(3);
+    let hosts = || -> Vec<usize> {
+        (0..nodes.len()).filter(|node| !queue_keys(&nodes[*node..=*node]).is_empty()).collect()
+    };
+    let redlock = builder.time_limit(100 * MS).build().unwrap();
+    let holder = handle(&nodes, &net);
+    let _guard = holder.lock("r").await.unwrap();
+    let _waiter = tokio::spawn(redlock.lock("r").into_future());
+    sleep(MS).await;
+    let [first] = hosts()[..] else { panic!("one node should store the queue") };
+
+    nodes[first].slow(120 * MS);
+    sleep(2 * FALLBACK_POLL[1]).await;
+    assert!(hosts().iter().any(|node| *node != first), "the queue should have moved");
+
+    nodes[first].slow(Duration::ZERO);
+    sleep(5 * FALLBACK_POLL[1]).await;
+    assert_eq!(hosts(), [first]);
+}
