@@ -3,6 +3,7 @@
 
 mod acquire;
 mod api;
+mod bounded;
 mod connections;
 mod faults;
 mod fencing;

@@ -8,7 +8,7 @@ use crate::support::{
     owners, patient, pipes, plaintext_cluster, proxied, redlock_as, set_user,
 };
 use quorlock::{Builder, NodeRelease, Redlock, ReleaseReport};
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 use redis::{Value, from_redis_value};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -168,12 +168,10 @@ async fn a_key_of_another_type_is_reported_as_held_by_another_after_a_native_rel
 async fn a_user_without_permission_for_the_native_command_releases_by_script() {
     let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!(
-            "skipped: embedded nodes have no ACL users; the next test covers the fallback"
-        );
+        return skip("embedded nodes have no ACL users; the next test covers the fallback");
     }
     let Some(native) = native(&cluster).await else {
-        return eprintln!("skipped: this server has no native compare-and-delete command");
+        return skip("this server has no native compare-and-delete command");
     };
     set_user(&cluster, "limited", &["~*", "+@all", &format!("-{native}")]).await;
     let before = [runs(&cluster, native).await, runs(&cluster, "evalsha").await];

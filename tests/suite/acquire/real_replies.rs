@@ -9,7 +9,7 @@ use std::net::TcpListener;
 use quorlock::NodeErrorKind::{self, Down, Misconfigured, Refused, Unclear};
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Error, NodeStatus, Redlock, Resources};
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 use redis::aio::MultiplexedConnection;
 
 use crate::support::{
@@ -19,7 +19,7 @@ use crate::support::{
 /// Returns `cluster` if it consists of real servers. Otherwise, prints why the test is skipped.
 async fn real(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() == Backend::Embedded {
-        eprintln!("skipped: this test needs real servers");
+        skip("this test needs real servers");
         return None;
     }
     Some(cluster)
@@ -147,7 +147,7 @@ async fn refusals_by_real_servers_are_reported_and_the_nodes_are_used_again() {
         let info = cluster.node(0).command(&["INFO", "server"]).await.unwrap();
         let info: String = redis::from_redis_value(info).unwrap();
         if row.fix.contains("min-replicas") && info.contains("redis_version:6.2.") {
-            eprintln!("skipped: scripts ignore `min-replicas-to-write` on some Redis 6.2 releases");
+            skip("scripts ignore `min-replicas-to-write` on some Redis 6.2 releases");
             continue;
         }
         let (redlock, _) = connected(patient(&cluster), 5).await;
@@ -234,7 +234,7 @@ async fn g1_a_promoted_real_replica_is_quarantined_even_with_durable_nodes() {
 async fn real_servers_that_cannot_save_refuse_and_are_used_again() {
     let Some(cluster) = real(crate::support::open_cluster(5).await).await else { return };
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: the test cannot access a container's directory");
+        return skip("the test cannot access a container's directory");
     }
     let (redlock, _) = connected(patient(&cluster), 5).await;
     for node in &cluster.nodes()[..3] {

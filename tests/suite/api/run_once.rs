@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use quorlock::{Error, NodeErrorKind, Redlock};
-use quorlock_testkit::Backend;
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::{Backend, skip};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{BOUND, pipes, plaintext_cluster, redlock_as, set_user};
@@ -75,7 +75,7 @@ async fn g9_a_record_on_one_node_is_enough_and_is_copied_to_the_others() {
 async fn g9_a_user_without_permission_for_the_record_fails_before_the_work_starts() {
     let cluster = plaintext_cluster(3).await;
     if cluster.backend() != Backend::Processes {
-        eprintln!("skipped: this test needs ACL users on the processes backend");
+        skip("this test needs ACL users on the processes backend");
         return;
     }
     set_user(&cluster, "locker", &["~a", "&*", "+@all"]).await;

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::process::Command;
 
 use quorlock::Event;
-use quorlock_testkit::{Backend, Cluster, Node, USER};
+use quorlock_testkit::{Backend, Cluster, Node, USER, skip};
 
 use crate::faults::processes::OtherProcess;
 use crate::support::intermediaries::Forwarder;
@@ -35,7 +35,7 @@ async fn assert_locks(cluster: &Cluster, urls: Vec<String>) {
 async fn process_cluster(size: usize, why: &str) -> Option<Cluster> {
     let cluster = plaintext_cluster(size).await;
     if cluster.backend() != Backend::Processes {
-        eprintln!("skipped: {why}");
+        skip(why);
         return None;
     }
     Some(cluster)
@@ -61,7 +61,7 @@ async fn locks_work_over_unix_sockets() {
 #[tokio::test]
 async fn locks_work_over_ipv6() {
     if let Err(error) = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)) {
-        return eprintln!("skipped: this machine has no IPv6: {error}");
+        return skip(format!("this machine has no IPv6: {error}"));
     }
     let Some(cluster) = process_cluster(3, "setting `bind` requires the processes backend").await
     else {
@@ -71,7 +71,7 @@ async fn locks_work_over_ipv6() {
     for node in cluster.nodes() {
         let result = node.command(&["CONFIG", "SET", "bind", "127.0.0.1 ::1"]).await;
         if let Err(error) = result {
-            return eprintln!("skipped: this server cannot change `bind` at runtime: {error}");
+            return skip(format!("this server cannot change `bind` at runtime: {error}"));
         }
         urls.push(node.client_url().replace("127.0.0.1", "[::1]"));
     }
@@ -116,7 +116,7 @@ async fn a_single_string_can_list_all_nodes() {
 async fn a_user_without_a_password_can_log_in() {
     let cluster = open_cluster(3).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes have no users");
+        return skip("embedded nodes have no users");
     }
     for node in cluster.nodes() {
         let guest = ["ACL", "SETUSER", "guest", "on", "nopass", "~*", "&*", "+@all"];
@@ -167,7 +167,7 @@ async fn locks_work_over_resp2_and_resp3() {
 async fn client_list_identifies_the_holder_of_a_lock() {
     let cluster = cluster(3).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes list only the connection name, not the user");
+        return skip("embedded nodes list only the connection name, not the user");
     }
     let (redlock, _) = connected(patient(&cluster), 3).await;
     let _guard = redlock.lock("a").await.unwrap();
@@ -202,11 +202,11 @@ async fn a_held_lock_follows_a_host_name_to_its_new_address() {
     let private_hosts = [&PRIVATE_HOSTS[..], &[hosts.as_str()]].concat();
     let probe = Command::new(private_hosts[0]).args(&private_hosts[1..]).arg("true").status();
     if !probe.is_ok_and(|status| status.success()) {
-        return eprintln!("skipped: cannot give a process a private /etc/hosts here");
+        return skip("cannot give a process a private /etc/hosts here");
     }
     let cluster = plaintext_cluster(3).await;
     if cluster.backend() == Backend::Containers {
-        return eprintln!("skipped: a container's address cannot be reused on this machine");
+        return skip("a container's address cannot be reused on this machine");
     }
     let spare = plaintext_cluster(1).await;
     let mut urls = cluster.urls();

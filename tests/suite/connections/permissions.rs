@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorlock::{Error, Event, NodeErrorKind, Redlock};
-use quorlock_testkit::{Backend, Cluster, USER, rights};
+use quorlock_testkit::{Backend, Cluster, USER, rights, skip};
 
 use crate::support::{
     BOUND, Events, MINUTE, TTL, cluster, delete, eventually, node_name, occupy, owners, patient,
@@ -58,7 +58,7 @@ async fn acl_cluster() -> Option<Cluster> {
 
 fn if_acl_supported(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() != Backend::Processes {
-        eprintln!("skipped: only the processes backend has the restricted ACL user");
+        skip("only the processes backend has the restricted ACL user");
         return None;
     }
     Some(cluster)
@@ -232,7 +232,7 @@ async fn kills_old_connection(cluster: &Cluster) -> bool {
 async fn a_slow_node_is_not_marked_as_down_if_ping_is_denied() {
     let cluster = proxied(3).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: only the processes backend has the restricted ACL user");
+        return skip("only the processes backend has the restricted ACL user");
     }
     grant_all_except(&cluster, "+ping").await;
     let (events, proxy) = (Events::default(), cluster.proxy(0));
@@ -259,7 +259,7 @@ async fn a_connection_has_a_name_but_no_library_name_if_setinfo_is_denied() {
     for node in cluster.nodes() {
         // A server without this command replies `Unknown command or category name in ACL`.
         if node.command(&["ACL", "SETUSER", USER, "-client|setinfo"]).await.is_err() {
-            return eprintln!("skipped: this server has no CLIENT SETINFO");
+            return skip("this server has no CLIENT SETINFO");
         }
     }
     let (redlock, _events) =

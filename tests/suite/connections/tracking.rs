@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorlock::seam::text::WATCH;
 use quorlock::{Builder, Event, NodeStatus};
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 
 use crate::support::{BOUND, SOMEBODY, cluster, connected, eventually, on, open_cluster, patient};
 
@@ -17,7 +17,7 @@ const WAIT: Duration = Duration::from_millis(250);
 /// Returns `cluster` unless its nodes are embedded.
 fn unless_embedded(cluster: Cluster) -> Option<Cluster> {
     if cluster.backend() == Backend::Embedded {
-        eprintln!("skipped: embedded nodes do not imitate this part of a real server's tracking");
+        skip("embedded nodes do not imitate this part of a real server's tracking");
         return None;
     }
     Some(cluster)

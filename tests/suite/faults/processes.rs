@@ -8,7 +8,7 @@ use crate::support::{
 use futures::future::join_all;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quorlock_testkit::{Cluster, Node, Tls};
+use quorlock_testkit::{Cluster, Node, Tls, skip};
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -127,7 +127,7 @@ async fn g5_a_holder_whose_machine_was_suspended_loses_its_lock_when_it_resumes(
     const HOUR: Duration = Duration::from_secs(3600);
     let directory = tempfile::tempdir().unwrap();
     let Some(clock) = build_fake_clock(directory.path()) else {
-        return eprintln!("skipped: cannot build the fake clock library with cc here");
+        return skip("cannot build the fake clock library with cc here");
     };
     let clock_file = directory.path().join("clock_file");
     let set_clock = |since_1970: Duration| {
@@ -172,7 +172,7 @@ async fn g5_a_holder_whose_machine_was_suspended_loses_its_lock_when_it_resumes(
 /// build fails or the platform is not Linux.
 fn build_fake_clock(directory: &Path) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../crates/quorlock-testkit/tests/embedded/clock.c");
+        .join("../crates/quorlock-testkit/tests/kit/embedded/clock.c");
     let library = directory.join("clock.so");
     let mut cc = std::process::Command::new("cc");
     let built = cc.args(["-shared", "-fPIC"]).arg(source).arg("-o").arg(&library).status();

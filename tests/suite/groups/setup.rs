@@ -3,6 +3,7 @@
 
 use quorlock::{JobOutcome, Redlock};
 use quorlock_testkit::group::{Certificates, Group, GroupBuilder, NAME, PREFIX};
+use quorlock_testkit::skip;
 
 use super::real::{SHORT_TTL, builder, ready, refusal, start};
 use crate::support::{BOUND, MS};
@@ -111,7 +112,7 @@ async fn a_cluster_works_with_tls_and_host_names() {
 
 async fn ipv6_works(group: GroupBuilder) {
     if std::net::TcpListener::bind("[::1]:0").is_err() {
-        return eprintln!("skipped: this machine has no IPv6 loopback address");
+        return skip("this machine has no IPv6 loopback address");
     }
     let Some(group) = start(group.ipv6()).await else { return };
     ready(builder(group.url_with_seeds(group.witnesses().first()), SHORT_TTL)).await;

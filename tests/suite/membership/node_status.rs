@@ -9,6 +9,7 @@ use std::time::Duration;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Role};
+use quorlock_testkit::skip;
 
 use crate::support::intermediaries::Forwarder;
 use crate::support::{
@@ -186,7 +187,7 @@ async fn a_node_that_may_evict_locks_is_reported_but_still_votes() {
     let cluster = cluster(3).await;
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-ttl")] {
         if cluster.node(1).command(&["CONFIG", "SET", name, value]).await.is_err() {
-            return eprintln!("skipped: these nodes do not support `maxmemory`");
+            return skip("these nodes do not support `maxmemory`");
         }
     }
     let events = Events::default();

@@ -11,7 +11,7 @@ use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
 use quorlock::seam::text::JOIN;
 use quorlock::{Builder, Error, Event, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Role};
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 use std::time::Duration;
 
 /// Builds a handle that records its events and has not connected yet.
@@ -330,7 +330,7 @@ async fn the_quarantine_starts_at_the_first_connection_if_keys_may_have_been_los
     ] {
         let cluster = new_nodes(1).await;
         if cluster.backend() == Backend::Embedded && !matches!(sign[0], "FLUSHALL" | "FLUSHDB") {
-            eprintln!("skipped: embedded nodes do not support {sign:?}");
+            skip(format!("embedded nodes do not support {sign:?}"));
             continue;
         }
         // The server counts the call even if it rejects the command.

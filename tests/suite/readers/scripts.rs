@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quorlock::seam::text;
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 use redis::aio::MultiplexedConnection;
 
 use crate::support::{BOUND, Dice, open_cluster};
@@ -326,7 +326,7 @@ async fn g1_the_reader_scripts_agree_with_a_map_on_an_embedded_node() {
 async fn g1_the_reader_scripts_agree_with_a_map_on_a_real_server() {
     let cluster = open_cluster(1).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: no Redis or Valkey server is available");
+        return skip("no Redis or Valkey server is available");
     }
     compare_with_a_map(cluster.node(0)).await;
 }
@@ -335,7 +335,7 @@ async fn g1_the_reader_scripts_agree_with_a_map_on_a_real_server() {
 async fn g1_a_user_who_may_not_use_the_sorted_set_shares_a_lock_with_one_who_may() {
     let cluster = open_cluster(1).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes have no ACL users");
+        return skip("embedded nodes have no ACL users");
     }
     let (node, server) = (cluster.node(0), connect(&cluster.node(0).url()).await);
     let current = Scripts::load(&server, Version::Current, "").await;

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::join_all;
-use quorlock::{Error, InMemory, LostReason, ReadGuard, Redlock, Retry};
-use quorlock_testkit::Backend;
+use futures::future::{join_all, try_join_all};
+use quorlock::{Error, LostReason, ReadGuard, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use quorlock_testkit::{Backend, skip};
 use tokio::sync::Barrier;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::MS;
-use crate::support::{BOUND, TTL, builder, cluster, pipes, redlock};
+use crate::support::{TTL, builder, cluster, pipes};
 use crate::waiting::notifications::{commands, handle, handle_with_retry};
 
 /// Returns the number of readers that `node` has recorded for the lock `r`.
@@ -251,7 +251,7 @@ async fn an_error_lists_a_bounded_number_of_readers_and_holders_lists_all() {
 async fn readers_keep_their_lock_on_nodes_without_free_memory() {
     let cluster = cluster(3).await;
     if cluster.backend() != Backend::Processes {
-        return eprintln!("skipped: this test needs `maxmemory` on the processes backend");
+        return skip("this test needs `maxmemory` on the processes backend");
     }
     let handles: Vec<_> = (0..12).map(|_| builder(&cluster).build().unwrap()).collect();
     let few = [handles[0].read("few").await.unwrap(), handles[1].read("few").await.unwrap()];
@@ -296,82 +296,58 @@ async fn tasks_on_several_threads_share_a_lease_and_leave_nothing() {
     assert!(nodes.iter().all(|node| node.run(&["EXISTS", "r"]).int() == Some(0)));
 }
 
-/// Measurements of how the readers of one lock affect other clients.
-#[derive(Debug)]
-struct Interference {
-    is_any_lost: bool,
-    /// The median time to acquire and release an unrelated lock.
-    median: Duration,
-    slowest: Duration,
-    /// The largest number of reads that any task finished while a writer was waiting.
-    reads_before_writer: usize,
-}
-
-impl Interference {
-    /// Measures `other` while 2,000 tasks on `readers` keep reading for longer than one TTL.
-    async fn measure(other: &Redlock, readers: &[Redlock; 3]) -> Self {
-        let held = (0..100).map(|number| other.lock(format!("held:{number}")).into_future());
-        let held: Vec<_> = join_all(held).await.into_iter().flatten().collect();
-        let (span, counts) = (400 * MS, Arc::new([const { AtomicUsize::new(0) }; 2_000]));
-        let reads = (0..counts.len()).map(|task| {
-            let (redlock, counts) = (readers[task % 3].clone(), Arc::clone(&counts));
-            tokio::spawn(async move {
-                for _ in 0..6 {
-                    drop(redlock.read("r").run(sleep(span)).await);
-                    counts[task].fetch_add(1, Ordering::Relaxed);
-                }
-            })
-        });
-        let reads: Vec<_> = reads.collect();
-        let now = || counts.iter().map(|count| count.load(Ordering::Relaxed));
-        let (mut took, reads_before_writer) = tokio::join!(time_other_locks(other), async {
-            sleep(3 * span / 2).await;
-            let before: Vec<_> = now().collect();
-            let writing = readers[0].lock("r").await;
-            let most = now().zip(before).map(|(now, before)| now - before).max();
-            most.filter(|_| writing.is_ok()).unwrap_or(usize::MAX)
-        });
-        join_all(reads).await;
-        took.sort();
-        let is_any_lost = held.len() < 100 || !held.iter().all(quorlock::Guard::is_valid);
-        Self { is_any_lost, median: took[50], slowest: took[99], reads_before_writer }
-    }
-
-    fn is_good(&self, control: &Self) -> bool {
-        let limit = (10 * control.median).max(50 * MS);
-        !self.is_any_lost && self.slowest <= limit && self.reads_before_writer <= 2
-    }
-}
-
-/// Acquires and releases 100 unrelated locks in sequence. Returns how long each took.
-async fn time_other_locks(redlock: &Redlock) -> Vec<Duration> {
-    let mut took = Vec::new();
+/// Acquires and releases 100 unrelated locks in sequence. Returns the longest time that one took.
+async fn time_other_locks(redlock: &Redlock) -> Duration {
+    let mut slowest = Duration::ZERO;
     for number in 0..100 {
         let begun = Instant::now();
-        while redlock.lock(format!("other:{number}")).run(async {}).await.is_err() {}
-        took.push(begun.elapsed());
+        let lock = redlock.lock(format!("other:{number}"));
+        lock.run(async {}).await.expect("the lock should be free");
+        slowest = slowest.max(begun.elapsed());
     }
-    took
+    slowest
 }
 
-/// As a control, the same readers also run against a separate in-memory store, which shows how busy
-/// the machine is. A bad measurement counts against the library only if the control was good.
-#[tokio::test(flavor = "multi_thread")]
+/// Readers disturb other clients by flooding the nodes, so this test also counts their commands.
+#[tokio::test(start_paused = true)]
 async fn two_thousand_readers_neither_disturb_other_locks_nor_starve_a_writer() {
-    let cluster = cluster(3).await;
-    let (readers, other, elsewhere) =
-        ([(); 3].map(|()| redlock(&cluster)), redlock(&cluster), InMemory::new());
-    let elsewhere = [(); 3].map(|()| elsewhere.redlock());
-    let (begun, mut bad) = (Instant::now(), 0);
-    while begun.elapsed() < 2 * BOUND {
-        let control = Interference::measure(&other, &elsewhere).await;
-        let measured = Interference::measure(&other, &readers).await;
-        eprintln!("control: {control:?}\nreaders on the same nodes: {measured:?}");
-        if measured.is_good(&control) {
-            return;
-        }
-        bad += usize::from(control.is_good(&control));
-        assert!(bad < 4, "the readers disturb other clients: {measured:?}");
+    const READ_TIME: Duration = Duration::from_millis(400);
+    let (nodes, net, _) = pipes(3);
+    nodes.iter().for_each(|node| net.relay(&node.name()).slow(MS));
+    let readers = [(); 3].map(|()| handle(&nodes, &net));
+    let other = handle(&nodes, &net);
+    let held = (0..100).map(|number| other.lock(format!("held:{number}")).into_future());
+    let held = try_join_all(held).await.unwrap();
+    let undisturbed = time_other_locks(&other).await;
+
+    let commands_before = nodes[0].commands();
+    let counts = Arc::new([const { AtomicUsize::new(0) }; 2_000]);
+    let mut reads = Vec::new();
+    for task in 0..counts.len() {
+        let redlock = readers[task % 3].clone();
+        let counts = Arc::clone(&counts);
+        // Each task keeps reading for longer than one TTL.
+        reads.push(tokio::spawn(async move {
+            for _ in 0..6 {
+                redlock.read("r").run(sleep(READ_TIME)).await.unwrap();
+                counts[task].fetch_add(1, Ordering::Relaxed);
+            }
+        }));
     }
-    eprintln!("skipped: this machine is too busy for a reliable measurement");
+    let finished = || counts.iter().map(|count| count.load(Ordering::Relaxed));
+    let write = async {
+        sleep(3 * READ_TIME / 2).await;
+        let before: Vec<_> = finished().collect();
+        let _writing = readers[0].lock("r").await.unwrap();
+        finished().zip(before).map(|(now, before)| now - before).max().unwrap()
+    };
+    let (slowest, reads_before_writer) = tokio::join!(time_other_locks(&other), write);
+    try_join_all(reads).await.unwrap();
+
+    assert!(held.iter().all(quorlock::Guard::is_valid));
+    assert!(slowest <= undisturbed + MS, "{slowest:?} instead of {undisturbed:?}");
+    assert!(reads_before_writer <= 2, "a task read {reads_before_writer} times before the writer");
+    // The other handle accounts for up to 700 of these commands.
+    let commands = nodes[0].commands() - commands_before;
+    assert!(commands < 1_200, "{commands} commands for 12,000 reads");
 }

@@ -11,7 +11,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Error, Guard, LostReason, NodeErrorKind, NodeRelease, Redlock, ReleaseReport};
 use quorlock_testkit::embedded::EmbeddedNode;
-use quorlock_testkit::{Backend, Cluster};
+use quorlock_testkit::{Backend, Cluster, skip};
 use std::future::IntoFuture;
 
 #[tokio::test]
@@ -421,9 +421,7 @@ async fn releases_are_sent_individually_once_a_node_lacks_the_batch_script() {
 async fn a_release_that_a_node_rejects_does_not_block_the_rest_of_its_batch() {
     let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!(
-            "skipped: embedded nodes do not support ACL users; see the previous test"
-        );
+        return skip("embedded nodes do not support ACL users; see the previous test");
     }
     let allow = async |keys| set_user(&cluster, "some", &["resetkeys", keys, "+@all"]).await;
     allow("~*").await;

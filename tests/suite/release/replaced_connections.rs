@@ -16,7 +16,7 @@ use futures::future::{BoxFuture, join_all};
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use quorlock::{Event, Guard, Redlock};
 use quorlock_testkit::proxy::{Proxy, Relay};
-use quorlock_testkit::{Backend, Cluster, Node};
+use quorlock_testkit::{Backend, Cluster, Node, skip};
 use tokio::net::TcpStream;
 
 use crate::support::{
@@ -261,7 +261,7 @@ async fn g4_an_acquire_that_arrives_after_its_release_on_a_newer_connection_leav
 async fn g4_without_client_kill_permission_a_late_acquire_is_released_again() {
     let cluster = plaintext_cluster(5).await;
     if cluster.backend() == Backend::Embedded {
-        return eprintln!("skipped: embedded nodes do not support ACL users");
+        return skip("embedded nodes do not support ACL users");
     }
     for node in cluster.nodes() {
         // Redis 6.2 cannot deny a subcommand, so deny `CLIENT` and allow the subcommands that are

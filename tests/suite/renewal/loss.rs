@@ -335,39 +335,30 @@ impl Drop for DropFlag {
 
 /// The number of guards that are held each time a majority is paused.
 const GUARDS: u32 = 50;
-/// How many times a majority is paused in one measurement, for a total of 100 trials.
-const FREEZES: u32 = 2;
-/// How many of the 100 trials may be discarded because the host's own timers were late.
-const MAX_DISCARDED: usize = 5;
-/// How many measurements to try before concluding that the host is too busy.
-const MEASUREMENTS: usize = 8;
+/// The number of trials in which the host's own timers must have been on time.
+const TRIALS: usize = 100;
+/// How many times to pause a majority before concluding that the host is too busy.
+const MAX_FREEZES: usize = 32;
 
 #[tokio::test]
 async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_paused_majority() {
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
     let mut dice = Dice::new(5);
-    for measurement in 1..=MEASUREMENTS {
-        let mut trials = Vec::new();
-        for _ in 0..FREEZES {
-            trials.extend(freeze_once(&cluster, &redlock, &mut dice).await);
-        }
-        assert_eq!(trials.len(), 100);
-        let (counted, discarded): (Vec<Trial>, Vec<Trial>) =
-            trials.into_iter().partition(Trial::counts);
-        for trial in &counted {
+    let mut counted = 0;
+    for _ in 0..MAX_FREEZES {
+        let trials = freeze_once(&cluster, &redlock, &mut dice).await;
+        assert_eq!(trials.len(), GUARDS as usize);
+        for trial in trials.into_iter().filter(Trial::counts) {
             assert!(trial.reported_at < trial.deadline, "{trial:?}");
             assert_eq!(trial.reason, LostReason::Expired);
+            counted += 1;
         }
-        if discarded.len() <= MAX_DISCARDED {
+        if counted >= TRIALS {
             return assert_no_residue(&redlock, &cluster).await;
         }
-        eprintln!(
-            "measurement {measurement}: the control timers were late {} times",
-            discarded.len()
-        );
     }
-    panic!("the host is too busy: the control timers were late too often in every measurement");
+    panic!("the host is too busy: the control timers were on time in only {counted} trials");
 }
 
 /// The outcome for one guard.

@@ -7,7 +7,7 @@ use crate::waiting::notifications::{
 use futures::future::join_all;
 use quorlock::{Error, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Backend, USER};
+use quorlock_testkit::{Backend, USER, skip};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -421,7 +421,7 @@ async fn handles_acquire_the_lock_even_without_the_permissions_for_the_queue() {
     for rules in [&keys[..], &["resetchannels"], &["-@sortedset"], &["-zrem"], &["-publish"]] {
         let cluster = cluster(3).await;
         if cluster.backend() != Backend::Processes {
-            return eprintln!("skipped: only the process backend has a least-privilege user");
+            return skip("only the process backend has a least-privilege user");
         }
         for node in cluster.nodes() {
             node.command(&[&["ACL", "SETUSER", USER], rules].concat()).await.unwrap();

@@ -1,0 +1,5 @@
+//! Tests the demo by running its binary. All tests are in one executable, so that they wait
+//! concurrently.
+
+mod report;
+mod script;

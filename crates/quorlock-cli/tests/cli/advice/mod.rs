@@ -1,0 +1,7 @@
+//! Checks that the advice in the manual and from `quorlock doctor` is safe on real servers that
+//! hold application data. Also runs the CLI behind proxies that block some commands.
+
+mod doctor;
+mod manual;
+mod proxies;
+mod server;

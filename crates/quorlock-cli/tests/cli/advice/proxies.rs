@@ -1,0 +1,169 @@
+//! Runs `status`, `bootstrap` and `doctor` behind a mock proxy that blocks some commands, either by
+//! rejecting them or by closing the connection.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+use quorlock_testkit::{Backend, Cluster};
+
+use super::server::{finding, quorlock, report, text, wait_until};
+
+/// The default value of `max_ttl`.
+const MAX_TTL: Duration = Duration::from_secs(60);
+
+/// A predicate that selects the commands that the proxy does not forward.
+type Blocked = fn(&[String]) -> bool;
+
+/// How the proxy responds to a blocked command.
+#[derive(Clone, Copy, Debug)]
+enum Reaction {
+    Reject,
+    HangUp,
+}
+
+/// Starts a proxy that runs until the test process exits, and returns its address.
+fn proxy(server: SocketAddr, blocked: Blocked, reaction: Reaction) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            thread::spawn(move || forward(client, server, blocked, reaction));
+        }
+    });
+    address
+}
+
+/// Serves one connection, one command at a time. The proxy speaks only RESP2.
+fn forward(
+    mut client: TcpStream,
+    server: SocketAddr,
+    blocked: Blocked,
+    reaction: Reaction,
+) -> io::Result<()> {
+    client.set_nodelay(true)?;
+    let mut server = TcpStream::connect(server)?;
+    let mut requests = BufReader::new(client.try_clone()?);
+    let mut replies = BufReader::new(server.try_clone()?);
+    loop {
+        let (request, words) = read_value(&mut requests)?;
+        match (blocked(&words), reaction) {
+            (true, Reaction::HangUp) => return Ok(()),
+            (false, _) if words[0] != "HELLO" => {
+                server.write_all(&request)?;
+                client.write_all(&read_value(&mut replies)?.0)?;
+            }
+            _ => client.write_all(b"-ERR unknown command\r\n")?,
+        }
+    }
+}
+
+/// Reads one RESP2 value, and returns its raw bytes and the bulk strings that it contains.
+fn read_value(reader: &mut BufReader<TcpStream>) -> io::Result<(Vec<u8>, Vec<String>)> {
+    let (mut bytes, mut words, mut pending) = (Vec::new(), Vec::new(), 1);
+    while pending > 0 {
+        let mut line = String::new();
+        if reader.read_line(&mut line)? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        bytes.extend(line.bytes());
+        pending -= 1;
+        match (&line[..1], line[1..].trim().parse::<usize>()) {
+            ("*", Ok(length)) => pending += length,
+            ("$", Ok(length)) => {
+                let mut bulk = vec![0; length + 2];
+                reader.read_exact(&mut bulk)?;
+                words.push(String::from_utf8_lossy(&bulk[..length]).into_owned());
+                bytes.extend(bulk);
+            }
+            _ => {}
+        }
+    }
+    Ok((bytes, words))
+}
+
+fn is_keyless_script(words: &[String]) -> bool {
+    words[0].starts_with("EVAL") && words[2] == "0"
+}
+
+/// Returns `true` for the commands that twemproxy cannot route because they have no key.
+fn has_no_key(words: &[String]) -> bool {
+    let keyless = ["HELLO", "INFO", "TIME", "CONFIG", "CLIENT", "COMMAND", "SCRIPT"];
+    keyless.contains(&&*words[0]) || is_keyless_script(words)
+}
+
+/// Runs `status`, `bootstrap` and `doctor` behind a proxy that blocks the selected commands.
+/// Repeats this with a new node for each [`Reaction`].
+fn check(blocked: Blocked) {
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    let runtime = runtime.unwrap();
+    let is_blocked = |words: [&str; 2]| blocked(&words.map(str::to_owned));
+    for reaction in [Reaction::Reject, Reaction::HangUp] {
+        let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start();
+        let cluster = runtime.block_on(cluster).unwrap();
+        let url = format!("redis://{}", proxy(cluster.node(0).addr(), blocked, reaction));
+        // After a flush the node is in quarantine, so `bootstrap` has work to do.
+        runtime.block_on(cluster.node(0).command(&["FLUSHALL"])).unwrap();
+
+        let status = text(&quorlock(&url, &["status"]).output().unwrap());
+        assert!(status.contains("in quarantine"), "{reaction:?}: {status}");
+
+        let output = quorlock(&url, &["bootstrap", "--yes"]).output().unwrap();
+        let is_blind = is_blocked(["CLIENT", "LIST"]) || is_blocked(["INFO", "server"]);
+        let explains = is_blind && text(&output).contains("cannot see through the proxy");
+        assert!(output.status.success() || explains, "{reaction:?}: {}", text(&output));
+
+        runtime.block_on(cluster.bootstrap_named(&["a".to_owned()], "a:", MAX_TTL)).unwrap();
+        let settings = [("QUORLOCK_PREFIX", "a:"), ("QUORLOCK_NODE_NAMES", "a")];
+        wait_until("status reports that the node votes", || {
+            let output = quorlock(&url, &["status"]).envs(settings).output().unwrap();
+            // On an overloaded machine, the reply may arrive after the request timeout.
+            let is_slow = text(&output).contains("no reply");
+            assert!(output.status.success() || is_slow, "{reaction:?}: {}", text(&output));
+            output.status.success()
+        });
+
+        let report = report(quorlock(&url, &[]).envs(settings));
+        assert_eq!(report["granting"], 1, "{reaction:?}: {report}");
+        assert!(report["nodes"][0]["version"].is_string(), "{reaction:?}: {report}");
+        assert!(report["nodes"][0]["clock_ahead_ms"].is_number(), "{reaction:?}: {report}");
+        let findings = report["findings"].as_array().unwrap();
+        assert!(findings.iter().all(|it| it["weight"] == "note"), "{reaction:?}: {report}");
+        if is_blocked(["CONFIG", "GET"]) {
+            let note = finding(&report, "hidden").unwrap_or_else(|| panic!("{report}"));
+            assert_eq!(note["nodes"][0]["detail"], "CONFIG unavailable");
+        }
+    }
+}
+
+#[test]
+fn a_proxy_that_routes_only_by_key() {
+    check(has_no_key);
+}
+
+#[test]
+fn a_proxy_without_info() {
+    check(|words| words[0] == "INFO");
+}
+
+#[test]
+fn a_proxy_without_config() {
+    check(|words| words[0] == "CONFIG");
+}
+
+#[test]
+fn a_proxy_without_client() {
+    check(|words| words[0] == "CLIENT");
+}
+
+#[test]
+fn a_proxy_without_client_list() {
+    check(|words| words[0] == "CLIENT" && words[1] == "LIST");
+}
+
+#[test]
+fn a_proxy_without_keyless_scripts() {
+    check(is_keyless_script);
+}

@@ -1,0 +1,192 @@
+//! Helpers that run a real server with its own configuration file and data directory, and run the
+//! CLI against it.
+//!
+//! The test kit's nodes are not suitable here. They rewrite their configuration at every start, so
+//! they cannot show the effect of a saved setting after a restart.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+
+use quorlock_testkit::skip;
+use redis::{FromRedisValue, RedisResult};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// The number of keys that the simulated application stores.
+pub(crate) const APP_KEYS: usize = 50;
+
+/// Returns the path of the server executable. If there is none, prints that the test is skipped.
+fn program() -> Option<PathBuf> {
+    let named = std::env::var_os("QUORLOCK_REDIS_SERVER").filter(|name| !name.is_empty());
+    let found = named.map(PathBuf::from).or_else(|| installed(["redis-server", "valkey-server"]));
+    if found.is_none() {
+        skip("neither redis-server nor valkey-server is installed");
+    }
+    found
+}
+
+/// Returns the first of these programs that is on `PATH`.
+pub(crate) fn installed<const N: usize>(names: [&str; N]) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let candidates = |name| std::env::split_paths(&path).map(move |directory| directory.join(name));
+    names.into_iter().flat_map(candidates).find(|candidate| candidate.is_file())
+}
+
+pub(crate) struct Server {
+    program: PathBuf,
+    directory: TempDir,
+    pub(crate) port: u16,
+    child: Option<Child>,
+}
+
+impl Server {
+    /// Starts a server with the default settings plus `config`. Returns `None` if no server is
+    /// installed.
+    pub(crate) fn start(config: &str) -> Option<Self> {
+        let directory = tempfile::tempdir().unwrap();
+        let mut server = Self { program: program()?, directory, port: 0, child: None };
+        // Retry, because another process may take the port before the server binds it. A cluster
+        // member also needs its bus port, which is 10,000 higher.
+        for _ in 0..20 {
+            server.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+            let (port, directory) = (server.port, server.path().display());
+            let base = format!("port {port}\nbind 127.0.0.1\ndir {directory}\n");
+            let config = format!("{base}repl-diskless-sync-delay 0\n{config}\n");
+            fs::write(server.path().join("redis.conf"), config).unwrap();
+            if server.launch() {
+                return Some(server);
+            }
+        }
+        panic!("the server did not start: {}", server.log());
+    }
+
+    /// Starts the process, and returns `true` if it becomes ready to accept connections.
+    fn launch(&mut self) -> bool {
+        let log = File::create(self.path().join("log")).unwrap();
+        let mut command = Command::new(&self.program);
+        command.arg(self.path().join("redis.conf")).stderr(log.try_clone().unwrap()).stdout(log);
+        let mut child = command.spawn().unwrap();
+        let is_ready = || self.log().contains("eady to accept connections");
+        wait_until("the server starts or exits", || {
+            is_ready() || child.try_wait().unwrap().is_some()
+        });
+        let is_ready = is_ready();
+        self.child = Some(child);
+        is_ready
+    }
+
+    /// Restarts the server as a service manager would, by sending SIGTERM and reusing the
+    /// configuration file.
+    pub(crate) fn restart(&mut self) {
+        let mut child = self.child.take().unwrap();
+        let pid = rustix::process::Pid::from_child(&child);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        wait_until("the server exits", || child.try_wait().unwrap().is_some());
+        assert!(self.launch(), "{}", self.log());
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(self.path().join("log")).unwrap()
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub(crate) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// Sends a command on a new connection as the default user, as the application does.
+    pub(crate) fn query<T: FromRedisValue>(&self, command: &[&str]) -> RedisResult<T> {
+        query(&self.url(), command)
+    }
+
+    #[track_caller]
+    pub(crate) fn run(&self, command: &[&str]) {
+        self.query::<()>(command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    }
+
+    pub(crate) fn has_info(&self, line: &str) -> bool {
+        self.query::<String>(&["INFO"]).is_ok_and(|info| info.contains(line))
+    }
+
+    /// Writes the application's keys. `options` are appended to each `SET`, for example to add an
+    /// expiry.
+    pub(crate) fn fill(&self, options: &[&str]) {
+        for number in 0..APP_KEYS {
+            self.run(&[&["SET", &format!("app:{number}"), "data"], options].concat());
+        }
+    }
+
+    pub(crate) fn app_keys(&self) -> usize {
+        self.query::<Vec<String>>(&["KEYS", "app:*"]).unwrap().len()
+    }
+
+    /// Starts a replica of this server, and waits until it is in sync.
+    pub(crate) fn replica(&self) -> Self {
+        let replica = Self::start(&format!("replicaof 127.0.0.1 {}", self.port)).unwrap();
+        wait_until("the replica is in sync", || replica.has_info("master_link_status:up"));
+        replica
+    }
+
+    /// Asserts that the application can still write, that its data is intact, and that `replica`
+    /// can reconnect and also has the data.
+    #[track_caller]
+    pub(crate) fn assert_unharmed(&self, replica: &Self) {
+        self.run(&["CLIENT", "KILL", "TYPE", "replica"]);
+        let count: String = self.query(&["HINCRBY", "writes", "count", "1"]).unwrap();
+        assert_eq!(self.app_keys(), APP_KEYS, "the application's data is intact");
+        assert!(replica.has_info("role:slave"), "the replica is still a replica");
+        let replicated = || replica.query(&["HGET", "writes", "count"]).ok() == Some(count.clone());
+        wait_until("a write reaches the replica", replicated);
+        assert_eq!(replica.app_keys(), APP_KEYS, "the replica's data is intact");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+}
+
+pub(crate) fn query<T: FromRedisValue>(url: &str, command: &[&str]) -> RedisResult<T> {
+    redis::Cmd::new().arg(command).query(&mut redis::Client::open(url)?.get_connection()?)
+}
+
+#[track_caller]
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < Duration::from_secs(30), "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Returns a command that runs `quorlock` with `args`, and with `url` as its only node.
+pub(crate) fn quorlock(url: &str, args: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
+    command.env_clear().env("QUORLOCK_NODES", url).args(args).stdin(Stdio::null());
+    command
+}
+
+pub(crate) fn text(output: &Output) -> String {
+    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
+}
+
+/// Runs `quorlock doctor --json`, and returns its report.
+pub(crate) fn report(command: &mut Command) -> Value {
+    let output = command.args(["doctor", "--json"]).output().unwrap();
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)))
+}
+
+/// Returns the finding for `rule`, if the report has one.
+pub(crate) fn finding<'a>(report: &'a Value, rule: &str) -> Option<&'a Value> {
+    report["findings"].as_array().unwrap().iter().find(|finding| finding["rule"] == rule)
+}

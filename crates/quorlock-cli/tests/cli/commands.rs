@@ -1,0 +1,491 @@
+//! Tests the subcommands by running the real binary against embedded nodes. `quorlock run` and
+//! `quorlock doctor` have their own modules.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use quorlock_testkit::{Backend, Cluster};
+use tempfile::TempDir;
+
+/// The default value of `max_ttl`.
+const MAX_TTL: Duration = Duration::from_secs(60);
+
+/// Three nodes, and a working directory for the CLI.
+struct Host {
+    nodes: Cluster,
+    directory: TempDir,
+}
+
+/// The exit status, standard output and standard error of a process.
+type Outcome = (i32, String, String);
+
+impl Host {
+    /// Starts new nodes without bootstrapping them.
+    async fn new() -> Self {
+        let nodes = Cluster::builder(3).backend(Backend::Embedded).start().await;
+        let directory = tempfile::tempdir().expect("failed to create a directory");
+        Self { nodes: nodes.expect("failed to start the nodes"), directory }
+    }
+
+    /// Starts nodes and bootstraps them, so that they grant locks immediately.
+    async fn ready() -> Self {
+        let host = Self::new().await;
+        host.nodes.bootstrap("", MAX_TTL).await.expect("failed to bootstrap the nodes");
+        host
+    }
+
+    async fn run(&self, args: &[&str]) -> Outcome {
+        self.run_with(args, "").await
+    }
+
+    async fn run_with(&self, args: &[&str], stdin: &str) -> Outcome {
+        execute(self.command(args), stdin).await
+    }
+
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = program(&self.directory);
+        command.args(args).env("QUORLOCK_NODES", self.nodes.urls().join(","));
+        // Use a long TTL and request timeout, because the test host may be busy.
+        command.env("QUORLOCK_TTL", "60s").env("QUORLOCK_TIME_LIMIT", "5s");
+        command
+    }
+}
+
+/// Returns a command that runs the CLI without any settings in its environment.
+fn program(directory: &TempDir) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_quorlock"));
+    command.env_clear().env("HOME", directory.path()).current_dir(directory.path());
+    command
+}
+
+async fn execute(mut command: Command, stdin: &str) -> Outcome {
+    let stdin = stdin.to_owned();
+    let output = move || -> std::io::Result<Output> {
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn()?;
+        // The write fails if the process exits without reading its input.
+        let _ = child.stdin.take().map(|mut pipe| pipe.write_all(stdin.as_bytes()));
+        child.wait_with_output()
+    };
+    let output = tokio::task::spawn_blocking(output).await.expect("the task panicked");
+    let Output { status, stdout, stderr } = output.expect("failed to run quorlock");
+    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).trim_end().to_owned();
+    (status.code().expect("quorlock was killed by a signal"), text(stdout), text(stderr))
+}
+
+fn success(out: &str) -> Outcome {
+    (0, out.to_owned(), String::new())
+}
+
+#[tokio::test]
+async fn a_lock_spans_several_commands() {
+    let host = Host::ready().await;
+    let (code, lease, err) = host.run(&["hold", "--ttl", "20s", "a"]).await;
+    assert_eq!((code, err.as_str()), (0, ""));
+    let (_, held, _) = host.run(&["status", "a"]).await;
+    assert!(held.starts_with("`a`: held by `") && held.ends_with("on 3 of 3 nodes"), "{held}");
+    let (_, extended, _) = host.run_with(&["extend"], &lease).await;
+    assert!(extended > lease, "the deadline should be later: {extended}");
+    assert_eq!(host.run_with(&["release"], &extended).await, success(""));
+    assert_eq!(host.run(&["status", "a"]).await, success("`a`: held by nobody"));
+    let (code, _, err) = host.run_with(&["release"], &extended).await;
+    assert!(code == 124 && err.starts_with("quorlock: the lock on `a` was lost"), "{err}");
+}
+
+#[tokio::test]
+async fn a_lease_file_is_private_and_is_deleted_on_release() {
+    let host = Host::ready().await;
+    let path = host.directory.path().join("a.lease");
+    std::fs::write(&path, "left by an earlier run").unwrap();
+    std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a", "b"]).await, success(""));
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+    let first = std::fs::read_to_string(&path).unwrap();
+    assert_eq!(host.run(&["extend", "--lease", "a.lease"]).await, success(""));
+    assert!(std::fs::read_to_string(&path).unwrap() > first);
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await, success(""));
+    assert!(!path.exists());
+    let (code, _, err) = host.run(&["hold", "--lease", "missing/a.lease", "a"]).await;
+    assert!(code == 125 && err.contains("cannot write missing/a.lease: "), "{err}");
+}
+
+#[tokio::test]
+async fn hold_exits_with_75_if_the_lock_is_held() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    let silent = (75, String::new(), String::new());
+    assert_eq!(host.run(&["hold", "--no-wait", "a"]).await, silent);
+    let (code, _, err) = host.run(&["hold", "--wait", "60ms", "a"]).await;
+    assert!(code == 75 && err.ends_with("Use `--wait` to set the timeout"), "{err}");
+    assert_eq!(host.run_with(&["release"], &lease).await.0, 0);
+}
+
+#[tokio::test]
+async fn a_lost_lock_is_reported_once_and_its_lease_removed() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    for node in host.nodes.nodes() {
+        node.command(&["DEL", "a"]).await.unwrap();
+    }
+    let (code, _, err) = host.run(&["extend", "--lease", "a.lease"]).await;
+    assert!(code == 124 && err.contains("no longer held on a majority of the nodes"), "{err}");
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await.0, 124);
+    assert!(!host.directory.path().join("a.lease").exists());
+}
+
+#[tokio::test]
+async fn an_expired_lease_is_reported_as_expired() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--ttl", "1s", "--lease", "a.lease", "a"]).await, success(""));
+    tokio::time::sleep(Duration::from_millis(1100)).await;
+    for subcommand in ["extend", "release"] {
+        let (code, _, err) = host.run(&[subcommand, "--lease", "a.lease"]).await;
+        assert!(code == 124 && err.contains("was lost: its lease expired"), "{err}");
+    }
+    assert!(!host.directory.path().join("a.lease").exists());
+}
+
+#[tokio::test]
+async fn a_lease_is_kept_when_it_is_used_with_other_settings() {
+    let (host, other) = (Host::ready().await, Host::ready().await);
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let path = host.directory.path().join("a.lease");
+    let lease = std::fs::read_to_string(&path).unwrap();
+    let (own, foreign) = (host.nodes.urls(), other.nodes.urls());
+    for (variable, value, cause) in [
+        ("QUORLOCK_PREFIX", "other:".to_owned(), "prefix"),
+        ("QUORLOCK_NODES", foreign.join(","), "nodes"),
+        ("QUORLOCK_NODES", own.join("/1,") + "/1", "nodes"),
+        ("QUORLOCK_NODES", own[0].clone(), "nodes"),
+        ("QUORLOCK_NODES", [&own[..1], &foreign[1..]].concat().join(","), "nodes"),
+        ("QUORLOCK_NODES", [&own[..], &foreign[..]].concat().join(","), "nodes"),
+    ] {
+        for args in [&["release", "-l", "a.lease"][..], &["extend", "-l", "a.lease"], &["release"]]
+        {
+            let mut command = host.command(args);
+            command.env(variable, &value);
+            let (code, _, err) = execute(command, &lease).await;
+            let expected = format!("quorlock: the lease was acquired with the {cause} ");
+            assert!(code == 125 && err.starts_with(&expected), "{value} {args:?}: {code} {err}");
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), lease);
+        }
+    }
+    let (_, held, _) = host.run(&["status", "a"]).await;
+    assert!(held.ends_with("on 3 of 3 nodes"), "{held}");
+    // Different addresses for the same servers are not a mismatch.
+    let mut command = host.command(&["release", "--lease", "a.lease"]);
+    command.env("QUORLOCK_NODES", own.join(",").replace("127.0.0.1", "localhost"));
+    assert_eq!(execute(command, "").await, success(""));
+    assert!(!path.exists());
+}
+
+#[tokio::test]
+async fn a_lease_that_does_not_record_its_settings_is_kept_while_its_lock_may_be_held() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    // The library can read the CLI's leases.
+    assert_eq!(serde_json::from_str::<quorlock::Lease>(&lease).unwrap().ttl(), MAX_TTL);
+    // The first release wrote only these fields.
+    let fields =
+        ["version", "resources", "token", "ttl_ms", "lasts_ms", "until_ms", "hold_until_ms"];
+    let mut lease: serde_json::Map<_, _> = serde_json::from_str(&lease).unwrap();
+    lease.retain(|field, _| fields.contains(&field.as_str()));
+    let path = host.directory.path().join("a.lease");
+    std::fs::write(&path, serde_json::to_string(&lease).unwrap()).unwrap();
+    let mut command = host.command(&["release", "--lease", "a.lease"]);
+    command.env("QUORLOCK_PREFIX", "other:");
+    let (code, _, err) = execute(command, "").await;
+    assert!(code == 124 && err.contains("different nodes, database or prefix"), "{err}");
+    assert_eq!(host.run(&["extend", "--lease", "a.lease"]).await, success(""));
+    assert_eq!(host.run(&["release", "--lease", "a.lease"]).await, success(""));
+    assert!(!path.exists());
+}
+
+#[tokio::test]
+async fn a_forced_release_requires_confirmation_and_deletes_only_locks() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    let (code, _, err) = host.run(&["release", "--force", "a"]).await;
+    assert_eq!(code, 125);
+    assert!(err.contains("`a`: held by `") && err.contains("can start working"), "{err}");
+    assert!(err.ends_with("Pass --yes to confirm"), "{err}");
+    let released = host.run(&["release", "--force", "a", "--yes"]).await;
+    assert_eq!(released, success("`a`: held by nobody"));
+    assert_eq!(host.run_with(&["release"], &lease).await.0, 124);
+    // The nodes store a large number of readers in a different format, so test that too.
+    // When the first eight readers have left, the lock key itself names none of the others.
+    for (count, leaving) in [(1, 0), (2, 0), (20, 0), (12, 8)] {
+        let handle = |_| quorlock::Redlock::builder(host.nodes.urls()).build().unwrap();
+        let handles: Vec<_> = (0..count).map(handle).collect();
+        let mut reading = Vec::new();
+        for handle in &handles {
+            reading.push(handle.read("r").await.unwrap());
+        }
+        for reader in reading.drain(..leaving) {
+            reader.release().await.unwrap();
+        }
+        let released = host.run(&["release", "--force", "r", "--yes"]).await;
+        assert_eq!(released, success("`r`: held by nobody"), "{count} readers");
+        for reader in reading {
+            reader.extend().await.unwrap_err();
+        }
+    }
+    for node in host.nodes.nodes() {
+        node.command(&["SET", "b", "data"]).await.unwrap();
+    }
+    let (code, _, err) = host.run(&["release", "--force", "b", "--yes"]).await;
+    assert!(code == 125 && err.contains("This key is not a lock"), "{err}");
+    assert_eq!(host.nodes.node(0).get("b").await.unwrap().as_deref(), Some("data"));
+}
+
+#[tokio::test]
+async fn a_forced_release_succeeds_while_one_node_is_down() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    host.nodes.node(2).crash().await.unwrap();
+    let (code, out, err) = host.run(&["release", "--force", "a", "--yes"]).await;
+    assert_eq!((code, out.as_str()), (0, "`a`: held by nobody"));
+    assert!(err.contains("not connected") && err.ends_with("is left to expire"), "{err}");
+}
+
+#[tokio::test]
+async fn new_nodes_grant_locks_once_they_are_bootstrapped() {
+    let host = Host::new().await;
+    for node in host.nodes.nodes() {
+        node.bounce().await.unwrap();
+    }
+    let (code, out, err) = host.run(&["status"]).await;
+    assert!(code == 69 && out.contains(": in quarantine for another "), "{out}");
+    assert!(err.ends_with("`quorlock bootstrap` if the nodes have never held a lock"));
+    let (code, _, err) = host.run(&["hold", "a"]).await;
+    assert!(code == 69 && !err.contains("bootstrap"), "{err}");
+    let (code, _, err) = host.run(&["bootstrap"]).await;
+    assert!(code == 125 && err.ends_with("Pass --yes to confirm"), "{err}");
+    let (code, out, _) = host.run(&["bootstrap", "--yes"]).await;
+    assert_eq!((code, out.matches(": voting").count()), (0, 3), "{out}");
+    assert_eq!(host.run(&["status"]).await, success(&out));
+    // After a restart, the nodes are not new anymore. Running `status` must not erase the evidence
+    // of that.
+    for node in host.nodes.nodes() {
+        node.embedded().unwrap().crash_intact();
+        node.embedded().unwrap().restart().unwrap();
+    }
+    for _ in 0..2 {
+        let (code, _, err) = host.run(&["status"]).await;
+        assert_eq!((code, err.as_str()), (69, "quorlock: too few nodes grant new locks"));
+    }
+    let (code, _, err) = host.run(&["bootstrap", "--yes"]).await;
+    assert!(code == 125 && err.contains("was already in use before it restarted"), "{err}");
+}
+
+#[tokio::test]
+async fn nodes_and_password_come_from_a_file() {
+    let host = Host::ready().await;
+    for node in host.nodes.nodes() {
+        node.embedded().unwrap().set_password(Some("hunter2"));
+    }
+    let file = format!("nodes = {:?}\npassword_file = 'secret'", host.nodes.urls());
+    std::fs::write(host.directory.path().join("a.toml"), file).unwrap();
+    let call = async |password: &str, args: &[&str]| {
+        std::fs::write(host.directory.path().join("secret"), password).unwrap();
+        let mut command = program(&host.directory);
+        command.args(["--config", "a.toml"]).args(args);
+        execute(command, "").await
+    };
+    assert_eq!(call("hunter2\r\n", &["hold", "--lease", "a.lease", "a"]).await, success(""));
+    let released = call("hunter2\n", &["release", "--force", "a", "--yes"]).await;
+    assert_eq!(released, success("`a`: held by nobody"));
+    let (code, _, err) = call("hunter3", &["hold", "--wait", "60ms", "a"]).await;
+    assert!(code == 69 && err.contains("WRONGPASS") && err.contains("`password_file`"), "{err}");
+    assert!(!err.contains("hunter"), "{err}");
+}
+
+#[tokio::test]
+async fn a_usage_error_does_not_print_the_password_in_a_misplaced_url() {
+    let directory = tempfile::tempdir().unwrap();
+    let call = async |args: &[&str]| {
+        let mut command = program(&directory);
+        command.args(args);
+        execute(command, "").await
+    };
+    for url in ["redis://:hunter2@a", "redis+sentinel://a/b?sentinel_password=hunter2"] {
+        for args in [&[url][..], &["doctor", url], &["hold", "--ttl", url, "a"]] {
+            let (code, _, err) = call(args).await;
+            assert!(code == 125 && err.contains("`--nodes`") && !err.contains("hunter"), "{err}");
+        }
+    }
+    let (code, _, err) = call(&["doctor", "redis://a"]).await;
+    assert!(code == 125 && err.contains("unexpected argument 'redis://a'"), "{err}");
+}
+
+#[tokio::test]
+async fn a_placeholder_is_reported_but_does_not_change_the_keys() {
+    let host = Host::ready().await;
+    host.nodes.bootstrap("${STAGE}:", MAX_TTL).await.unwrap();
+    for (variable, value, name, code, start) in [
+        ("QUORLOCK_PREFIX", "${STAGE}:", "a", 0, "QUORLOCK_PREFIX: `${STAGE}:` contains an"),
+        ("QUORLOCK_LABEL", "$HOSTNAME", "b", 0, "QUORLOCK_LABEL: `$HOSTNAME` contains an"),
+        ("QUORLOCK_LABEL", "web", "job-$(ID)", 0, "the lock name `job-$(ID)` contains an"),
+        ("QUORLOCK_PASSWORD_FILE", "$HOME/secret", "c", 125, "QUORLOCK_PASSWORD_FILE:"),
+        ("QUORLOCK_PASSWORD_ENV", "${SECRET}", "c", 125, "QUORLOCK_PASSWORD_ENV:"),
+    ] {
+        let mut command = host.command(&["hold", name]);
+        command.env(variable, value);
+        let (status, _, err) = execute(command, "").await;
+        let expected = format!("quorlock: {start} unexpanded placeholder");
+        assert!(status == code && err.starts_with(&expected), "{status} {err}");
+    }
+    assert!(host.nodes.node(0).get("${STAGE}:a").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn rejected_credentials_are_reported_first_with_their_likely_cause() {
+    let host = Host::ready().await;
+    for node in host.nodes.nodes() {
+        node.embedded().unwrap().set_password(Some("hunter2"));
+    }
+    std::fs::write(host.directory.path().join("secret"), "hunter2 \n").unwrap();
+    let urls = |login: &str| host.nodes.urls().join(",").replace("://", &format!("://{login}@"));
+    for (variable, value, cause) in [
+        ("QUORLOCK_PASSWORD", "hunter3", "no"),
+        ("QUORLOCK_PASSWORD", "hunter2\r", "QUORLOCK_PASSWORD starts or ends with whitespace"),
+        ("QUORLOCK_PASSWORD", "${hunter}", "QUORLOCK_PASSWORD looks like an unexpanded"),
+        ("QUORLOCK_PASSWORD_FILE", "secret", "_FILE starts or ends with whitespace"),
+        ("QUORLOCK_PASSWORD_ENV", "PADDED", "_ENV starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":hunter2%20"), "_NODES starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":hunter2 "), "_NODES starts or ends with whitespace"),
+        ("QUORLOCK_NODES", &urls(":$hunter"), "_NODES looks like an unexpanded"),
+    ] {
+        for args in [&["run", "a", "--", "true"][..], &["status", "a"], &["bootstrap", "--yes"]] {
+            let mut command = host.command(args);
+            command.env(variable, value).env("PADDED", " hunter2");
+            let (_, _, err) = execute(command, "").await;
+            let first = err.lines().next().unwrap_or_default();
+            assert!(first.starts_with("quorlock: authentication failed: "), "{args:?}: {err}");
+            assert!(first.contains(cause) && !err.contains("hunter"), "{args:?}: {err}");
+        }
+    }
+    // A password that really contains whitespace keeps working, without a message.
+    for node in host.nodes.nodes() {
+        node.embedded().unwrap().set_password(Some("hunter2 "));
+    }
+    let mut command = host.command(&["status", "a"]);
+    command.env("QUORLOCK_PASSWORD_FILE", "secret");
+    assert_eq!(execute(command, "").await, success("`a`: held by nobody"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_prints_each_change_until_it_is_terminated() {
+    let host = Host::ready().await;
+    let (_, lease, _) = host.run(&["hold", "a"]).await;
+    let mut watching = host.command(&["status", "--watch", "a"]);
+    let mut watching = watching.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(watching.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().starts_with("`a`: held by `"));
+    assert_eq!(host.run_with(&["release"], &lease).await, success(""));
+    // Match only a prefix, because the release may not have reached the last node yet.
+    assert!(lines.next().unwrap().starts_with("`a`: held by nobody"));
+    kill(Pid::from_raw(watching.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
+    assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGTERM as i32));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_exits_when_its_output_is_closed() {
+    let host = Host::ready().await;
+    let mut watching = host.command(&["status", "--watch", "a"]);
+    let mut watching = watching.stdout(Stdio::piped()).spawn().unwrap();
+    let mut out = BufReader::new(watching.stdout.take().unwrap());
+    out.read_line(&mut String::new()).unwrap();
+    drop(out);
+    assert_eq!(watching.wait().unwrap().code(), Some(128 + Signal::SIGPIPE as i32));
+}
+
+#[tokio::test]
+async fn without_a_quorum_commands_exit_with_69_and_keep_the_lease() {
+    let host = Host::ready().await;
+    assert_eq!(host.run(&["hold", "--lease", "a.lease", "a"]).await, success(""));
+    for node in &host.nodes.nodes()[1..] {
+        node.crash().await.unwrap();
+    }
+    for args in [
+        &["hold", "--wait", "60ms", "b"][..],
+        &["status", "a"],
+        &["extend", "--lease", "a.lease"],
+        &["release", "--lease", "a.lease"],
+    ] {
+        let (code, _, err) = host.run(args).await;
+        assert!(code == 69 && err.contains("at least 2 of 3 nodes. Check the nodes"), "{err}");
+    }
+    assert!(host.directory.path().join("a.lease").exists());
+}
+
+#[tokio::test]
+async fn usage_errors_explain_what_was_expected() {
+    let directory = tempfile::tempdir().unwrap();
+    for (args, code, part) in [
+        (&[][..], 125, "Usage: quorlock [OPTIONS] <COMMAND>"),
+        (&["statsu"], 125, "a similar subcommand exists: 'status'"),
+        (&["status", "--jsn", "a"], 125, "a similar argument exists: '--json'"),
+        (&["status", "a"], 125, "no nodes are configured: set QUORLOCK_NODES="),
+        (&["--nodes", "a", "status", "a"], 125, "start the URL with `redis://`"),
+        (&["--config", "a.toml", "status"], 125, "quorlock: cannot read a.toml: "),
+        (
+            &["--nodes", "redis://a", "hold", "--wait", "soon", "a"],
+            125,
+            "such as 500ms, 30s, 2m or 1h",
+        ),
+        (&["--nodes", "redis://a", "release"], 125, "standard input does not contain a lease"),
+    ] {
+        let mut command = program(&directory);
+        command.args(args);
+        let (status, out, err) = execute(command, "").await;
+        assert!(status == code && out.is_empty() && err.contains(part), "{args:?}: {err}");
+    }
+}
+
+#[tokio::test]
+async fn control_characters_in_lock_names_are_escaped() {
+    let host = Host::ready().await;
+    let name = "\x1b[2Ja";
+    let (_, lease, _) = host.run(&["hold", name]).await;
+    let (_, text, _) = host.run(&["status", name]).await;
+    let (_, json, _) = host.run(&["status", "--json", name]).await;
+    let (_, _, log) = host.run(&["--log-format", "json", "hold", "--wait", "0", name]).await;
+    for shown in [&lease, &text, &json, &log] {
+        assert!(!shown.contains('\x1b') && shown.contains("[2Ja"), "{shown}");
+    }
+    let status: serde_json::Value = serde_json::from_str(&json).unwrap();
+    assert_eq!((&status["name"], &status["holder"]["nodes"]), (&name.into(), &3.into()));
+    let log: serde_json::Value = serde_json::from_str(&log).unwrap();
+    assert!(log["message"].as_str().unwrap().contains("is held by another client"), "{log}");
+}
+
+#[tokio::test]
+async fn the_manual_and_the_completions_are_complete() {
+    let directory = tempfile::tempdir().unwrap();
+    let printed = async |args: &[&str]| {
+        let mut command = program(&directory);
+        command.args(args);
+        let (code, out, err) = execute(command, "").await;
+        assert_eq!((code, err.as_str()), (0, ""), "{args:?}");
+        out
+    };
+    let (help, page) = (printed(&["--help"]).await, printed(&["man"]).await);
+    for heading in ["Examples", "Settings", "Configuration sources", "Environment", "Exit status"] {
+        assert!(help.contains(&format!("\n{heading}:\n")), "{help}");
+        let heading = heading.to_uppercase();
+        let is_there = |line: &str| line.replace('"', "") == format!(".SH {heading}");
+        assert!(page.lines().any(is_there), "{heading}: {page}");
+    }
+    // A quoted roff argument cannot span lines.
+    for heading in page.lines().filter(|line| line.starts_with(".SS")) {
+        assert_eq!(heading.starts_with(".SS \""), heading.ends_with('"'), "{heading}");
+    }
+    for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
+        assert!(printed(&["completions", shell]).await.contains("bootstrap"), "{shell}");
+    }
+}

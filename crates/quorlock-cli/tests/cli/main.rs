@@ -1,0 +1,16 @@
+//! Tests the CLI by running its binary. All tests are in one executable, so that they wait
+//! concurrently.
+
+#![cfg(unix)]
+#![expect(clippy::unwrap_used, reason = "this crate contains only test code")]
+
+mod advice;
+mod commands;
+mod doctor;
+mod manual;
+#[cfg(target_os = "linux")]
+mod pipes;
+#[cfg(target_os = "linux")]
+mod run;
+#[cfg(target_os = "linux")]
+mod support;

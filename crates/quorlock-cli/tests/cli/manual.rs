@@ -1,0 +1,193 @@
+//! Checks the CLI's manual against the binary.
+//!
+//! The commands in the `console` blocks of `docs/cli-tutorial.md` run in a single shell, on real
+//! servers. The example file in `docs/configuration.md` must be valid and list every setting.
+
+use std::collections::BTreeSet;
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use quorlock_testkit::skip;
+
+const TUTORIAL: &str = include_str!("../../../../docs/cli-tutorial.md");
+const CONFIGURATION: &str = include_str!("../../../../docs/configuration.md");
+
+/// The ports of the tutorial's servers.
+const PORTS: [&str; 3] = ["7001", "7002", "7003"];
+
+/// Matches any text within a line. On a line by itself, it matches any number of lines.
+const WILDCARD: &str = "...";
+
+/// A line that is printed before each command, to separate the commands' output.
+const SEPARATOR: &str = "=== next command";
+
+/// A command in a `console` block, and the output that the page shows for it.
+struct Step<'a> {
+    command: &'a str,
+    expected: Vec<&'a str>,
+}
+
+fn steps(page: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    let blocks = page.split("```console\n").skip(1);
+    for line in blocks.flat_map(|block| block.split("```").next()).flat_map(str::lines) {
+        match line.strip_prefix("$ ") {
+            Some(command) => steps.push(Step { command, expected: Vec::new() }),
+            None => steps.last_mut().expect("expected a command first").expected.push(line),
+        }
+    }
+    steps
+}
+
+/// Returns whether `lines` match `expected`, which may contain wildcards.
+fn matches(lines: &[&str], expected: &[&str]) -> bool {
+    match (lines, expected) {
+        (lines, []) => lines.is_empty(),
+        (lines, [first, rest @ ..]) if *first == WILDCARD => {
+            (0..=lines.len()).any(|skipped| matches(&lines[skipped..], rest))
+        }
+        ([line, lines @ ..], [first, rest @ ..]) => {
+            let is_same = match first.split_once(WILDCARD) {
+                Some((start, end)) => line.starts_with(start) && line.ends_with(end),
+                None => line == first,
+            };
+            is_same && matches(lines, rest)
+        }
+        ([], _) => false,
+    }
+}
+
+#[test]
+fn an_ellipsis_matches_any_text() {
+    assert!(matches(&["a", "b"], &["a", "b"]));
+    assert!(matches(&["a", "b", "c"], &["...", "c"]));
+    assert!(matches(&["held by a for 3 s"], &["held by a for ... s"]));
+    for (lines, expected) in
+        [(&["a"][..], &["b"][..]), (&["a"], &[]), (&[], &["a"]), (&["a"], &["...", "b"])]
+    {
+        assert!(!matches(lines, expected), "{lines:?} {expected:?}");
+    }
+}
+
+#[test]
+fn the_tutorial_commands_print_the_documented_output() {
+    if Command::new("redis-server").arg("--version").stdout(Stdio::null()).status().is_err() {
+        skip("the tutorial needs redis-server to be installed");
+        return;
+    }
+    // Bind all three ports before releasing any, so that they are distinct.
+    let free = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
+    let free = free.map(|listener| listener.local_addr().unwrap().port().to_string());
+    let page = PORTS
+        .iter()
+        .zip(&free)
+        .fold(TUTORIAL.to_owned(), |text, (port, free)| text.replace(port, free));
+    // Move the example's time to this hour, because a start just before it would sleep.
+    let page = page.replace("\"0 2 ", &jiff::Timestamp::now().strftime("\"0 %H ").to_string());
+    let steps = steps(&page);
+    assert!(steps.len() > 10, "expected the tutorial's `console` blocks");
+
+    let directory = tempfile::tempdir().unwrap();
+    // The trap shuts down the servers when the shell exits, even after a failure.
+    let ports = free.join(" ");
+    let mut script = format!(
+        "trap 'for port in {ports}; do redis-cli -p $port shutdown nosave; done >/dev/null 2>&1' EXIT\nexec 2>&1\n"
+    );
+    for step in &steps {
+        script += &format!("echo '{SEPARATOR}'\n{}\n", step.command);
+    }
+    let binary = std::path::Path::new(env!("CARGO_BIN_EXE_quorlock")).parent().unwrap();
+    let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
+    let output = Command::new("bash")
+        .args(["-c", &script])
+        .current_dir(&directory)
+        .env("PATH", path)
+        .env("TZ", "UTC")
+        .env("HOME", directory.path())
+        .env_remove("XDG_CONFIG_HOME")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    let output = String::from_utf8(output.stdout).unwrap();
+    let outputs: Vec<_> = output.split(&format!("{SEPARATOR}\n")).skip(1).collect();
+    for (step, output) in steps.iter().zip(&outputs) {
+        let lines: Vec<_> = output.lines().collect();
+        assert!(matches(&lines, &step.expected), "$ {}\n{output}", step.command);
+    }
+    assert_eq!(steps.len(), outputs.len(), "{output}");
+}
+
+#[test]
+fn each_line_of_the_tutorials_crontab_passes_on_its_own_schedule() {
+    let lines = TUTORIAL.lines().filter_map(|line| line.split_once(" root "));
+    let jobs: Vec<_> = lines.filter(|(_, command)| command.contains("quorlock run")).collect();
+    assert_eq!(jobs.len(), 3);
+    for (fields, command) in jobs {
+        assert!(command.contains(&format!("run --schedule \"{}\" ", fields.trim())), "{command}");
+    }
+}
+
+/// Returns the name and the TOML line of each setting in the example configuration file, including
+/// the settings that are commented out.
+fn example_settings() -> Vec<(&'static str, &'static str)> {
+    let (_, rest) = CONFIGURATION.split_once("```toml\n").expect("expected a TOML example");
+    let lines = rest.lines().take_while(|line| *line != "```");
+    // An explanation has a space after its `#`, and a setting that is commented out does not.
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("# "));
+    let lines = lines.map(|line| line.trim_start_matches('#'));
+    lines.map(|line| (line.split_once(" = ").expect("expected a setting").0, line)).collect()
+}
+
+#[test]
+fn the_example_configuration_has_every_setting_in_the_help() {
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_quorlock")).arg("--help").env_clear().output().unwrap();
+    let help = String::from_utf8(output.stdout).unwrap();
+    let (_, section) = help.split_once("\nSettings:\n").expect("expected a list of settings");
+    // The list follows the section's introduction and a blank line.
+    let rows = section.split("\n\n").nth(1).unwrap().lines();
+    // A wrapped description is indented further than a name, so it yields an empty string.
+    let names = rows.filter_map(|row| row.strip_prefix("  ")?.split(' ').next());
+    let in_help: BTreeSet<_> = names.filter(|name| !name.is_empty()).collect();
+    let in_example: BTreeSet<_> = example_settings().into_iter().map(|(name, _)| name).collect();
+    assert_eq!(in_example, in_help);
+}
+
+#[test]
+fn the_example_configuration_is_valid_with_each_password_setting() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("quorlock.password"), "secret").unwrap();
+    let (passwords, others): (Vec<_>, Vec<_>) =
+        example_settings().into_iter().partition(|(name, _)| name.starts_with("password"));
+    assert!(!passwords.is_empty(), "expected a password setting");
+    for password in &passwords {
+        let lines: Vec<_> = others.iter().chain([password]).map(|(_, line)| *line).collect();
+        std::fs::write(directory.path().join("example.toml"), lines.join("\n")).unwrap();
+        // `release` validates the settings and then fails to open the lease, so it never connects
+        // to the example's nodes.
+        let output = Command::new(env!("CARGO_BIN_EXE_quorlock"))
+            .args(["--config", "example.toml", "release", "--lease", "missing.lease"])
+            .current_dir(&directory)
+            .env_clear()
+            .env("REDIS_PASSWORD", "secret")
+            .output()
+            .unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(error.starts_with("quorlock: cannot open missing.lease: "), "{error}");
+    }
+}
+
+#[test]
+fn the_version_includes_the_commit() {
+    let is_checkout = Command::new("git").args(["rev-parse", "HEAD"]).output();
+    if !is_checkout.is_ok_and(|output| output.status.success()) {
+        skip("this is not a Git checkout");
+        return;
+    }
+    let output = Command::new(env!("CARGO_BIN_EXE_quorlock")).arg("--version").output().unwrap();
+    let version = String::from_utf8(output.stdout).unwrap();
+    let commit = version.trim().split_once(" (").and_then(|(_, rest)| rest.strip_suffix(')'));
+    let is_commit =
+        |text: &str| text.len() == 7 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    assert!(commit.is_some_and(is_commit), "{version}");
+}

@@ -1,0 +1,119 @@
+//! The messages that `run` prints while it waits for a lock and after it loses one.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use super::screen::Screen;
+use crate::support::{Nodes, Process, Started, text, until};
+
+/// Runs a command under a lock with a short TTL, calls `cause_loss`, and returns the error message
+/// without the advice at its end.
+fn loss_message(nodes: &Nodes, name: &str, cause_loss: impl FnOnce(&mut Started)) -> String {
+    let script =
+        format!("exec \"$QUORLOCK\" run --ttl 1s {name} -- sh -c 'echo ready; sleep 60' 2>&1");
+    let mut run = Started::new(&mut nodes.shell(&script));
+    assert_eq!(run.line(), "ready");
+    cause_loss(&mut run);
+    assert_eq!(run.wait().code(), Some(124));
+    let message = run.line();
+    assert!(message.starts_with(&format!("quorlock: `{name}`: ")), "{message}");
+    let advice = ". Check what the command has already done before you retry";
+    message.strip_suffix(advice).expect(&message).to_owned()
+}
+
+#[test]
+fn the_loss_message_lists_the_error_of_each_node() {
+    let nodes = Nodes::start();
+    let deleted = loss_message(&nodes, "deleted", |run| {
+        until("the loss is detected", || {
+            nodes.delete("deleted");
+            run.ended()
+        });
+    });
+    assert_eq!(deleted.matches(": the key is gone").count(), 3, "{deleted}");
+    assert!(deleted.contains(". Failures: "), "{deleted}");
+    let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
+    assert_eq!(frozen.matches("no reply within the request timeout").count(), 3, "{frozen}");
+}
+
+#[test]
+fn the_loss_message_explains_a_local_cause() {
+    let nodes = Nodes::shared();
+    let killed =
+        loss_message(nodes, "killed-supervisor", |run| run.process().child().signal(Signal::KILL));
+    assert!(killed.ends_with("the process that renews it (`ql-keeper`) was killed"), "{killed}");
+    let stopped =
+        loss_message(nodes, "stopped-supervisor", |run| run.process().child().signal(Signal::STOP));
+    assert!(stopped.ends_with("is not responding"), "{stopped}");
+    let paused = loss_message(nodes, "paused", |run| {
+        let all = [run.process(), run.process().child(), run.process().child().child()];
+        all.iter().for_each(|process: &Process| process.signal(Signal::STOP));
+        std::thread::sleep(Duration::from_secs(2));
+        // Resume the launcher last, because it kills the others.
+        all.iter().rev().for_each(|process| process.signal(Signal::CONT));
+    });
+    assert!(paused.contains("was paused for at least"), "{paused}");
+}
+
+#[test]
+fn the_reason_for_waiting_is_printed_on_a_terminal_but_not_under_cron() {
+    let nodes = Nodes::start();
+    let mut holder = nodes.script("deploy", "echo held; sleep 60");
+    let mut holder = Started::new(holder.env("QUORLOCK_LABEL", "web-2"));
+    assert_eq!(holder.line(), "held");
+    let wait = |script: &str| {
+        Screen::start(&["sh", "-c", script], |command| {
+            let command = command.env("QUORLOCK", env!("CARGO_BIN_EXE_quorlock"));
+            command.env("QUORLOCK_NODES", nodes.urls())
+        })
+    };
+    for command in ["run deploy -- true", "hold deploy"] {
+        wait(&format!("\"$QUORLOCK\" {command}"))
+            .wait_for("waiting: `deploy` is held by `web-2`, for ");
+    }
+    let output = nodes.script("-w 2s deploy", "true").output().unwrap();
+    assert_eq!((output.status.code(), text(&output).as_str()), (Some(75), ""));
+    holder.process().signal(Signal::TERM);
+    holder.wait();
+    nodes.freeze_only(&[0, 2, 4]);
+    wait("\"$QUORLOCK\" run deploy -- true")
+        .wait_for("waiting: too few nodes are ready to grant locks (");
+}
+
+#[test]
+fn wait_for_nodes_limits_the_wait_for_a_quorum_in_every_mode() {
+    let nodes = Nodes::start();
+    let held = Started::new(&mut nodes.script("held", "echo held; sleep 60"));
+    assert_eq!(held.line(), "held");
+    let mut waits = nodes.script("--wait-for-nodes 1s held", "echo ran");
+    let mut waits = Started::new(waits.stderr(std::process::Stdio::null()));
+    // Give the waiter time to find that the lock is held.
+    std::thread::sleep(Duration::from_secs(1));
+    nodes.freeze_only(&[0, 2, 4]);
+    for options in ["", "-n ", "--once 1 ", "-w 1m "] {
+        let begun = Instant::now();
+        let output = nodes.script(&format!("{options}--wait-for-nodes 1s a"), "echo ran").output();
+        let output = output.unwrap();
+        let message = text(&output);
+        assert_eq!(
+            (output.status.code(), message.matches("/0: ").count()),
+            (Some(69), 3),
+            "{message}"
+        );
+        // The default timeout would be ten seconds.
+        assert!(begun.elapsed() < Duration::from_secs(8), "{options}: {:?}", begun.elapsed());
+    }
+    assert_eq!(waits.wait().code(), Some(69));
+}
+
+#[test]
+fn a_wrong_password_fails_without_waiting_for_nodes() {
+    let nodes = Nodes::shared();
+    for options in ["", "--once 1 "] {
+        let mut run = nodes.script(&format!("{options}--wait-for-nodes 10m password"), "echo ran");
+        run.env("QUORLOCK_NODES", nodes.urls().replace("://", "://nobody:wrong@"));
+        let mut run = Started::new(run.stderr(std::process::Stdio::null()));
+        assert_eq!(run.wait().code(), Some(69));
+    }
+}

@@ -1,0 +1,21 @@
+//! End-to-end tests of `quorlock run`, with one module for each area of its documented behavior.
+
+mod at_most;
+mod cron;
+mod due;
+mod exit_codes;
+mod groups;
+mod history;
+mod history_alerts;
+mod history_cost;
+mod inherited;
+mod loss;
+mod messages;
+mod namespaces;
+mod once;
+mod schedules;
+mod screen;
+mod signals;
+mod soak;
+mod status;
+mod terminal;

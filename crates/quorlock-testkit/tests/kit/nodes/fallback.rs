@@ -1,0 +1,122 @@
+//! Tests the fallback from a container engine or server that is installed but does not work. Both
+//! are mocked with shell scripts.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::cleanup::{STARTED, run_helper, text};
+
+/// The default behavior of the mock engine: every command succeeds, but no server starts.
+const ENGINE: &str = r#"
+"network inspect"*) echo '[{"IPAM": {"Config": [{"Subnet": "127.77.0.0/24"}]}}]' ;;
+logs*) echo "Ready to accept connections" ;;
+"#;
+const FAIL_RUN: &str = "run*) echo 'cannot start a container' >&2; exit 125 ;;";
+
+/// A directory to use as `PATH`, with one mock program in it.
+struct Machine(TempDir);
+
+impl Machine {
+    /// Creates a mock of `program`. `cases` contains the branches of a shell `case` statement that
+    /// matches on the arguments.
+    fn with(program: &str, cases: &str) -> Self {
+        let directory = TempDir::new().expect("failed to create a temporary directory");
+        let script = format!(
+            "#!/bin/sh\necho \"$*\" >>\"$0.calls\"\ncase \"$*\" in\n{cases}\n{ENGINE}esac\n"
+        );
+        // A child writes the script. If this process did, a concurrent fork could inherit the open
+        // file, and executing the script would fail with ETXTBSY.
+        let write = ["-c", r#"printf %s "$1" >"$0" && chmod +x "$0""#];
+        let path = directory.path().join(program);
+        let written = Command::new("sh").args(write).arg(path).arg(script).status();
+        assert!(written.expect("failed to run sh").success());
+        let path = std::env::var_os("PATH").expect("PATH is set");
+        for tool in ["sh", "sleep", "rm", "cat", "readlink"] {
+            let found = std::env::split_paths(&path).map(|it| it.join(tool)).find(|it| it.exists());
+            symlink(found.expect(tool), directory.path().join(tool))
+                .expect("failed to create a symlink");
+        }
+        Self(directory)
+    }
+
+    /// Runs the helper with the `auto` backend, asserts that it fell back to embedded nodes, and
+    /// returns its output.
+    fn falls_back(&self, variables: &[(&str, &str)]) -> String {
+        let path = self.0.path().to_str().expect("the path is UTF-8");
+        let output =
+            run_helper(&[&[("PATH", path), ("QUORLOCK_BACKEND", "auto")], variables].concat());
+        let printed = text(&output);
+        assert!(output.status.success() && printed.contains(STARTED), "{printed}");
+        assert!(printed.contains("quorlock-testkit: embedded ("), "{printed}");
+        printed
+    }
+
+    /// Returns the value of the `--publish` option from each `docker run`.
+    fn published_ports(&self) -> Vec<String> {
+        let calls =
+            fs::read_to_string(self.0.path().join("docker.calls")).expect("docker should have run");
+        let options = calls.lines().filter_map(|call| call.split_once("--publish "));
+        options.filter_map(|(_, rest)| Some(rest.split_once(' ')?.0.to_owned())).collect()
+    }
+}
+
+#[test]
+fn auto_falls_back_with_the_first_error_of_an_engine_that_cannot_create_a_network() {
+    let cases = r#"
+"network create"*) [ ! -e "$0.network" ] || { echo "network already exists" >&2; exit 1; }; : >"$0.network" ;;
+"network inspect"*) echo "cannot inspect the network" >&2; exit 125 ;;"#;
+    let printed = Machine::with("docker", cases).falls_back(&[]);
+    assert!(
+        printed.contains("cannot inspect the network") && !printed.contains("exists"),
+        "{printed}"
+    );
+}
+
+#[test]
+fn auto_falls_back_if_containers_run_but_cannot_be_reached() {
+    let printed = Machine::with("docker", "").falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
+    assert!(printed.contains("is running but unreachable"), "{printed}");
+}
+
+#[test]
+fn auto_falls_back_if_the_installed_server_does_not_start() {
+    let machine = Machine::with("redis-server", "*) echo 'Bad directive'; exit 1 ;;");
+    let printed = machine.falls_back(&[]);
+    assert!(printed.contains("Bad directive"), "{printed}");
+}
+
+#[test]
+fn a_slow_pull_is_announced_and_its_image_is_used() {
+    let cases = format!("'image inspect'*) exit 1 ;;\npull*) sleep 3 ;;\n{FAIL_RUN}");
+    let printed = Machine::with("docker", &cases).falls_back(&[]);
+    assert!(printed.contains("pulling redis:8"), "{printed}");
+    assert!(printed.contains("cannot start a container"), "{printed}");
+}
+
+#[test]
+fn a_published_port_that_is_taken_is_replaced_by_another() {
+    for message in [
+        "listen tcp4 127.0.0.1:15000: bind: address already in use",
+        "Bind for 127.0.0.1:15000 failed: port is already allocated",
+        "Ports are not available: exposing port TCP 127.0.0.1:15000",
+    ] {
+        let cases = format!(
+            r#"run*) [ -e "$0.once" ] && echo "another error" >&2 || echo "{message}" >&2; : >"$0.once"; exit 125 ;;"#
+        );
+        let machine = Machine::with("docker", &cases);
+        let printed = machine.falls_back(&[("QUORLOCK_PUBLISH_PORTS", "1")]);
+        assert!(printed.contains("another error"), "{printed}");
+        let ports = machine.published_ports();
+        assert!(ports.len() == 2 && ports[0] != ports[1], "{ports:?}");
+    }
+}
+
+#[test]
+fn an_invalid_value_for_published_ports_is_reported() {
+    let printed =
+        Machine::with("docker", FAIL_RUN).falls_back(&[("QUORLOCK_PUBLISH_PORTS", "maybe")]);
+    assert!(printed.contains("QUORLOCK_PUBLISH_PORTS must be 1 or 0"), "{printed}");
+}

@@ -1,0 +1,63 @@
+//! Tests the listings in the manual that cannot run as doctests: programs that need servers, and
+//! SQL statements.
+
+use rusqlite::{Connection, params};
+
+const RECIPES: &str = include_str!("../../docs/recipes.md");
+const FENCING: &str = include_str!("../../docs/fencing.md");
+
+/// Returns the contents of the code blocks in `page` that start with `fence`.
+fn blocks(page: &'static str, fence: &str) -> Vec<&'static str> {
+    let blocks = page.split(fence).skip(1);
+    blocks.map(|rest| rest.split("```").next().unwrap_or_default().trim()).collect()
+}
+
+fn statements() -> Vec<&'static str> {
+    blocks(FENCING, "```sql\n")
+}
+
+#[test]
+fn recipes_that_need_servers_match_the_examples_that_ci_runs() {
+    let examples = [
+        ("start", include_str!("../../examples/nightly.rs")),
+        ("serve", include_str!("../../examples/payment.rs")),
+    ];
+    let programs = blocks(RECIPES, "```rust,no_run\n");
+    assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
+    for (program, (main, example)) in programs.into_iter().zip(examples) {
+        let program = program.replace("async fn main()", &format!("async fn {main}()"));
+        assert!(example.contains(&program), "{program}");
+    }
+}
+
+#[test]
+fn a_fence_column_rejects_a_stale_token() {
+    let store = Connection::open_in_memory().unwrap();
+    store
+        .execute_batch(
+            "CREATE TABLE invoices (id INTEGER PRIMARY KEY, state TEXT, fence INTEGER NOT NULL DEFAULT 0);
+             INSERT INTO invoices (id, state) VALUES (42, 'open');",
+        )
+        .unwrap();
+    let statement = statements()[0];
+    let write =
+        |state: &str, token: i64| store.execute(statement, params![state, token, 42]).unwrap();
+    assert_eq!([write("first", 33), write("again", 33), write("later", 34)], [1, 1, 1]);
+    assert_eq!(write("late", 33), 0);
+    let state: String =
+        store.query_row("SELECT state FROM invoices", [], |row| row.get(0)).unwrap();
+    assert_eq!(state, "later");
+}
+
+#[test]
+fn a_fence_table_rejects_a_stale_token() {
+    let store = Connection::open_in_memory().unwrap();
+    store
+        .execute_batch("CREATE TABLE fences (resource TEXT PRIMARY KEY, fence INTEGER NOT NULL);")
+        .unwrap();
+    let [_, statement] = statements()[..] else { panic!("{:?}", statements()) };
+    let enter =
+        |resource: &str, token: i64| store.execute(statement, params![resource, token]).unwrap();
+    assert_eq!([enter("a", 33), enter("a", 33), enter("a", 34), enter("b", 1)], [1, 1, 1, 1]);
+    assert_eq!([enter("a", 33), enter("b", 0)], [0, 0]);
+}
