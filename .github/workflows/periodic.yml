@@ -1,0 +1,24 @@
+name: Periodic checks
+
+on:
+  schedule:
+    - cron: "43 2 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  periodic:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    strategy:
+      fail-fast: false
+      matrix:
+        # These are the steps that `.ci/periodic --list` prints.
+        step: [ignored-tests, models, mutations, paused-time]
+    steps:
+      - uses: actions/checkout@v4
+      - name: Install Rust
+        run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - run: .ci/periodic ${{ matrix.step }}
