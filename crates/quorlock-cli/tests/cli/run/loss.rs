@@ -132,7 +132,7 @@ fn seconds(file: &str) -> f64 {
 fn deleting_the_keys_kills_the_command_without_a_grace_period() {
     let nodes = Nodes::shared();
     let script = "trap 'echo TERM' TERM; echo ready; while :; do sleep 0.01; done";
-    let mut run = Started::new(nodes.script("--ttl 1s deleted", script).stderr(Stdio::null()));
+    let mut run = Started::new(nodes.script("--ttl 6s deleted", script).stderr(Stdio::null()));
     assert_eq!(run.line(), "ready");
     // Delete repeatedly, because the key is repaired on a node that loses it before the others.
     let status = until("the loss is detected", || {
@@ -185,7 +185,7 @@ fn killing_the_supervisor_terminates_all_processes() {
 #[test]
 fn the_command_is_killed_in_time_if_the_supervisor_is_stopped() {
     let nodes = Nodes::shared();
-    let mut ticker = Ticker::start(nodes, "--ttl 1s hangs");
+    let mut ticker = Ticker::start(nodes, "--ttl 3s hangs");
     ticker.run.process().child().signal(Signal::STOP);
     let mut next = next(nodes, "hangs");
     assert_eq!(ticker.run.wait().code(), Some(124));
@@ -198,10 +198,10 @@ fn the_lock_is_renewed_while_the_launcher_is_stopped() {
     let directory = tempfile::tempdir().unwrap();
     // The command must not exit by itself, because a busy host may be late to check the lock.
     let script = "echo ready; until [ -e checked ]; do sleep 0.05; done";
-    let mut run = Started::new(nodes.script("--ttl 2s stopped", script).current_dir(&directory));
+    let mut run = Started::new(nodes.script("--ttl 3s stopped", script).current_dir(&directory));
     assert_eq!(run.line(), "ready");
     run.process().signal(Signal::STOP);
-    std::thread::sleep(Duration::from_secs(5));
+    std::thread::sleep(Duration::from_secs(7));
     assert_eq!(nodes.script("-n stopped", "true").status().unwrap().code(), Some(75));
     std::fs::write(directory.path().join("checked"), "").unwrap();
     run.process().signal(Signal::CONT);
@@ -213,14 +213,14 @@ fn a_run_paused_past_its_deadline_is_terminated_when_it_resumes() {
     let nodes = Nodes::shared();
     let mut run = Started::new(
         nodes
-            .script("--ttl 500ms thawed", "echo ready; while :; do sleep 0.01; done")
+            .script("--ttl 3s thawed", "echo ready; while :; do sleep 0.01; done")
             .stderr(Stdio::null()),
     );
     assert_eq!(run.line(), "ready");
     let launcher = run.process();
     let all = [launcher, launcher.child(), launcher.child().child()];
     all.iter().for_each(|process| process.signal(Signal::STOP));
-    std::thread::sleep(Duration::from_millis(700));
+    std::thread::sleep(Duration::from_millis(3_200));
     // Resume the command first. It can run until the other processes notice the expiry.
     all.into_iter().rev().for_each(|process| process.signal(Signal::CONT));
     assert_eq!(run.wait().code(), Some(124));

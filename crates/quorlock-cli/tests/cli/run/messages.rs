@@ -11,7 +11,7 @@ use crate::support::{Nodes, Process, Started, text, until};
 /// without the advice at its end.
 fn loss_message(nodes: &Nodes, name: &str, cause_loss: impl FnOnce(&mut Started)) -> String {
     let script =
-        format!("exec \"$QUORLOCK\" run --ttl 1s {name} -- sh -c 'echo ready; sleep 60' 2>&1");
+        format!("exec \"$QUORLOCK\" run --ttl 3s {name} -- sh -c 'echo ready; sleep 60' 2>&1");
     let mut run = Started::new(&mut nodes.shell(&script));
     assert_eq!(run.line(), "ready");
     cause_loss(&mut run);
@@ -49,7 +49,7 @@ fn the_loss_message_explains_a_local_cause() {
     let paused = loss_message(nodes, "paused", |run| {
         let all = [run.process(), run.process().child(), run.process().child().child()];
         all.iter().for_each(|process: &Process| process.signal(Signal::STOP));
-        std::thread::sleep(Duration::from_secs(2));
+        std::thread::sleep(Duration::from_secs(4));
         // Resume the launcher last, because it kills the others.
         all.iter().rev().for_each(|process| process.signal(Signal::CONT));
     });

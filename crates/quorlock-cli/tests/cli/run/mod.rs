@@ -1,4 +1,7 @@
 //! End-to-end tests of `quorlock run`, with one module for each area of its documented behavior.
+//!
+//! A test that needs a running command uses a TTL of at least three seconds. With one second, a
+//! request times out after 50 ms, and other tests can keep the nodes busy for that long.
 
 mod at_most;
 mod cron;

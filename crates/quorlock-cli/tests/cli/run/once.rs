@@ -83,7 +83,7 @@ fn an_interrupted_job_fails_even_if_it_exits_with_status_0() {
 fn a_lost_lock_leaves_no_record() {
     let nodes = Nodes::start();
     let script = "trap 'exit 0' TERM; echo begun; while :; do sleep 0.01; done";
-    let mut lost = nodes.script("--ttl 1s --once 1 a", script);
+    let mut lost = nodes.script("--ttl 3s --once 1 a", script);
     let mut lost = Started::new(lost.stderr(Stdio::null()));
     assert_eq!(lost.line(), "begun");
     nodes.freeze_only(&[0, 2, 4]);

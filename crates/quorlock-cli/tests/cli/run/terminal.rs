@@ -32,7 +32,7 @@ fn assert_same_output(programs: &[&str], steps: &[Step]) {
     let lines: String = (0..200).map(|number| format!("line {number}\n")).collect();
     std::fs::write(directory.path().join("lines"), lines).unwrap();
     let name = directory.path().file_name().unwrap().to_str().unwrap();
-    let run = format!("{} run --ttl 1s {name} --", env!("CARGO_BIN_EXE_quorlock"));
+    let run = format!("{} run --ttl 3s {name} --", env!("CARGO_BIN_EXE_quorlock"));
     assert_eq!(shown("", directory.path(), steps), shown(&run, directory.path(), steps));
 }
 
@@ -104,7 +104,7 @@ fn ctrl_z_stops_the_command_and_fg_continues_it_after_more_than_a_ttl() {
         &[
             ("$RUN sh -c 'echo go; read word; echo got $word'\n", "\ngo"),
             (CTRL_Z, PROMPT),
-            ("jobs; sleep 1.5\n", PROMPT),
+            ("jobs; sleep 3.5\n", PROMPT),
             ("fg\n", "$word'\n"),
             ("something\n", PROMPT),
         ],
