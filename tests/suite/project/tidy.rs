@@ -127,10 +127,21 @@ fn public_enums_and_their_struct_variants_are_non_exhaustive() {
 
 /// `Cargo.toml` turns debug assertions off for these crates, so one would never run.
 #[test]
-fn the_test_kit_and_the_tests_have_no_debug_assertions() {
-    let sources = under(&["crates/quorlock-testkit", "tests"]);
+fn the_model_the_test_kit_and_the_tests_have_no_debug_assertions() {
+    let sources = under(&["crates/quorlock-model", "crates/quorlock-testkit", "tests"]);
     let others = sources.iter().filter(|source| !source.path.ends_with("project/tidy.rs"));
     assert_none(others.flat_map(|source| source.occurrences(&["debug_assert"])));
+}
+
+/// The manifests set `test = false` for these targets, so a unit test would never run.
+#[test]
+fn targets_that_are_not_tested_have_no_unit_tests() {
+    let mut sources = under(&["crates/quorlock-testkit/src/bin"]);
+    sources.retain(|source| !source.path.contains("/bin/chaos/"));
+    sources.extend(under(&["crates/quorlock-model/src", "tests/client", "tests/footprint"]));
+    assert_none(
+        sources.iter().flat_map(|source| source.occurrences(&["#[test]", "#[tokio::test"])),
+    );
 }
 
 #[test]

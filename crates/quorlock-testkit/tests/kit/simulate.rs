@@ -1,11 +1,11 @@
-//! End-to-end tests for the `simulate` binary, and a run of 100 seeds through the library API.
+//! End-to-end tests for the `simulate` binary, and a short run through the library API.
 
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use quorlock_testkit::history::History;
-use quorlock_testkit::simulation::{self, Assumptions, Plan};
+use quorlock_testkit::simulation::{self, Assumptions, Exemption, Plan};
 
 fn simulate(arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_simulate"));
@@ -39,6 +39,19 @@ fn the_report_does_not_depend_on_the_number_of_jobs() {
         report(&one).into_iter().find_map(|line| line.strip_prefix("digest: ").map(str::len));
     assert_eq!(digest, Some(40), "{}", stdout(&one));
     assert!(stdout(&one).contains("\ntime: "), "{}", stdout(&one));
+}
+
+#[test]
+fn the_report_counts_every_exemption() {
+    let output = stdout(&simulate("--seeds 3663..3664 --beyond-assumptions"));
+    let count = |exemption: &Exemption| -> u64 {
+        let count = output.lines().find_map(|line| line.strip_prefix(exemption.name()));
+        count.unwrap_or_else(|| panic!("{exemption:?}: {output}")).trim().parse().unwrap()
+    };
+    let outcome = simulation::run(&Plan::draw(3663, Assumptions::Broken));
+    let expected: Vec<u64> = outcome.census.exemptions().map(|(_, count)| count).collect();
+    assert_eq!(Exemption::ALL.iter().map(count).collect::<Vec<_>>(), expected);
+    assert!(expected.iter().any(|count| *count > 0), "this seed should use an exemption");
 }
 
 #[test]
@@ -117,16 +130,16 @@ fn a_stuck_simulation_is_reported_with_its_seed() {
     assert!(stderr(&output).contains("simulate -- --seed "));
 }
 
-/// A quick check that is cheap enough for mutation testing. On failure, it prints the plan of each
-/// failing seed.
+/// A quick check, because this build is not optimized. `.ci/run` continues to seed 500. On failure,
+/// the test prints the plan of each failing seed.
 #[test]
-fn a_hundred_seeds_violate_no_guarantee() {
+fn the_first_seeds_violate_no_guarantee() {
     let next = AtomicU64::new(0);
     let run = || {
         let mut failed = Vec::new();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= 100 {
+            if seed >= 25 {
                 return failed;
             }
             let plan = Plan::draw(seed, Assumptions::Kept);
