@@ -13,7 +13,6 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -358,7 +357,7 @@ async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_pause
             return assert_no_residue(&redlock, &cluster).await;
         }
     }
-    panic!("the host is too busy: the control timers were on time in only {counted} trials");
+    panic!("the host is too busy: the control timer was on time in only {counted} trials");
 }
 
 /// The outcome for one guard.
@@ -368,12 +367,12 @@ struct Trial {
     deadline: time::Instant,
     reason: LostReason,
     reported_at: time::Instant,
-    /// When the later of the two control timers fired. Both were set for the notice time.
+    /// When the control timer fired, which was set for just after the notice time.
     control_at: time::Instant,
 }
 
 impl Trial {
-    /// Returns `true` if the control timers fired before the deadline, which shows that the host
+    /// Returns `true` if the control timer fired before the deadline, which shows that the host
     /// was able to report the loss in time.
     fn counts(&self) -> bool {
         self.control_at < self.deadline
@@ -412,28 +411,28 @@ async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> V
     trials.into_iter().map(|watch| watch.expect("the watcher task should not panic")).collect()
 }
 
-/// Waits for the loss, and uses two control timers to check whether the host was running on time.
+/// Waits for the loss, and uses a control timer to check whether the host was running on time.
 async fn watch(guard: Guard) -> Trial {
-    let guard = Arc::new(guard);
-    let before = tokio::spawn(control(Arc::clone(&guard)));
     let lost = guard.lost();
     let reported = tokio::spawn(async move { (lost.await, time::Instant::now()) });
-    // The three tasks are woken together. With a control timer on each side, a stall between the
-    // first and the last also counts as the host being late.
-    let after = tokio::spawn(control(Arc::clone(&guard)));
-    let [before, after] = [before.await, after.await]
-        .map(|control| control.expect("the control task should not panic"));
+    let (deadline, control_at) = control(&guard).await;
     let (reason, reported_at) = reported.await.expect("the waiting task should not panic");
     assert!(!guard.is_valid());
-    Trial { deadline: after.0, reason, reported_at, control_at: before.1.max(after.1) }
+    Trial { deadline, reason, reported_at, control_at }
 }
 
-/// Runs a timer for the moment when the loss must be reported. Returns the final deadline and the
-/// time at which the timer fired.
-async fn control(guard: Arc<Guard>) -> (time::Instant, time::Instant) {
+/// Runs a timer for just after the moment when the loss must be reported. Returns the final deadline
+/// and the time at which the timer fired.
+///
+/// A timely report passes through several tasks. The control must come after all of them, so that a
+/// stall of the host cannot delay the report without delaying the control too.
+async fn control(guard: &Guard) -> (time::Instant, time::Instant) {
     let mut deadline = guard.valid_until().expect("a new lock should be valid");
     loop {
-        sleep_until((deadline - margin(TTL)).into()).await;
+        sleep_until((deadline - margin(TTL) + 2 * MS).into()).await;
+        for _ in 0..4 {
+            tokio::task::yield_now().await;
+        }
         let now = time::Instant::now();
         match guard.valid_until() {
             Some(later) if later > deadline => deadline = later,
