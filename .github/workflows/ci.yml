@@ -33,7 +33,9 @@ jobs:
           init-shell: none
       - name: Put micromamba on PATH
         run: echo "$RUNNER_TEMP/bin" >>"$GITHUB_PATH"
-      - run: .ci/run
+      # Some tests create namespaces, and skipping them would fail the run.
+      - name: Run .ci/run as root
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 
   macos:
     runs-on: macos-latest
