@@ -3,8 +3,8 @@
 # A script sources this file, defines the functions `prepare` and `all_steps`, and calls
 # `run_steps "$@"`. `all_steps` consists of calls to `step`, `start` and `finish`.
 #
-# The records and logs are in target/checks/SCRIPT/COMMIT. A record describes a commit, so records
-# are neither read nor written while the checkout has uncommitted changes.
+# The records and logs are in target/checks/SCRIPT/COMMIT. A record describes a commit, so the
+# records of a checkout with uncommitted changes last only for one run.
 
 export CARGO_INCREMENTAL=0
 target=${CARGO_TARGET_DIR:-$PWD/target}
@@ -36,20 +36,31 @@ selects_only() {
 #
 # Runs a command or a function, unless it has already passed. SETUP is passed to `.ci/no-skips`.
 step() {
-  local name=$1 setup=$2 title=$3 began=$SECONDS log=$records/$1.log status
-  shift 3
   if [ $is_listing = yes ]; then
-    echo "$name $title"
+    echo "$1 $3"
+  elif ! is_selected "$1"; then
     return
+  elif [ -e "$records/$1.passed" ]; then
+    echo "== $1: has already passed on this commit; --again repeats it"
+  elif [ $BASHPID = $$ ]; then
+    # Use a job, so that the step's processes are terminated if this script is.
+    start foreground run_and_record "$@"
+    finish foreground
+  else
+    run_and_record "$@"
   fi
-  if ! is_selected "$name" || [ -e "$records/$name.passed" ]; then return; fi
+}
 
+run_and_record() {
+  local name=$1 setup=$2 began=$SECONDS log=$records/$1.log status
+  shift 3
   echo "== $name: started (${SECONDS}s)"
   # Do not use `||`, which would turn off `set -e` inside the command if it is a function.
   set +e
   (set -e && "$@") </dev/null >"$log" 2>&1
   status=$?
   set -e
+  [ $status = 0 ] || echo "the step exited with status $status" >>"$log"
   .ci/no-skips "$setup" cat "$log" >"$log.checked" 2>&1 || status=1
   mv "$log.checked" "$log"
   if [ "$(checked_out)" != "$commit" ]; then
@@ -125,15 +136,15 @@ run_steps() {
   for word in "${selected[@]}"; do
     grep -qxF -- "$word" <<<"$names" || { echo "no step is named \`$word\`; see --list" >&2 && exit 2; }
   done
+  if [ "$commit" = uncommitted ]; then
+    echo "The checkout has uncommitted changes or untracked files, so no earlier result applies."
+    records=$records-$$
+  fi
   if [ $only_list = yes ]; then
     summarize || true
     return
   fi
 
-  if [ "$commit" = uncommitted ]; then
-    echo "The checkout has uncommitted changes, so the next run will not resume this one."
-    rm -rf "$records"
-  fi
   mkdir -p "$records"
   for word in $names; do
     if [ $again = yes ] && is_selected "$word"; then rm -f "$records/$word.passed"; fi
