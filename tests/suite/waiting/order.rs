@@ -224,13 +224,19 @@ async fn a_writer_that_keeps_waiting_admits_readers_in_every_eleventh_period() {
 
 #[tokio::test(start_paused = true)]
 async fn g10_the_holder_of_any_slot_goes_to_the_back_when_it_asks_again() {
-    // Each handle checks the slots in its own order, so try several to cover both positions.
-    for slots in [["a", "b"], ["b", "a"]].repeat(6) {
+    for (slot, other_slot) in [("a", "b"), ("b", "a")] {
         let (nodes, net, _) = pipes(3);
-        let [holder, other, waiter] = [(); 3].map(|()| handle(&nodes, &net));
-        let guard = holder.any_of(["a", "b"]).await.unwrap();
-        let _other_slot = other.any_of(["a", "b"]).await.unwrap();
-        let waiting = tokio::spawn(waiter.any_of(slots).into_future());
+        // Each handle prefers a random slot, so look for one that prefers this one.
+        let (holder, guard) = loop {
+            let holder = handle(&nodes, &net);
+            let guard = holder.any_of(["a", "b"]).await.unwrap();
+            if *guard.resources() == slot.into() {
+                break (holder, guard);
+            }
+            guard.release().await.unwrap();
+        };
+        let _other = handle(&nodes, &net).lock(other_slot).await.unwrap();
+        let waiting = tokio::spawn(handle(&nodes, &net).any_of(["a", "b"]).into_future());
         sleep(HOLD).await;
 
         drop(guard);
