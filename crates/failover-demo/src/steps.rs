@@ -38,14 +38,14 @@ const REPAIRED_WITHIN: Duration = TTL.saturating_mul(3);
 /// Injects no fault. This is the baseline for the other steps.
 pub(crate) async fn healthy(demo: &Demo, slot: Slot) -> Result<String> {
     wait_out_slot(demo, slot).await;
-    check_progress(demo, slot.since)
+    check_progress(demo, slot.since).await
 }
 
 /// Freezes one node, so that it accepts commands but does not reply, and then resumes it.
 pub(crate) async fn freeze_one(demo: &Demo, slot: Slot) -> Result<String> {
     demo.nodes.freeze(0, slot.length).await?;
     wait_out_slot(demo, slot).await;
-    let seen = check_progress(demo, slot.since);
+    let seen = check_progress(demo, slot.since).await;
     demo.nodes.heal().await?;
     seen
 }
@@ -57,7 +57,7 @@ pub(crate) async fn kill_two(demo: &Demo, slot: Slot) -> Result<String> {
         demo.nodes.kill(index).await?;
     }
     wait_out_slot(demo, slot).await;
-    check_progress(demo, slot.since)
+    check_progress(demo, slot.since).await
 }
 
 /// Freezes enough nodes to lose the quorum. A holder must be notified in time, and a new
@@ -95,7 +95,7 @@ pub(crate) async fn heal(demo: &Demo, slot: Slot) -> Result<String> {
     if demo.clock.now() - since < TTL / 2 {
         return Ok(back);
     }
-    Ok(format!("{back}; {}", check_progress(demo, since)?))
+    Ok(format!("{back}; {}", check_progress(demo, since).await?))
 }
 
 /// Kills and restarts each node in turn while a client holds a lock. After each restart, the
@@ -120,7 +120,7 @@ pub(crate) async fn rolling_restart(demo: &Demo, slot: Slot) -> Result<String> {
     Ok(format!(
         "the lock survived the restart of all {count} nodes, and its key was restored on each \
          within {slowest} ms; {}",
-        check_progress(demo, slot.since)?
+        check_progress(demo, slot.since).await?
     ))
 }
 
@@ -159,7 +159,7 @@ pub(crate) async fn restart_two(demo: &Demo, slot: Slot) -> Result<String> {
     let rival = rival.check(restarted)?;
     Ok(format!(
         "the lock survived, and its key was restored on both nodes within {slowest} ms; {rival}; {}",
-        check_progress(demo, slot.since)?
+        check_progress(demo, slot.since).await?
     ))
 }
 
@@ -178,7 +178,10 @@ pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
     // The release reaches only a minority, and stays pending on the other nodes.
     held.release().await.ok();
     let available = demo.wait_until_acquired(AVAILABLE_WITHIN).await;
-    let progress = available.and_then(|_| check_progress(demo, slot.since));
+    let progress = match available {
+        Ok(_) => check_progress(demo, slot.since).await,
+        Err(error) => Err(error),
+    };
     majority.iter().for_each(|proxy| proxy.repair());
     let repaired = Instant::now();
     let held = holder.lock(LEDGER, RECONNECTED_WITHIN).await;
@@ -217,8 +220,14 @@ async fn wait_out_slot(demo: &Demo, slot: Slot) {
 }
 
 /// Checks that the workers have made progress since `since`, and describes that progress.
-fn check_progress(demo: &Demo, since: Duration) -> Result<String> {
-    let taken = demo.holds().iter().filter(|hold| hold.from >= since).count();
+///
+/// A step can be shorter than the lock may be idle, so this waits for the first acquisition.
+async fn check_progress(demo: &Demo, since: Duration) -> Result<String> {
+    let count = || demo.holds().iter().filter(|hold| hold.from >= since).count();
+    while count() == 0 && demo.clock.now() < since + AVAILABLE_WITHIN {
+        sleep(POLL_INTERVAL).await;
+    }
+    let taken = count();
     let longest = demo.unavailable_since(since);
     let text = format!("{taken} acquisitions, longest idle time {} ms", longest.as_millis());
     into_result(taken > 0 && longest <= AVAILABLE_WITHIN, text)
