@@ -221,12 +221,12 @@
 // 5. `acquire/round.rs`: `acquire` implements the published algorithm. It builds one `NodeRequest`.
 // 6. `quorum/mod.rs`: `Nodes::ask` passes that request to every node.
 // 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if necessary.
-// 8. `redis_node/exchange.rs`: `submit` forwards the request if the node may grant new locks.
-// 9. `redis_node/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing task.
-// 10. `redis_node/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX 10000`,
+// 8. `redis_node/core/exchange.rs`: `submit` forwards the request if the node may grant new locks.
+// 9. `redis_node/wire/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing task.
+// 10. `redis_node/wire/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX 10000`,
 //     as `redis_node/protocol/command.rs` has encoded it.
 //
-// The replies travel back as follows. `drive` in `redis_node/connection.rs` reads the bytes, and
+// The replies travel back as follows. `drive` in `redis_node/connect/task.rs` reads the bytes, and
 // `redis_node/protocol/reply.rs` decodes each `Reply`. Step 8 puts the reply into the `Inbox`
 // (`quorum/node.rs`), and step 5 counts it as a vote. If a quorum grants the lock in time, `hold/`
 // takes over the lease and the caller receives a guard. Otherwise, or if the future is dropped,

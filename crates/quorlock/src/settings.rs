@@ -145,16 +145,22 @@ impl Settings {
     /// # Errors
     ///
     /// Returns an error if a node name is invalid or appears twice.
-    pub(crate) fn assertion(
+    pub(crate) fn expected_membership(
         &self,
         names: impl IntoIterator<Item = String>,
     ) -> Result<Option<ExpectedMembership>, InvalidInput> {
         let nodes = Membership::new(names)?;
         let Self { max_ttl, durability, eviction, .. } = *self;
-        let marker = membership_key(&self.prefix);
-        let assertion =
-            ExpectedMembership { marker, nodes, max_ttl, durability, eviction, is_group: false };
-        Ok((self.quarantine == Quarantine::On).then_some(assertion))
+        let record_key = membership_key(&self.prefix);
+        let expected = ExpectedMembership {
+            record_key,
+            nodes,
+            max_ttl,
+            durability,
+            eviction,
+            is_group: false,
+        };
+        Ok((self.quarantine == Quarantine::On).then_some(expected))
     }
 
     /// Returns the number of nodes that must confirm a fencing token.
@@ -266,12 +272,15 @@ mod tests {
     fn membership_is_verified_only_with_quarantine() {
         let names = || ["a", "b"].map(str::to_owned);
         let on = Settings { prefix: "app/".to_owned(), ..Settings::default() };
-        let assertion = on.assertion(names()).unwrap().unwrap();
-        assert_eq!(assertion.marker, membership_key("app/"));
-        assert_eq!(assertion.max_ttl, DEFAULT_MAX_TTL);
+        let expected = on.expected_membership(names()).unwrap().unwrap();
+        assert_eq!(expected.record_key, membership_key("app/"));
+        assert_eq!(expected.max_ttl, DEFAULT_MAX_TTL);
         let off = Settings { quarantine: Quarantine::Off, ..Settings::default() };
-        assert!(off.assertion(names()).unwrap().is_none());
-        assert!(off.assertion(["a", "a"].map(str::to_owned)).is_err(), "names are still validated");
+        assert!(off.expected_membership(names()).unwrap().is_none());
+        assert!(
+            off.expected_membership(["a", "a"].map(str::to_owned)).is_err(),
+            "names are still validated"
+        );
     }
 
     #[test]

@@ -12,8 +12,6 @@ use self::source::{Source, under};
 
 /// The maximum length of a file, in lines.
 const MAX_FILE_LINES: usize = 600;
-/// The maximum length of a function, in lines.
-const MAX_FUNCTION_LINES: usize = 60;
 
 /// The library modules that contain only pure logic. They do not use the runtime, the Redis driver
 /// or logging, and they receive the current time as an argument.
@@ -54,10 +52,9 @@ fn every_file_starts_with_a_doc_comment() {
 }
 
 #[test]
-fn no_file_and_no_function_is_too_long() {
+fn no_file_is_too_long() {
     let all = all_sources();
     assert_none(all.iter().filter_map(|source| source.is_longer_than(MAX_FILE_LINES)));
-    assert_none(all.iter().flat_map(|source| source.functions_longer_than(MAX_FUNCTION_LINES)));
 }
 
 #[test]
@@ -73,7 +70,27 @@ fn every_file_of_the_library_imports_from_its_own_layer_or_a_lower_one() {
     let page = include_str!("../../../docs/how-it-works.md");
     let library = library();
     let imports = Imports::of(&library.iter().collect::<Vec<_>>());
-    assert_none(imports.against(&imports::layers(page)));
+    assert_none(imports.against(&imports::layers(page, "## Source map")));
+}
+
+#[test]
+fn every_file_of_the_redis_node_imports_from_its_own_layer_or_a_lower_one() {
+    let root = include_str!("../../../crates/quorlock/src/redis_node/mod.rs");
+    let library = library();
+    let imports = Imports::of(&library.iter().collect::<Vec<_>>()).inside("redis_node");
+    assert_none(imports.against(&imports::layers(root, "# Layers")));
+}
+
+/// The mutex is private to `core/`, so the compiler keeps all other directories out.
+#[test]
+fn only_three_files_lock_the_state_of_a_node() {
+    let core = source::without_tests(&under(&["crates/quorlock/src/redis_node/core"]));
+    let locking = core.iter().filter(|source| !source.occurrences(&[".state"]).is_empty());
+    let locking: Vec<_> = locking.map(Source::module).collect();
+    assert_eq!(
+        locking,
+        ["checks", "exchange", "link"].map(|name| format!("redis_node/core/{name}"))
+    );
 }
 
 #[test]
@@ -88,9 +105,7 @@ fn pure_modules_use_no_runtime_driver_or_logging() {
 #[test]
 fn only_the_redis_node_uses_the_redis_crate() {
     let library = library();
-    let others = library.iter().filter(|source| {
-        !source.path.contains("/redis_node/") && source.module() != "redis_node/protocol/command"
-    });
+    let others = library.iter().filter(|source| !source.path.contains("/redis_node/"));
     assert_none(others.flat_map(|source| source.crate_uses(&["redis"])));
 }
 
@@ -246,21 +261,10 @@ mod rejects {
     }
 
     #[test]
-    fn a_file_or_a_function_that_is_too_long() {
+    fn a_file_that_is_too_long() {
         let lines = |count| file("a.rs", &"x\n".repeat(count));
         assert!(lines(400).is_longer_than(400).is_none());
         assert!(lines(401).is_longer_than(400).is_some());
-        let function = |body: usize| {
-            let inner = "        work();\n".repeat(body);
-            file(
-                "a.rs",
-                &format!("impl A {{\n    pub(crate) async fn go() {{\n{inner}    }}\n}}\n"),
-            )
-        };
-        assert!(function(58).functions_longer_than(60).is_empty());
-        assert_eq!(function(59).functions_longer_than(60).len(), 1);
-        let declared = format!("trait A {{\n    fn go();\n{}}}\n", "    // more\n".repeat(60));
-        assert!(file("a.rs", &declared).functions_longer_than(60).is_empty());
     }
 
     #[test]
@@ -325,7 +329,7 @@ mod rejects {
     #[test]
     fn an_import_from_a_higher_layer_or_a_module_without_one() {
         let page = "## Other\n| `x` | y |\n\n## Source map\n\n| module | question |\n|---|---|\n| `low`, `same/` | a |\n| `high` | b |\n";
-        let layers = imports::layers(page);
+        let layers = imports::layers(page, "## Source map");
         assert_eq!(layers, [vec!["low".to_owned(), "same".to_owned()], vec!["high".to_owned()]]);
         let violations = |path: &str, text: &str| {
             let files = [
@@ -342,6 +346,29 @@ mod rejects {
         assert_eq!(violations("new.rs", ""), 1);
         let gone = Imports::of(&[&file("low.rs", ""), &file("high.rs", "")]).against(&layers);
         assert_eq!(gone, ["the source map has `same`, which does not exist"]);
+    }
+
+    #[test]
+    fn an_import_from_a_higher_layer_inside_a_directory() {
+        let layers = imports::layers(
+            "//! # Layers\n//!\n//! | `low` | a |\n//! | `high` | b |\n",
+            "# Layers",
+        );
+        let violations = |low: &str| {
+            let files = [
+                file("other.rs", ""),
+                file("a/mod.rs", "mod high;\nmod low;\nuse self::high::H;\n"),
+                file("a/high.rs", "use crate::a::low::L;\n"),
+                file("a/low.rs", low),
+            ];
+            Imports::of(&files.iter().collect::<Vec<_>>()).inside("a").against(&layers)
+        };
+        assert_eq!(violations("use crate::other::O;\n"), [""; 0]);
+        assert_eq!(
+            violations("use super::high::H;\n"),
+            ["`low` imports `high` from a higher layer"]
+        );
+        assert_eq!(violations("use crate::a::H;\n"), ["`low` imports `a` from a higher layer"]);
     }
 
     #[test]

@@ -68,19 +68,19 @@ impl Builder {
         });
         let client = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
         let names = names(&addresses, settings.node_names.as_deref())?;
-        let assertion = match &nodes {
+        let expected = match &nodes {
             Some(_) => None,
-            None => settings.assertion(names.iter().cloned())?,
+            None => settings.expected_membership(names.iter().cloned())?,
         };
         let servers = Arc::new(Servers::default());
         let coalescer = WriteCoalescer::default();
         let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
         let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
-            let checker = assertion.clone().map(|assertion| Checker {
-                assertion: ExpectedMembership { is_group: address.is_group(), ..assertion },
+            let checker = expected.clone().map(|expected| Checker {
+                expected: ExpectedMembership { is_group: address.is_group(), ..expected },
                 servers: Arc::clone(&servers),
                 index,
-                db: address.db(),
+                address: address.clone(),
             });
             let node = RedisNode::new(Parts {
                 name,

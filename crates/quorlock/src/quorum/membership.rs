@@ -78,7 +78,7 @@ impl fmt::Debug for Membership {
 #[derive(Clone, Debug)]
 pub(crate) struct ExpectedMembership {
     /// The key of the membership record.
-    pub(crate) marker: String,
+    pub(crate) record_key: String,
     pub(crate) nodes: Membership,
     /// The longest TTL of any lock. A quarantine of this length outlasts every lock that the node
     /// may have forgotten.
@@ -92,8 +92,8 @@ pub(crate) struct ExpectedMembership {
 impl ExpectedMembership {
     /// Returns the record's `max_ttl`, in milliseconds, if that is the only setting in which the
     /// record differs from this client's configuration.
-    pub(crate) fn other_max_ttl<'a>(&self, marker: &'a str) -> Option<&'a str> {
-        let fields: Vec<_> = marker.split(' ').collect();
+    pub(crate) fn other_max_ttl<'a>(&self, record: &'a str) -> Option<&'a str> {
+        let fields: Vec<_> = record.split(' ').collect();
         let ((false, &["1", _, _, max_ttl, nodes]) | (true, &["2", _, _, max_ttl, nodes, _])) =
             (self.is_group, &fields[..])
         else {
@@ -108,14 +108,14 @@ impl ExpectedMembership {
     /// The message lists only the nodes that differ. It first suggests configuring all clients
     /// alike, and then offers `instead` as an alternative. The default alternative is to delete the
     /// record.
-    pub(crate) fn mismatch(&self, marker: &str, instead: Option<&str>) -> String {
+    pub(crate) fn mismatch(&self, record: &str, instead: Option<&str>) -> String {
         // `join.lua` defines the format of the record.
-        let fields: Vec<_> = marker.split(' ').collect();
+        let fields: Vec<_> = record.split(' ').collect();
         let [version, _, _, max_ttl, nodes, ..] = fields[..] else {
-            let marker: String =
-                marker.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
+            let record: String =
+                record.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
             return format!(
-                "its membership record cannot be parsed and may be from a newer version of quorlock: {marker}"
+                "its membership record cannot be parsed and may be from a newer version of quorlock: {record}"
             );
         };
         let mut all = Vec::new();
@@ -137,7 +137,7 @@ impl ExpectedMembership {
             ));
         }
         let delete = || {
-            let key = self.marker.escape_debug();
+            let key = self.record_key.escape_debug();
             format!(
                 "stop all clients, wait for the longest `max_ttl`, and delete the key `{key}` on every node"
             )
@@ -223,15 +223,15 @@ mod tests {
 
     #[test]
     fn a_mismatch_reports_both_values_and_the_fix() {
-        let assertion = ExpectedMembership {
-            marker: membership_key(""),
+        let membership = ExpectedMembership {
+            record_key: membership_key(""),
             nodes: of(&["localhost:7001/0", "b:1/0"]),
             max_ttl: Duration::from_secs(60),
             durability: Durability::MayForget,
             eviction: Eviction::Warn,
             is_group: false,
         };
-        for (marker, expected) in [
+        for (record, expected) in [
             (
                 "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
                 "compared with the membership record, this client's node list has localhost:7001/0 \
@@ -257,16 +257,16 @@ mod tests {
             ),
         ] {
             let remedy = "; or stop all clients, wait for the longest `max_ttl`, and delete the key `quorlock:marker:` on every node";
-            let mismatch = assertion.mismatch(marker, None);
+            let mismatch = membership.mismatch(record, None);
             assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
-            assert_eq!(mismatch.ends_with(remedy), marker.starts_with("1 "), "{mismatch}");
+            assert_eq!(mismatch.ends_with(remedy), record.starts_with("1 "), "{mismatch}");
         }
     }
 
     #[test]
     fn a_record_of_the_other_version_is_a_mismatch_that_no_client_can_take_over() {
         let expected = |is_group| ExpectedMembership {
-            marker: membership_key(""),
+            record_key: membership_key(""),
             nodes: of(&["n"]),
             max_ttl: Duration::from_secs(60),
             durability: Durability::MayForget,

@@ -13,14 +13,14 @@ use uuid::Uuid;
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
+use crate::redis_node::address::group::Endpoint;
+use crate::redis_node::address::{Address, parse_addresses};
 use crate::redis_node::group::round::{Roster, Round};
 use crate::redis_node::group::{cluster, sentinel};
-use crate::redis_node::pipeline::decoder::Decoder;
-use crate::redis_node::protocol::address::group::Endpoint;
-use crate::redis_node::protocol::address::parse_addresses;
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply;
 use crate::redis_node::protocol::reply::Outcome;
+use crate::redis_node::wire::pipeline::decoder::Decoder;
 use crate::resources::{Keys, Resources};
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::settings::Settings;
@@ -131,7 +131,7 @@ fn read(
 /// Fails if a URL is invalid or two URLs refer to the same server.
 pub fn nodes(text: &str) -> Result<Vec<String>, InvalidInput> {
     let all = parse_addresses(&[text.to_owned()])?;
-    Ok(all.iter().map(super::Address::name).collect())
+    Ok(all.iter().map(Address::name).collect())
 }
 
 /// Interprets `bytes` as the replies of a sentinel and of a cluster member. For each interpretation

@@ -267,6 +267,11 @@ pub(crate) fn saturating_add(instant: Instant, span: Duration) -> Instant {
     instant.checked_add(span).or_else(|| instant.checked_add(CENTURY)).unwrap_or(instant)
 }
 
+/// Sleeps for `span` on `clock`, starting when the future is first polled.
+pub(crate) async fn sleep(clock: &dyn Clock, span: Duration) {
+    clock.sleep_until(saturating_add(clock.now(), span)).await;
+}
+
 #[cfg(test)]
 mod tests {
     use futures::channel::oneshot;

@@ -1,5 +1,4 @@
-//! Builds each crate's import graph, to find cycles and to check the library against the layers in
-//! `docs/how-it-works.md`.
+//! Builds each crate's import graph, to find cycles and to check it against a table of layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,8 +68,28 @@ impl Imports {
         find_cycle(self.without_submodules.clone()).or_else(|| find_cycle(without_parents))
     }
 
+    /// Returns the imports between the submodules of `parent`, with paths relative to it. An import
+    /// of `parent` itself is kept under its own name.
+    pub(super) fn inside(&self, parent: &str) -> Self {
+        let prefix = format!("{parent}/");
+        let mut inside = Self::default();
+        for (module, used) in &self.all {
+            let Some(module) = module.strip_prefix(&prefix) else { continue };
+            let imports = inside.all.entry(module.to_owned()).or_default();
+            for used in used {
+                if let Some(sibling) = used.strip_prefix(&prefix) {
+                    imports.insert(sibling.to_owned());
+                } else if used == parent {
+                    imports.insert(used.clone());
+                }
+            }
+        }
+        inside
+    }
+
     /// Reports imports from a higher layer, modules that are missing from `layers`, and entries in
-    /// `layers` that have no module. A submodule belongs to the layer of its top-level module.
+    /// `layers` that have no module. A submodule belongs to the layer of its top-level module, and a
+    /// module without a layer counts as higher than all others.
     pub(super) fn against(&self, layers: &[Vec<String>]) -> Vec<String> {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
         let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));
@@ -80,7 +99,7 @@ impl Imports {
                 violations.push(format!("`{module}` is missing from the source map"));
                 continue;
             };
-            let higher = used.iter().filter(|used| layer(&top(used)).is_some_and(|it| it > own));
+            let higher = used.iter().filter(|used| layer(&top(used)).is_none_or(|it| it > own));
             violations.extend(
                 higher.map(|used| format!("`{module}` imports `{used}` from a higher layer")),
             );
@@ -111,12 +130,13 @@ fn find_cycle(mut left: Graph) -> Option<Vec<String>> {
     }
 }
 
-/// Returns the layers in the source map, lowest first. Each row of the table is one layer, and its
-/// first column lists the modules.
-pub(super) fn layers(page: &str) -> Vec<Vec<String>> {
-    let map =
-        page.split("\n## ").find(|section| section.starts_with("Source map")).unwrap_or_default();
-    let rows = map.lines().filter_map(|line| line.strip_prefix("| `"));
+/// Returns the layers in the table that follows `heading`, lowest first. Each row of the table is
+/// one layer, and its first column lists the modules. The text is Markdown or a module comment.
+pub(super) fn layers(text: &str, heading: &str) -> Vec<Vec<String>> {
+    let lines = text.lines().map(|line| line.trim_start_matches("//! "));
+    let section = lines.skip_while(|line| *line != heading).skip(1);
+    let section = section.take_while(|line| !line.starts_with('#'));
+    let rows = section.filter_map(|line| line.strip_prefix("| `"));
     let cells = rows.filter_map(|row| row.split(" | ").next());
     let names = |cell: &str| {
         let names = cell.split('`').map(|name| name.trim_end_matches('/').to_owned());

@@ -94,22 +94,6 @@ impl Source {
         (lines > longest).then(|| self.at(lines, &format!("longer than {longest} lines")))
     }
 
-    /// Reports the functions that are too long. This relies on rustfmt, which indents the closing
-    /// brace of a function like its first line.
-    pub(super) fn functions_longer_than(&self, longest: usize) -> Vec<String> {
-        let lines: Vec<_> = self.text.lines().collect();
-        let starts = lines.iter().enumerate().filter(|(_, line)| is_function(line));
-        let long = starts.filter_map(|(start, line)| {
-            let rest = &lines[start..];
-            let signature_end = rest.iter().find(|line| line.ends_with(['{', ';', '}']))?;
-            let end = format!("{}}}", &line[..line.len() - line.trim_start().len()]);
-            let length = rest.iter().position(|line| *line == end)? + 1;
-            let what = format!("the function has {length} lines, but the limit is {longest}");
-            (signature_end.ends_with('{') && length > longest).then(|| self.at(start + 1, &what))
-        });
-        long.collect()
-    }
-
     /// Reports each line of code that contains one of `words`.
     pub(super) fn occurrences(&self, words: &[&str]) -> Vec<String> {
         let found = self.code().flat_map(|(number, line)| {
@@ -201,14 +185,6 @@ impl Source {
 
 fn leading_name(code: &str) -> &str {
     code.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default()
-}
-
-fn is_function(line: &str) -> bool {
-    let words = line.trim_start().split(' ').take_while(|word| *word != "fn");
-    let known = |word: &str| {
-        matches!(word, "async" | "const" | "unsafe" | "extern") || word.starts_with("pub")
-    };
-    line.contains("fn ") && words.into_iter().all(known)
 }
 
 /// Returns the paths in `line` that start with `prefix`, with the prefix removed and `/` as the

@@ -1,12 +1,10 @@
-//! The question that a cluster member is asked, the parser for its answer, and the errors with
-//! which a cluster redirects commands.
+//! The question that a cluster member is asked, and the parser for its answer.
 
 use redis::{Cmd, FromRedisValue, Value};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::round::{Answer, Remarks, Roster, read_id};
 use crate::redis_node::group::term::{Primary, Term};
-use crate::redis_node::protocol::address::group::Endpoint;
 
 /// The number of hash slots in a cluster.
 const SLOTS: u16 = 16384;
@@ -80,29 +78,6 @@ fn includes(ranges: &[&str], slot: u16) -> Option<bool> {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         Some((first.parse::<u16>().ok()?..=last.parse().ok()?).contains(&slot) || found)
     })
-}
-
-/// The reason why a cluster member has not run a command. The client never follows a redirection,
-/// because only the witnesses decide where requests go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Redirection {
-    /// Another member owns the slot.
-    Moved,
-    /// The slot is being migrated, or the cluster is down.
-    Temporary,
-}
-
-impl Redirection {
-    pub(crate) fn of(failure: &Failure) -> Option<Self> {
-        if failure.kind() != NodeErrorKind::Misconfigured {
-            return None;
-        }
-        match failure.reason().split(' ').next()? {
-            "MOVED" => Some(Self::Moved),
-            "ASK" | "CLUSTERDOWN" => Some(Self::Temporary),
-            _ => None,
-        }
-    }
 }
 
 #[cfg(test)]

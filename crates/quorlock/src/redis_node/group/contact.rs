@@ -8,14 +8,16 @@ use redis::{RedisConnectionInfo, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
-use crate::redis_node::NodeCore;
+use crate::redis_node::address::group::{Endpoint, GroupKind};
 use crate::redis_node::group::round::Answer;
 use crate::redis_node::group::{Group, cluster, sentinel};
-use crate::redis_node::login::{Handshake, closed_without_reply, credentials, log_in, read, words};
-use crate::redis_node::pipeline::{Driver, NodeDriver, NodePipeline};
-use crate::redis_node::protocol::address::group::{Endpoint, GroupKind};
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure};
-use crate::redis_node::transport::{Abort, ReadLimited};
+use crate::redis_node::protocol::values::{read, words};
+use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
+use crate::redis_node::wire::login::{Handshake, closed_without_reply, log_in};
+use crate::redis_node::wire::pipeline::Driver;
+use crate::redis_node::wire::transport::{Abort, ReadLimited};
+use crate::runtime::clock::sleep;
 use crate::runtime::event_loop::WriteCoalescer;
 
 /// The maximum size of one answer. That of the largest supported group has about 40 kB.
@@ -36,7 +38,6 @@ pub(crate) struct Contact {
 /// Fails if the witness gives no valid answer within [`CONNECT_TIMEOUT`]. The connection is then
 /// closed.
 pub(crate) async fn ask(
-    node: &NodeCore,
     group: &Group,
     endpoint: &Endpoint,
     contact: Option<Contact>,
@@ -49,21 +50,21 @@ pub(crate) async fn ask(
         {
             return Ok((contact, answer));
         }
-        let mut contact = Contact::open(node, group, endpoint).await?;
-        let answer = contact.log_in_and_ask(node, group, endpoint).await?;
+        let mut contact = Contact::open(group, endpoint).await?;
+        let answer = contact.log_in_and_ask(group, endpoint).await?;
         Ok((contact, answer))
     };
     tokio::select! {
         biased;
         answered = answered => answered,
-        () = node.sleep(CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
+        () = sleep(&*group.clock, CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
     }
 }
 
 impl Contact {
-    async fn open(node: &NodeCore, group: &Group, endpoint: &Endpoint) -> Result<Self, Failure> {
+    async fn open(group: &Group, endpoint: &Endpoint) -> Result<Self, Failure> {
         // Questions change nothing, so it does not matter if one is delivered after the close.
-        let wire = node.connector.connect(group.address.server(endpoint), Abort::default()).await;
+        let wire = group.connector.connect(group.address.server(endpoint), Abort::default()).await;
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         let (pipeline, driver) =
             Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
@@ -73,12 +74,11 @@ impl Contact {
     /// Asks the first question on a new connection.
     async fn log_in_and_ask(
         &mut self,
-        node: &NodeCore,
         group: &Group,
         endpoint: &Endpoint,
     ) -> Result<Answer, Failure> {
         let GroupKind::Sentinel { name, login } = &group.address.kind else {
-            let result = self.ask(group, endpoint, Some(credentials(node).await?)).await;
+            let result = self.ask(group, endpoint, Some(group.credentials.get().await?)).await;
             return result.map_err(|failure| match failure.reason() {
                 reason if reason.contains("cluster support disabled") => {
                     failure.with_details(format!("{reason} (use `redis://` for a single server)"))
@@ -91,7 +91,7 @@ impl Contact {
         if result.as_ref().is_err_and(is_denied) {
             let login = match login {
                 Some(login) => login.clone(),
-                None => credentials(node).await?,
+                None => group.credentials.get().await?,
             };
             result = self.ask(group, endpoint, Some(login)).await;
         }

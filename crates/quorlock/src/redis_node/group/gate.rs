@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
-use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::group::term::{Primary, Ruling};
-use crate::redis_node::protocol::address::group::Endpoint;
-use crate::redis_node::transport::Wire;
+use crate::redis_node::protocol::redirection::Redirection;
+use crate::redis_node::wire::transport::Wire;
 use crate::runtime::lock;
 
 /// Ties one connection to one term.

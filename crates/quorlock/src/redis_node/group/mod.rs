@@ -36,6 +36,7 @@ pub(crate) mod route;
 pub(crate) mod sentinel;
 pub(crate) mod survey;
 pub(crate) mod term;
+pub(crate) mod wrong_url;
 
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
@@ -46,7 +47,9 @@ use tokio::sync::Notify;
 
 use self::term::{Confirmations, Primary, Term};
 use crate::error::Failure;
-use crate::redis_node::protocol::address::group::GroupAddress;
+use crate::redis_node::address::group::GroupAddress;
+use crate::redis_node::wire::credentials::Credentials;
+use crate::redis_node::wire::transport::Connector;
 use crate::runtime::clock::Clock;
 use crate::runtime::lock;
 
@@ -56,6 +59,8 @@ pub(crate) struct Group {
     address: Arc<GroupAddress>,
     /// The hash slot of the handle's keys, which matters only in a cluster.
     slot: u16,
+    connector: Arc<dyn Connector>,
+    credentials: Credentials,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     round_requested: Notify,
@@ -73,10 +78,23 @@ struct State {
 }
 
 impl Group {
-    /// Creates the group for a handle whose membership record is at the key `record`.
-    pub(crate) fn new(address: Arc<GroupAddress>, record: &str, clock: Arc<dyn Clock>) -> Self {
-        let slot = cluster::slot(record);
-        Self { address, slot, clock, state: Mutex::default(), round_requested: Notify::new() }
+    /// Creates the group for a handle whose membership record is at `record_key`.
+    pub(crate) fn new(
+        address: Arc<GroupAddress>,
+        record_key: &str,
+        connector: Arc<dyn Connector>,
+        credentials: Credentials,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self {
+            address,
+            slot: cluster::slot(record_key),
+            connector,
+            credentials,
+            clock,
+            state: Mutex::default(),
+            round_requested: Notify::new(),
+        }
     }
 
     /// Returns the primary that a round confirms which began at most `max_age` ago.
@@ -101,11 +119,11 @@ impl Group {
         if !state.waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
             state.waiting.push(cx.waker().clone());
         }
-        let decided = decide(&state.confirmations);
-        if decided.is_none() {
-            self.request_round(&mut state);
+        if let Some(decided) = decide(&state.confirmations) {
+            return Poll::Ready(decided);
         }
-        decided.map_or(Poll::Pending, Poll::Ready)
+        self.request_round(&mut state);
+        Poll::Pending
     }
 
     /// Requests a round if the reply to a request that is sent now might otherwise be held back.
@@ -141,6 +159,8 @@ impl Group {
 
     fn wake_waiting(&self) {
         let waiting = std::mem::take(&mut lock(&self.state).waiting);
-        waiting.into_iter().for_each(Waker::wake);
+        for waker in waiting {
+            waker.wake();
+        }
     }
 }

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
 use crate::redis_node::group::term::Primary;
-use crate::redis_node::protocol::address::group::{Endpoint, MAX_WITNESSES};
 
 /// The minimum number of witnesses. With two, the survivor of a crash is not a majority.
 const MIN_WITNESSES: usize = 3;
@@ -75,8 +75,15 @@ pub(crate) struct Round<'a> {
 
 impl<'a> Round<'a> {
     pub(crate) fn new(seeds: &'a [Endpoint], known: &'a Roster) -> Self {
-        let (listed, votes, heard) = Default::default();
-        Self { seeds, known, listed, quorum: 0, votes, strangers: Vec::new(), heard }
+        Self {
+            seeds,
+            known,
+            listed: Roster::new(),
+            quorum: 0,
+            votes: BTreeMap::new(),
+            strangers: Vec::new(),
+            heard: BTreeMap::new(),
+        }
     }
 
     /// Returns the addresses to ask, as far as they are known yet. `at_seeds` has the ID that last
@@ -100,13 +107,15 @@ impl<'a> Round<'a> {
     pub(crate) fn record(&mut self, endpoint: Endpoint, result: Result<Answer, Failure>) {
         let id = result.as_ref().map(|answer| answer.id.clone()).map_err(Failure::clone);
         self.heard.insert(endpoint.clone(), id);
-        self.strangers.extend(result.ok().map(|answer| (endpoint, answer)));
+        if let Ok(answer) = result {
+            self.strangers.push((endpoint, answer));
+        }
         while let Some(index) = self.strangers.iter().position(|(at, it)| self.counts(at, &it.id)) {
             let (_, answer) = self.strangers.swap_remove(index);
             for (id, endpoints) in answer.roster {
                 let listed = self.listed.entry(id).or_default();
-                listed
-                    .extend(endpoints.into_iter().take(MAX_ADDRESSES.saturating_sub(listed.len())));
+                let room = MAX_ADDRESSES.saturating_sub(listed.len());
+                listed.extend(endpoints.into_iter().take(room));
             }
             self.quorum = self.quorum.max(answer.quorum);
             self.votes.insert(answer.id, answer.primary);

@@ -13,39 +13,35 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 
 use crate::error::Failure;
-use crate::redis_node::NodeCore;
+use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::contact::{Contact, ask};
 use crate::redis_node::group::round::{Answer, Roster, Round};
 use crate::redis_node::group::term::Primary;
-use crate::redis_node::protocol::address::group::Endpoint;
+use crate::runtime::clock::sleep;
 
 /// How long a round waits for a majority. This is less than the timeout of a connection attempt, so
 /// that the attempt can report which witnesses did not answer.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Runs `connection_task`, and alongside it the rounds that its connections request.
-pub(crate) async fn with_rounds(
-    node: Arc<NodeCore>,
-    group: Arc<Group>,
-    connection_task: impl Future<Output = ()>,
-) {
+pub(crate) async fn with_rounds(group: Arc<Group>, connection_task: impl Future<Output = ()>) {
     tokio::select! {
         biased;
         () = connection_task => {}
-        never = run_rounds(&node, &group) => match never {},
+        never = run_rounds(&group) => match never {},
     }
 }
 
-async fn run_rounds(node: &NodeCore, group: &Group) -> Infallible {
-    let (mut witnesses, mut known) = (Witnesses::new(node, group), Roster::new());
+async fn run_rounds(group: &Group) -> Infallible {
+    let (mut witnesses, mut known) = (Witnesses::new(group), Roster::new());
     loop {
         tokio::select! {
             biased;
             // An answer that arrives after its round only frees its connection for the next one.
             Some(asked) = witnesses.questions.next() => drop(witnesses.finish(asked)),
             () = group.round_due() => {
-                let began = node.clock.now();
+                let began = group.clock.now();
                 let mut round = Round::new(&group.address.seeds, &known);
                 let outcome = witnesses.run(&mut round).await;
                 if let Some(roster) = round.into_roster() {
@@ -62,7 +58,6 @@ type Asked = (Endpoint, Result<(Contact, Answer), Failure>);
 
 /// The connections to a group's witnesses. Each carries at most one question at a time.
 struct Witnesses<'a> {
-    node: &'a NodeCore,
     group: &'a Group,
     idle: BTreeMap<Endpoint, Contact>,
     /// The addresses of the `questions`.
@@ -73,15 +68,20 @@ struct Witnesses<'a> {
 }
 
 impl<'a> Witnesses<'a> {
-    fn new(node: &'a NodeCore, group: &'a Group) -> Self {
-        let (idle, busy, questions, at_seeds) = Default::default();
-        Self { node, group, idle, busy, questions, at_seeds }
+    fn new(group: &'a Group) -> Self {
+        Self {
+            group,
+            idle: BTreeMap::new(),
+            busy: BTreeSet::new(),
+            questions: FuturesUnordered::new(),
+            at_seeds: BTreeMap::new(),
+        }
     }
 
     /// Asks the witnesses until a term is confirmed, all of them have replied, or time runs out.
     async fn run(&mut self, round: &mut Round<'_>) -> Result<Primary, Failure> {
-        let node = self.node;
-        let mut timeout = std::pin::pin!(node.sleep(ROUND_TIMEOUT));
+        let group = self.group;
+        let mut timeout = std::pin::pin!(sleep(&*group.clock, ROUND_TIMEOUT));
         // An answer to the question of an earlier round may be older than this round, so it must
         // not count. Its witness is asked again when it arrives.
         let mut asked = BTreeSet::new();
@@ -105,20 +105,23 @@ impl<'a> Witnesses<'a> {
             }
         };
         self.idle.retain(|endpoint, _| addresses.contains(endpoint));
-        let address = &self.group.address;
-        let silence = match address.has_tls() && self.at_seeds.is_empty() {
-            true => "no reply, possibly because it does not use TLS",
-            false => "no reply",
+        if let Some(primary) = round.confirmed() {
+            return Ok(primary.clone());
+        }
+        let silence = if group.address.has_tls() && self.at_seeds.is_empty() {
+            "no reply, possibly because it does not use TLS"
+        } else {
+            "no reply"
         };
-        let failure = || round.failure(&addresses, address.kind.witnesses(), silence);
-        round.confirmed().cloned().ok_or_else(failure)
+        Err(round.failure(&addresses, group.address.kind.witnesses(), silence))
     }
 
     fn ask(&mut self, endpoint: Endpoint) {
-        let (node, group, contact) = (self.node, self.group, self.idle.remove(&endpoint));
+        let group = self.group;
+        let contact = self.idle.remove(&endpoint);
         self.busy.insert(endpoint.clone());
         self.questions.push(Box::pin(async move {
-            let result = ask(node, group, &endpoint, contact).await;
+            let result = ask(group, &endpoint, contact).await;
             (endpoint, result)
         }));
     }
@@ -127,13 +130,14 @@ impl<'a> Witnesses<'a> {
     fn finish(&mut self, (endpoint, result): Asked) -> (Endpoint, Result<Answer, Failure>) {
         self.busy.remove(&endpoint);
         self.at_seeds.remove(&endpoint);
-        let result = result.map(|(contact, answer)| {
-            self.idle.insert(endpoint.clone(), contact);
-            if self.group.address.seeds.contains(&endpoint) {
-                self.at_seeds.insert(endpoint.clone(), answer.id.clone());
-            }
-            answer
-        });
-        (endpoint, result)
+        let (contact, answer) = match result {
+            Ok(answered) => answered,
+            Err(failure) => return (endpoint, Err(failure)),
+        };
+        self.idle.insert(endpoint.clone(), contact);
+        if self.group.address.seeds.contains(&endpoint) {
+            self.at_seeds.insert(endpoint.clone(), answer.id.clone());
+        }
+        (endpoint, Ok(answer))
     }
 }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::redis_node::NodeCore;
+use crate::redis_node::address::Server;
+use crate::redis_node::address::group::GroupKind;
+use crate::redis_node::group::Group;
 use crate::redis_node::group::gate::Gate;
-use crate::redis_node::login::{read, run_id, words};
-use crate::redis_node::pipeline::NodePipeline;
-use crate::redis_node::protocol::address::Server;
-use crate::redis_node::protocol::address::group::GroupKind;
 use crate::redis_node::protocol::reply::failure;
-use crate::redis_node::transport::{Abort, Wire};
+use crate::redis_node::protocol::values::{read, run_id, words};
+use crate::redis_node::wire::in_flight::NodePipeline;
+use crate::redis_node::wire::transport::{Abort, Connector, Wire};
 
 /// How long connection attempts share the outcome of a round. Attempts are frequent while a primary
 /// is down, which is just when its witnesses have other work to do.
@@ -25,15 +25,17 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Finds the node's server. For a group, this asks the witnesses.
+    /// Returns the route to an independent server.
+    pub(crate) fn direct(server: Server) -> Self {
+        Self { server, gate: None }
+    }
+
+    /// Asks a group's witnesses for its primary.
     ///
     /// # Errors
     ///
     /// Fails if the witnesses do not confirm a primary.
-    pub(crate) async fn resolve(node: &NodeCore) -> Result<Self, Failure> {
-        let Some(group) = &node.group else {
-            return Ok(Self { server: node.address.server.clone(), gate: None });
-        };
+    pub(crate) async fn to_primary(group: &Arc<Group>) -> Result<Self, Failure> {
         let primary = group.confirm(ROUND_REUSE).await?;
         let server = group.address.server(&primary.endpoint);
         Ok(Self { server, gate: Some(Arc::new(Gate::new(Arc::clone(group), primary))) })
@@ -42,10 +44,10 @@ impl Route {
     /// Opens a stream to the server.
     pub(crate) async fn open(
         &self,
-        node: &NodeCore,
+        connector: &dyn Connector,
         abort: Abort,
     ) -> Result<Box<dyn Wire>, Failure> {
-        let wire = node.connector.connect(self.server.clone(), abort).await;
+        let wire = connector.connect(self.server.clone(), abort).await;
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         Ok(match &self.gate {
             Some(gate) => gate.guard(wire),
@@ -60,8 +62,8 @@ impl Route {
         let is_cluster = matches!(gate.group.address.kind, GroupKind::Cluster);
         let command = if is_cluster { ["CLUSTER", "MYID"] } else { ["INFO", "server"] };
         let reply = pipeline.ask(words(&command)).await;
-        let id =
-            read::<String>(&reply).and_then(|it| if is_cluster { Some(it) } else { run_id(&it) });
+        let text: Option<String> = read(&reply);
+        let id = if is_cluster { text } else { text.as_deref().and_then(run_id) };
         reply.map_err(failure)?;
         if id.as_ref() == Some(&gate.primary.term.id) {
             return Ok(());

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use redis::{Cmd, FromRedisValue, Value};
 
+use crate::redis_node::address::group::{Endpoint, is_plain_group_name};
 use crate::redis_node::group::round::{Answer, Remarks, Roster, abridged, read_id};
 use crate::redis_node::group::term::{Primary, Term};
-use crate::redis_node::login::words;
-use crate::redis_node::protocol::address::group::{Endpoint, is_plain_group_name};
+use crate::redis_node::protocol::values::words;
 
 /// The fields with which a sentinel describes a server or another sentinel.
 type Fields = BTreeMap<String, String>;

@@ -8,12 +8,10 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::error::Failure;
-use crate::redis_node::NodeCore;
+use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::contact::ask;
 use crate::redis_node::group::round::{Answer, Roster, Round};
-use crate::redis_node::group::term::Primary;
-use crate::redis_node::protocol::address::group::Endpoint;
 
 /// What the witnesses of a group say.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +60,7 @@ pub struct WitnessView {
     pub latency: Duration,
 }
 
-pub(crate) async fn survey(node: &NodeCore, group: &Group) -> GroupSurvey {
+pub(crate) async fn survey(group: &Group) -> GroupSurvey {
     let (seeds, known) = (&group.address.seeds, Roster::new());
     let (mut round, mut results) = (Round::new(seeds, &known), Vec::new());
     loop {
@@ -71,47 +69,47 @@ pub(crate) async fn survey(node: &NodeCore, group: &Group) -> GroupSurvey {
         if unheard.is_empty() {
             break;
         }
-        let timed = join_all(unheard.iter().map(|endpoint| ask_twice(node, group, endpoint))).await;
+        let timed = join_all(unheard.iter().map(|endpoint| ask_twice(group, endpoint))).await;
         for (endpoint, result) in unheard.into_iter().zip(timed) {
             round.record(endpoint.clone(), result.clone().map(|(answer, _)| answer));
             results.push((endpoint, result));
         }
     }
-    let witness = |(endpoint, result): (Endpoint, Result<_, Failure>)| WitnessSurvey {
-        address: endpoint.to_string(),
-        is_seed: seeds.contains(&endpoint),
-        listed_as: round
-            .listed()
-            .iter()
-            .find(|(_, at)| at.contains(&endpoint))
-            .map(|it| it.0.clone()),
-        answer: result.map(view),
-    };
+    let mut witnesses = Vec::new();
+    for (endpoint, result) in results {
+        let listed = round.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
+        witnesses.push(WitnessSurvey {
+            address: endpoint.to_string(),
+            is_seed: seeds.contains(&endpoint),
+            listed_as: listed.map(|(id, _)| id.clone()),
+            answer: result.map(|(answer, latency)| view(answer, latency)),
+        });
+    }
     GroupSurvey {
         count: round.listed().len(),
         needed: round.needed(),
         primary: round.confirmed().map(|primary| primary.endpoint.to_string()),
-        witnesses: results.into_iter().map(witness).collect(),
+        witnesses,
     }
 }
 
 /// Returns a witness's second answer and how long it took, which excludes connecting.
-async fn ask_twice(
-    node: &NodeCore,
-    group: &Group,
-    endpoint: &Endpoint,
-) -> Result<(Answer, Duration), Failure> {
-    let (contact, _) = ask(node, group, endpoint, None).await?;
-    let asked = node.clock.now();
-    let (_, answer) = ask(node, group, endpoint, Some(contact)).await?;
-    Ok((answer, node.clock.now().saturating_duration_since(asked)))
+async fn ask_twice(group: &Group, endpoint: &Endpoint) -> Result<(Answer, Duration), Failure> {
+    let (contact, _) = ask(group, endpoint, None).await?;
+    let asked = group.clock.now();
+    let (_, answer) = ask(group, endpoint, Some(contact)).await?;
+    Ok((answer, group.clock.now().saturating_duration_since(asked)))
 }
 
-fn view((answer, latency): (Answer, Duration)) -> WitnessView {
-    let Answer { id, roster, quorum, primary, remarks } = answer;
-    let describe = |Primary { term, endpoint }| ((term.id, term.epoch), endpoint.to_string());
-    let (term, primary) = primary.map(describe).unzip();
-    let (detection, is_migrating) = (remarks.detection, remarks.is_migrating);
-    let knows = roster.into_keys().collect();
-    WitnessView { id, knows, term, primary, quorum, detection, is_migrating, latency }
+fn view(answer: Answer, latency: Duration) -> WitnessView {
+    WitnessView {
+        id: answer.id,
+        knows: answer.roster.into_keys().collect(),
+        primary: answer.primary.as_ref().map(|primary| primary.endpoint.to_string()),
+        term: answer.primary.map(|primary| (primary.term.id, primary.term.epoch)),
+        quorum: answer.quorum,
+        detection: answer.remarks.detection,
+        is_migrating: answer.remarks.is_migrating,
+        latency,
+    }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::Failure;
 use crate::quorum::message::Verb;
-use crate::redis_node::protocol::address::group::Endpoint;
+use crate::redis_node::address::group::Endpoint;
 use crate::runtime::clock::saturating_add;
 
 /// How long after its start a round covers replies. All versions of quorlock must agree on this,
@@ -66,7 +66,10 @@ impl Confirmations {
     ) {
         self.latest = Some(began);
         match outcome {
-            Ok(primary) => (self.confirmed, self.failed) = (Some((began, primary)), None),
+            Ok(primary) => {
+                self.confirmed = Some((began, primary));
+                self.failed = None;
+            }
             Err(failure) => self.failed = Some((ended, failure)),
         }
     }

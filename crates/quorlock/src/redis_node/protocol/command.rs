@@ -156,14 +156,14 @@ pub(crate) enum Claim {
 /// read itself. For a group, `term` is the primary's epoch and the pause in milliseconds.
 pub(crate) fn join(
     form: Form,
-    assertion: &ExpectedMembership,
+    expected: &ExpectedMembership,
     claim: Option<&Claim>,
     info: Option<&str>,
     term: Option<[u64; 2]>,
 ) -> Cmd {
     let mut eval = Cmd::new();
     begin_script_call(&mut eval, &loaded::JOIN, form);
-    let durable = match assertion.durability {
+    let durable = match expected.durability {
         Durability::MayForget => "",
         Durability::AllOrNothing => "durable",
     };
@@ -174,7 +174,7 @@ pub(crate) fn join(
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
-    with_record(&mut eval, assertion).arg(mode).arg(record).arg(info).arg(term.as_ref());
+    with_record(&mut eval, expected).arg(mode).arg(record).arg(info).arg(term.as_ref());
     eval
 }
 
@@ -189,18 +189,18 @@ pub(crate) fn watch(form: Form, keys: &[Name], last: &str, queue: Option<QueueId
 
 /// Builds a call to `bootstrap.lua`, which lets a new node grant locks immediately. `db` is the
 /// node's database number.
-pub(crate) fn bootstrap(mode: Mode, assertion: &ExpectedMembership, db: i64) -> Cmd {
+pub(crate) fn bootstrap(mode: Mode, expected: &ExpectedMembership, db: i64) -> Cmd {
     let mut eval = Cmd::new();
     eval.arg("EVAL").arg(scripts::BOOTSTRAP);
-    with_record(&mut eval, assertion).arg(db).arg(if mode == Mode::DryRun { "look" } else { "" });
+    with_record(&mut eval, expected).arg(db).arg(if mode == Mode::DryRun { "look" } else { "" });
     eval
 }
 
 /// Writes the leading arguments that `join.lua` and `bootstrap.lua` share: the key of the
 /// membership record, the node names and `max_ttl`.
-fn with_record<'a>(eval: &'a mut Cmd, assertion: &ExpectedMembership) -> &'a mut Cmd {
-    let max_ttl = millis(assertion.max_ttl);
-    eval.arg(1).arg(&assertion.marker).arg(assertion.nodes.to_string()).arg(max_ttl)
+fn with_record<'a>(eval: &'a mut Cmd, expected: &ExpectedMembership) -> &'a mut Cmd {
+    let max_ttl = millis(expected.max_ttl);
+    eval.arg(1).arg(&expected.record_key).arg(expected.nodes.to_string()).arg(max_ttl)
 }
 
 /// Writes the start of a script call: `EVAL` and the source for [`Form::Eval`], otherwise `EVALSHA`

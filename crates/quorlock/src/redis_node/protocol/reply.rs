@@ -7,8 +7,9 @@ use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
-use crate::redis_node::group::cluster::Redirection;
 use crate::redis_node::protocol::command::{ExpectedRecord, Form, REPLIES_WITH_INFO, uses_script};
+use crate::redis_node::protocol::redirection::Redirection;
+use crate::redis_node::protocol::values::info_field;
 
 /// The result of interpreting a server's response.
 pub(crate) enum Outcome {
@@ -266,10 +267,9 @@ pub(crate) fn verify_with_info(
 pub(crate) fn matches_process(record: &str, infos: &[Value]) -> bool {
     let texts = infos.iter().map(|info| String::from_redis_value_ref(info).unwrap_or_default());
     let info = texts.collect::<Vec<_>>().join("\n");
-    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    let data = field("master_replid:").unwrap_or_default();
-    field("run_id:")
-        .is_some_and(|run| !run.is_empty() && record.contains(&format!(" {run}:{data} ")))
+    let Some(run) = info_field(&info, "run_id") else { return false };
+    let data = info_field(&info, "master_replid").unwrap_or_default();
+    !run.is_empty() && record.contains(&format!(" {run}:{data} "))
 }
 
 /// Error codes that mean that the command had no effect and may succeed if it is retried.

@@ -1,0 +1,262 @@
+//! Parses the URL of a group, which is a cluster or a primary that Sentinel monitors.
+
+use std::fmt;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+
+use redis::RedisConnectionInfo;
+
+use crate::redis_node::address::url::{
+    CLUSTER_FORM, GroupParameters, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
+    check_single, read_parts, split_parts,
+};
+use crate::redis_node::address::{
+    Address, DEFAULT_PORT, Reason, Server, host_and_port, host_and_port_or, is_same_host,
+};
+
+/// The maximum number of witnesses in a group. Every handle connects to each of them.
+pub(crate) const MAX_WITNESSES: usize = 64;
+
+/// The maximum length of a group's name, which leaves room for the rest of the node's name.
+const MAX_GROUP_NAME_BYTES: usize = 200;
+
+/// The parts of the URL syntax that differ between Sentinel and Cluster.
+struct Syntax {
+    /// The form to show in errors.
+    form: &'static str,
+    default_port: u16,
+    /// Interprets the parameters, and removes anything but the database from the path.
+    read_kind: fn(&mut Parts) -> Result<GroupKind, Reason>,
+}
+
+const SENTINEL: Syntax =
+    Syntax { form: SENTINEL_FORM, default_port: 26379, read_kind: read_sentinel };
+const CLUSTER: Syntax =
+    Syntax { form: CLUSTER_FORM, default_port: DEFAULT_PORT, read_kind: read_cluster };
+
+/// The host and port of a witness or a primary.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Endpoint {
+    /// The host name or IP address, in lowercase and without brackets.
+    pub(crate) host: String,
+    pub(crate) port: u16,
+}
+
+impl Endpoint {
+    /// Parses an address that a witness has announced, in which an IPv6 address has no brackets.
+    /// Returns `None` if it is not an address that a URL could contain.
+    pub(crate) fn announced(host: &str, port: &str) -> Option<Self> {
+        let port: u16 = port.parse().ok()?;
+        let text = match host.parse::<Ipv6Addr>() {
+            Ok(address) => format!("[{address}]:{port}"),
+            Err(_) => format!("{host}:{port}"),
+        };
+        host_and_port(&text).ok().map(|(host, port)| Self { host, port })
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { host, port } = self;
+        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+    }
+}
+
+/// The system that chooses a group's primary. It has no `Debug`, which would show the password.
+#[derive(Clone)]
+pub(crate) enum GroupKind {
+    Sentinel {
+        /// The name under which the sentinels monitor the primary.
+        name: String,
+        /// The login for the sentinels, if it differs from the login for the servers.
+        login: Option<RedisConnectionInfo>,
+    },
+    Cluster,
+}
+
+impl GroupKind {
+    /// Returns the plural noun for the witnesses, for messages.
+    pub(crate) fn witnesses(&self) -> &'static str {
+        match self {
+            Self::Sentinel { .. } => "sentinels",
+            Self::Cluster => "cluster members",
+        }
+    }
+
+    fn name(&self) -> Option<&str> {
+        match self {
+            Self::Sentinel { name, .. } => Some(name),
+            Self::Cluster => None,
+        }
+    }
+}
+
+/// The part of a node's address that is specific to a group.
+#[derive(Clone)]
+pub(crate) struct GroupAddress {
+    pub(crate) kind: GroupKind,
+    /// The witnesses in the URL, sorted. The client learns of the others from these.
+    pub(crate) seeds: Vec<Endpoint>,
+    is_tls: bool,
+    tls_server_name: Option<String>,
+    /// Whether the group is the only node.
+    pub(crate) is_alone: bool,
+}
+
+impl GroupAddress {
+    pub(crate) fn has_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Returns how to connect to a witness or a primary of this group.
+    pub(crate) fn server(&self, endpoint: &Endpoint) -> Server {
+        let Endpoint { host, port } = endpoint.clone();
+        if !self.is_tls {
+            return Server::Tcp { host, port };
+        }
+        let name = self.tls_server_name.clone().unwrap_or_else(|| host.clone());
+        Server::Tls { host, port, name }
+    }
+
+    /// Returns the node's name.
+    ///
+    /// If the group is the only node, clients may use different seeds. Among several nodes, the
+    /// name includes the seeds, because two groups can have the same name (H4, different node
+    /// lists).
+    pub(crate) fn name(&self, db: i64) -> String {
+        let name = self.short_name(db);
+        let seeds: Vec<_> = self.seeds.iter().map(Endpoint::to_string).collect();
+        if self.is_alone { name } else { format!("{name}/{}", seeds.join("+")) }
+    }
+
+    /// Returns the node's name without the seeds.
+    pub(crate) fn short_name(&self, db: i64) -> String {
+        match &self.kind {
+            GroupKind::Sentinel { name, .. } => format!("sentinel/{name}/{db}"),
+            GroupKind::Cluster => "cluster".to_owned(),
+        }
+    }
+
+    /// Returns whether both addresses certainly mean the same group.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let is_shared = |seed: &Endpoint| {
+            other.seeds.iter().any(|it| it.port == seed.port && is_same_host(&it.host, &seed.host))
+        };
+        self.kind.name() == other.kind.name() && self.seeds.iter().any(is_shared)
+    }
+}
+
+/// Parses `text` if it has the scheme of a group, and otherwise returns `None`.
+pub(crate) fn read(text: &str) -> Option<Result<Address, Reason>> {
+    let (scheme, rest) = text.split_once(':')?;
+    let scheme = scheme.to_ascii_lowercase();
+    let (transport, system) = scheme.split_once(['+', '-'])?;
+    let is_tls = match transport {
+        "redis" | "valkey" => false,
+        "rediss" | "valkeys" => true,
+        _ => return None,
+    };
+    match system {
+        "sentinel" => Some(read_group(rest, is_tls, &SENTINEL)),
+        "cluster" => Some(read_group(rest, is_tls, &CLUSTER)),
+        _ => None,
+    }
+}
+
+/// Parses `//[user:password@]host[:port][,host...][/path][?parameters]`.
+fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reason> {
+    let expected = |what: &str| Reason::from(format!("{what}; expected `{}`", syntax.form));
+    check_single(&text.to_ascii_lowercase())?;
+    if is_tls && !cfg!(feature = "tls") {
+        return Err(NEEDS_TLS_FEATURE.into());
+    }
+    let text = text.strip_prefix("//").ok_or_else(|| expected("the scheme must end with `://`"))?;
+    let (login, hosts, tail) = split_parts(text)?;
+    if tail.split_once('#').is_some_and(|(_, fragment)| !fragment.is_empty()) {
+        return Err(expected("a fragment (after `#`) is not supported; encode `#` as `%23`"));
+    }
+    let mut parts = read_parts(login, tail, is_tls)?;
+    let seeds = read_seeds(hosts, &parts.parameters.group.seeds, syntax.default_port);
+    let seeds = seeds.map_err(expected)?;
+    let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why))?;
+    let tls_server_name = parts.parameters.tls_server_name.take();
+    let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
+    let first = group.seeds.first().ok_or_else(|| expected("the host is missing"))?;
+    let (server, login) = (group.server(first), parts.into_login()?);
+    Ok(Address { server, login, group: Some(Arc::new(group)) })
+}
+
+fn read_sentinel(parts: &mut Parts) -> Result<GroupKind, Reason> {
+    let GroupParameters { name, user, password, .. } = std::mem::take(&mut parts.parameters.group);
+    let name = match name {
+        Some(name) => name,
+        None => take_name(&mut parts.path)?,
+    };
+    if !is_group_name(&name) {
+        return Err("the group's name must be 1 to 200 printable ASCII characters".into());
+    }
+    let has_login = [&user, &password].into_iter().flatten().any(|given| !given.is_empty());
+    let login =
+        Parameters::with_login(user, password).into_login(&RedisConnectionInfo::default())?;
+    Ok(GroupKind::Sentinel { name, login: has_login.then_some(login) })
+}
+
+fn read_cluster(parts: &mut Parts) -> Result<GroupKind, Reason> {
+    let GroupParameters { name: None, user: None, password: None, .. } = parts.parameters.group
+    else {
+        return Err("it has a parameter that applies only to Sentinel".into());
+    };
+    if !parts.path.bytes().all(|digit| digit == b'0') || parts.parameters.db.unwrap_or(0) != 0 {
+        return Err("only database 0 can be used in a cluster".into());
+    }
+    Ok(GroupKind::Cluster)
+}
+
+/// Parses the comma-separated `hosts`, and the additional seeds from the URL's parameters.
+fn read_seeds(hosts: &str, more: &[String], port: u16) -> Result<Vec<Endpoint>, &'static str> {
+    let lists = more.iter().map(String::as_str).chain((!hosts.is_empty()).then_some(hosts));
+    let mut seeds = Vec::new();
+    for seed in lists.flat_map(|list| list.split(',')).map(str::trim) {
+        if seed.contains([';', '|', ' ']) {
+            return Err("the hosts must be separated by commas");
+        }
+        if seeds.len() == MAX_WITNESSES {
+            return Err("there are more than 64 hosts");
+        }
+        let (host, port) = host_and_port_or(seed, port)?;
+        seeds.push(Endpoint { host, port });
+    }
+    seeds.sort_unstable();
+    seeds.dedup();
+    Ok(seeds)
+}
+
+/// Removes the group's name from `GROUP[/db]`, and returns it.
+fn take_name(path: &mut String) -> Result<String, &'static str> {
+    let (name, db) = path.split_once('/').unwrap_or((path, ""));
+    if name.is_empty() {
+        return Err("the name of the group, as in `sentinel monitor NAME`, is missing");
+    }
+    if !is_plain_group_name(name) {
+        return Err(
+            "a group's name in the path must be at most 200 letters, digits, `-`, `_`, `.` \
+            and `:`; pass any other name in the parameter `master_name`",
+        );
+    }
+    let name = name.to_owned();
+    *path = db.to_owned();
+    Ok(name)
+}
+
+fn is_group_name(name: &str) -> bool {
+    (1..=MAX_GROUP_NAME_BYTES).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_graphic())
+}
+
+/// Returns whether a group's name can be written in the path of a URL.
+pub(crate) fn is_plain_group_name(name: &str) -> bool {
+    is_group_name(name)
+        && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.:".contains(&it))
+}
+
+#[cfg(test)]
+mod tests;

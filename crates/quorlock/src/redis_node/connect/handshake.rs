@@ -1,0 +1,269 @@
+//! Makes one attempt to connect to a node.
+//!
+//! The attempt opens a stream, logs in, kills the previous connection on the server, and runs the
+//! node check. It sends no lock requests.
+
+use std::future::poll_fn;
+use std::iter::repeat;
+use std::sync::{Arc, OnceLock};
+
+use futures::future::try_join3;
+use redis::{RedisConnectionInfo, RedisResult, Value};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::quorum::notice::Subscription;
+use crate::redis_node::address::{Address, Server};
+use crate::redis_node::core::NodeCore;
+use crate::redis_node::core::connection::{Connection, Identity, Opened};
+use crate::redis_node::group::Group;
+use crate::redis_node::group::route::Route;
+use crate::redis_node::group::wrong_url::{explain_login, refuse_sentinel};
+use crate::redis_node::membership::monitor::Monitor;
+use crate::redis_node::protocol::command::NativeDelete;
+use crate::redis_node::protocol::reply::failure;
+use crate::redis_node::protocol::scripts;
+use crate::redis_node::protocol::values::{read, run_id, words};
+use crate::redis_node::wire::credentials::Credentials;
+use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
+use crate::redis_node::wire::login::{Handshake, log_in};
+use crate::redis_node::wire::notices::{deliver_notice, subscribe};
+use crate::redis_node::wire::pipeline::Driver;
+use crate::redis_node::wire::tracking::{Invalidations, Receiver};
+use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
+use crate::runtime::event_loop::WriteCoalescer;
+
+const NO_TLS_REPLY: &str =
+    "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
+
+/// Everything that is needed to connect to one node.
+pub(crate) struct Dialer {
+    pub(crate) node: Arc<NodeCore>,
+    pub(crate) monitor: Arc<Monitor>,
+    pub(crate) address: Address,
+    /// `None` for an independent server.
+    pub(crate) group: Option<Arc<Group>>,
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) credentials: Credentials,
+    pub(crate) coalescer: WriteCoalescer,
+    /// The recipient of notices about wait queues.
+    pub(crate) subscription: OnceLock<Subscription>,
+}
+
+impl Dialer {
+    /// Makes one connection attempt. Returns the connection and the driver that performs its I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any step of the attempt fails, or if it takes longer than [`CONNECT_TIMEOUT`].
+    pub(super) async fn open(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
+        tokio::select! {
+            biased;
+            opened = Box::pin(self.open_without_timeout(abort.clone())) => return opened,
+            () = self.node.sleep(CONNECT_TIMEOUT) => {}
+        }
+        abort.set();
+        if abort.awaits_tls() {
+            return Err(Failure::with_source(NodeErrorKind::NoAnswer, NO_TLS_REPLY));
+        }
+        Err(NodeErrorKind::NoAnswer.into())
+    }
+
+    async fn open_without_timeout(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
+        let previous = self.node.previous_identity();
+        let login = self.credentials.get().await?;
+        Attempt { dialer: self, previous, login, abort }.try_handshakes().await
+    }
+}
+
+/// One connection attempt.
+struct Attempt<'a> {
+    dialer: &'a Dialer,
+    /// The node's previous connection, which this attempt has to kill.
+    previous: Option<Identity>,
+    login: RedisConnectionInfo,
+    abort: Abort,
+}
+
+/// What [`Attempt::identify`] has found out.
+struct Identified {
+    identity: Identity,
+    /// Whether the previous connection may still deliver commands.
+    overlaps: bool,
+    native: Option<NativeDelete>,
+}
+
+impl Attempt<'_> {
+    /// Connects with the fullest [`Handshake`] on which the server does not hang up. If it hangs up
+    /// on all of them, the first of those failures is returned.
+    async fn try_handshakes(&self) -> Result<(Opened, NodeDriver), Failure> {
+        let mut first_hang_up = None;
+        for &handshake in Handshake::all(&self.login) {
+            let opened = match self.connect(handshake).await {
+                Ok(opened) => opened,
+                Err(failure) if failure.kind() == NodeErrorKind::Disconnected => {
+                    first_hang_up.get_or_insert(failure);
+                    continue;
+                }
+                Err(failure) => return Err(failure),
+            };
+            // If the node accepted a fuller handshake before, it may only have been down for a
+            // moment, so try that handshake again. The simpler one lacks change notifications or
+            // cannot kill the previous connection.
+            if let Some(previous) = &self.previous
+                && previous.handshake < handshake
+                && let Ok(fuller) = self.connect(previous.handshake).await
+            {
+                return Ok(fuller);
+            }
+            return Ok(opened);
+        }
+        Err(first_hang_up.unwrap_or_else(|| NodeErrorKind::Disconnected.into()))
+    }
+
+    /// Resolves the node to a server, and connects to it using the given kind of handshake.
+    async fn connect(&self, handshake: Handshake) -> Result<(Opened, NodeDriver), Failure> {
+        let route = match &self.dialer.group {
+            Some(group) => Route::to_primary(group).await?,
+            None => Route::direct(self.dialer.address.server.clone()),
+        };
+        let result = self.connect_via(&route, handshake).await;
+        route.conclude(result)
+    }
+
+    /// Opens a stream, and performs its I/O until the handshake has finished.
+    async fn connect_via(
+        &self,
+        route: &Route,
+        handshake: Handshake,
+    ) -> Result<(Opened, NodeDriver), Failure> {
+        let dialer = self.dialer;
+        let wire = route.open(&*dialer.connector, self.abort.clone()).await?;
+        let record_key = dialer.monitor.record_key().map(str::to_owned);
+        let invalidations = Arc::new(Invalidations::new(record_key));
+        let receiver = Receiver(Arc::clone(&invalidations));
+        let subscription = dialer.subscription.get().cloned();
+        let on_push = move |push| {
+            receiver.receive(&push);
+            deliver_notice(subscription.as_ref(), &push);
+        };
+        let (pipeline, mut driver) =
+            Driver::new(ReadLimited::new(wire), dialer.coalescer.clone(), on_push);
+        let mut commands = Box::pin(self.set_up(route, handshake, pipeline, invalidations));
+        let end = tokio::select! {
+            biased;
+            // Poll the commands first, so that they are queued before anything is read. A server
+            // with too many clients sends an error unprompted and then hangs up.
+            result = &mut commands => {
+                let opened = result?;
+                driver.end_handshake();
+                return Ok((opened, driver));
+            }
+            end = poll_fn(|cx| driver.poll_replies(cx, &mut |_, _| ())) => end,
+        };
+        // The connection has closed, so all commands have their results. A command's failure
+        // explains more than the end of the stream does.
+        commands.await?;
+        end.map_err(failure)?;
+        Err(NodeErrorKind::Disconnected.into())
+    }
+
+    /// Sends the commands of the handshake: logs in, identifies both ends of the connection, and
+    /// runs the node check.
+    async fn set_up(
+        &self,
+        route: &Route,
+        handshake: Handshake,
+        pipeline: Arc<NodePipeline>,
+        invalidations: Arc<Invalidations>,
+    ) -> Result<Opened, Failure> {
+        let dialer = self.dialer;
+        let may_need_tls = self.previous.is_none() && matches!(route.server, Server::Tcp { .. });
+        let protocol = match log_in(&pipeline, may_need_tls, &self.login, handshake).await {
+            Ok(protocol) => protocol,
+            Err(failure) => return Err(explain_login(&pipeline, &dialer.address, failure).await),
+        };
+        let (identified, is_subscribed, ()) = try_join3(
+            self.identify(&pipeline, handshake),
+            subscribe(&pipeline, dialer.subscription.get(), protocol),
+            route.verify(&pipeline),
+        )
+        .await?;
+        let gate = route.gate.clone();
+        let connection =
+            Connection { pipeline, invalidations, protocol, handshake, is_subscribed, gate };
+        let check = dialer.monitor.check_new_connection(&connection).await;
+        let Identified { identity, overlaps, native } = identified;
+        Ok(Opened { connection, identity, overlaps, native, check })
+    }
+
+    /// Names the connection, loads missing scripts, and kills the previous connection (H5, late
+    /// delivery).
+    async fn identify(
+        &self,
+        pipeline: &NodePipeline,
+        handshake: Handshake,
+    ) -> Result<Identified, Failure> {
+        if handshake == Handshake::Minimal {
+            // Without the `run_id` and client ID, the previous connection cannot be killed.
+            let identity = Identity { handshake, run_id: None, client_id: None };
+            return Ok(Identified { identity, overlaps: self.previous.is_some(), native: None });
+        }
+        let client_name = self.dialer.node.connection_name();
+        let hashes: Vec<&str> = scripts::LOADED.iter().map(|script| script.1.as_str()).collect();
+        let commands = [
+            words(&["CLIENT", "SETNAME", &client_name]),
+            words(&["INFO", "server"]),
+            words(&["CLIENT", "ID"]),
+            words(&["COMMAND", "INFO"]).arg(&NativeDelete::ALL.map(NativeDelete::name)).take(),
+            words(&["SCRIPT", "EXISTS"]).arg(hashes).take(),
+        ];
+        let replies = pipeline.ask_all(&commands).await;
+        let [_, info, client_id, native_commands, scripts_exist] = &replies[..] else {
+            return Err(NodeErrorKind::Unclear.into());
+        };
+        refuse_sentinel(pipeline, &self.dialer.address, info).await?;
+        load_missing(pipeline, scripts_exist);
+        let run_id = read::<String>(info).and_then(|info| run_id(&info));
+        let identity = Identity { handshake, run_id, client_id: read(client_id) };
+        let overlaps = match &self.previous {
+            Some(previous) => !kill_previous(pipeline, previous, &identity).await,
+            None => false,
+        };
+        Ok(Identified { identity, overlaps, native: native_delete(native_commands) })
+    }
+}
+
+/// Kills the `previous` connection on the server, and returns whether it is certainly gone
+/// (invariant 3).
+async fn kill_previous(pipeline: &NodePipeline, previous: &Identity, new: &Identity) -> bool {
+    let Some(run_id) = &new.run_id else { return false };
+    if previous.run_id.as_ref().is_some_and(|old| old != run_id) {
+        // The server has restarted. Client IDs start over, so the old ID may be another client's.
+        return true;
+    }
+    let Some(client_id) = previous.client_id else { return false };
+    let reply = pipeline.ask(words(&["CLIENT", "KILL", "ID", &client_id.to_string()])).await;
+    read::<i64>(&reply).is_some()
+}
+
+/// Queues `SCRIPT LOAD` for the scripts that the server lacks, ahead of all requests.
+///
+/// `exist` is the reply to `SCRIPT EXISTS`. If that command failed, all scripts are loaded. The
+/// replies are ignored, because a request whose script is missing is retried with `EVAL`.
+fn load_missing(pipeline: &NodePipeline, exist: &RedisResult<Value>) {
+    let exist: Vec<bool> = read(exist).unwrap_or_default();
+    for (script, exists) in scripts::LOADED.iter().zip(exist.into_iter().chain(repeat(false))) {
+        if !exists {
+            pipeline.send(&words(&["SCRIPT", "LOAD", script.0]));
+        }
+    }
+}
+
+/// Finds the server's native compare-and-delete command in the reply to `COMMAND INFO`. A version
+/// check would not work, because Redis and Valkey number their versions differently.
+fn native_delete(reply: &RedisResult<Value>) -> Option<NativeDelete> {
+    let Ok(Value::Array(infos)) = reply else { return None };
+    let mut all = NativeDelete::ALL.into_iter().zip(infos);
+    all.find(|(_, info)| matches!(info, Value::Array(_))).map(|(delete, _)| delete)
+}

@@ -1,0 +1,165 @@
+//! Stores the results of node checks. These methods are how `membership/` reaches the node's state.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::error::NodeError;
+use crate::observe::Event;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Step};
+use crate::redis_node::core::exchange::OwnRecord;
+use crate::redis_node::core::last_server::{LastServer, names_other_data};
+use crate::redis_node::core::peers::Takeover;
+use crate::redis_node::core::{Link, NodeCore, NodeState};
+use crate::runtime::lock;
+
+/// The parts of the latest node check that decide when the next one is due.
+pub(crate) struct LatestCheck {
+    pub(crate) eligibility: Eligibility,
+    /// Whether the server may evict locks to free memory.
+    pub(crate) may_evict: bool,
+    /// When a group's pause should be over, if the connection is waiting for that.
+    pub(crate) pause_end: Option<Instant>,
+}
+
+impl NodeCore {
+    /// Returns the latest check of the current connection, or `None` if there is no connection.
+    pub(crate) fn latest_check(&self) -> Option<LatestCheck> {
+        let state = lock(&self.state);
+        let session = state.session()?;
+        Some(LatestCheck {
+            eligibility: session.check.eligibility.clone(),
+            may_evict: session.check.eviction_policy.is_some(),
+            pause_end: if session.is_paused { session.check.pause.end() } else { None },
+        })
+    }
+
+    /// Returns whether the node is eligible, and its server would have reported any change to the
+    /// membership record since the latest check.
+    pub(crate) fn is_provably_eligible(&self) -> bool {
+        let state = lock(&self.state);
+        let Some(session) = state.session() else { return false };
+        session.check.eligibility.is_eligible()
+            && session.check.view.is_current(&session.connection.invalidations)
+    }
+
+    /// Stores the result of a check that ran on `connection`, and returns whether that result allows
+    /// new locks. Discards it and returns `false` if the connection is no longer the current one.
+    pub(crate) fn store_check(&self, connection: &Connection, mut check: NodeCheck) -> bool {
+        let mut state = lock(&self.state);
+        if !state.session().is_some_and(|session| session.connection.is_same(connection)) {
+            return false;
+        }
+        let is_eligible = check.eligibility.is_eligible();
+        let has_forgotten = state.note_check(&mut check);
+        let Link::Up(session) = &mut state.link else { return false };
+        let old_eligibility = session.check.eligibility.clone();
+        let old_policy = session.check.eviction_policy.clone();
+        let was_paused = session.is_paused;
+        if matches!(check.eligibility, Eligibility::Refused(_)) && check.eviction_policy.is_none() {
+            // A failed check does not report the eviction policy, so keep the previous value.
+            check.eviction_policy = old_policy.clone();
+        }
+        session.update(check);
+        let should_renew = (has_forgotten || was_paused) && !session.is_paused;
+        let new_eligibility = session.check.eligibility.clone();
+        let new_policy = session.check.eviction_policy.clone();
+        drop(state);
+
+        if should_renew {
+            self.renew_held_locks();
+        }
+        self.report_eligibility(Some(&old_eligibility), &new_eligibility);
+        self.report_eviction(old_policy.as_deref(), new_policy.as_deref());
+        is_eligible
+    }
+
+    /// Returns the server that the last successful check found, on any connection.
+    pub(crate) fn last_server(&self) -> Option<LastServer> {
+        lock(&self.state).last_server.as_deref().cloned()
+    }
+
+    /// Returns whether any check has found evidence that the node lost data.
+    pub(crate) fn has_ever_forgotten(&self) -> bool {
+        lock(&self.state).has_ever_forgotten
+    }
+
+    /// Returns whether this handle wrote the membership record. Only the first call gets the record.
+    pub(crate) fn claim_own_record(&self) -> OwnRecord {
+        let mut state = lock(&self.state);
+        let Link::Up(session) = &mut state.link else { return OwnRecord::NotWritten };
+        if matches!(session.own_record, OwnRecord::NotWritten) {
+            return OwnRecord::NotWritten;
+        }
+        std::mem::replace(&mut session.own_record, OwnRecord::Claimed)
+    }
+
+    /// Updates the state of the takeover and returns it. Renames `connection` if the update changes
+    /// its suffix.
+    pub(crate) fn update_takeover(
+        &self,
+        connection: &Connection,
+        update: impl FnOnce(Takeover) -> Takeover,
+    ) -> Takeover {
+        // Hold the mutex while renaming, so that this name cannot overwrite the name set by the
+        // first lock request.
+        let mut state = lock(&self.state);
+        let old_suffix = state.name_suffix();
+        state.takeover = update(state.takeover);
+        let suffix = state.name_suffix();
+        if suffix != old_suffix {
+            connection.rename(&format!("{}{suffix}", self.client_name));
+        }
+        state.takeover
+    }
+
+    /// Emits an event if the node's eligibility has changed.
+    pub(super) fn report_eligibility(&self, before: Option<&Eligibility>, after: &Eligibility) {
+        use Eligibility::{Eligible, Quarantined, Refused};
+        let name = || Arc::clone(&self.name);
+        match (before, after) {
+            (Some(Eligible), Eligible) | (Some(Quarantined { .. }), Quarantined { .. }) => {}
+            (Some(Refused(old)), Refused(new)) if old.kind() == new.kind() => {}
+            (_, Eligible) => self.events.emit(|| Event::NodeVotes { node: name() }),
+            (_, Quarantined { until, .. }) => {
+                let ends_in = until.saturating_duration_since(self.clock.now());
+                self.events.emit(|| Event::NodeQuarantined { node: name(), ends_in });
+            }
+            (_, Refused(failure)) => {
+                let error = NodeError::new(&self.name, failure.clone());
+                self.events.emit(|| Event::NodeRefused { error });
+            }
+        }
+    }
+
+    /// Emits an event if the eviction policy has changed. `None` means that locks cannot be evicted.
+    pub(super) fn report_eviction(&self, before: Option<&str>, after: Option<&str>) {
+        if after == before {
+            return;
+        }
+        let name = || Arc::clone(&self.name);
+        self.events.emit(|| match after {
+            Some(policy) => Event::NodeMayEvict { node: name(), policy: policy.to_owned() },
+            None => Event::NodeKeepsLocks { node: name() },
+        });
+    }
+}
+
+impl NodeState {
+    /// Records the result of a node check: whether the node accepted this handle, and which server
+    /// replied. Returns whether the node may have forgotten locks since the previous check.
+    pub(super) fn note_check(&mut self, check: &mut NodeCheck) -> bool {
+        if let Eligibility::Refused(failure) = &mut check.eligibility {
+            *failure = self.furthest_step.classify(Step::Check, failure.clone());
+            self.furthest_step = self.furthest_step.max(Step::Login);
+        } else {
+            self.furthest_step = self.furthest_step.max(Step::Check);
+        }
+        let Some(server) = &check.server else { return false };
+        let before = self.last_server.replace(server.clone());
+        let has_forgotten =
+            before.is_some_and(|before| names_other_data(&before.record, &server.record));
+        self.has_ever_forgotten |= has_forgotten || check.has_forgotten;
+        has_forgotten
+    }
+}

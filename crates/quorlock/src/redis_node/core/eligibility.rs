@@ -1,0 +1,169 @@
+//! The result of a node check, and the requests that each result allows.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::message::Verb;
+use crate::redis_node::core::last_server::LastServer;
+use crate::redis_node::group::term::Pause;
+use crate::redis_node::wire::in_flight::RecordView;
+
+/// The interval between checks of a refused node.
+pub(crate) const RECHECK: Duration = Duration::from_secs(1);
+
+/// The result of a node check. The default value describes an eligible node, and is used by handles
+/// that have the quarantine disabled.
+#[derive(Debug, Default)]
+pub(crate) struct NodeCheck {
+    pub(crate) eligibility: Eligibility,
+    /// The record that later grants are validated against, and whether it is tracked.
+    pub(crate) view: RecordView,
+    /// The server's eviction policy, if the server may evict locks to free memory.
+    pub(crate) eviction_policy: Option<String>,
+    /// Whether this check wrote the record's `SINCE` time, from which the quarantine is measured.
+    pub(crate) wrote_record: bool,
+    /// Whether this check found evidence of data loss: a record that is outdated, or whose IDs are
+    /// not the server's.
+    pub(crate) has_forgotten: bool,
+    /// The server that was checked, if its record matches this client's settings.
+    pub(crate) server: Option<Box<LastServer>>,
+    pub(crate) pause: Pause,
+}
+
+impl NodeCheck {
+    /// Returns the result of a check that failed when `changes` record changes had been reported.
+    pub(crate) fn failed(failure: Failure, changes: u64) -> Self {
+        let view = RecordView { changes, ..RecordView::default() };
+        Self { eligibility: Eligibility::Refused(failure.not_sent()), view, ..Self::default() }
+    }
+}
+
+/// Whether a node may grant new locks, according to the latest node check.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Eligibility {
+    /// The node may grant new locks.
+    #[default]
+    Eligible,
+    /// The node may have forgotten locks that are still held, so it may not grant new locks yet.
+    Quarantined {
+        until: Instant,
+        /// The explanation of the quarantine, for error messages.
+        reason: Arc<str>,
+    },
+    /// The server's configuration makes it unsuitable as a node, or the check failed.
+    Refused(Failure),
+}
+
+impl Eligibility {
+    /// Returns the reason why a request with this verb must not be sent, or `None` if it may be.
+    pub(crate) fn refusal(&self, verb: Verb, now: impl FnOnce() -> Instant) -> Option<Failure> {
+        match self {
+            _ if verb.is_release() => None,
+            Self::Eligible => None,
+            // A server that acts as two nodes would vote twice, even on a lock that is already
+            // held.
+            Self::Refused(failure)
+                if verb == Verb::Acquire || failure.kind() == NodeErrorKind::SameServer =>
+            {
+                Some(failure.clone())
+            }
+            Self::Quarantined { until, reason } if verb == Verb::Acquire => {
+                let left = until.saturating_duration_since(now());
+                let why = format!("for another {left:.1?}: {reason}");
+                Some(Failure::with_source(NodeErrorKind::Quarantined, why))
+            }
+            Self::Quarantined { .. } | Self::Refused(_) => None,
+        }
+    }
+
+    /// Returns when to check the node again if the server reports no change before then.
+    pub(crate) fn next_check(&self, now: Instant) -> Option<Instant> {
+        match self {
+            Self::Eligible => None,
+            Self::Quarantined { until, .. } => Some(*until),
+            Self::Refused(_) => now.checked_add(RECHECK),
+        }
+    }
+
+    pub(crate) fn is_eligible(&self) -> bool {
+        matches!(self, Self::Eligible)
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        matches!(self, Self::Quarantined { .. })
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        matches!(self, Self::Refused(failure) if failure.kind() == NodeErrorKind::Replica)
+    }
+}
+
+/// The steps that a handle goes through on a node, in order.
+///
+/// If a step has succeeded once, this program's settings for it are correct. A later failure of
+/// that step is therefore treated as a temporary fault, and calls wait for it to clear (see
+/// [`Failure::is_final`]).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Step {
+    #[default]
+    Nothing,
+    Login,
+    /// The node check, which decides whether the node may grant locks to this handle.
+    Check,
+    /// A lock request, whether it was granted or denied.
+    Request,
+}
+
+impl Step {
+    /// Returns `failure`, marked as temporary if `step` has succeeded before. `self` is the
+    /// furthest step that has succeeded.
+    pub(crate) fn classify(self, step: Self, failure: Failure) -> Failure {
+        if self >= step { failure.previously_accepted() } else { failure }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::runtime::clock::{Clock, SystemClock};
+
+    use super::*;
+
+    fn refusal(eligibility: &Eligibility, verb: Verb) -> Option<NodeErrorKind> {
+        eligibility.refusal(verb, || SystemClock.now()).map(|failure| failure.kind())
+    }
+
+    fn refused(kind: NodeErrorKind) -> Eligibility {
+        Eligibility::Refused(kind.into())
+    }
+
+    #[test]
+    fn only_a_duplicate_server_is_refused_requests_for_held_locks() {
+        for verb in [Verb::Certify, Verb::Extend, Verb::Repair] {
+            let same_server = NodeErrorKind::SameServer;
+            assert_eq!(refusal(&refused(same_server), verb), Some(same_server));
+            for kind in [NodeErrorKind::Replica, NodeErrorKind::ConfigMismatch] {
+                assert_eq!(refusal(&refused(kind), verb), None);
+            }
+            assert_eq!(refusal(&Eligibility::Eligible, verb), None);
+        }
+        for verb in [Verb::Release, Verb::Undo] {
+            assert_eq!(refusal(&refused(NodeErrorKind::SameServer), verb), None);
+        }
+    }
+
+    #[test]
+    fn only_eligible_nodes_get_acquires_and_other_nodes_are_checked_again() {
+        let now = SystemClock.now();
+        let until = now + Duration::from_secs(5);
+        assert_eq!(refusal(&Eligibility::Eligible, Verb::Acquire), None);
+        assert_eq!(Eligibility::Eligible.next_check(now), None);
+        let quarantined = Eligibility::Quarantined { until, reason: "restarted".into() };
+        assert_eq!(refusal(&quarantined, Verb::Acquire), Some(NodeErrorKind::Quarantined));
+        assert_eq!(refusal(&quarantined, Verb::Extend), None);
+        assert_eq!(quarantined.next_check(now), Some(until));
+        let refused = refused(NodeErrorKind::Replica);
+        assert_eq!(refusal(&refused, Verb::Acquire), Some(NodeErrorKind::Replica));
+        assert_eq!(refused.next_check(now), Some(now + RECHECK));
+    }
+}

@@ -1,0 +1,574 @@
+//! Sends requests to one node and delivers the node's replies to the callers.
+//!
+//! # Vocabulary
+//!
+//! - A *request* is one operation on one node, such as an acquire, a renewal or a release. It
+//!   travels in a [`ReplyTo`], which also carries the reply back to the caller.
+//! - The [`Session`] is the current connection to the node, together with its bookkeeping.
+//! - A [`Form`] is one way to encode a request as a Redis command. For example, a release can be a
+//!   native compare-and-delete, an `EVALSHA` or an `EVAL`. The cheapest form is tried first.
+//! - The *outbox* (`outbox.rs`) holds every release that the node has not confirmed yet, each under
+//!   a sequence number. Writing a completion record (the key that marks a job as done) also has to
+//!   be confirmed, so "release" includes those writes wherever the outbox is concerned.
+//! - The *node check* (`membership/`) examines the server and its membership record to decide
+//!   whether the node may grant new locks.
+//!
+//! # The life of a request
+//!
+//! 1. [`NodeCore::submit`] queues the request on the session, after adding it to the outbox if it
+//!    is a release. The request fails immediately if the node is down or overloaded, or if the
+//!    node check forbids it. As an exception, an acquire request is held until the first connection
+//!    attempt has finished.
+//! 2. The connection task (`connect/task.rs`) writes the command and reads the server's reply.
+//! 3. [`NodeCore::receive`] updates the node's state and the outbox from the reply.
+//! 4. [`NodeCore::respond`] passes the reply to the caller. If the server could not handle the
+//!    form, for example because it lacks the script, the request returns to step 1 in its next
+//!    form.
+//!
+//! These steps run to completion even if the caller has stopped waiting.
+//!
+//! # Retrying releases
+//!
+//! A lost release would leave the lock key on the node until it expires. So a release stays in the
+//! outbox, even if its caller has been given a failure, and is sent again in three cases:
+//!
+//! - The connection was down or broke. The next connection starts by sending the whole outbox.
+//! - The server replied with an error. [`NodeCore::resend_due`] retries after a random delay, until
+//!   the keys must have expired anyway.
+//! - The server confirmed the release during an *overlap*. A new connection normally closes the
+//!   previous one with `CLIENT KILL`. If that is not possible, an acquire that is still buffered on
+//!   the old connection may run after its release and set the keys again. The two connections are
+//!   then assumed to overlap for one TTL, and a release confirmed in that period is repeated a TTL
+//!   later.
+//!
+//! Comments in this file cite the numbered invariants in `redis_node/mod.rs`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::message::{NodeRequest, Reply, Verb};
+use crate::quorum::node::ReplyTo;
+use crate::redis_node::core::connection::{Connection, Opened};
+use crate::redis_node::core::eligibility::{NodeCheck, Step};
+use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, Outbox, ReleaseState};
+use crate::redis_node::core::{Link, NodeCore, NodeState};
+use crate::redis_node::group::term::Pause;
+use crate::redis_node::protocol::command::Form;
+use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
+use crate::redis_node::wire::in_flight::InFlight;
+use crate::redis_node::wire::tracking::Invalidations;
+use crate::retry::jittered;
+use crate::runtime::clock::{Clock, saturating_add};
+use crate::runtime::lock;
+
+/// The minimum and maximum of the random delay before a release that the server rejected is resent.
+const RESEND_DELAY: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
+
+/// Tells [`NodeCore::submit`] whether a request is new or is being retried.
+#[derive(Clone, Copy)]
+pub(crate) enum Submission {
+    /// A caller has just made the request.
+    First,
+    /// The previous form did not work, so the request is retried in `form`. If the request is a
+    /// release, `release` is its outbox number.
+    NextForm { form: Form, release: Option<u64> },
+    /// The pending release with this outbox number is due to be sent again.
+    Resend(u64),
+}
+
+/// The connection on which a reply arrived.
+pub(crate) struct Origin {
+    /// The connection's sequence number. Each node's connections are numbered from 1.
+    pub(super) number: u64,
+    pub(super) invalidations: Arc<Invalidations>,
+}
+
+impl NodeCore {
+    /// Queues the request in `to` on the current connection, or replies immediately if the request
+    /// cannot be sent or does not need to be.
+    pub(crate) fn submit(&self, to: ReplyTo, submission: Submission) {
+        let mut state = lock(&self.state);
+        let request = to.request();
+        // The lock is already being released, so its keys must not be set again (invariant 2).
+        if request.is_revoked() {
+            drop(state);
+            return to.send(Reply::Failed(NodeErrorKind::Down.into()));
+        }
+        let (form, release) = match submission {
+            Submission::First if state.is_needless_release(request) => {
+                drop(state);
+                return to.send(Reply::Released { deleted: 0, others: 0 });
+            }
+            Submission::First if request.verb.needs_confirmation() => {
+                (None, Some(state.outbox.add(Arc::clone(to.shared()))))
+            }
+            Submission::First => (None, None),
+            Submission::NextForm { form, release } => (Some(form), release),
+            Submission::Resend(number) => (None, Some(number)),
+        };
+        let NodeState { link, outbox, early_acquires, .. } = &mut *state;
+        let failure = match link {
+            Link::Up(session) => match session.refusal(request, &*self.clock) {
+                Some(failure) => failure,
+                None => {
+                    let unsent = self.send(session, to, form, release);
+                    // Unlock first. Dropping an unsent request delivers a failure to its caller,
+                    // which may run arbitrary code.
+                    drop(state);
+                    return drop(unsent);
+                }
+            },
+            // Hold the acquire until the first connection attempt finishes. `link.rs` then
+            // submits it again or fails it.
+            Link::Connecting
+                if request.verb == Verb::Acquire
+                    && (early_acquires.len() as u64) < MAX_IN_FLIGHT =>
+            {
+                return early_acquires.push(to);
+            }
+            Link::Idle | Link::Connecting => NodeErrorKind::Down.into(),
+            Link::Down(failure) => failure.clone(),
+        };
+        // The request fails, but a release stays in the outbox, so keep the outbox bounded.
+        let dropped = outbox.trim(self.clock.now());
+        drop(state);
+        self.report_dropped(dropped);
+        to.send(Reply::Failed(failure));
+    }
+
+    /// Queues every pending release on a new `session`, ahead of any other request (invariant 3).
+    /// Returns the number of releases.
+    pub(super) fn send_outbox(&self, session: &mut Session, outbox: &mut Outbox) -> usize {
+        let pending = outbox.resend_all();
+        let count = pending.len();
+        for (number, release) in pending {
+            // `send` always returns `None` here, because the connection cannot close before its
+            // driver is polled.
+            drop(self.send(session, ReplyTo::nobody(release), None, Some(number)));
+        }
+        session.connection.pipeline.close_batch();
+        count
+    }
+
+    /// Queues the request on `session`. `release` is the outbox number if the request is a release.
+    ///
+    /// Returns the request if the connection has already closed. Dropping it then delivers a
+    /// failure to its caller. A release stays in the outbox for the next connection.
+    #[must_use = "dropping the request delivers a failure to its caller"]
+    fn send(
+        &self,
+        session: &mut Session,
+        to: ReplyTo,
+        form: Option<Form>,
+        release: Option<u64>,
+    ) -> Option<InFlight> {
+        if session.is_idle() {
+            self.busy.notify_one();
+        }
+        if session.is_newcomer && !matches!(to.request().verb, Verb::Look | Verb::Record) {
+            session.announce_lock_use(&self.client_name);
+        }
+        session.push(to, form, release).err()
+    }
+
+    /// Processes the replies that have arrived on the connection `origin`, and empties `arrived`.
+    ///
+    /// The first pass updates the node's state for all replies, so the mutex is locked only once.
+    /// The second pass runs without the mutex and wakes the callers.
+    pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
+        let (mut has_outbox_shrunk, mut dropped) = (false, 0);
+        let mut state = lock(&self.state);
+        if let Some(session) = state.link.session(origin) {
+            session.received += arrived.len() as u64;
+            if session.connection.gate.is_some() {
+                session.reinterpret(arrived);
+            }
+        }
+        for (sent, outcome) in &mut *arrived {
+            match (outcome, sent.release) {
+                (Outcome::Reply(reply), None) => state.note_reply(origin, sent, reply),
+                (Outcome::Reply(reply), Some(number)) => {
+                    let next =
+                        self.on_release_reply(&mut state, origin, number, sent.to.request(), reply);
+                    has_outbox_shrunk |= next != ReleaseState::Pending;
+                    dropped += usize::from(next == ReleaseState::Dropped);
+                }
+                (Outcome::FormRefused, _) => state.note_refused_form(origin, sent.form),
+                (Outcome::TryNextForm, _) => {}
+            }
+        }
+        drop(state);
+        if has_outbox_shrunk {
+            self.confirmed.notify_waiters();
+        }
+        self.report_dropped(dropped);
+        for (sent, outcome) in arrived.drain(..) {
+            self.respond(origin, sent, outcome);
+        }
+    }
+
+    /// Handles the reply to the release with outbox number `number`, and returns its new state.
+    ///
+    /// The release is either removed from the outbox or scheduled for a resend on the same
+    /// connection. If that connection has closed, the next connection sends it instead.
+    fn on_release_reply(
+        &self,
+        NodeState { link, outbox, .. }: &mut NodeState,
+        origin: &Origin,
+        number: u64,
+        release: &NodeRequest,
+        reply: &Reply,
+    ) -> ReleaseState {
+        let session = link.session(origin).map(|session| &*session);
+        let overlap_end = session.and_then(|session| session.overlap_end(release));
+        // `Occupied` confirms a rollback that found only another client's keys, and `Granted`
+        // confirms a completion record.
+        let is_done =
+            matches!(reply, Reply::Released { .. } | Reply::Occupied { .. } | Reply::Granted);
+        if is_done && overlap_end.is_none_or(|end| self.clock.now() >= end) {
+            return outbox.confirm(number);
+        }
+        let now = self.clock.now();
+        let next;
+        let delay;
+        if is_done {
+            // A late acquire on the old connection may still set the keys, so release them again.
+            next = outbox.keep_pending(number, now);
+            delay = release.ttl.saturating_add(EXPIRY_SLACK);
+        } else if matches!(reply, Reply::Failed(failure) if failure.is_server_reply()) {
+            // The server replied with an error, for example because it is still loading its data.
+            let last = overlap_end.unwrap_or(now).max(now);
+            next = outbox.note_rejection(number, last, now);
+            delay = jittered(RESEND_DELAY[0], RESEND_DELAY[1], &self.entropy);
+        } else {
+            // The connection broke before the server replied.
+            return ReleaseState::Pending;
+        }
+        if next == ReleaseState::Pending
+            && session.is_some()
+            && outbox.resend_at(saturating_add(now, delay), number)
+        {
+            self.earlier_resend.notify_one();
+        }
+        next
+    }
+
+    /// Delivers the reply to the caller, or resubmits the request in its next form.
+    fn respond(&self, origin: &Origin, sent: InFlight, outcome: Outcome) {
+        let InFlight { to, form, release, check } = sent;
+        match (outcome, check) {
+            // Only acquires have a `check`. It turns a grant into a failure if the node may have
+            // lost its data while the acquire was in flight (invariant 5).
+            (Outcome::Reply(reply), Some(check)) => {
+                to.send(check.apply(reply, &origin.invalidations));
+            }
+            (Outcome::Reply(reply), None) => to.send(reply),
+            (Outcome::TryNextForm | Outcome::FormRefused, _) => {
+                self.submit(to, Submission::NextForm { form: form.fallback(), release });
+            }
+        }
+    }
+
+    /// Resends pending releases on the current connection as they become due. Never returns.
+    pub(crate) async fn resend_due(&self) -> Infallible {
+        loop {
+            let next = lock(&self.state).outbox.next_resend();
+            tokio::select! {
+                biased;
+                () = self.earlier_resend.notified() => {}
+                () = self.sleep_until(next) => {
+                    let due = lock(&self.state).outbox.take_resends(self.clock.now());
+                    for (number, release) in due {
+                        self.submit(ReplyTo::nobody(release), Submission::Resend(number));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the number of releases that the node has not confirmed, and whose keys may exist.
+    pub(crate) fn pending_releases(&self) -> usize {
+        lock(&self.state).outbox.count(self.clock.now())
+    }
+
+    /// Waits until every pending release is confirmed, or until its keys must have expired
+    /// (assuming that the node is not frozen).
+    pub(crate) async fn drained(&self) {
+        loop {
+            let confirmed = self.confirmed.notified();
+            let now = self.clock.now();
+            let Some(expiry) = lock(&self.state).outbox.newest_expiry(now) else { return };
+            tokio::select! {
+                biased;
+                () = confirmed => {}
+                () = self.clock.sleep_until(expiry) => {}
+            }
+        }
+    }
+
+    /// Frees the memory that the outbox used for a burst of releases.
+    pub(crate) fn shrink_outbox(&self) {
+        lock(&self.state).outbox.shrink();
+    }
+}
+
+impl NodeState {
+    /// Updates the node's state from the reply to a request that is not a release.
+    ///
+    /// A success proves that this handle has the ACL permissions that locks need. A granted acquire
+    /// also proves that the node's address still led to this server. `last_server.rs` uses that fact
+    /// to detect that the address has been moved from one server to another.
+    fn note_reply(&mut self, origin: &Origin, sent: &InFlight, reply: &mut Reply) {
+        let request = sent.to.request();
+        // Reading a completion record and joining a wait queue need separate ACL permissions, so
+        // their replies prove nothing about the permissions for locks.
+        if matches!(request.verb, Verb::Look | Verb::Enqueue { .. }) {
+            return;
+        }
+        if let Reply::Failed(failure) = reply {
+            // If the node has served this handle before, it may do so again, so mark the failure as
+            // temporary. The exception is a fencing counter that another program has overwritten.
+            if !is_invalid_fence_counter(failure) {
+                *failure = self.furthest_step.classify(Step::Request, failure.clone());
+            }
+            return;
+        }
+        self.furthest_step = Step::Request;
+        let is_granted = matches!(reply, Reply::Granted | Reply::Counted(_));
+        if request.verb == Verb::Acquire
+            && is_granted
+            && self.link.session(origin).is_some()
+            && let Some(server) = &mut self.last_server
+        {
+            // Never move `active_at` back. If the acquire had to wait for the connection,
+            // `request.asked` is earlier than the node check that initialized `active_at`.
+            server.active_at = server.active_at.max(request.asked);
+        }
+    }
+
+    /// Switches later plain releases (those of an exclusive lock on a single resource) to another
+    /// form, because the server does not support `form`.
+    fn note_refused_form(&mut self, origin: &Origin, form: Form) {
+        if let Some(session) = self.link.session(origin)
+            && session.plain_release == form
+        {
+            session.plain_release = form.after_refusal();
+        }
+    }
+}
+
+impl Link {
+    /// Returns the session that a reply arrived on, or `None` if it is not the current session.
+    fn session(&mut self, origin: &Origin) -> Option<&mut Session> {
+        match self {
+            Self::Up(session) if session.number == origin.number => Some(session),
+            _ => None,
+        }
+    }
+}
+
+/// Whether a handle wrote the membership record on its first connection to the node.
+///
+/// If it did, it can ask once for the quarantine to be measured from the start of the server
+/// process. Later connections do not qualify, because the node's address may have led to a
+/// different server when the handle was connected before.
+pub(crate) enum OwnRecord {
+    NotWritten,
+    /// The handle wrote this record, and has not asked yet.
+    Written(String),
+    /// The handle has already asked.
+    Claimed,
+}
+
+/// How far a connection that has requests in flight has come (invariant 6).
+#[derive(Clone, Copy)]
+pub(crate) struct Progress {
+    /// The number of replies received so far.
+    pub(crate) received: u64,
+    /// The longest timeout of any request queued on the connection.
+    pub(crate) longest_timeout: Duration,
+}
+
+/// The current connection to a node, with its request counters and the latest node check.
+///
+/// A session exists only inside the node's state, so all of its methods run under the mutex.
+pub(super) struct Session {
+    /// The sequence number of this connection. Connections to a node are numbered from 1.
+    number: u64,
+    pub(super) connection: Connection,
+    /// The result of the latest node check.
+    pub(super) check: NodeCheck,
+    /// Whether the node is a group, and no check on this connection has found the pause to be over
+    /// (rule 4 in `group/mod.rs`).
+    pub(super) is_paused: bool,
+    /// Whether this handle has yet to send a lock request to the node, on any connection. Other
+    /// clients can see this in the connection's name (`peers.rs`).
+    is_newcomer: bool,
+    /// When the most recent overlap with an older connection began, if there has been one.
+    overlap_since: Option<Instant>,
+    /// The form used for plain releases, which release an exclusive lock on a single resource.
+    plain_release: Form,
+    pub(super) own_record: OwnRecord,
+    /// The number of requests queued on this connection.
+    sent: u64,
+    /// The number of those requests that have received a reply.
+    received: u64,
+    /// The longest timeout of any request queued on this connection.
+    time_limit: Duration,
+}
+
+impl Session {
+    /// Creates the session for a new connection.
+    pub(super) fn new(
+        number: u64,
+        opened: Opened,
+        is_newcomer: bool,
+        overlap_since: Option<Instant>,
+    ) -> Self {
+        let Opened { connection, native, check, .. } = opened;
+        let own_record = match &check.server {
+            Some(server) if number == 1 && check.wrote_record => {
+                OwnRecord::Written(server.record.clone())
+            }
+            _ => OwnRecord::NotWritten,
+        };
+        Self {
+            number,
+            is_paused: connection.gate.is_some() && check.pause != Pause::Over,
+            connection,
+            check,
+            is_newcomer,
+            overlap_since,
+            plain_release: Form::plain_release(native),
+            own_record,
+            sent: 0,
+            received: 0,
+            time_limit: Duration::ZERO,
+        }
+    }
+
+    /// Returns the value that identifies this connection to [`NodeCore::receive`].
+    pub(super) fn origin(&self) -> Origin {
+        Origin { number: self.number, invalidations: Arc::clone(&self.connection.invalidations) }
+    }
+
+    /// Stores the result of a node check, unless a newer result is already stored.
+    ///
+    /// Two checks can run concurrently and finish out of order. If the older result replaced the
+    /// newer one, nothing would correct it, because the server has already reported the change to
+    /// the membership record.
+    pub(super) fn update(&mut self, check: NodeCheck) {
+        self.is_paused &= check.pause != Pause::Over;
+        if check.view.changes >= self.check.view.changes {
+            self.check = check;
+            self.connection.invalidations.note_checked();
+        }
+    }
+
+    /// Returns whether a caller that is waiting for a lock can rely on this node to report changes
+    /// to the lock's keys. The node must be eligible to grant locks, support key tracking and not
+    /// be overloaded.
+    pub(super) fn reports_changes(&self) -> bool {
+        self.connection.can_track()
+            && !self.check.view.is_untracked()
+            && self.check.eligibility.is_eligible()
+            && !self.connection.invalidations.refuses_listeners()
+            && !self.is_full()
+    }
+
+    /// Returns the reason why `request` must not be sent, or `None` if it may be sent.
+    fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
+        if self.is_paused && !Pause::allows(request.verb) {
+            return Some(self.refusal_during_pause(clock));
+        }
+        if let Some(failure) = self.check.eligibility.refusal(request.verb, || clock.now()) {
+            return Some(failure);
+        }
+        if self.is_full() && !request.verb.needs_confirmation() {
+            return Some(NodeErrorKind::Overloaded.into());
+        }
+        None
+    }
+
+    /// Applies [`Connection::reinterpret`] to the failures among these replies.
+    fn reinterpret(&self, arrived: &mut [(InFlight, Outcome)]) {
+        for (_, outcome) in arrived {
+            if let Outcome::Reply(Reply::Failed(failure)) = outcome {
+                *failure = self.connection.reinterpret(failure.clone());
+            }
+        }
+    }
+
+    #[cold]
+    fn refusal_during_pause(&self, clock: &dyn Clock) -> Failure {
+        let refusal = self.check.eligibility.refusal(Verb::Acquire, || clock.now());
+        refusal.unwrap_or_else(|| NodeErrorKind::Quarantined.into())
+    }
+
+    /// Pushes the request into the connection's pipeline, in `form` or by default in the cheapest
+    /// form that the server supports. Returns the request as an error if the connection has closed.
+    fn push(
+        &mut self,
+        to: ReplyTo,
+        form: Option<Form>,
+        release: Option<u64>,
+    ) -> Result<(), InFlight> {
+        let request = to.request();
+        let (verb, is_eligible) = (request.verb, self.check.eligibility.is_eligible());
+        debug_assert!(
+            !verb.is_release() || request.lock_value.is_retired(),
+            "invariant 2: {verb:?}"
+        );
+        debug_assert!(!verb.needs_confirmation() || release.is_some(), "invariant 3: {verb:?}");
+        debug_assert!(verb.needs_confirmation() || !self.is_full(), "invariant 4: {verb:?}");
+        debug_assert!(verb != Verb::Acquire || is_eligible, "invariant 5");
+        let form = form.unwrap_or_else(|| Form::first(request, self.plain_release));
+        self.time_limit = self.time_limit.max(request.time_limit);
+        self.sent += 1;
+        let invalidations = &self.connection.invalidations;
+        let check =
+            (request.verb == Verb::Acquire).then(|| self.check.view.grant_check(invalidations));
+        self.connection.pipeline.push(InFlight { to, form, release, check })
+    }
+
+    /// Renames the connection to show other clients that this client may hold locks from here on.
+    #[cold]
+    fn announce_lock_use(&mut self, client_name: &str) {
+        self.is_newcomer = false;
+        self.connection.rename(client_name);
+    }
+
+    /// Returns the connection's progress, or `None` if no request is waiting for a reply.
+    pub(super) fn progress(&self) -> Option<Progress> {
+        if self.is_idle() {
+            return None;
+        }
+        Some(Progress { received: self.received, longest_timeout: self.time_limit })
+    }
+
+    pub(super) fn has_received_reply(&self) -> bool {
+        self.received > 0
+    }
+
+    /// Returns whether this handle has sent a lock request to the node, on any connection.
+    pub(super) fn has_requested_lock(&self) -> bool {
+        !self.is_newcomer
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.sent == self.received
+    }
+
+    fn is_full(&self) -> bool {
+        self.sent - self.received >= MAX_IN_FLIGHT
+    }
+
+    /// Returns the time until which an older connection may set the keys of `release` again.
+    /// Returns `None` if there has been no overlap, or if the request writes a completion record.
+    fn overlap_end(&self, release: &NodeRequest) -> Option<Instant> {
+        let since = self.overlap_since.filter(|_| release.is_release());
+        since.map(|since| saturating_add(since, release.ttl))
+    }
+}

@@ -1,0 +1,307 @@
+//! Records that a node's connection has opened or closed, and answers questions about it.
+//!
+//! The connection task (`connect/`) drives the transitions. It starts with `mark_connecting`,
+//! alternates between `mark_up` and `mark_down`, and ends with `mark_idle`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use tokio::sync::futures::OwnedNotified;
+
+use crate::error::{Failure, NodeError, NodeErrorKind};
+use crate::node_status::NodeStatus;
+use crate::observe::Event;
+use crate::quorum::message::Reply;
+use crate::quorum::node::Urgency;
+use crate::redis_node::core::connection::{Connection, Identity, Opened};
+use crate::redis_node::core::eligibility::{Eligibility, Step};
+use crate::redis_node::core::exchange::{Origin, Progress, Session, Submission};
+use crate::redis_node::core::{Link, NodeCore, NodeState};
+use crate::runtime::clock::saturating_add;
+use crate::runtime::lock;
+
+/// The transitions.
+impl NodeCore {
+    /// Marks an idle node as connecting. Returns `true` if it was idle, in which case the caller
+    /// must start the connection task.
+    pub(crate) fn mark_connecting(&self) -> bool {
+        let mut state = lock(&self.state);
+        if !matches!(state.link, Link::Idle) {
+            return false;
+        }
+        state.link = Link::Connecting;
+        true
+    }
+
+    /// Makes `opened` the node's current connection, and queues all pending releases ahead of any
+    /// other request (invariant 3).
+    pub(crate) fn mark_up(&self, mut opened: Opened) -> Origin {
+        let mut state = lock(&self.state);
+        let before = state.replaced_replica();
+        let has_forgotten = state.note_check(&mut opened.check);
+        let overlaps = opened.overlaps;
+        let eligibility = opened.check.eligibility.clone();
+        let eviction_policy = opened.check.eviction_policy.clone();
+        state.identity = Some(opened.identity.clone());
+        state.connections += 1;
+        if overlaps {
+            state.overlap_since = Some(self.clock.now());
+        }
+        let is_newcomer = !state.has_requested_lock();
+        let mut session = Session::new(state.connections, opened, is_newcomer, state.overlap_since);
+        let owed = self.send_outbox(&mut session, &mut state.outbox);
+        let origin = session.origin();
+        let is_paused = session.is_paused;
+        // Other requests can reach the connection only from here on.
+        state.link = Link::Up(session);
+        let is_urgent = state.urgent_interval(self.clock.now()).is_some();
+        let early_acquires = std::mem::take(&mut state.early_acquires);
+        drop(state);
+
+        for acquire in early_acquires {
+            self.submit(acquire, Submission::First);
+        }
+        self.mark_settled();
+        // A renewal would fail during the pause. The check that ends the pause renews the locks.
+        if (has_forgotten || is_urgent) && !is_paused {
+            self.renew_held_locks();
+        }
+        if before.is_none() || !eligibility.is_replica() {
+            self.events.emit(|| Event::NodeConnected { node: Arc::clone(&self.name), owed });
+        }
+        self.report_eligibility(before.as_ref(), &eligibility);
+        self.report_eviction(None, eviction_policy.as_deref());
+        if overlaps {
+            self.events.emit(|| Event::OldConnectionLeft { node: Arc::clone(&self.name) });
+        }
+        origin
+    }
+
+    /// Marks the node as disconnected. If `reconnects` is set, the next attempt follows
+    /// immediately, and the `NodeDown` event is emitted only if that attempt fails.
+    pub(crate) fn mark_down(&self, why: &Failure, reconnects: bool) {
+        // Callers see a failure as `Down` unless the cause lies with the configuration or the
+        // witnesses.
+        let keeps_kind = why.kind().is_config_problem() || why.kind() == NodeErrorKind::Unconfirmed;
+        let kind = if keeps_kind { why.kind() } else { NodeErrorKind::Down };
+        let failure = Failure::with_source(kind, why.reason());
+
+        let mut state = lock(&self.state);
+        let failure = state.furthest_step.classify(Step::Login, failure);
+        let old = state.replace_link(Link::Down(failure.clone()));
+        let was_reconnecting = std::mem::replace(&mut state.reconnects, reconnects);
+        let early_acquires = std::mem::take(&mut state.early_acquires);
+        let dropped = state.outbox.trim(self.clock.now());
+        drop(state);
+
+        for acquire in early_acquires {
+            acquire.send(Reply::Failed(failure.clone()));
+        }
+        self.mark_settled();
+        self.report_dropped(dropped);
+        let was_reported_down = matches!(old, Link::Down(_)) && !was_reconnecting;
+        if !reconnects && !was_reported_down {
+            self.events.emit(|| Event::NodeDown { error: NodeError::new(&self.name, failure) });
+        }
+    }
+
+    /// Records that the connection task has ended, so that the next request starts a new one.
+    pub(crate) fn mark_idle(&self) {
+        let mut state = lock(&self.state);
+        let old = state.replace_link(Link::Idle);
+        let early_acquires = std::mem::take(&mut state.early_acquires);
+        // Clear the flag under the mutex, so that a caller that sees the node as unsettled also
+        // sees it as idle and starts a new task.
+        self.is_settled.store(false, Ordering::SeqCst);
+        drop(state);
+        self.link_changed.notify_waiters();
+        drop(old);
+        drop(early_acquires);
+    }
+
+    fn mark_settled(&self) {
+        self.is_settled.store(true, Ordering::SeqCst);
+        self.link_changed.notify_waiters();
+    }
+}
+
+/// Questions about the connection.
+impl NodeCore {
+    /// Returns whether the first connection attempt has finished.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_settled.load(Ordering::SeqCst)
+    }
+
+    /// Returns the current connection, and the node's eligibility on it.
+    ///
+    /// # Errors
+    ///
+    /// Fails with the reason why the node is not connected.
+    pub(crate) fn connection(&self) -> Result<(Connection, Eligibility), Failure> {
+        match &lock(&self.state).link {
+            Link::Up(session) => {
+                Ok((session.connection.clone(), session.check.eligibility.clone()))
+            }
+            Link::Down(failure) => Err(failure.clone()),
+            Link::Idle | Link::Connecting => Err(NodeErrorKind::Down.into()),
+        }
+    }
+
+    /// Returns the current connection if a waiting caller can rely on it to report changes of keys.
+    pub(crate) fn connection_for_listening(&self) -> Option<Connection> {
+        let state = lock(&self.state);
+        let session = state.session()?;
+        session.reports_changes().then(|| session.connection.clone())
+    }
+
+    pub(crate) fn can_store_queues(&self) -> bool {
+        let state = lock(&self.state);
+        let Some(session) = state.session() else { return false };
+        session.connection.is_subscribed && session.reports_changes()
+    }
+
+    pub(crate) fn status(&self) -> NodeStatus {
+        let error = |failure: &Failure| NodeError::new(&self.name, failure.clone());
+        let state = lock(&self.state);
+        match &state.link {
+            Link::Idle | Link::Connecting => NodeStatus::Connecting,
+            Link::Down(failure) if state.replaced_replica().is_some() => {
+                NodeStatus::Refused(error(failure))
+            }
+            Link::Down(failure) => NodeStatus::Down(error(failure)),
+            Link::Up(session) => match &session.check.eligibility {
+                Eligibility::Eligible => NodeStatus::Voting,
+                Eligibility::Quarantined { until, .. } => {
+                    let ends_in = until.saturating_duration_since(self.clock.now());
+                    NodeStatus::Quarantined { ends_in }
+                }
+                Eligibility::Refused(failure) => NodeStatus::Refused(error(failure)),
+            },
+        }
+    }
+
+    /// Waits for the connection attempt in progress and for a node check that is due, and returns
+    /// whether the node is connected.
+    pub(crate) async fn connected(&self) -> bool {
+        loop {
+            // Subscribe before reading the state, so that no change is missed.
+            let changed = self.link_changed.notified();
+            let Some(is_connected) = self.is_connected() else {
+                changed.await;
+                continue;
+            };
+            if !is_connected {
+                return false;
+            }
+            let Some(checked) = self.due_check() else { return true };
+            // Wait for one check only. If the record keeps changing, another may always be due.
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = checked => return true,
+            }
+        }
+    }
+
+    /// Returns whether the node is connected, or `None` while the first connection attempt or an
+    /// immediate reconnect is in progress.
+    fn is_connected(&self) -> Option<bool> {
+        let state = lock(&self.state);
+        match state.link {
+            Link::Up(_) => Some(true),
+            Link::Connecting => None,
+            Link::Down(_) if state.reconnects => None,
+            Link::Down(_) | Link::Idle => Some(false),
+        }
+    }
+
+    /// Returns a future that resolves after the next node check, if one is due because the
+    /// membership record may have changed.
+    fn due_check(&self) -> Option<OwnedNotified> {
+        let state = lock(&self.state);
+        let session = state.session()?;
+        session.connection.invalidations.next_check(session.check.view.changes)
+    }
+
+    /// Returns the most recent connection, which the next connection has to kill on the server.
+    pub(crate) fn previous_identity(&self) -> Option<Identity> {
+        lock(&self.state).identity.clone()
+    }
+
+    /// Returns the name that a new connection should have.
+    pub(crate) fn connection_name(&self) -> String {
+        let suffix = lock(&self.state).name_suffix();
+        format!("{}{suffix}", self.client_name)
+    }
+
+    /// Returns the current connection's progress, or `None` if no request is waiting for a reply.
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        lock(&self.state).session()?.progress()
+    }
+
+    /// Resolves when a request has been queued on the idle connection.
+    pub(crate) async fn becomes_busy(&self) {
+        self.busy.notified().await;
+    }
+
+    /// Returns whether any request on the current connection has received a reply.
+    pub(crate) fn has_received_reply(&self) -> bool {
+        lock(&self.state).session().is_some_and(Session::has_received_reply)
+    }
+}
+
+/// The urgency of reconnecting; see `connect/attempts.rs`.
+impl NodeCore {
+    /// Merges `new` into the current urgency, keeping the shorter interval and the later end.
+    pub(crate) fn urge(&self, new: Urgency) {
+        let mut state = lock(&self.state);
+        let old = state.urgent_interval(self.clock.now());
+        let interval = new.interval.min(old.unwrap_or(Duration::MAX));
+        let until = state.urgency.map_or(new.until, |old| old.until.max(new.until));
+        state.urgency = Some(Urgency { interval, until });
+        drop(state);
+        if old != Some(interval) {
+            self.urged.notify_waiters();
+        }
+    }
+
+    /// Resolves when reconnecting is urgent and one interval has passed since `last_attempt`.
+    pub(crate) async fn urgent_attempt_due(&self, last_attempt: Instant) {
+        loop {
+            let urged = self.urged.notified();
+            let interval = lock(&self.state).urgent_interval(self.clock.now());
+            let due = interval.map(|interval| saturating_add(last_attempt, interval));
+            tokio::select! {
+                biased;
+                () = self.sleep_until(due) => return,
+                () = urged => {}
+            }
+        }
+    }
+}
+
+impl NodeState {
+    /// Replaces the link and returns the old one.
+    fn replace_link(&mut self, link: Link) -> Link {
+        self.has_requested_lock = self.has_requested_lock();
+        std::mem::replace(&mut self.link, link)
+    }
+
+    /// Returns the node's previous eligibility while a connection to a replica is being replaced.
+    /// The node keeps that status until the reconnect finishes.
+    fn replaced_replica(&self) -> Option<Eligibility> {
+        match &self.link {
+            Link::Down(failure) if self.reconnects && failure.kind() == NodeErrorKind::Replica => {
+                Some(Eligibility::Refused(failure.clone()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the interval between connection attempts, if reconnecting is urgent at `now`.
+    fn urgent_interval(&self, now: Instant) -> Option<Duration> {
+        let urgency = self.urgency?;
+        (now < urgency.until).then_some(urgency.interval)
+    }
+}

@@ -1,0 +1,87 @@
+//! Sends inquiries, which are commands outside the lock protocol: finding a lock's holders,
+//! watching its keys (`listen.rs`), and running raw commands for tools.
+
+pub(crate) mod listen;
+
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::channel::oneshot;
+use redis::{Cmd, Value};
+use tokio::sync::Semaphore;
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::holders::{Holder, Listing};
+use crate::quorum::message::Verb;
+use crate::redis_node::core::NodeCore;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
+use crate::redis_node::protocol::holders::{self, holders_in};
+use crate::redis_node::protocol::reply::{failure, unexpected};
+use crate::redis_node::protocol::values::flatten;
+use crate::resources::Name;
+use crate::runtime::clock::Spawner;
+
+/// Sends inquiries to one node.
+pub(crate) struct Inquirer {
+    node: Arc<NodeCore>,
+    spawner: Arc<dyn Spawner>,
+    /// Limits the number of inquiries in flight (invariant 4). An inquiry holds its permit until
+    /// the reply arrives, even if the caller has stopped waiting.
+    permits: Arc<Semaphore>,
+}
+
+impl Inquirer {
+    pub(crate) fn new(node: Arc<NodeCore>, spawner: Arc<dyn Spawner>) -> Self {
+        Self { node, spawner, permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT as usize)) }
+    }
+
+    /// Sends `command` to a connected node, whatever its eligibility, and returns the reply
+    /// [flattened](flatten) into strings.
+    pub(crate) async fn raw_command(&self, command: Cmd) -> Result<Vec<String>, Failure> {
+        let (connection, _) = self.node.connection()?;
+        let reply = self.ask(&connection, command).await?;
+        let mut strings = Vec::new();
+        flatten(reply, &mut strings);
+        Ok(strings)
+    }
+
+    /// Returns the holders of the keys in `keys` that exist on the node.
+    pub(crate) async fn holders(
+        &self,
+        keys: Vec<Name>,
+        listing: Listing,
+    ) -> Result<Vec<Holder>, Failure> {
+        let (connection, eligibility) = self.node.connection()?;
+        // Use the same rule as for renewals, which skips only a server that would be counted twice.
+        if let Some(failure) = eligibility.refusal(Verb::Extend, || self.node.clock.now()) {
+            return Err(failure);
+        }
+        let reply = self.ask(&connection, holders::command(&keys, listing)).await;
+        let reply = reply.map_err(|failure| connection.reinterpret(failure))?;
+        holders_in(keys, &reply).ok_or_else(|| unexpected(&reply))
+    }
+
+    /// Queues `command` when first polled, and waits for the reply. Fails without sending anything
+    /// if too many inquiries are in flight.
+    async fn ask(&self, connection: &Connection, command: Cmd) -> Result<Value, Failure> {
+        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+            return Err(NodeErrorKind::Overloaded.into());
+        };
+        // Queue the command now, so that it precedes every request that the caller makes afterward.
+        let pipeline = Arc::clone(&connection.pipeline);
+        let mut sent = Box::pin(async move { pipeline.ask(command).await });
+        if let Some(reply) = (&mut sent).now_or_never() {
+            return reply.map_err(failure);
+        }
+        // Use a separate task, so that the permit is held until the reply arrives even if the
+        // caller stops waiting. Otherwise, commands could pile up on a frozen node.
+        let (sender, reply) = oneshot::channel();
+        self.spawner.spawn(Box::pin(async move {
+            drop(sender.send(sent.await));
+            drop(permit);
+        }));
+        let reply = reply.await.map_err(|_| Failure::from(NodeErrorKind::Down))?;
+        reply.map_err(failure)
+    }
+}

@@ -1,0 +1,137 @@
+//! Parses the reply of `join.lua`, the script that performs the node check (`quarantine.rs`).
+
+use std::time::{Duration, Instant};
+
+use redis::Value;
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::redis_node::group::term::Pause;
+use crate::redis_node::protocol::values::text;
+
+/// The prefix that `join.lua` adds to its last reply field if the node may have forgotten locks.
+const FORGOT_PREFIX: &str = "forgot ";
+
+/// The parsed reply of `join.lua`.
+pub(crate) struct JoinReply {
+    pub(crate) state: RecordState,
+    pub(crate) run_id: String,
+    /// The server's `maxmemory-policy`.
+    pub(crate) policy: String,
+    /// Whether the server has a memory limit.
+    has_maxmemory: bool,
+    pub(crate) record: String,
+    /// How long the node's data has been intact. Zero unless the record is accepted.
+    pub(crate) intact_for: Duration,
+    /// The time left until a record with a different `max_ttl` is replaced, if it is expiring.
+    pub(crate) replaced_in: Option<Duration>,
+    uptime: Duration,
+    pub(crate) start: Start,
+    /// Whether the previous record was outdated, or belonged to another process or term.
+    pub(crate) has_forgotten: bool,
+}
+
+/// How the server and its membership record compare with this client's settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RecordState {
+    Accepted,
+    Replica,
+    /// The server is a member of a cluster, but the node is not a group.
+    ClusterMember,
+    /// The record has a different `max_ttl`, and is about to be replaced.
+    Expiring,
+    /// The record has different settings.
+    Mismatch,
+}
+
+/// The point from which the quarantine can be measured, according to one run of the script.
+#[derive(PartialEq, Eq)]
+pub(crate) enum Start {
+    /// The run kept the `SINCE` time that it found.
+    Unchanged,
+    /// The server has provably lost nothing since it started, so `Claim::Own` can move `SINCE` back
+    /// to the start of the server process.
+    OfProcess,
+    /// The quarantine must be measured from when a client first checked the node. The string
+    /// explains why.
+    FirstClient(String),
+}
+
+impl JoinReply {
+    pub(crate) fn read(reply: &Value) -> Result<Self, Failure> {
+        let unclear = || Failure::from(NodeErrorKind::Unclear);
+        let Value::Array(parts) = reply else { return Err(unclear()) };
+        let [state, run_id, policy, memory, record, Value::Int(span), Value::Int(uptime), from] =
+            parts.as_slice()
+        else {
+            return Err(unclear());
+        };
+        let text = |value| text(value).ok_or_else(unclear);
+        let from = text(from)?;
+        let start = match from.strip_prefix(FORGOT_PREFIX).unwrap_or(&from) {
+            "known" | "" => Start::Unchanged,
+            "start" => Start::OfProcess,
+            why => Start::FirstClient(why.to_owned()),
+        };
+        let state = match text(state)?.as_str() {
+            "joined" => RecordState::Accepted,
+            "replica" => RecordState::Replica,
+            "cluster" => RecordState::ClusterMember,
+            "expiring" => RecordState::Expiring,
+            _ => RecordState::Mismatch,
+        };
+        let mut policy = text(policy)?;
+        if policy.is_empty() {
+            policy = "not reported by `INFO`".to_owned();
+        }
+        let span = Duration::from_millis(u64::try_from(*span).map_err(|_| unclear())?);
+        Ok(Self {
+            intact_for: if state == RecordState::Accepted { span } else { Duration::ZERO },
+            replaced_in: (state == RecordState::Expiring).then_some(span),
+            state,
+            run_id: text(run_id)?,
+            policy,
+            has_maxmemory: text(memory)? != "0",
+            record: text(record)?,
+            uptime: Duration::from_secs(u64::try_from(*uptime).map_err(|_| unclear())?),
+            start,
+            has_forgotten: from.starts_with(FORGOT_PREFIX),
+        })
+    }
+
+    /// Returns whether the server is suitable and its record matches this client's settings.
+    pub(crate) fn is_accepted(&self) -> bool {
+        self.state == RecordState::Accepted
+    }
+
+    /// Returns what this reply shows about a group's pause.
+    pub(crate) fn pause(&self, now: Instant) -> Pause {
+        if self.is_accepted() { Pause::at_age(self.intact_for, now) } else { Pause::Unknown }
+    }
+
+    /// Returns the explanation of the quarantine that errors show until the next check.
+    pub(crate) fn quarantine_reason(&self, max_ttl: Duration) -> String {
+        match &self.start {
+            // The quarantine began at about the time the server started. The five seconds cover the
+            // script's two-second safety margin and the rounding of the uptime to whole seconds.
+            _ if self.uptime < max_ttl
+                && self.uptime < self.intact_for + Duration::from_secs(5) =>
+            {
+                let uptime = self.uptime.as_secs();
+                format!("its server started {uptime} s before this client last read its uptime")
+            }
+            _ if self.uptime < max_ttl => {
+                let unused = self.uptime.saturating_sub(self.intact_for).as_secs();
+                format!("its server started {unused} s before the first client connected")
+            }
+            Start::FirstClient(why) => {
+                format!("counted from when the first client connected, because {why}")
+            }
+            _ => "counted from when the first client connected".to_owned(),
+        }
+    }
+
+    /// Returns whether the server may evict locks to free memory.
+    pub(crate) fn may_evict(&self) -> bool {
+        self.has_maxmemory && self.policy != "noeviction"
+    }
+}

@@ -1,0 +1,191 @@
+//! Decides when to run the node check (`quarantine.rs`), and stores its results.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::error::NodeErrorKind;
+use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::redis_node::core::NodeCore;
+use crate::redis_node::core::checks::LatestCheck;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
+use crate::redis_node::core::exchange::OwnRecord;
+use crate::redis_node::group::Group;
+use crate::redis_node::membership::quarantine::{CheckReason, Checker};
+use crate::runtime::clock::saturating_add;
+
+/// The interval between checks of a node that may evict locks. Polling is necessary because servers
+/// do not report changes to their eviction policy.
+const EVICTION_RECHECK: Duration = Duration::from_secs(30);
+
+/// How many times to wait for outstanding replies before closing the connection to a replica.
+const REPLICA_WAITS: usize = 10;
+/// The length of each of those waits.
+const REPLICA_WAIT: Duration = Duration::from_millis(5);
+
+/// Keeps one node's eligibility up to date.
+pub(crate) struct Monitor {
+    pub(super) node: Arc<NodeCore>,
+    /// `None` if the quarantine is disabled.
+    pub(super) checker: Option<Checker>,
+    /// `None` for an independent server.
+    pub(super) group: Option<Arc<Group>>,
+}
+
+impl Monitor {
+    pub(crate) fn new(
+        node: Arc<NodeCore>,
+        checker: Option<Checker>,
+        group: Option<Arc<Group>>,
+    ) -> Self {
+        Self { node, checker, group }
+    }
+
+    /// Returns the key of the membership record, or `None` if the quarantine is disabled.
+    pub(crate) fn record_key(&self) -> Option<&str> {
+        Some(&self.checker.as_ref()?.expected.record_key)
+    }
+
+    /// Checks the node as part of a new connection's handshake.
+    pub(crate) async fn check_new_connection(&self, connection: &Connection) -> NodeCheck {
+        match &self.checker {
+            Some(checker) => checker.check(connection, &self.node, CheckReason::Connected).await,
+            None => NodeCheck::default(),
+        }
+    }
+
+    /// Records that the node has no connection, so that another node may be its previous server.
+    pub(crate) fn forget_server(&self) {
+        if let Some(checker) = &self.checker {
+            checker.servers.forget(checker.index);
+        }
+    }
+
+    /// Repeats the node check on the current `connection` whenever the membership record changes,
+    /// the pause or the quarantine expires, or a periodic check is due.
+    ///
+    /// Resolves when the connection has to be replaced, because the check timed out or the server
+    /// is a replica. After a failover, the node's name leads to another server, but the connection
+    /// to the old server could stay open for a long time.
+    pub(crate) async fn keep_checked(&self, connection: &Connection) -> NodeErrorKind {
+        let node = &self.node;
+        if self.checker.is_none() {
+            // Without a membership record, a check is requested only when the server turns out to
+            // be read-only. Reconnect, because the node's name may lead to another server.
+            connection.invalidations.check_needed().await;
+            node.sleep(RECHECK).await;
+            return NodeErrorKind::Disconnected;
+        }
+        loop {
+            let Some(latest) = node.latest_check() else { return pending().await };
+            let due = next_check(&latest, node.clock.now());
+            tokio::select! {
+                biased;
+                () = connection.invalidations.check_needed() => {}
+                () = node.sleep_until(due) => {}
+                never = self.watch_quarantined_group() => match never {},
+            }
+            tokio::select! {
+                biased;
+                _ = self.check(CheckReason::Recheck) => {}
+                () = node.sleep(CONNECT_TIMEOUT) => return NodeErrorKind::NoAnswer,
+            }
+            if node.latest_check().is_some_and(|latest| latest.eligibility.is_replica()) {
+                self.wait_briefly_for_replies().await;
+                return NodeErrorKind::Replica;
+            }
+        }
+    }
+
+    async fn wait_briefly_for_replies(&self) {
+        for _ in 0..REPLICA_WAITS {
+            if self.node.progress().is_none() {
+                return;
+            }
+            self.node.sleep(REPLICA_WAIT).await;
+        }
+    }
+
+    /// Keeps asking a group's witnesses while it is in quarantine. Acquires are not sent during
+    /// that time, so another failover would otherwise start its own quarantine only after this one.
+    async fn watch_quarantined_group(&self) -> Infallible {
+        if let Some(group) = &self.group {
+            while self.node.latest_check().is_some_and(|it| it.eligibility.is_quarantined()) {
+                self.node.sleep(RECHECK).await;
+                group.refresh();
+            }
+        }
+        pending().await
+    }
+
+    /// Returns whether the node is connected and has kept its data for at least `max_ttl`. The
+    /// result covers all replies received so far.
+    pub(crate) async fn has_kept_its_data(&self) -> bool {
+        // The server reports a change to the record before it sends any later reply.
+        if self.node.is_provably_eligible() {
+            return true;
+        }
+        if !self.node.latest_check().is_some_and(|latest| latest.eligibility.is_eligible()) {
+            return false;
+        }
+        self.check_now(CheckReason::Recheck).await
+    }
+
+    /// Requests that the quarantine be measured from the start of the server process, if this
+    /// client wrote the membership record on its first connection to the node. Returns whether this
+    /// client wrote the record.
+    ///
+    /// A group's quarantine is never shortened, because its primary was running long before it took
+    /// over. The result is then `true`, so that the caller does not wait for another client to do
+    /// it.
+    pub(crate) async fn count_quarantine_from_server_start(&self) -> bool {
+        if self.group.is_some() {
+            return true;
+        }
+        let record = match self.node.claim_own_record() {
+            OwnRecord::NotWritten => return false,
+            OwnRecord::Claimed => return true,
+            OwnRecord::Written(record) => record,
+        };
+        tokio::select! {
+            biased;
+            _ = self.check_now(CheckReason::CountFromStart(&record)) => {}
+            () = self.node.sleep(CONNECT_TIMEOUT) => {}
+        }
+        true
+    }
+
+    /// Checks the node immediately, and returns whether it may grant new locks.
+    ///
+    /// This also makes [`keep_checked`](Self::keep_checked) run another check, because its timer is
+    /// still based on the previous result.
+    pub(super) async fn check_now(&self, reason: CheckReason<'_>) -> bool {
+        let is_eligible = self.check(reason).await;
+        if let Ok((connection, _)) = self.node.connection() {
+            connection.invalidations.request_check();
+        }
+        is_eligible
+    }
+
+    /// Checks the node on the current connection, stores the result, and returns whether the node
+    /// may grant new locks.
+    async fn check(&self, reason: CheckReason<'_>) -> bool {
+        let Some(checker) = &self.checker else { return true };
+        let Ok((connection, _)) = self.node.connection() else { return false };
+        let check = checker.check(&connection, &self.node, reason).await;
+        self.node.store_check(&connection, check)
+    }
+}
+
+/// Returns when to check the node again if the server reports no change before then.
+fn next_check(latest: &LatestCheck, now: Instant) -> Option<Instant> {
+    if let Some(pause_end) = latest.pause_end {
+        return Some(pause_end);
+    }
+    if let Some(due) = latest.eligibility.next_check(now) {
+        return Some(due);
+    }
+    latest.may_evict.then(|| saturating_add(now, EVICTION_RECHECK))
+}

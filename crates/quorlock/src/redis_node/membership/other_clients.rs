@@ -1,0 +1,54 @@
+//! Finds out whether other quorlock clients are connected to a node, from their connection names.
+
+use crate::redis_node::core::peers::Peer;
+use crate::redis_node::protocol::values::{info_number, read, words};
+use crate::redis_node::wire::in_flight::NodePipeline;
+
+/// Whether other relevant clients are connected to a node, judging by their connection names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OtherClients {
+    None,
+    Connected,
+    /// The server does not reveal which clients are connected.
+    Unknown,
+}
+
+impl OtherClients {
+    /// Returns advice on how to make the node accept a different `max_ttl`, for error messages.
+    pub(crate) fn remedy(self) -> Option<&'static str> {
+        match self {
+            Self::None => None,
+            Self::Connected => Some("stop the other clients and wait for their locks to expire"),
+            Self::Unknown => Some(
+                "let this client use `CLIENT LIST` without a proxy, so that it can see whether other clients are connected",
+            ),
+        }
+    }
+}
+
+/// Returns whether another connected client may hold a lock.
+pub(crate) async fn clients_that_may_hold(pipeline: &NodePipeline, own: &str) -> OtherClients {
+    other_clients(pipeline, own, |peer| peer.may_hold).await
+}
+
+/// Returns whether any connected quorlock client other than `own` satisfies `counts`.
+///
+/// If `CLIENT LIST` is unavailable, the result is `Unknown` unless `INFO` shows that this is the
+/// only connection.
+pub(crate) async fn other_clients(
+    pipeline: &NodePipeline,
+    own: &str,
+    counts: impl Fn(Peer<'_>) -> bool,
+) -> OtherClients {
+    let clients = pipeline.ask(words(&["CLIENT", "LIST"])).await;
+    let Some(clients) = read::<String>(&clients) else {
+        let info: Option<String> = read(&pipeline.ask(words(&["INFO", "clients"])).await);
+        return match info.and_then(|info| info_number(&info, "connected_clients")) {
+            Some(1) => OtherClients::None,
+            _ => OtherClients::Unknown,
+        };
+    };
+    let names = clients.split_whitespace().filter_map(|fact| fact.strip_prefix("name="));
+    let mut peers = names.filter(|name| !name.starts_with(own)).filter_map(Peer::parse);
+    if peers.any(counts) { OtherClients::Connected } else { OtherClients::None }
+}

@@ -1,0 +1,374 @@
+//! Performs the node check, which compares a server with its membership record.
+//!
+//! [`Checker::check`] runs on every new connection, and again whenever its result may have changed:
+//!
+//! 1. It runs `join.lua`, which compares the record with the server and rewrites it if necessary.
+//!    The script is atomic, so two clients cannot start two different quarantines.
+//! 2. It *tracks* the record (`CLIENT TRACKING`), so that the server reports the next change, such
+//!    as a flush. From then on, a grant counts only if it arrives before any such report. Without
+//!    support for tracking, every acquire compares the record instead (`same_process.lua`).
+//! 3. It turns the script's [`JoinReply`] into an [`Eligibility`]. The node is eligible to grant
+//!    locks, in quarantine, or refused (for example, because it is a replica or the settings in its
+//!    record differ from the client's).
+//!
+//! # Claims
+//!
+//! Some changes to the record depend on facts that only the client knows. The client passes such a
+//! fact to the script as a [`Claim`], running the script a second time if necessary.
+//!
+//! - `Own` says that this client wrote the record, and asks to shorten the quarantine. The client
+//!   makes this claim when so many nodes are in quarantine that nobody can get a lock. If the
+//!   server's statistics show no data loss since it started, `SINCE` moves back to its start time.
+//! - `Unused` says that the record's `max_ttl` differs from this client's, and that no connected
+//!   client uses the recorded value. The record is replaced once the old `max_ttl` has elapsed,
+//!   when all old locks have expired (`takeover.rs`).
+//! - `Outdated` says that a different server has acted as this node, and restarts the quarantine. A
+//!   node's address can lead to server A, then to B, and then back to A, which never stopped. A's
+//!   record still looks valid, but A has none of the locks that B granted. Only a client that used
+//!   B can notice this ([`LastServer::came_after`]).
+//! - `NewTracker` says that a new connection is about to track the record. The server stores a
+//!   *tracking entry* for each connection that tracks a key, and keeps it until the key is written,
+//!   even if the connection has closed. This claim lets the script *sweep* (free) stale entries by
+//!   rewriting the record unchanged. To avoid leaking entries, a client tracks only a record that
+//!   will be rewritten or will expire.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use redis::{RedisResult, Value};
+
+use crate::error::{Failure, NodeErrorKind};
+use crate::quorum::membership::{Eviction, ExpectedMembership};
+use crate::redis_node::address::Address;
+use crate::redis_node::core::NodeCore;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::eligibility::{Eligibility, NodeCheck};
+use crate::redis_node::core::last_server::LastServer;
+use crate::redis_node::core::peers::Takeover;
+use crate::redis_node::group::term::PAUSE;
+use crate::redis_node::group::wrong_url::cluster_member;
+use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
+use crate::redis_node::membership::other_clients::OtherClients;
+use crate::redis_node::membership::servers::Servers;
+use crate::redis_node::membership::takeover::users_of_record;
+use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form};
+use crate::redis_node::protocol::redirection::Redirection;
+use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
+use crate::redis_node::protocol::values::{read, text, words};
+use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
+use crate::redis_node::wire::tracking::{enable_tracking, track_next};
+use crate::runtime::clock::{millis, saturating_add};
+
+/// The maximum number of tries in one check. If the record is still changing after that, the last
+/// result is used, and each acquire compares the record until the next check.
+const MAX_TRIES: usize = 3;
+
+/// Checks one node against this client's settings.
+pub(crate) struct Checker {
+    /// The settings that the node must match, including the node list and `max_ttl`.
+    pub(crate) expected: ExpectedMembership,
+    pub(crate) servers: Arc<Servers>,
+    /// The node's position in the node list.
+    pub(crate) index: usize,
+    pub(crate) address: Address,
+}
+
+/// The reason for a node check.
+pub(super) enum CheckReason<'a> {
+    /// The connection has just been opened.
+    Connected,
+    /// The result of the previous check may be out of date.
+    Recheck,
+    /// This client wrote the given record, and requests that the quarantine be measured from the
+    /// start of the server process.
+    CountFromStart(&'a str),
+}
+
+/// How this client will notice a change to the membership record after the check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Tracking {
+    /// The server reports the next change.
+    Active,
+    /// The record is not tracked, so each acquire compares it.
+    Unsupported,
+    /// Like `Unsupported`, but scripts may not call `INFO`, so the client sends its own `INFO`
+    /// after each acquire.
+    UnsupportedWithoutInfo,
+    /// The record changed after the script ran but before tracking began, so the result is stale.
+    Late,
+}
+
+/// The state that one check carries from one run of the script to the next.
+#[derive(Default)]
+struct Findings {
+    /// The claim to pass to the next run.
+    claim: Option<Claim>,
+    /// Whether other clients still use the record's `max_ttl`, if it differs from this client's.
+    /// This is `None` until the other clients have been looked up.
+    users: Option<OtherClients>,
+    /// The record, if an earlier run set its `SINCE` time. It is saved here because later runs only
+    /// report that the record is unchanged.
+    written: Option<String>,
+    /// See [`NodeCheck::has_forgotten`].
+    has_forgotten: bool,
+    /// Whether a group's term has just been confirmed, so that the next run needs no round.
+    is_confirmed: bool,
+}
+
+impl Findings {
+    /// Remembers the parts of a run's result that later runs will need.
+    fn note(&mut self, joined: &JoinReply) {
+        if joined.replaced_in.is_some() {
+            self.claim = Some(Claim::Unused(joined.record.clone()));
+        }
+        if joined.start != Start::Unchanged {
+            self.written = Some(joined.record.clone());
+        }
+        self.has_forgotten |= joined.has_forgotten;
+    }
+}
+
+impl Checker {
+    /// Checks the node on `connection` and starts tracking its membership record. Tries again if
+    /// the record changed during the check, up to [`MAX_TRIES`] times in total.
+    pub(super) async fn check(
+        &self,
+        connection: &Connection,
+        node: &NodeCore,
+        reason: CheckReason<'_>,
+    ) -> NodeCheck {
+        let claim = match reason {
+            CheckReason::Connected => connection.can_track().then_some(Claim::NewTracker),
+            CheckReason::Recheck => None,
+            CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
+        };
+        let is_confirmed = matches!(reason, CheckReason::Connected);
+        let mut findings = Findings { claim, is_confirmed, ..Findings::default() };
+        for _ in 1..MAX_TRIES {
+            let (check, is_late) = self.check_once(connection, node, &mut findings).await;
+            if !is_late && connection.invalidations.changes() == check.view.changes {
+                return check;
+            }
+        }
+        self.check_once(connection, node, &mut findings).await.0
+    }
+
+    /// Runs the script, and runs it again if the reply gives this client a [`Claim`] to make.
+    /// Returns the result of the check and whether it is already stale ([`Tracking::Late`]).
+    ///
+    /// The loop terminates because other clients are looked up only once, and because the
+    /// `Outdated` claim replaces the outdated record.
+    async fn check_once(
+        &self,
+        connection: &Connection,
+        node: &NodeCore,
+        findings: &mut Findings,
+    ) -> (NodeCheck, bool) {
+        loop {
+            let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
+            let reply = self.run_script_in_term(connection, findings).await;
+            // Only the first run may sweep, because a sweep makes every other client check again.
+            findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
+            let (joined, tracking) = match reply {
+                Ok(reply) => reply,
+                Err(failure) => return (NodeCheck::failed(failure, changes), false),
+            };
+            if findings.users.is_none() && self.expected.other_max_ttl(&joined.record).is_some() {
+                // The record has a different `max_ttl`. It can be replaced if no client uses it.
+                let users = users_of_record(connection, node, &self.expected, &joined.record);
+                findings.users = Some(users.await);
+                if findings.users == Some(OtherClients::None) {
+                    findings.claim = Some(Claim::Unused(joined.record));
+                }
+                continue;
+            }
+            if self.is_outdated(&joined, node) {
+                // Another server acted as this node in the meantime, so restart the quarantine.
+                findings.claim = Some(Claim::Outdated(joined.record));
+                continue;
+            }
+            findings.note(&joined);
+            // Update the connection's name, which shows other clients whether this client is
+            // waiting to replace the record's `max_ttl` (`takeover.rs`).
+            if joined.is_accepted() {
+                node.update_takeover(connection, |_| Takeover::NotNeeded);
+            } else if joined.replaced_in.is_some() {
+                node.update_takeover(connection, |_| Takeover::Started);
+            }
+            let is_late = tracking == Tracking::Late && joined.is_accepted();
+            let server = || Box::new(LastServer { record: joined.record.clone(), active_at });
+            let check = NodeCheck {
+                eligibility: self.decide(&joined, findings.users, node.clock.now()),
+                eviction_policy: joined.may_evict().then(|| joined.policy.clone()),
+                wrote_record: findings.written.as_ref() == Some(&joined.record),
+                has_forgotten: findings.has_forgotten,
+                server: joined.is_accepted().then(server),
+                pause: joined.pause(node.clock.now()),
+                view: self.view(joined, tracking, changes),
+            };
+            return (check, is_late);
+        }
+    }
+
+    /// Returns whether this client has used another server as this node since the record's `SINCE`.
+    fn is_outdated(&self, joined: &JoinReply, node: &NodeCore) -> bool {
+        if !joined.is_accepted() {
+            return false;
+        }
+        let Some(last) = node.last_server() else { return false };
+        // A group's old primary may act as the node during the pause.
+        let intact_for = joined.intact_for.saturating_sub(self.pause());
+        last.came_after(&joined.record, intact_for, node.clock.now(), self.expected.durability)
+    }
+
+    /// Returns the time that precedes each quarantine of this node.
+    fn pause(&self) -> Duration {
+        if self.expected.is_group { PAUSE } else { Duration::ZERO }
+    }
+
+    /// Runs the script. For a group, this closes the connection instead if its term has ended.
+    ///
+    /// The term is confirmed first. Otherwise, if the same server got a new epoch, a client of the
+    /// old term would keep writing the old epoch back, and restart the quarantine each time.
+    async fn run_script_in_term(
+        &self,
+        connection: &Connection,
+        findings: &mut Findings,
+    ) -> Result<(JoinReply, Tracking), Failure> {
+        let claim = findings.claim.as_ref();
+        let Some(gate) = &connection.gate else {
+            return match self.run_script(connection, claim).await {
+                Ok((joined, _)) if joined.state == RecordState::ClusterMember => {
+                    Err(cluster_member(&self.address))
+                }
+                Err(why) if Redirection::of(&why).is_some() => Err(cluster_member(&self.address)),
+                result => result,
+            };
+        };
+        if !std::mem::take(&mut findings.is_confirmed) {
+            gate.confirm().await?;
+        }
+        match self.run_script(connection, claim).await {
+            Ok((joined, _)) if joined.state == RecordState::Replica => Err(gate.step_down()),
+            Err(failure) if failure.kind() == NodeErrorKind::Replica => Err(gate.step_down()),
+            result => result.map_err(|failure| gate.reinterpret(failure)),
+        }
+    }
+
+    /// Runs `join.lua`, and then tracks the record if it is accepted or about to be replaced.
+    ///
+    /// Tracking starts only after the script's reply shows that the node is not refused. On a
+    /// refused node, such as a replica, nothing would ever rewrite the record and free the tracking
+    /// entry. Refused nodes are checked periodically instead.
+    async fn run_script(
+        &self,
+        connection: &Connection,
+        claim: Option<&Claim>,
+    ) -> Result<(JoinReply, Tracking), Failure> {
+        let pipeline = &connection.pipeline;
+        let term = connection.gate.as_ref().map(|gate| [gate.primary.term.epoch, millis(PAUSE)]);
+        let join = |form| pipeline.ask(command::join(form, &self.expected, claim, None, term));
+        let mut reply = join(Form::SetOrEvalsha).await;
+        if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
+            reply = join(Form::Eval).await;
+        }
+        if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
+            let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
+            let reply = self.run_script_without_info(pipeline, claim, term).await;
+            let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
+            return Ok((joined, Tracking::UnsupportedWithoutInfo));
+        }
+        let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
+        if !connection.can_track() || !(joined.is_accepted() || joined.replaced_in.is_some()) {
+            return Ok((joined, Tracking::Unsupported));
+        }
+        let tracking = match read_tracked(pipeline, &self.expected.record_key).await {
+            Err(_) => Tracking::Unsupported,
+            Ok(record) if record.as_ref() == Some(&joined.record) => Tracking::Active,
+            Ok(_) => Tracking::Late,
+        };
+        Ok((joined, tracking))
+    }
+
+    /// Runs `join.lua` on a server that forbids `INFO` in scripts. The client passes in the output
+    /// of `INFO`, and reads it again afterward to verify that the same process ran the script.
+    async fn run_script_without_info(
+        &self,
+        pipeline: &NodePipeline,
+        claim: Option<&Claim>,
+        term: Option<[u64; 2]>,
+    ) -> RedisResult<Value> {
+        let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
+        let join = command::join(Form::Eval, &self.expected, claim, Some(&info), term);
+        let commands = [join, words(&["INFO", "server"]), words(&["INFO", "replication"])];
+        let mut replies = pipeline.ask_all(&commands).await.into_iter();
+        let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
+        let infos: Vec<_> = replies.map(Result::unwrap_or_default).collect();
+        match JoinReply::read(&reply) {
+            Ok(joined) if joined.is_accepted() && !matches_process(&joined.record, &infos) => {
+                Err(std::io::Error::other("the server restarted during the node check").into())
+            }
+            _ => Ok(reply),
+        }
+    }
+
+    /// Decides whether the node is refused, in quarantine or eligible. `users` tells whether other
+    /// clients still use a record with a different `max_ttl`, and only affects the error message.
+    fn decide(&self, joined: &JoinReply, users: Option<OtherClients>, now: Instant) -> Eligibility {
+        let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
+        let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
+        // Look for a duplicate server first, because it is the only refusal that also blocks
+        // renewals.
+        if !joined.run_id.is_empty() && !self.servers.register(self.index, &joined.run_id) {
+            return refused(NodeErrorKind::SameServer);
+        }
+        if let Some(replaced_in) = joined.replaced_in {
+            let other = self.expected.other_max_ttl(&joined.record).unwrap_or_default();
+            let reason = format!("its previous clients used a `max_ttl` of {other} ms").into();
+            return Eligibility::Quarantined { until: saturating_add(now, replaced_in), reason };
+        }
+        match joined.state {
+            RecordState::Accepted => {}
+            RecordState::Replica => return refused(NodeErrorKind::Replica),
+            RecordState::ClusterMember | RecordState::Expiring | RecordState::Mismatch => {
+                let why =
+                    self.expected.mismatch(&joined.record, users.and_then(OtherClients::remedy));
+                return because(NodeErrorKind::ConfigMismatch, why);
+            }
+        }
+        if joined.may_evict() && self.expected.eviction == Eviction::Refuse {
+            return because(NodeErrorKind::MayEvict, joined.policy.clone());
+        }
+        let left = (self.expected.max_ttl + self.pause()).saturating_sub(joined.intact_for);
+        if left.is_zero() {
+            return Eligibility::Eligible;
+        }
+        let until = saturating_add(now, left);
+        let reason = if self.expected.is_group {
+            "counted from when the first client connected to its current primary".into()
+        } else {
+            joined.quarantine_reason(self.expected.max_ttl).into()
+        };
+        Eligibility::Quarantined { until, reason }
+    }
+
+    /// Returns the view of the record that later grants on this connection are validated against.
+    fn view(&self, joined: JoinReply, tracking: Tracking, changes: u64) -> RecordView {
+        let record = joined.is_accepted().then(|| {
+            Arc::new(ExpectedRecord {
+                key: self.expected.record_key.clone(),
+                value: joined.record,
+                info_follows: tracking == Tracking::UnsupportedWithoutInfo,
+            })
+        });
+        RecordView { changes, is_tracked: tracking == Tracking::Active, record }
+    }
+}
+
+/// Reads the membership record at `key` and tracks it. `CLIENT CACHING` applies only to
+/// the next command on the connection, so the commands are queued together.
+async fn read_tracked(pipeline: &NodePipeline, key: &str) -> RedisResult<Option<String>> {
+    let commands = [enable_tracking(), track_next(), words(&["GET", key])];
+    let replies: RedisResult<Vec<_>> = pipeline.ask_all(&commands).await.into_iter().collect();
+    Ok(replies?.last().and_then(text))
+}

@@ -1,0 +1,39 @@
+//! Handles the client's side of a takeover, which changes the `max_ttl` in a membership record.
+//!
+//! The client checks whether any other client still uses the old value, and shows its own progress
+//! in its connection name. `join.lua` performs the replacement.
+
+use crate::quorum::membership::ExpectedMembership;
+use crate::redis_node::core::NodeCore;
+use crate::redis_node::core::connection::Connection;
+use crate::redis_node::core::peers::Takeover;
+use crate::redis_node::membership::other_clients::{OtherClients, other_clients};
+use crate::redis_node::wire::login::Handshake;
+use crate::runtime::clock::millis;
+
+/// Returns whether any other connected client depends on `record`, whose `max_ttl` differs from
+/// this client's.
+pub(crate) async fn users_of_record(
+    connection: &Connection,
+    node: &NodeCore,
+    expected: &ExpectedMembership,
+    record: &str,
+) -> OtherClients {
+    let Some(from) = expected.other_max_ttl(record) else { return OtherClients::Unknown };
+    if connection.handshake == Handshake::Minimal {
+        // The server may hang up on `CLIENT LIST`, and connections have no names anyway.
+        return OtherClients::Unknown;
+    }
+    let takeover = node.update_takeover(connection, |before| before.max(Takeover::Waiting));
+    let was_restored = takeover == Takeover::Started && !is_expiring(record);
+    let to = millis(expected.max_ttl).to_string();
+    let own = &node.client_name;
+    other_clients(&connection.pipeline, own, |peer| peer.blocks_change(from, &to, was_restored))
+        .await
+}
+
+/// Returns whether `join.lua` has marked the record for replacement by adding a leading zero to its
+/// timestamp.
+fn is_expiring(record: &str) -> bool {
+    record.split(' ').nth(2).is_some_and(|since| since.len() > 1 && since.starts_with('0'))
+}

@@ -1,0 +1,142 @@
+//! A lock request that is waiting for its reply, and the check that decides whether a grant counts.
+
+use std::sync::Arc;
+
+use redis::{RedisResult, Value};
+
+use crate::error::NodeErrorKind;
+use crate::quorum::message::Reply;
+use crate::quorum::node::ReplyTo;
+use crate::redis_node::protocol::command::{self, ExpectedRecord, Form};
+use crate::redis_node::protocol::reply::{self, Outcome, is_read_only};
+use crate::redis_node::wire::pipeline::{Batchable, Driver, Pipeline};
+use crate::redis_node::wire::tracking::Invalidations;
+
+pub(crate) type NodePipeline = Pipeline<InFlight>;
+pub(crate) type NodeDriver = Driver<InFlight>;
+
+/// A request that is waiting for its reply.
+pub(crate) struct InFlight {
+    pub(crate) to: ReplyTo,
+    pub(crate) form: Form,
+    /// The request's number in the outbox, if it is a pending release.
+    pub(crate) release: Option<u64>,
+    /// The check to apply to the reply, if the request is an acquire.
+    pub(crate) check: Option<GrantCheck>,
+}
+
+impl InFlight {
+    /// Interprets the server's raw reply to this request.
+    pub(crate) fn read(self, raw: RedisResult<Value>) -> (Self, Outcome) {
+        let outcome = reply::read(self.to.request(), self.form, self.compared(), raw);
+        (self, outcome)
+    }
+
+    fn compared(&self) -> Option<&ExpectedRecord> {
+        self.check.as_ref()?.compared.as_deref()
+    }
+}
+
+impl Batchable for InFlight {
+    fn pack(&self, out: &mut Vec<u8>) {
+        command::pack(self.to.request(), self.form, self.compared(), out);
+    }
+
+    fn reply_count(&self) -> usize {
+        match self.compared() {
+            Some(compared) if compared.info_follows => command::REPLIES_WITH_INFO,
+            _ => 1,
+        }
+    }
+
+    fn is_batchable(&self) -> bool {
+        self.form == Form::Together
+    }
+
+    fn unbatch(&mut self) {
+        self.form = self.form.for_one();
+    }
+
+    fn pack_batch(batch: &[Self], out: &mut Vec<u8>) {
+        command::pack_together(batch.iter().map(|release| release.to.request()), out);
+    }
+
+    fn shares_key_with(&self, other: &Self) -> bool {
+        self.to.request().keys.overlaps(&other.to.request().keys)
+    }
+
+    fn key_mask(&self) -> u64 {
+        self.to.request().keys.key_mask()
+    }
+}
+
+/// The state of a node's membership record when this client last read it.
+#[derive(Debug, Default)]
+pub(crate) struct RecordView {
+    /// The number of changes to the record that the server had reported at that time.
+    pub(crate) changes: u64,
+    /// Whether the server will report the next change.
+    pub(crate) is_tracked: bool,
+    /// The record that acquires compare against, or `None` if the node has no record.
+    pub(crate) record: Option<Arc<ExpectedRecord>>,
+}
+
+impl RecordView {
+    /// Returns `true` if every acquire must compare the record because the server does not report
+    /// changes to it.
+    pub(crate) fn is_untracked(&self) -> bool {
+        !self.is_tracked && self.record.is_some()
+    }
+
+    /// Returns the check for an acquire that is about to be sent.
+    ///
+    /// The acquire must compare the record on the node if the server does not report changes, or if
+    /// it has reported one. A reported change may have been in a different database, but the client
+    /// cannot tell until it reads the record again.
+    pub(crate) fn grant_check(&self, invalidations: &Invalidations) -> GrantCheck {
+        let is_current = self.is_current(invalidations) && !invalidations.must_compare();
+        let compared = if is_current { None } else { self.record.clone() };
+        GrantCheck { changes: self.changes, compared }
+    }
+
+    /// Returns `true` if the server reports changes to the record and has reported none since the
+    /// record was read.
+    pub(crate) fn is_current(&self, invalidations: &Invalidations) -> bool {
+        self.is_tracked && invalidations.changes() == self.changes
+    }
+}
+
+/// Decides whether a node's grant counts as a vote.
+///
+/// A node that lost its data may have forgotten another client's lock. Its grant therefore counts
+/// only if it has lost nothing since before the acquire was sent (invariant 5 in
+/// `redis_node/mod.rs`).
+pub(crate) struct GrantCheck {
+    /// The number of changes to the membership record that had been reported when the acquire was
+    /// sent.
+    changes: u64,
+    /// The record that the node must still have in order to grant the lock, if the acquire compares
+    /// it.
+    compared: Option<Arc<ExpectedRecord>>,
+}
+
+impl GrantCheck {
+    /// Returns `reply` unchanged, unless it is a grant that does not count, which becomes a
+    /// failure.
+    pub(crate) fn apply(&self, reply: Reply, invalidations: &Invalidations) -> Reply {
+        match &reply {
+            Reply::Failed(failure) if failure.kind() == NodeErrorKind::Forgot => {
+                invalidations.note_record_change();
+            }
+            Reply::Failed(failure) if is_read_only(failure) => invalidations.request_check(),
+            Reply::Granted | Reply::Counted(_)
+                if self.compared.is_none() && invalidations.changes() != self.changes =>
+            {
+                invalidations.compare_next();
+                return Reply::Failed(NodeErrorKind::Forgot.into());
+            }
+            _ => {}
+        }
+        reply
+    }
+}

@@ -1,0 +1,206 @@
+//! The queue of commands that are waiting to be sent, in which releases are combined into batches.
+//!
+//! Releases that are sent at the same time share one script call, because starting and finishing a
+//! script accounts for half of what a release costs the server. A release never waits for others to
+//! join it: the batch is sent as soon as the driver drains the queue.
+//!
+//! The batch goes after all other queued requests, because acquires are more urgent: their callers
+//! cannot start working until the reply arrives. A batch is closed early if it is full, or if a
+//! later request uses one of its keys and must not overtake it.
+//!
+//! Acquires are not batched. Nearly all of the server's cost for a fenced acquire comes from the
+//! commands inside the script, so there would be little to gain.
+
+use std::collections::VecDeque;
+
+use futures::channel::oneshot;
+use redis::{Cmd, RedisResult, Value};
+
+use crate::redis_node::wire::pipeline::decoder::MAX_NUMBERS;
+
+/// The maximum number of requests in a batch. The decoder's fast path handles replies up to this
+/// size, and the server cannot run anything else while the script is running.
+pub(crate) const MAX_BATCH: usize = MAX_NUMBERS;
+/// The capacity, in bytes, to which the send buffers shrink when the connection is idle after a
+/// burst.
+pub(crate) const KEPT_BYTES: usize = 64 << 10;
+/// The capacity to which the queues of awaited replies shrink at the same time.
+pub(crate) const KEPT_REPLIES: usize = 256;
+
+/// A request that can be encoded as a command, either alone or in a batch.
+pub(crate) trait Batchable: Sized {
+    /// Appends the request's command to `out`.
+    fn pack(&self, out: &mut Vec<u8>);
+
+    /// Returns how many replies the server sends for this request.
+    fn reply_count(&self) -> usize {
+        1
+    }
+
+    /// Returns `true` if the request may share a command with others.
+    fn is_batchable(&self) -> bool;
+
+    /// Prepares a batchable request to be sent alone. This is called before `pack`.
+    fn unbatch(&mut self);
+
+    /// Appends one command for the whole batch to `out`. The server replies with an array that has
+    /// one element per request, with the integer 1 if all requests succeeded, or with an error.
+    fn pack_batch(batch: &[Self], out: &mut Vec<u8>);
+
+    /// Returns `true` if the two requests have a key in common, so they must reach the server in
+    /// order.
+    fn shares_key_with(&self, other: &Self) -> bool;
+
+    /// Returns a mask with one bit set for each key. Requests whose masks do not overlap have no
+    /// key in common.
+    fn key_mask(&self) -> u64;
+}
+
+/// The commands that have been queued since the driver last drained the queue.
+pub(crate) struct SendQueue<R> {
+    /// The encoded commands.
+    out: Vec<u8>,
+    /// The recipients of the replies, in the same order as the commands.
+    awaited: VecDeque<Awaited<R>>,
+    /// The open batch, whose command will be sent after `out`.
+    batch: Vec<R>,
+    /// The combined key masks of the open batch. Most requests do not overlap it and need not be
+    /// compared with each release. With 64 tasks, this saves a tenth of the instructions per lock.
+    key_mask: u64,
+    /// Whether a burst has enlarged the buffers.
+    is_large: bool,
+    /// Whether the next drain should shrink the buffers.
+    should_shrink: bool,
+    is_closed: bool,
+}
+
+/// The recipient of an upcoming reply.
+pub(crate) enum Awaited<R> {
+    Command(oneshot::Sender<RedisResult<Value>>),
+    Request(R),
+    /// A header: this many requests follow, and they share one reply.
+    Batch(usize),
+    /// A header: one request follows, and it receives this many replies.
+    Several(usize),
+}
+
+impl<R: Batchable> SendQueue<R> {
+    pub(crate) fn new() -> Self {
+        Self {
+            out: Vec::new(),
+            awaited: VecDeque::new(),
+            batch: Vec::new(),
+            key_mask: 0,
+            is_large: false,
+            should_shrink: false,
+            is_closed: false,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.out.is_empty() && self.batch.is_empty()
+    }
+
+    /// Returns `true` if the connection is closed, in which case nothing may be pushed.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    #[inline]
+    pub(crate) fn push(&mut self, request: R) {
+        if request.is_batchable() {
+            self.key_mask |= request.key_mask();
+            self.batch.push(request);
+            if self.batch.len() == MAX_BATCH {
+                self.close_batch();
+            }
+            return;
+        }
+        if self.key_mask & request.key_mask() != 0
+            && self.batch.iter().any(|earlier| request.shares_key_with(earlier))
+        {
+            self.close_batch();
+        }
+        self.push_alone(request);
+    }
+
+    fn push_alone(&mut self, request: R) {
+        request.pack(&mut self.out);
+        let replies = request.reply_count();
+        if replies > 1 {
+            self.awaited.push_back(Awaited::Several(replies));
+        }
+        self.awaited.push_back(Awaited::Request(request));
+    }
+
+    /// Queues a command whose reply is sent to `sender`.
+    pub(crate) fn push_command(
+        &mut self,
+        command: &Cmd,
+        sender: oneshot::Sender<RedisResult<Value>>,
+    ) {
+        self.close_batch();
+        command.write_packed_command(&mut self.out);
+        self.awaited.push_back(Awaited::Command(sender));
+    }
+
+    /// Moves the open batch into the queue, so that later requests are sent after it.
+    pub(crate) fn close_batch(&mut self) {
+        self.key_mask = 0;
+        if self.batch.len() > 1 {
+            R::pack_batch(&self.batch, &mut self.out);
+            self.awaited.push_back(Awaited::Batch(self.batch.len()));
+            self.awaited.extend(self.batch.drain(..).map(Awaited::Request));
+        } else if let Some(mut request) = self.batch.pop() {
+            request.unbatch();
+            self.push_alone(request);
+        }
+    }
+
+    /// Moves the queued commands into `sending`, which must be empty, and appends their recipients
+    /// to `awaited`. Returns `false` if the queue was empty.
+    #[inline]
+    pub(crate) fn drain_into(
+        &mut self,
+        sending: &mut Vec<u8>,
+        awaited: &mut VecDeque<Awaited<R>>,
+    ) -> bool {
+        if self.should_shrink {
+            self.should_shrink = false;
+            [&mut *sending, &mut self.out]
+                .into_iter()
+                .for_each(|bytes| bytes.shrink_to(KEPT_BYTES));
+            [&mut *awaited, &mut self.awaited]
+                .into_iter()
+                .for_each(|all| all.shrink_to(KEPT_REPLIES));
+        }
+        if self.is_empty() {
+            return false;
+        }
+        self.close_batch();
+        std::mem::swap(sending, &mut self.out);
+        if awaited.is_empty() {
+            std::mem::swap(awaited, &mut self.awaited);
+        } else {
+            awaited.append(&mut self.awaited);
+        }
+        self.is_large |= sending.capacity() > KEPT_BYTES || awaited.capacity() > KEPT_REPLIES;
+        true
+    }
+
+    /// Makes the next [`drain_into`](Self::drain_into) shrink the buffers if a burst has enlarged
+    /// them. Returns `true` if there is anything to shrink.
+    pub(crate) fn shrink(&mut self) -> bool {
+        self.should_shrink |= std::mem::take(&mut self.is_large);
+        self.should_shrink
+    }
+
+    /// Closes the queue and returns the entries that will never be sent.
+    pub(crate) fn close(&mut self) -> impl Iterator<Item = Awaited<R>> + use<R> {
+        self.is_closed = true;
+        self.out = Vec::new();
+        let batch = std::mem::take(&mut self.batch).into_iter().map(Awaited::Request);
+        std::mem::take(&mut self.awaited).into_iter().chain(batch)
+    }
+}

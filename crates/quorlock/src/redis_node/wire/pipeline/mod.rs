@@ -1,0 +1,329 @@
+//! Pipelines commands over one connection and matches each reply to its request.
+//!
+//! A server replies to commands in the order in which it receives them, so matching only needs a
+//! queue. Callers add their commands to the [`Pipeline`] without performing any I/O. The event loop
+//! polls the [`Driver`], which writes all queued commands together and reads the replies.
+
+mod batch;
+pub(crate) mod decoder;
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use futures::channel::oneshot;
+use futures::future::join_all;
+use futures::task::AtomicWaker;
+use redis::{Cmd, PushInfo, PushKind, RedisError, RedisResult, Value};
+use tokio::io::AsyncWrite;
+
+pub(crate) use self::batch::Batchable;
+use self::batch::{Awaited, KEPT_REPLIES, MAX_BATCH, SendQueue};
+use self::decoder::Decoder;
+use crate::redis_node::wire::transport::ReadLimited;
+use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::lock;
+
+/// The number of completed requests after which a poll returns, even if more replies are available.
+/// The last reply may complete an entire batch, so the total stays within `KEPT_REPLIES`.
+pub(crate) const REPLIES_PER_POLL: usize = KEPT_REPLIES - MAX_BATCH;
+
+/// The sending half of a connection. `R` is the request type; each request is handed back along
+/// with its reply.
+pub(crate) struct Pipeline<R> {
+    queue: Mutex<SendQueue<R>>,
+    /// Wakes the driver.
+    driver: AtomicWaker,
+}
+
+impl<R: Batchable> Pipeline<R> {
+    /// Queues `request`, or returns it if the connection is closed.
+    pub(crate) fn push(&self, request: R) -> Result<(), R> {
+        let mut queue = lock(&self.queue);
+        if queue.is_closed() {
+            return Err(request);
+        }
+        let is_first = queue.is_empty();
+        queue.push(request);
+        drop(queue);
+        // One wake-up is enough, because the driver sends everything that is queued when it runs.
+        if is_first {
+            self.driver.wake();
+        }
+        Ok(())
+    }
+
+    /// Queues a command and ignores its reply.
+    pub(crate) fn send(&self, command: &Cmd) {
+        drop(self.push_commands(std::slice::from_ref(command)));
+    }
+
+    /// Queues a command and waits for its reply.
+    pub(crate) async fn ask(&self, command: Cmd) -> RedisResult<Value> {
+        let mut replies = self.ask_all(&[command]).await;
+        replies.pop().unwrap_or_else(|| Err(broken()))
+    }
+
+    /// Queues several commands back to back, with no other command between them, and waits for
+    /// their replies.
+    pub(crate) async fn ask_all(&self, commands: &[Cmd]) -> Vec<RedisResult<Value>> {
+        let replies = self.push_commands(commands).into_iter();
+        let replies = replies.map(async |reply| reply.await.unwrap_or_else(|_| Err(broken())));
+        join_all(replies).await.into_iter().map(|reply| reply?.extract_error()).collect()
+    }
+
+    fn push_commands(&self, commands: &[Cmd]) -> Vec<oneshot::Receiver<RedisResult<Value>>> {
+        let mut queue = lock(&self.queue);
+        let push = |command| {
+            let (sender, reply) = oneshot::channel();
+            if !queue.is_closed() {
+                queue.push_command(command, sender);
+            }
+            reply
+        };
+        let replies = commands.iter().map(push).collect();
+        drop(queue);
+        self.driver.wake();
+        replies
+    }
+
+    /// Closes the current batch of releases, so that everything queued so far is sent before
+    /// anything that is queued later.
+    pub(crate) fn close_batch(&self) {
+        lock(&self.queue).close_batch();
+    }
+
+    /// Frees the extra memory that a burst of requests allocated. Call this only on an idle
+    /// connection, since a busy one would allocate the memory again immediately.
+    pub(crate) fn shrink(&self) {
+        if lock(&self.queue).shrink() {
+            self.driver.wake();
+        }
+    }
+}
+
+fn broken() -> RedisError {
+    io::Error::from(io::ErrorKind::BrokenPipe).into()
+}
+
+/// Performs the I/O for a [`Pipeline`]. Dropping the driver closes the connection and fails
+/// everything that is still waiting for a reply.
+pub(crate) struct Driver<R: Batchable> {
+    wire: ReadLimited,
+    pipeline: Arc<Pipeline<R>>,
+    decoder: Decoder,
+    /// The bytes being written. The first `sent` of them have been written already.
+    sending: Vec<u8>,
+    sent: usize,
+    /// The recipients of the upcoming replies, in order.
+    awaited: VecDeque<Awaited<R>>,
+    /// The replies received so far for a request that expects several.
+    parts: Vec<Value>,
+    is_flushed: bool,
+    /// Whether the server has stopped accepting data. Replies that it already sent can still be
+    /// read.
+    is_write_closed: bool,
+    coalescer: WriteCoalescer,
+    on_push: Box<dyn Fn(PushInfo) + Send>,
+}
+
+impl<R: Batchable> Driver<R> {
+    /// Creates the pipeline and driver for a new connection. `on_push` receives the server's push
+    /// messages.
+    pub(crate) fn new(
+        wire: ReadLimited,
+        coalescer: WriteCoalescer,
+        on_push: impl Fn(PushInfo) + Send + 'static,
+    ) -> (Arc<Pipeline<R>>, Self) {
+        let queue = Mutex::new(SendQueue::new());
+        let pipeline = Arc::new(Pipeline { queue, driver: AtomicWaker::new() });
+        let driver = Self {
+            wire,
+            pipeline: Arc::clone(&pipeline),
+            decoder: Decoder::new(),
+            sending: Vec::new(),
+            sent: 0,
+            awaited: VecDeque::new(),
+            parts: Vec::new(),
+            is_flushed: true,
+            is_write_closed: false,
+            coalescer,
+            on_push: Box::new(on_push),
+        };
+        (pipeline, driver)
+    }
+
+    /// Writes the queued commands, and calls `receive` for each request whose reply has arrived.
+    ///
+    /// Returns `Ready` if at least one request was completed. If fewer than [`REPLIES_PER_POLL`]
+    /// were, the task is woken when more data arrives. Otherwise, the caller must poll again.
+    ///
+    /// # Errors
+    ///
+    /// Fails when the connection closes, after passing the error to `receive` for every remaining
+    /// request.
+    pub(crate) fn poll_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        receive: &mut impl FnMut(R, RedisResult<Value>),
+    ) -> Poll<RedisResult<()>> {
+        // Register before checking the queue, so that any later push wakes the task.
+        self.pipeline.driver.register(cx.waker());
+        // While several callers are waiting for replies, writes are deferred briefly so that they
+        // can be combined (see `runtime/event_loop.rs`).
+        if !self.coalescer.defers_write(|| self.has_output(), cx.waker()) {
+            self.write(cx);
+        }
+        let mut received = 0;
+        let end = loop {
+            if received >= REPLIES_PER_POLL {
+                self.coalescer.note_replies();
+                return Poll::Ready(Ok(()));
+            }
+            match self.decoder.poll_next(&mut self.wire, cx) {
+                Poll::Pending if received == 0 => return Poll::Pending,
+                Poll::Pending => {
+                    self.coalescer.note_replies();
+                    return Poll::Ready(Ok(()));
+                }
+                Poll::Ready(Ok(Value::Push { kind, data })) if !self.is_reply(&kind) => {
+                    (self.on_push)(PushInfo { kind, data });
+                }
+                Poll::Ready(Ok(reply)) => match self.awaited.pop_front() {
+                    Some(Awaited::Request(request)) => {
+                        received += 1;
+                        receive(request, Ok(reply));
+                    }
+                    Some(Awaited::Batch(count)) => {
+                        received += count;
+                        self.receive_batch(count, reply, receive);
+                    }
+                    Some(Awaited::Several(count)) => {
+                        received += self.receive_part(count, reply, receive);
+                    }
+                    // The caller may have stopped waiting.
+                    Some(Awaited::Command(caller)) => drop(caller.send(Ok(reply))),
+                    None => break unsolicited_reply(),
+                },
+                Poll::Ready(Err(error)) => break error,
+            }
+        };
+        let never_sent = lock(&self.pipeline.queue).close();
+        for awaited in self.awaited.drain(..).chain(never_sent) {
+            match awaited {
+                Awaited::Request(request) => receive(request, Err(end.clone())),
+                Awaited::Command(caller) => drop(caller.send(Err(end.clone()))),
+                // These are only headers. Their requests follow, and each one gets the error.
+                Awaited::Batch(_) | Awaited::Several(_) => {}
+            }
+        }
+        Poll::Ready(Err(end))
+    }
+
+    /// Returns whether a push message is the reply to a command, which is the case for `SUBSCRIBE`.
+    fn is_reply(&self, kind: &PushKind) -> bool {
+        *kind == PushKind::Subscribe && matches!(self.awaited.front(), Some(Awaited::Command(_)))
+    }
+
+    /// Handles one of the `count` replies to the next request. Returns 1 if this completes the
+    /// request, and otherwise 0.
+    fn receive_part(
+        &mut self,
+        count: usize,
+        reply: Value,
+        receive: &mut impl FnMut(R, RedisResult<Value>),
+    ) -> usize {
+        self.parts.push(reply);
+        if self.parts.len() < count {
+            self.awaited.push_front(Awaited::Several(count));
+            return 0;
+        }
+        let parts = std::mem::take(&mut self.parts);
+        match self.awaited.pop_front() {
+            Some(Awaited::Request(request)) => receive(request, Ok(Value::Array(parts))),
+            // Unreachable, because a request is always queued directly after its header.
+            _ => return 0,
+        }
+        1
+    }
+
+    /// Distributes the reply to a batch among the next `count` requests.
+    fn receive_batch(
+        &mut self,
+        count: usize,
+        reply: Value,
+        receive: &mut impl FnMut(R, RedisResult<Value>),
+    ) {
+        let (each, all) = match reply {
+            Value::Array(each) if each.len() == count => (each, Value::Nil),
+            all @ (Value::Int(1) | Value::ServerError(_)) => (Vec::new(), all),
+            // Any other reply is malformed, so each request gets nil.
+            _ => (Vec::new(), Value::Nil),
+        };
+        let mut each = each.into_iter();
+        for awaited in self.awaited.drain(..count) {
+            if let Awaited::Request(request) = awaited {
+                receive(request, Ok(each.next().unwrap_or_else(|| all.clone())));
+            }
+        }
+    }
+
+    /// Replaces the handshake's read limit with the normal one, which grows with each request.
+    pub(crate) fn end_handshake(&mut self) {
+        self.wire.end_handshake();
+    }
+
+    /// Replaces the read limit with a fixed number of bytes, counted from now.
+    pub(crate) fn allow_only(&mut self, bytes: usize) {
+        self.wire.allow_only(bytes);
+    }
+
+    fn has_output(&self) -> bool {
+        self.sent < self.sending.len() || !self.is_flushed || !lock(&self.pipeline.queue).is_empty()
+    }
+
+    /// Writes as much of the queued data as the stream accepts.
+    fn write(&mut self, cx: &mut Context<'_>) {
+        while !self.is_write_closed && (self.sent < self.sending.len() || self.take_queued()) {
+            match Pin::new(&mut self.wire).poll_write(cx, &self.sending[self.sent..]) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(0) | Err(_)) => self.is_write_closed = true,
+                Poll::Ready(Ok(written)) => {
+                    self.sent += written;
+                    self.is_flushed = false;
+                }
+            }
+        }
+        if !self.is_flushed && !self.is_write_closed {
+            match Pin::new(&mut self.wire).poll_flush(cx) {
+                Poll::Pending => {}
+                Poll::Ready(Ok(())) => self.is_flushed = true,
+                Poll::Ready(Err(_)) => self.is_write_closed = true,
+            }
+        }
+    }
+
+    fn take_queued(&mut self) -> bool {
+        self.sending.clear();
+        self.sent = 0;
+        lock(&self.pipeline.queue).drain_into(&mut self.sending, &mut self.awaited)
+    }
+}
+
+impl<R: Batchable> Drop for Driver<R> {
+    fn drop(&mut self) {
+        // Drop the requests outside the mutex. Dropping a request delivers a reply to its caller,
+        // which may run arbitrary code.
+        let never_sent = lock(&self.pipeline.queue).close();
+        drop(never_sent);
+    }
+}
+
+fn unsolicited_reply() -> RedisError {
+    io::Error::new(io::ErrorKind::InvalidData, "the server sent an unsolicited reply").into()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,418 @@
+//! Opens, limits and closes the byte streams that connect to servers. Tests can substitute their
+//! own [`Connector`].
+//!
+//! Host names are resolved and certificates are loaded again for every connection, on tokio's
+//! blocking thread pool. All of its threads may be busy or stuck, so the last good result is used
+//! if this takes too long.
+//!
+//! A stream fails if the server sends far more data than the client's requests justify. The parser
+//! buffers each reply until it is complete, so an endless reply would otherwise exhaust memory.
+
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures::future::{BoxFuture, Shared};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt, TryFutureExt};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, lookup_host};
+
+use crate::redis_node::address::Server;
+use crate::runtime::clock::{Clock, SystemClock, saturating_add};
+use crate::runtime::lock;
+
+/// A hint for the most common reason why a connection is accepted and then closed without a reply.
+pub(crate) const DOWN_BEHIND_PROXY: &str =
+    "the server may be down behind a proxy or a published container port";
+
+/// The idle time before each TCP keepalive probe, and how long sent data may remain unacknowledged.
+const KEEPALIVE: Duration = Duration::from_secs(15);
+/// How long to try one address before also trying the next.
+const HEAD_START: Duration = Duration::from_millis(250);
+
+/// How long to wait for a fetch before falling back to the previous value. A connection attempt has
+/// enough time for two such waits, one for DNS and one for certificates.
+const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The maximum number of bytes to accept during the handshake, whose replies total a few kilobytes.
+const HANDSHAKE_ALLOWANCE: usize = 64 << 10;
+/// The maximum number of bytes to accept after the handshake without sending another request.
+/// Replies to lock operations are only a few bytes long.
+const MAX_ALLOWANCE: usize = 4 << 20;
+/// How much each byte sent after the handshake adds to the read allowance.
+const ALLOWANCE_PER_BYTE: usize = 64;
+
+/// A byte stream to a server.
+pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Wire for T {}
+
+/// Opens streams to servers.
+pub trait Connector: fmt::Debug + Send + Sync + 'static {
+    /// Opens a stream to `server`. If `abort` has been set by the time the stream is closed, any
+    /// data that the server has not acknowledged must be discarded.
+    fn connect(
+        &self,
+        server: Server,
+        abort: Abort,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
+
+    /// Returns a seed for all random choices of one new handle. A simulated network provides one to
+    /// make tests reproducible. Handles that share a node must get different seeds.
+    fn next_seed(&self) -> Option<u64> {
+        None
+    }
+}
+
+/// A flag that makes a stream reset its connection when it is closed, by setting `SO_LINGER` to 0.
+///
+/// After a normal close, the kernel keeps trying to deliver buffered data. A `SET` on an abandoned
+/// connection could then arrive after the release on its replacement, and leave the key behind (H5,
+/// late delivery).
+#[derive(Clone, Debug, Default)]
+pub struct Abort {
+    is_set: Arc<AtomicBool>,
+    awaits_tls: Arc<AtomicBool>,
+}
+
+impl Abort {
+    pub(crate) fn set(&self) {
+        self.is_set.store(true, Ordering::SeqCst);
+    }
+
+    fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::SeqCst)
+    }
+
+    /// Returns `true` while the client is waiting for the server's side of the TLS handshake. A
+    /// plaintext server never responds to it, because it is waiting for the end of a line.
+    pub(crate) fn awaits_tls(&self) -> bool {
+        self.awaits_tls.load(Ordering::SeqCst)
+    }
+
+    #[cfg(feature = "tls")]
+    fn note_awaits_tls(&self, awaits: bool) {
+        self.awaits_tls.store(awaits, Ordering::SeqCst);
+    }
+}
+
+/// The default connector, which uses the operating system's sockets.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sockets {
+    pub(crate) names: DnsCache,
+    #[cfg(feature = "tls")]
+    pub(crate) certificates: tls::Certificates,
+}
+
+impl Connector for Sockets {
+    fn connect(
+        &self,
+        server: Server,
+        abort: Abort,
+    ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>> {
+        #[cfg(feature = "tls")]
+        let certificates = self.certificates.clone();
+        let names = self.names.clone();
+        Box::pin(async move {
+            let wire: Box<dyn Wire> = match server {
+                Server::Tcp { host, port } => {
+                    Box::new(TcpWire::open(&names, &host, port, abort).await?)
+                }
+                #[cfg(feature = "tls")]
+                Server::Tls { host, port, name } => {
+                    let tcp = TcpWire::open(&names, &host, port, abort.clone()).await?;
+                    abort.note_awaits_tls(true);
+                    let tls = tls::wrap(name, tcp, certificates).await;
+                    abort.note_awaits_tls(false);
+                    Box::new(tls?)
+                }
+                #[cfg(unix)]
+                Server::Unix { path } => Box::new(tokio::net::UnixStream::connect(path).await?),
+                #[allow(unreachable_patterns, reason = "reachable only in some builds")]
+                other => {
+                    let what = format!("{other:?} is not supported by this build");
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, what));
+                }
+            };
+            Ok(wire)
+        })
+    }
+}
+
+/// Connects to the first reachable address, trying them in order. Attempts overlap, so an
+/// unresponsive address delays the next one only briefly (RFC 8305, "Happy Eyeballs").
+async fn dial(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let mut attempts = FuturesUnordered::new();
+    let mut error = io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
+    loop {
+        let next = addresses.next();
+        let head_start = match next {
+            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), HEAD_START)),
+            None => Box::pin(pending()),
+        };
+        attempts.extend(next.map(TcpStream::connect));
+        tokio::select! {
+            biased;
+            outcome = attempts.next() => match outcome {
+                Some(Ok(stream)) => return Ok(stream),
+                Some(Err(why)) => error = why,
+                None => return Err(error),
+            },
+            () = head_start => {}
+        }
+    }
+}
+
+/// A TCP stream that resets its connection on drop if its [`Abort`] flag is set.
+pub(crate) struct TcpWire {
+    stream: TcpStream,
+    abort: Abort,
+}
+
+impl TcpWire {
+    async fn open(names: &DnsCache, host: &str, port: u16, abort: Abort) -> io::Result<Self> {
+        let stream = dial(names.addresses(host, port).await?.into_iter()).await?;
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(&stream);
+        socket.set_tcp_keepalive(
+            &TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE),
+        )?;
+        #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
+        socket.set_tcp_user_timeout(Some(KEEPALIVE))?;
+        Ok(Self { stream, abort })
+    }
+}
+
+impl Drop for TcpWire {
+    fn drop(&mut self) {
+        if self.abort.is_set() {
+            // If this fails, the next connection still closes this one on the server with
+            // `CLIENT KILL`.
+            drop(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO)));
+        }
+    }
+}
+
+impl AsyncRead for TcpWire {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for TcpWire {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+/// The most recently resolved addresses of each host name that a handle uses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DnsCache(Arc<Mutex<BTreeMap<String, Addresses>>>);
+
+/// The addresses of one host name. They carry the port of whichever node was resolved last.
+type Addresses = Arc<LastGood<Vec<SocketAddr>>>;
+
+impl DnsCache {
+    /// Resolves `host`, and falls back to its previous addresses if the lookup fails or takes too
+    /// long. Stale addresses are safe to use, because every new connection checks which server it
+    /// has reached before that server may grant locks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the lookup fails and the name has never been resolved before.
+    pub(crate) async fn addresses(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(address) = host.parse::<IpAddr>() {
+            return Ok(vec![(address, port).into()]);
+        }
+        let known = Arc::clone(lock(&self.0).entry(host.to_owned()).or_default());
+        let name = host.to_owned();
+        let look_up = || async move { Ok(lookup_host((name, port)).await?.collect()) }.boxed();
+        let mut addresses = match known.get(look_up).await {
+            Ok(addresses) => addresses,
+            Err(error) => known.last().ok_or(error)?,
+        };
+        addresses.iter_mut().for_each(|address| address.set_port(port));
+        Ok(addresses)
+    }
+}
+
+type Fetch<T> = Shared<BoxFuture<'static, Result<T, Arc<io::Error>>>>;
+
+/// Remembers the last successful result of a fetch. Only one fetch runs at a time, and concurrent
+/// callers share it.
+pub(crate) struct LastGood<T: Clone>(Mutex<Cache<T>>);
+
+struct Cache<T: Clone> {
+    last: Option<T>,
+    fetching: Option<Fetch<T>>,
+}
+
+impl<T: Clone> Cache<T> {
+    fn end(&mut self, fetch: &Fetch<T>, fetched: &Result<T, Arc<io::Error>>) {
+        if self.fetching.as_ref().is_some_and(|fetching| fetching.ptr_eq(fetch)) {
+            self.fetching = None;
+            if let Ok(fetched) = fetched {
+                self.last = Some(fetched.clone());
+            }
+        }
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> LastGood<T> {
+    pub(crate) fn last(&self) -> Option<T> {
+        lock(&self.0).last.clone()
+    }
+
+    /// Fetches the value, or joins the fetch that is in progress. If that takes too long and a
+    /// previous value exists, returns the previous value and leaves the fetch running.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error if the fetch fails.
+    pub(crate) async fn get(
+        &self,
+        fetch: impl FnOnce() -> BoxFuture<'static, io::Result<T>>,
+    ) -> io::Result<T> {
+        let (fetching, last) = self.begin(fetch);
+        let too_long = match last {
+            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), FETCH_TIMEOUT)),
+            None => Box::pin(pending()),
+        };
+        tokio::select! {
+            biased;
+            fetched = fetching.clone() => {
+                lock(&self.0).end(&fetching, &fetched);
+                fetched.map_err(|error| io::Error::new(error.kind(), error))
+            }
+            () = too_long => last.ok_or_else(|| io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    fn begin(
+        &self,
+        fetch: impl FnOnce() -> BoxFuture<'static, io::Result<T>>,
+    ) -> (Fetch<T>, Option<T>) {
+        let mut state = lock(&self.0);
+        // If all of its callers stopped waiting, the fetch may have finished long ago. Start a new
+        // one in that case.
+        if let Some(left) = state.fetching.clone()
+            && let Some(fetched) = left.clone().now_or_never()
+        {
+            state.end(&left, &fetched);
+        }
+        let begin = || fetch().map_err(Arc::new).boxed().shared();
+        (state.fetching.get_or_insert_with(begin).clone(), state.last.clone())
+    }
+}
+
+impl<T: Clone> Default for LastGood<T> {
+    fn default() -> Self {
+        Self(Mutex::new(Cache { last: None, fetching: None }))
+    }
+}
+
+impl<T: Clone> fmt::Debug for LastGood<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LastGood")
+    }
+}
+
+/// A stream that fails when the server exceeds its read allowance.
+pub(crate) struct ReadLimited {
+    wire: Box<dyn Wire>,
+    allowed: usize,
+    /// How much each byte sent adds to `allowed`. This is 0 during the handshake.
+    allowance_per_byte: usize,
+}
+
+impl ReadLimited {
+    pub(crate) fn new(wire: Box<dyn Wire>) -> Self {
+        Self { wire, allowed: HANDSHAKE_ALLOWANCE, allowance_per_byte: 0 }
+    }
+
+    /// Switches to the limits that apply after the handshake, where each request raises the
+    /// allowance.
+    pub(crate) fn end_handshake(&mut self) {
+        (self.allowed, self.allowance_per_byte) = (MAX_ALLOWANCE, ALLOWANCE_PER_BYTE);
+    }
+
+    /// Accepts at most `bytes` more, whatever the client sends.
+    pub(crate) fn allow_only(&mut self, bytes: usize) {
+        (self.allowed, self.allowance_per_byte) = (bytes, 0);
+    }
+}
+
+impl AsyncRead for ReadLimited {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.wire).poll_read(cx, buf);
+        let received = buf.filled().len() - before;
+        match self.allowed.checked_sub(received) {
+            Some(left) => {
+                self.allowed = left;
+                read
+            }
+            None => Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the server sent far more than it was asked for",
+            ))),
+        }
+    }
+}
+
+impl AsyncWrite for ReadLimited {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.wire).poll_write(cx, buf);
+        if let Poll::Ready(Ok(bytes)) = &written {
+            self.allowed = MAX_ALLOWANCE
+                .min(self.allowed.saturating_add(bytes.saturating_mul(self.allowance_per_byte)));
+        }
+        written
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.wire).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.wire).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,167 @@
+//! Wraps a TCP stream in TLS, using the configured root certificates and client certificate.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures::FutureExt;
+use tokio::task::spawn_blocking;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError, RootCertStore};
+
+use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
+use crate::redis_node::wire::transport::{LastGood, TcpWire};
+
+/// The paths of the certificate files. The files are read again for every connection, because
+/// certificates may be rotated while the process is running.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Certificates {
+    /// The root certificates used to verify nodes, or `None` to use the system's trust store.
+    pub(crate) roots: Option<PathBuf>,
+    /// The client's certificate chain and private key, for nodes that require client
+    /// authentication.
+    pub(crate) identity: Option<(PathBuf, PathBuf)>,
+    pub(crate) preloaded: Preloaded,
+    read: Arc<LastGood<Arc<ClientConfig>>>,
+}
+
+/// The contents of files that cannot be read a second time, such as pipes.
+#[derive(Clone, Default)]
+pub(crate) struct Preloaded(pub(crate) BTreeMap<PathBuf, Vec<u8>>);
+
+impl Preloaded {
+    fn open(&self, file: &Path) -> io::Result<Box<dyn io::Read + '_>> {
+        Ok(match self.0.get(file) {
+            Some(contents) => Box::new(contents.as_slice()),
+            None => Box::new(std::fs::File::open(file).map_err(|error| in_file(file, error))?),
+        })
+    }
+}
+
+/// Shows only the paths, because the contents may include a private key.
+impl fmt::Debug for Preloaded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+pub(crate) async fn wrap(
+    name: String,
+    tcp: TcpWire,
+    certificates: Certificates,
+) -> io::Result<TlsStream<TcpWire>> {
+    let name = ServerName::try_from(name).map_err(io::Error::other)?;
+    let read = Arc::clone(&certificates.read);
+    let config = read.get(|| {
+        let reading = async { spawn_blocking(move || config(&certificates)).await? };
+        reading.boxed()
+    });
+    let config = config.await?;
+    TlsConnector::from(config).connect(name, tcp).await.map_err(with_hint)
+}
+
+/// Adds the likely causes to the error of a failed TLS handshake.
+fn with_hint(error: io::Error) -> io::Error {
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref());
+    let hint = match (error.kind(), tls_error) {
+        (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => &format!(
+            "the connection was closed during the TLS handshake: {DOWN_BEHIND_PROXY}, \
+             have too many clients, or not support TLS (`redis://`)"
+        ),
+        (_, Some(TlsError::InvalidMessage(_))) => {
+            "the server does not appear to support TLS; use `redis://` in its URL"
+        }
+        (
+            _,
+            Some(TlsError::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )),
+        ) => {
+            "if this is the right server, add `?tls_server_name=` and the name in its certificate to its URL"
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{error}: {hint}"))
+}
+
+/// Builds the TLS configuration from the certificate files. This blocks while it reads them.
+fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
+    let files = &certificates.preloaded;
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .with_root_certificates(roots(files, certificates.roots.as_deref())?);
+    let config = match &certificates.identity {
+        None => config.with_no_client_auth(),
+        Some((chain, key)) => {
+            let client_chain = read_certificates(files, chain)?;
+            let secret = PrivateKeyDer::from_pem_reader(files.open(key)?)
+                .map_err(|error| in_file(key, error))?;
+            config
+                .with_client_auth_cert(client_chain, secret)
+                .map_err(|error| in_file(key, error))?
+        }
+    };
+    Ok(Arc::new(config))
+}
+
+/// Returns the process's default crypto provider if one is installed. Otherwise, returns ring,
+/// which needs only a C compiler to build.
+#[allow(
+    deprecated,
+    reason = "ring lacks post-quantum algorithms, but a program can install another provider"
+)]
+fn provider() -> Arc<CryptoProvider> {
+    CryptoProvider::get_default().cloned().unwrap_or_else(|| Arc::new(ring::default_provider()))
+}
+
+fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    let Some(file) = file else {
+        let found = rustls_native_certs::load_native_certs();
+        let (added, _) = roots.add_parsable_certificates(found.certs);
+        return match added {
+            0 => Err(io::Error::other(
+                "the system trusts no certificates: its trust store is empty or unreadable",
+            )),
+            _ => Ok(roots),
+        };
+    };
+    for certificate in read_certificates(files, file)? {
+        roots.add(certificate).map_err(|error| in_file(file, error))?;
+    }
+    Ok(roots)
+}
+
+fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let all: Result<Vec<_>, _> = CertificateDer::pem_reader_iter(files.open(file)?).collect();
+    let all = all.map_err(|error| in_file(file, error))?;
+    if all.is_empty() {
+        return Err(in_file(file, "the file contains no certificates"));
+    }
+    Ok(all)
+}
+
+fn in_file(file: &Path, error: impl Display) -> io::Error {
+    io::Error::other(format!("cannot load TLS file {}: {error}", file.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_installed_crypto_provider_is_used() {
+        let mut chosen = CryptoProvider::clone(&provider());
+        assert!(chosen.kx_groups.len() > 1, "ring should provide several groups");
+        chosen.kx_groups.truncate(1);
+        chosen.install_default().expect("no other test should install a provider");
+        assert_eq!(provider().kx_groups.len(), 1);
+    }
+}
