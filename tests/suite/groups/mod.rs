@@ -9,5 +9,5 @@ mod failover;
 mod real;
 mod scripted;
 mod setup;
-mod terms;
+mod tenures;
 mod witnesses;

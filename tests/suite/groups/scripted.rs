@@ -20,7 +20,7 @@ use crate::support::{MINUTE, MS};
 pub(super) const TTL: Duration = Duration::from_secs(30);
 /// The time for which a new primary is not used, as the manual states it.
 pub(super) const PAUSE: Duration = Duration::from_millis(1200);
-/// A time after which no earlier round covers a reply.
+/// A time after which no earlier roll call covers a reply.
 pub(super) const IDLE: Duration = Duration::from_millis(1100);
 pub(super) const RECORD: &str = "quorlock:marker:";
 

@@ -116,21 +116,21 @@ async fn a_busy_handle_asks_twice_per_second_without_waiting_and_an_idle_one_nev
     assert_eq!(world.servers[0].commands() - commands, 2000, "one to acquire, one to release");
     sleep(IDLE).await;
     let when_idle = world.witness(1).questions;
-    assert!((18..=22).contains(&(when_idle - asked)), "{} rounds", when_idle - asked);
+    assert!((18..=22).contains(&(when_idle - asked)), "{} roll calls", when_idle - asked);
     sleep(MINUTE).await;
     assert_eq!(world.witness(1).questions, when_idle);
 }
 
 #[tokio::test(start_paused = true)]
-async fn frequent_attempts_to_reach_a_crashed_primary_share_their_rounds() {
+async fn frequent_attempts_to_reach_a_crashed_primary_share_their_roll_calls() {
     let world = World::new(3);
     let redlock = ready(world.builder().ttl(3000 * MS)).await;
     let guard = redlock.lock("a").await.unwrap();
     let asked = world.witness(1).questions;
     world.servers[0].crash();
     guard.lost().await;
-    let rounds = world.witness(1).questions - asked;
-    assert!((4..=13).contains(&rounds), "{rounds} rounds in three seconds");
+    let roll_calls = world.witness(1).questions - asked;
+    assert!((4..=13).contains(&roll_calls), "{roll_calls} roll calls in three seconds");
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,7 +61,7 @@ pub(crate) fn mixed_seeds(node: &Node, _: &Facts) -> Option<Problem> {
     let seeds = views(survey).filter(|(address, _)| is_seed(address));
     // New sentinels know nothing of each other yet, but they name the same primary.
     let are_unrelated =
-        |a: &WitnessView, b: &WitnessView| a.knows.is_disjoint(&b.knows) && a.term != b.term;
+        |a: &WitnessView, b: &WitnessView| a.knows.is_disjoint(&b.knows) && a.tenure != b.tenure;
     let (one, other) = seeds.clone().find_map(|(one, view)| {
         Some((one, seeds.clone().find(|(_, other)| are_unrelated(view, other))?.0))
     })?;
@@ -116,8 +116,8 @@ pub(crate) fn dead_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
 pub(crate) fn disagreement(node: &Node, _: &Facts) -> Option<Problem> {
     let survey = node.survey.as_ref().filter(|survey| survey.primary.is_some())?;
     let (first, expected) = views(survey).next()?;
-    let (second, view) = views(survey).find(|(_, view)| view.term != expected.term)?;
-    let names = |view: &WitnessView| match (&view.primary, &view.term) {
+    let (second, view) = views(survey).find(|(_, view)| view.tenure != expected.tenure)?;
+    let names = |view: &WitnessView| match (&view.primary, &view.tenure) {
         (Some(primary), Some((_, epoch))) => format!("{primary} in epoch {epoch}"),
         _ => "no primary".to_owned(),
     };

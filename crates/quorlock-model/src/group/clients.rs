@@ -25,8 +25,8 @@ impl GroupModel {
         let request = *state.requests[client as usize].get_or_insert_default();
         let (node, has_served) = match target {
             Target::Independent(node) => (node, true),
-            Target::Group(term) if self.is_usable(state, term) && request.held.is_none() => {
-                (0, self.record(state, term).is_some_and(|record| record.quarantine == 0))
+            Target::Group(tenure) if self.is_usable(state, tenure) && request.held.is_none() => {
+                (0, self.record(state, tenure).is_some_and(|record| record.quarantine == 0))
             }
             Target::Group(_) => return false,
         };
@@ -45,7 +45,7 @@ impl GroupModel {
                 _ => return false,
             };
         match target {
-            Target::Group(term) => self.read_group_reply(state, client, term),
+            Target::Group(tenure) => self.read_group_reply(state, client, tenure),
             Target::Independent(_) => vote(state, client, node),
         }
         true
@@ -61,7 +61,8 @@ impl GroupModel {
     /// Sets or extends the holder's key without telling the holder. This may happen any number of
     /// times, also on a server that has long been replaced.
     pub(super) fn execute_late(&self, state: &mut State, target: Target) -> bool {
-        let is_reachable = !matches!(target, Target::Group(term) if !self.is_usable(state, term));
+        let is_reachable =
+            !matches!(target, Target::Group(tenure) if !self.is_usable(state, tenure));
         let has_sent = matches!(state.lease, Lease::Acquiring | Lease::Valid(_));
         let key = state.key(&self.world, target);
         *key = match *key {
@@ -76,8 +77,9 @@ impl GroupModel {
     /// time. A copy of the contender's key could only block the holder, so it is not modeled.
     pub(super) fn replicate(&self, state: &mut State, from: u8, to: u8) -> bool {
         let Key::Holder(left) = state.keys[usize::from(from)] else { return false };
-        let serves = |term| self.world.term(term).server == to && self.is_usable(state, term);
-        let is_promoted = self.world.term_indices().any(serves);
+        let serves =
+            |tenure| self.world.tenure(tenure).server == to && self.is_usable(state, tenure);
+        let is_promoted = self.world.tenure_indices().any(serves);
         state.keys[usize::from(to)] = Key::Holder(left + self.world.clock_offset);
         !is_promoted
     }
@@ -120,7 +122,7 @@ impl GroupModel {
                 *key = if left > 1 { Key::Holder(left - 1) } else { Key::Free };
             }
         }
-        for record in state.terms.iter_mut().filter_map(|term| term.record.as_mut()) {
+        for record in state.tenures.iter_mut().filter_map(|tenure| tenure.record.as_mut()) {
             if record.pause == 0 || !self.rules.quarantine_follows_pause {
                 record.quarantine = record.quarantine.saturating_sub(1);
             }

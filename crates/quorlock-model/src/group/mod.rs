@@ -1,12 +1,12 @@
 //! Models a node that is a Sentinel group or a cluster, whose replaced primaries keep running.
 //!
-//! *Witnesses* (sentinels or cluster members) name a *term*: a server and a configuration epoch.
-//! They pass through the terms in one order, each at its own pace. [`witnesses`] models how clients
-//! confirm a term, and [`clients`] models the lock. The group is node 0. Any other nodes are
-//! independent servers that never lose data.
+//! *Witnesses* (sentinels or cluster members) name a *tenure*: a server and a configuration epoch.
+//! They pass through the tenures in one order, each at its own pace. [`witnesses`] models how
+//! clients confirm a tenure, and [`clients`] models the lock. The group is node 0. Any other nodes
+//! are independent servers that never lose data.
 //!
 //! There are two clocks. *Ticks* measure TTLs. *Beats* measure how long a confirmation covers
-//! replies, and the pause at the start of a term. Each clock advances at any time, so the search
+//! replies, and the pause at the start of a tenure. Each clock advances at any time, so the search
 //! covers TTLs that are much longer than the pause as well as much shorter.
 //!
 //! Exclusion can only be broken by a grant to one client while another client's lease is valid. The
@@ -34,14 +34,15 @@ pub struct GroupModel {
     pub rules: Rules,
 }
 
-/// One step of the model. Terms, servers and witnesses are identified by their index.
+/// One step of the model. Tenures, servers and witnesses are identified by their index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The witness starts to name the term.
+    /// The witness starts to name the tenure.
     Learn(usize, u8),
-    /// A client begins a round of questions, and the witness is the first to vote for the term.
+    /// A client begins a roll call of questions, and the witness is the first to vote for the
+    /// tenure.
     Ask(usize, u8),
-    /// The witness adds its vote to the round for the term.
+    /// The witness adds its vote to the roll call for the tenure.
     Answer(usize, u8),
     /// The first server replicates the holder's key to the second.
     Replicate(u8, u8),
@@ -64,9 +65,9 @@ impl GroupModel {
     /// Applies `action` to `state`. Returns `false` if the action is not possible.
     fn step(&self, state: &mut State, action: Action) -> bool {
         match action {
-            Action::Learn(witness, term) => self.learn(state, witness, term),
-            Action::Ask(witness, term) => self.ask(state, witness, term),
-            Action::Answer(witness, term) => self.answer(state, witness, term),
+            Action::Learn(witness, tenure) => self.learn(state, witness, tenure),
+            Action::Ask(witness, tenure) => self.ask(state, witness, tenure),
+            Action::Answer(witness, tenure) => self.answer(state, witness, tenure),
             Action::Replicate(from, to) => self.replicate(state, from, to),
             Action::Begin => Self::begin(state),
             Action::Abandon => Self::abandon(state),
@@ -79,14 +80,15 @@ impl GroupModel {
 
     /// Formats a path through the state space with one line for each step and its effect.
     pub fn lines(path: &[(State, Option<Action>)]) -> Vec<String> {
-        let confirmed = |it: &State| it.terms.iter().filter(|term| term.was_confirmed).count();
+        let confirmed =
+            |it: &State| it.tenures.iter().filter(|tenure| tenure.was_confirmed).count();
         let line = |pair: &[(State, Option<Action>)]| {
             let [(before, Some(action)), (after, _)] = pair else { return None };
             let effect = match (before.lease, after.lease) {
                 _ if after.has_contender_won => "; B acquires the lock",
                 (Lease::Acquiring, Lease::Valid(_)) => "; A acquires the lock",
                 (Lease::Valid(old), Lease::Valid(new)) if new > old => "; A's lease is renewed",
-                _ if confirmed(after) > confirmed(before) => "; the term is confirmed",
+                _ if confirmed(after) > confirmed(before) => "; the tenure is confirmed",
                 _ => "",
             };
             Some(format!("{action}{effect}"))
@@ -107,10 +109,10 @@ impl Model for GroupModel {
         if state.has_contender_won {
             return;
         }
-        for term in self.world.term_indices() {
+        for tenure in self.world.tenure_indices() {
             for witness in 0..self.world.witnesses {
                 let steps = [Action::Learn, Action::Ask, Action::Answer];
-                actions.extend(steps.map(|step| step(witness, term)));
+                actions.extend(steps.map(|step| step(witness, tenure)));
             }
         }
         for to in 1..self.world.servers() {
@@ -142,13 +144,13 @@ impl Model for GroupModel {
             Property::<Self>::sometimes("the lock has changed hands", |_, state| {
                 state.has_contender_won && state.lease == Lease::Ended
             }),
-            Property::<Self>::sometimes("the last term grants locks", |model, state| {
-                model.record(state, model.world.last_term()).is_some_and(|it| it.has_served())
+            Property::<Self>::sometimes("the last tenure grants locks", |model, state| {
+                model.record(state, model.world.last_tenure()).is_some_and(|it| it.has_served())
             }),
             Property::<Self>::sometimes(
                 "a lease is renewed during a quarantine",
                 |model, state| {
-                    let record = model.record(state, model.world.last_term());
+                    let record = model.record(state, model.world.last_tenure());
                     record.is_some_and(|it| (1..TTL).contains(&it.quarantine))
                         && state.lease == Lease::Valid(TTL)
                 },
@@ -160,9 +162,11 @@ impl Model for GroupModel {
 impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Self::Learn(_, term) => write!(f, "a witness now names term {term}"),
-            Self::Ask(_, term) => write!(f, "a round begins, and a witness votes for term {term}"),
-            Self::Answer(_, term) => write!(f, "another witness votes for term {term}"),
+            Self::Learn(_, tenure) => write!(f, "a witness now names tenure {tenure}"),
+            Self::Ask(_, tenure) => {
+                write!(f, "a roll call begins, and a witness votes for tenure {tenure}")
+            }
+            Self::Answer(_, tenure) => write!(f, "another witness votes for tenure {tenure}"),
             Self::Replicate(from, to) => {
                 write!(f, "server {from} replicates A's key to server {to}")
             }

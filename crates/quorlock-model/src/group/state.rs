@@ -6,7 +6,7 @@ use std::fmt;
 pub const TTL: u8 = 3;
 /// A third of the TTL, which is the longest that an acquire or a renewal may take.
 pub const THIRD: u8 = TTL / 3;
-/// The largest number of terms, servers, witnesses or nodes.
+/// The largest number of tenures, servers, witnesses or nodes.
 const MAX: usize = 3;
 
 /// The bounds of the search.
@@ -16,68 +16,68 @@ pub struct World {
     pub nodes: u8,
     /// The number of witnesses. A single witness stands for a majority that answers at once.
     pub witnesses: usize,
-    /// The terms, in the order in which witnesses pass through them.
-    pub terms: &'static [Term],
-    /// The number of beats for which a round covers replies, after the beat in which it began. The
-    /// pause is one beat longer.
+    /// The tenures, in the order in which witnesses pass through them.
+    pub tenures: &'static [Tenure],
+    /// The number of beats for which a roll call covers replies, after the beat in which it began.
+    /// The pause is one beat longer.
     pub trust: u8,
     /// The number of ticks by which a key outlasts its original on a replica whose clock is behind.
     pub clock_offset: u8,
-    /// Whether one witness may return to an earlier term, which violates assumption A8.
+    /// Whether one witness may return to an earlier tenure, which violates assumption A8.
     pub witness_forgets: bool,
 }
 
 /// What a witness names as the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Term {
+pub struct Tenure {
     /// The server process. Servers are numbered in the order in which they first become the primary.
     pub server: u8,
-    /// The configuration epoch. Terms with the same epoch also have the same address.
+    /// The configuration epoch. Tenures with the same epoch also have the same address.
     pub epoch: u8,
 }
 
 impl World {
-    /// Returns the index of each term.
-    pub fn term_indices(&self) -> impl Iterator<Item = u8> + use<> {
-        0..=self.last_term()
+    /// Returns the index of each tenure.
+    pub fn tenure_indices(&self) -> impl Iterator<Item = u8> + use<> {
+        0..=self.last_tenure()
     }
 
-    /// Returns the index of the last term.
-    pub fn last_term(&self) -> u8 {
-        self.terms.len() as u8 - 1
+    /// Returns the index of the last tenure.
+    pub fn last_tenure(&self) -> u8 {
+        self.tenures.len() as u8 - 1
     }
 
-    /// Returns the term with this index.
-    pub fn term(&self, index: u8) -> Term {
-        self.terms[usize::from(index)]
+    /// Returns the tenure with this index.
+    pub fn tenure(&self, index: u8) -> Tenure {
+        self.tenures[usize::from(index)]
     }
 
     /// Returns the number of servers in the group.
     pub fn servers(&self) -> u8 {
-        self.terms.iter().map(|term| term.server + 1).max().unwrap_or_default()
+        self.tenures.iter().map(|tenure| tenure.server + 1).max().unwrap_or_default()
     }
 
     /// Returns every destination for a request.
     pub fn targets(&self) -> impl Iterator<Item = Target> + use<> {
-        self.term_indices().map(Target::Group).chain((1..self.nodes).map(Target::Independent))
+        self.tenure_indices().map(Target::Group).chain((1..self.nodes).map(Target::Independent))
     }
 }
 
 /// The rules that variants can break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// A reply counts only if a round that began recently, or later, confirms its term.
+    /// A reply counts only if a roll call that began recently, or later, confirms its tenure.
     pub holds_back_replies: bool,
     /// A confirmation needs more than half of the witnesses, rather than one.
     pub needs_majority: bool,
-    /// A new term serves no requests until its membership record is older than any confirmation of an
-    /// earlier term.
+    /// A new tenure serves no requests until its membership record is older than any confirmation
+    /// of an earlier tenure.
     pub pauses: bool,
     /// The quarantine lasts for `max_ttl` after the pause, rather than after the record was written.
     pub quarantine_follows_pause: bool,
     /// The membership record names the epoch as well as the server.
     pub records_epoch: bool,
-    /// A term names the server's ID as well as its address.
+    /// A tenure names the server's ID as well as its address.
     pub compares_id: bool,
     /// In the last third of a lease, a quarantined group's key counts only if the group has confirmed
     /// it before. For an independent server, it also counts if it expires soon enough.
@@ -114,7 +114,7 @@ impl Client {
 /// The destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The group, through a connection to the server of this term.
+    /// The group, through a connection to the server of this tenure.
     Group(u8),
     /// The independent node with this index.
     Independent(u8),
@@ -157,16 +157,16 @@ pub struct Request {
     pub held: Option<HeldReply>,
 }
 
-/// A reply that waits for its term to be confirmed.
+/// A reply that waits for its tenure to be confirmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HeldReply {
-    /// The term of the connection.
-    pub term: u8,
-    /// Whether the term's current round began late enough to cover the reply.
+    /// The tenure of the connection.
+    pub tenure: u8,
+    /// Whether the tenure's current roll call began late enough to cover the reply.
     pub is_covered: bool,
 }
 
-/// The time that remains of a term's pause and quarantine.
+/// The time that remains of a tenure's pause and quarantine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Record {
     /// The remaining beats of the pause.
@@ -182,25 +182,25 @@ impl Record {
     }
 }
 
-/// What clients know about one term.
+/// What clients know about one tenure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct TermState {
-    /// Whether any client may have confirmed the term so far.
+pub struct TenureState {
+    /// Whether any client may have confirmed the tenure so far.
     pub was_confirmed: bool,
-    /// The age in beats of the round in progress.
-    pub round: Option<u8>,
-    /// The age in beats of the last successful round, while it covers replies.
+    /// The age in beats of the roll call in progress.
+    pub roll_call: Option<u8>,
+    /// The age in beats of the last successful roll call, while it covers replies.
     pub confirmation: Option<u8>,
-    /// The first membership record of the term. A record that is rewritten only delays clients.
+    /// The first membership record of the tenure. A record that is rewritten only delays clients.
     pub record: Option<Record>,
 }
 
 /// A sentinel or a member of a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Witness {
-    /// The term that the witness names.
-    pub term: u8,
-    /// The terms whose current round has a vote from this witness, as a bit set.
+    /// The tenure that the witness names.
+    pub tenure: u8,
+    /// The tenures whose current roll call has a vote from this witness, as a bit set.
     pub votes: u8,
 }
 
@@ -209,10 +209,10 @@ pub struct Witness {
 pub struct State {
     /// The witnesses.
     pub witnesses: [Witness; MAX],
-    /// Whether a witness has returned to an earlier term.
+    /// Whether a witness has returned to an earlier tenure.
     pub has_forgotten: bool,
-    /// The state of each term.
-    pub terms: [TermState; MAX],
+    /// The state of each tenure.
+    pub tenures: [TenureState; MAX],
     /// The key on each of the group's servers, followed by the key on each independent node.
     pub keys: [Key; 2 * MAX - 1],
     /// The holder's lease.
@@ -226,18 +226,18 @@ pub struct State {
 }
 
 impl State {
-    /// Returns the state in which all witnesses name term 0, whose quarantine is over.
+    /// Returns the state in which all witnesses name tenure 0, whose quarantine is over.
     pub fn initial() -> Self {
         let mut state = Self::default();
-        state.terms[0].was_confirmed = true;
-        state.terms[0].record = Some(Record::default());
+        state.tenures[0].was_confirmed = true;
+        state.tenures[0].record = Some(Record::default());
         state
     }
 
     /// Returns the key that a request to `target` operates on.
     pub fn key(&mut self, world: &World, target: Target) -> &mut Key {
         &mut self.keys[match target {
-            Target::Group(term) => usize::from(world.term(term).server),
+            Target::Group(tenure) => usize::from(world.tenure(tenure).server),
             Target::Independent(node) => MAX + usize::from(node) - 1,
         }]
     }
@@ -252,7 +252,7 @@ impl fmt::Display for Client {
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Group(term) => write!(f, "n1 in term {term}"),
+            Self::Group(tenure) => write!(f, "n1 in tenure {tenure}"),
             Self::Independent(node) => write!(f, "n{}", node + 1),
         }
     }

@@ -1,7 +1,7 @@
 //! The variants of the group model, each with its world, rules and expected result.
 
 use super::GroupModel;
-use super::state::{Rules, Term, World};
+use super::state::{Rules, Tenure, World};
 use crate::model::EXCLUSIVE;
 use crate::report::{self, Outcome};
 use crate::variants::{Expected, Size};
@@ -49,26 +49,26 @@ impl Variant {
 
 const CORRECT: Rules = Rules::CORRECT;
 
-const fn term(server: u8, epoch: u8) -> Term {
-    Term { server, epoch }
+const fn tenure(server: u8, epoch: u8) -> Tenure {
+    Tenure { server, epoch }
 }
 
 /// A replica replaces the primary.
-const FAILOVER: &[Term] = &[term(0, 0), term(1, 1)];
+const FAILOVER: &[Tenure] = &[tenure(0, 0), tenure(1, 1)];
 /// The old primary then regains its place, without having been a replica.
-const RETURN: &[Term] = &[term(0, 0), term(1, 1), term(0, 2)];
+const RETURN: &[Tenure] = &[tenure(0, 0), tenure(1, 1), tenure(0, 2)];
 /// A second replica replaces the first.
-const TWO_FAILOVERS: &[Term] = &[term(0, 0), term(1, 1), term(2, 2)];
+const TWO_FAILOVERS: &[Tenure] = &[tenure(0, 0), tenure(1, 1), tenure(2, 2)];
 /// Another server appears at the primary's address, without a failover.
-const SAME_ADDRESS: &[Term] = &[term(0, 0), term(1, 0)];
+const SAME_ADDRESS: &[Tenure] = &[tenure(0, 0), tenure(1, 0)];
 /// The address then leads to the first server again.
-const ADDRESS_RETURNS: &[Term] = &[term(0, 0), term(1, 0), term(0, 0)];
+const ADDRESS_RETURNS: &[Tenure] = &[tenure(0, 0), tenure(1, 0), tenure(0, 0)];
 
 /// A group with three witnesses as the only node.
 const ALONE: World = World {
     nodes: 1,
     witnesses: 3,
-    terms: FAILOVER,
+    tenures: FAILOVER,
     trust: 0,
     clock_offset: 0,
     witness_forgets: false,
@@ -97,17 +97,17 @@ fn alone() -> Vec<Variant> {
         Variant::holds(
             "group-same-address",
             "a second server appears at the primary's address",
-            World { terms: SAME_ADDRESS, ..ALONE },
+            World { tenures: SAME_ADDRESS, ..ALONE },
         ),
         Variant::holds(
             "group-return",
             "`group`, and then the old primary regains its place",
-            World { terms: RETURN, ..ALONE },
+            World { tenures: RETURN, ..ALONE },
         ),
         Variant::holds(
             "group-twice",
             "`group` with 2 failovers and 3 servers",
-            World { terms: TWO_FAILOVERS, ..ALONE },
+            World { tenures: TWO_FAILOVERS, ..ALONE },
         )
         .sized(Size::Medium),
     ]
@@ -123,7 +123,7 @@ fn broken_rules() -> Vec<Variant> {
         ),
         Variant::two_holders(
             "group-no-majority",
-            "one witness is enough to confirm a term",
+            "one witness is enough to confirm a tenure",
             ALONE,
             Rules { needs_majority: false, ..CORRECT },
         ),
@@ -142,13 +142,13 @@ fn broken_rules() -> Vec<Variant> {
         Variant::two_holders(
             "group-no-epoch",
             "the old primary regains its place, and the membership record has no epoch",
-            World { terms: RETURN, witnesses: 1, ..ALONE },
+            World { tenures: RETURN, witnesses: 1, ..ALONE },
             Rules { records_epoch: false, ..CORRECT },
         ),
         Variant::two_holders(
             "group-no-id",
-            "`group-same-address`, but a term does not name the server's ID",
-            World { terms: SAME_ADDRESS, ..ALONE },
+            "`group-same-address`, but a tenure does not name the server's ID",
+            World { tenures: SAME_ADDRESS, ..ALONE },
             Rules { compares_id: false, ..CORRECT },
         ),
     ]
@@ -158,14 +158,14 @@ fn broken_assumptions() -> Vec<Variant> {
     vec![
         Variant::two_holders(
             "group-witness-forgets",
-            "`group`, but 1 witness returns to the old term",
+            "`group`, but 1 witness returns to the old tenure",
             World { witness_forgets: true, ..ALONE },
             CORRECT,
         ),
         Variant::two_holders(
             "group-address-returns",
             "`group-same-address`, and then the witnesses reach the first server again",
-            World { terms: ADDRESS_RETURNS, witnesses: 1, ..ALONE },
+            World { tenures: ADDRESS_RETURNS, witnesses: 1, ..ALONE },
             CORRECT,
         ),
     ]
@@ -188,12 +188,12 @@ fn among_three() -> Vec<Variant> {
         Variant::holds(
             "mixed-return",
             "`mixed`, and then the old primary regains its place",
-            World { terms: RETURN, ..AMONG_THREE },
+            World { tenures: RETURN, ..AMONG_THREE },
         ),
         Variant::holds(
             "mixed-twice",
             "`mixed-slow-replica` with 2 failovers and 3 servers",
-            World { terms: TWO_FAILOVERS, clock_offset: 1, ..AMONG_THREE },
+            World { tenures: TWO_FAILOVERS, clock_offset: 1, ..AMONG_THREE },
         )
         .sized(Size::Medium),
     ]
@@ -217,13 +217,13 @@ fn broken_among_three() -> Vec<Variant> {
         Variant::two_holders(
             "mixed-no-epoch",
             "`mixed-return`, but the membership record has no epoch",
-            World { terms: RETURN, ..AMONG_THREE },
+            World { tenures: RETURN, ..AMONG_THREE },
             Rules { records_epoch: false, ..CORRECT },
         ),
         Variant::two_holders(
             "mixed-no-id",
             "a second server appears at the address of 1 of 3 nodes, and IDs are not compared",
-            World { terms: SAME_ADDRESS, ..AMONG_THREE },
+            World { tenures: SAME_ADDRESS, ..AMONG_THREE },
             Rules { compares_id: false, ..CORRECT },
         ),
         Variant::two_holders(
@@ -235,7 +235,7 @@ fn broken_among_three() -> Vec<Variant> {
         Variant::two_holders(
             "mixed-old-key-counts",
             "`mixed-return`, but an unconfirmed key counts if it expires soon",
-            World { terms: RETURN, ..AMONG_THREE },
+            World { tenures: RETURN, ..AMONG_THREE },
             old_keys_count,
         ),
     ]

@@ -15,7 +15,7 @@ use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::address::{Address, parse_addresses};
-use crate::redis_node::group::round::{Roster, Round};
+use crate::redis_node::group::roll_call::{RollCall, Roster};
 use crate::redis_node::group::{cluster, sentinel};
 use crate::redis_node::protocol::command::{Form, NativeDelete};
 use crate::redis_node::protocol::reply;
@@ -135,7 +135,7 @@ pub fn nodes(text: &str) -> Result<Vec<String>, InvalidInput> {
 }
 
 /// Interprets `bytes` as the replies of a sentinel and of a cluster member. For each interpretation
-/// that is valid, returns the message of a round that has only this answer.
+/// that is valid, returns the message of a roll call that has only this answer.
 pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
     let mut stream = Stream { rest: bytes, size: usize::MAX, is_pending: true };
     let mut decoder = Decoder::new();
@@ -146,9 +146,9 @@ pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
         cluster::answer(&replies, &seed, 0),
     ];
     let message = |answer| {
-        let mut round = Round::new(std::slice::from_ref(&seed), &known);
-        round.record(seed.clone(), Ok(answer));
-        round.failure(&round.addresses(&BTreeMap::new()), "witnesses", "no reply").reason()
+        let mut roll_call = RollCall::new(std::slice::from_ref(&seed), &known);
+        roll_call.record(seed.clone(), Ok(answer));
+        roll_call.failure(&roll_call.addresses(&BTreeMap::new()), "witnesses", "no reply").reason()
     };
     answers.into_iter().flatten().map(message).collect()
 }

@@ -86,9 +86,9 @@ use self::core::exchange::Submission;
 use self::core::{NodeCore, peers};
 use self::group::Group;
 pub(crate) use self::group::cluster::hash_tag;
-use self::group::rounds::with_rounds;
 use self::group::survey::survey;
 pub use self::group::survey::{GroupSurvey, WitnessSurvey, WitnessView};
+use self::group::witnesses::with_roll_calls;
 use self::inquiry::Inquirer;
 use self::inquiry::listen::listen;
 use self::membership::monitor::Monitor;
@@ -194,7 +194,7 @@ impl RedisNode {
         }
         let task = connection_task(Arc::clone(&self.dialer), self.alive.subscribe());
         self.services.run(match &self.dialer.group {
-            Some(group) => Box::pin(with_rounds(Arc::clone(group), task)),
+            Some(group) => Box::pin(with_roll_calls(Arc::clone(group), task)),
             None => Box::pin(task),
         });
     }

@@ -67,7 +67,7 @@ async fn run(stage: &Stage) -> Result {
     };
     let played = played.await;
     let seed = stage.settings.seed;
-    let note = format!("seed {seed}: {faults} faults, and the term changed {changes} times");
+    let note = format!("seed {seed}: {faults} faults, and the tenure changed {changes} times");
     stage.notes.borrow_mut().push(note);
     played
 }

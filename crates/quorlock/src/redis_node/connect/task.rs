@@ -154,7 +154,7 @@ fn note_primary(node: &NodeCore, gate: &Gate) {
         node.events.emit(|| Event::NodeFailedOver {
             node: Arc::clone(&node.name),
             primary: gate.primary.endpoint.to_string(),
-            epoch: gate.primary.term.epoch,
+            epoch: gate.primary.tenure.epoch,
         });
     }
 }

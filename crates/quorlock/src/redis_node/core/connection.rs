@@ -22,7 +22,7 @@ pub(crate) struct Connection {
     pub(crate) handshake: Handshake,
     /// Whether the connection receives the handle's notices about wait queues.
     pub(crate) is_subscribed: bool,
-    /// The term that this connection belongs to, if the node is a group.
+    /// The tenure that this connection belongs to, if the node is a group.
     pub(crate) gate: Option<Arc<Gate>>,
 }
 

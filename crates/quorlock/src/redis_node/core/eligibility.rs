@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::message::Verb;
 use crate::redis_node::core::last_server::LastServer;
-use crate::redis_node::group::term::Pause;
+use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::wire::in_flight::RecordView;
 
 /// The interval between checks of a refused node.

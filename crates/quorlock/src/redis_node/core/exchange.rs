@@ -54,7 +54,7 @@ use crate::redis_node::core::connection::{Connection, Opened};
 use crate::redis_node::core::eligibility::{NodeCheck, Step};
 use crate::redis_node::core::outbox::{EXPIRY_SLACK, MAX_IN_FLIGHT, Outbox, ReleaseState};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
-use crate::redis_node::group::term::Pause;
+use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
 use crate::redis_node::wire::in_flight::InFlight;

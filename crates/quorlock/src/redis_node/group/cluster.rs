@@ -3,8 +3,8 @@
 use redis::{Cmd, FromRedisValue, Value};
 
 use crate::redis_node::address::group::Endpoint;
-use crate::redis_node::group::round::{Answer, Remarks, Roster, read_id};
-use crate::redis_node::group::term::{Primary, Term};
+use crate::redis_node::group::roll_call::{Answer, Remarks, Roster, read_id};
+use crate::redis_node::group::tenure::{Primary, Tenure};
 
 /// The number of hash slots in a cluster.
 const SLOTS: u16 = 16384;
@@ -55,8 +55,8 @@ pub(crate) fn answer(replies: &[Value], asked: &Endpoint, slot: u16) -> Option<A
         }
         remarks.is_migrating |= slots.iter().any(|range| range.starts_with(&migration));
         if includes(slots, slot)? {
-            let term = Term { id, epoch: epoch.parse().ok()? };
-            owners.push(endpoint.map(|endpoint| Primary { term, endpoint }));
+            let tenure = Tenure { id, epoch: epoch.parse().ok()? };
+            owners.push(endpoint.map(|endpoint| Primary { tenure, endpoint }));
         }
     }
     let id = own_ids.pop().filter(|_| own_ids.is_empty() && owners.len() <= 1)?;
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn the_primary_is_the_owner_of_the_slot_even_during_a_migration() {
         let owner = |slot| {
-            let Primary { term, endpoint } = read(NODES, slot).unwrap().primary?;
-            Some(format!("{endpoint} {} {}", term.id, term.epoch))
+            let Primary { tenure, endpoint } = read(NODES, slot).unwrap().primary?;
+            Some(format!("{endpoint} {} {}", tenure.id, tenure.epoch))
         };
         for (slots, expected) in [
             ([0, 99, 200], Some("seed:1 a 1")),

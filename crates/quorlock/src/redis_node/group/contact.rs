@@ -9,7 +9,7 @@ use redis::{RedisConnectionInfo, RedisError, RedisResult, Value};
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::redis_node::address::group::{Endpoint, GroupKind};
-use crate::redis_node::group::round::Answer;
+use crate::redis_node::group::roll_call::Answer;
 use crate::redis_node::group::{Group, cluster, sentinel};
 use crate::redis_node::protocol::reply::{is_unknown_command, login_failure};
 use crate::redis_node::protocol::values::{read, words};

@@ -1,4 +1,4 @@
-//! Holds back what a group's primary sends until the witnesses have confirmed its term.
+//! Holds back what a group's primary sends until the witnesses have confirmed its tenure.
 //!
 //! This works on the byte stream, below the parser. It therefore covers every reply and
 //! notification, and adds no work to the connections of independent nodes.
@@ -15,12 +15,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
-use crate::redis_node::group::term::{Primary, Ruling};
+use crate::redis_node::group::tenure::{Primary, Ruling};
 use crate::redis_node::protocol::redirection::Redirection;
 use crate::redis_node::wire::transport::Wire;
 use crate::runtime::lock;
 
-/// Ties one connection to one term.
+/// Ties one connection to one tenure.
 pub(crate) struct Gate {
     pub(super) group: Arc<Group>,
     pub(crate) primary: Primary,
@@ -41,21 +41,21 @@ impl Gate {
     }
 
     /// Records that this connection is now the node's connection. Returns whether the previous one
-    /// belonged to another term.
+    /// belonged to another tenure.
     pub(crate) fn note_connected(&self) -> bool {
-        let term = &self.primary.term;
-        let previous = lock(&self.group.state).connected_term.replace(term.clone());
-        previous.is_some_and(|previous| previous != *term)
+        let tenure = &self.primary.tenure;
+        let previous = lock(&self.group.state).connected_tenure.replace(tenure.clone());
+        previous.is_some_and(|previous| previous != *tenure)
     }
 
-    /// Checks with a new round that the connection's term is still the current one.
+    /// Checks with a new roll call that the connection's tenure is still the current one.
     ///
     /// # Errors
     ///
     /// Otherwise, this closes the connection and returns the reason.
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         match self.group.confirm(Duration::ZERO).await {
-            Ok(primary) if primary.term == self.primary.term => Ok(()),
+            Ok(primary) if primary.tenure == self.primary.tenure => Ok(()),
             Ok(primary) => Err(self.close(replaced_by(&primary.endpoint))),
             Err(failure) => Err(self.close(failure)),
         }
@@ -103,14 +103,14 @@ impl Gate {
     }
 
     /// Resolves when the data that was read at `read_at` may count, and fails if it never will. If
-    /// there is no data, this only checks that the term has not been replaced.
+    /// there is no data, this only checks that the tenure has not been replaced.
     ///
-    /// In either case, the task is woken when the next round finishes.
+    /// In either case, the task is woken when the next roll call finishes.
     fn poll_pass(&self, cx: &Context<'_>, read_at: Option<Instant>) -> Poll<io::Result<()>> {
-        let term = &self.primary.term;
-        let ruling = self.group.poll_rounds(cx, |rounds| match read_at {
-            Some(read_at) => rounds.ruling(term, read_at),
-            None => Some(rounds.successor(term).map_or(Ruling::Counts, Ruling::Replaced)),
+        let tenure = &self.primary.tenure;
+        let ruling = self.group.poll_roll_calls(cx, |roll_calls| match read_at {
+            Some(read_at) => roll_calls.ruling(tenure, read_at),
+            None => Some(roll_calls.successor(tenure).map_or(Ruling::Counts, Ruling::Replaced)),
         });
         self.is_holding.store(ruling.is_pending(), Ordering::Relaxed);
         let failure = match (self.closed.get(), ruling) {

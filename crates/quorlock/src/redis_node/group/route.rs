@@ -13,9 +13,9 @@ use crate::redis_node::protocol::values::{read, run_id, words};
 use crate::redis_node::wire::in_flight::NodePipeline;
 use crate::redis_node::wire::transport::{Abort, Connector, Wire};
 
-/// How long connection attempts share the outcome of a round. Attempts are frequent while a primary
-/// is down, which is just when its witnesses have other work to do.
-const ROUND_REUSE: Duration = Duration::from_millis(250);
+/// How long connection attempts share the outcome of a roll call. Attempts are frequent while a
+/// primary is down, which is just when its witnesses have other work to do.
+const ROLL_CALL_REUSE: Duration = Duration::from_millis(250);
 
 /// The server of an independent node, or the confirmed primary of a group.
 pub(crate) struct Route {
@@ -36,7 +36,7 @@ impl Route {
     ///
     /// Fails if the witnesses do not confirm a primary.
     pub(crate) async fn to_primary(group: &Arc<Group>) -> Result<Self, Failure> {
-        let primary = group.confirm(ROUND_REUSE).await?;
+        let primary = group.confirm(ROLL_CALL_REUSE).await?;
         let server = group.address.server(&primary.endpoint);
         Ok(Self { server, gate: Some(Arc::new(Gate::new(Arc::clone(group), primary))) })
     }
@@ -65,7 +65,7 @@ impl Route {
         let text: Option<String> = read(&reply);
         let id = if is_cluster { text } else { text.as_deref().and_then(run_id) };
         reply.map_err(failure)?;
-        if id.as_ref() == Some(&gate.primary.term.id) {
+        if id.as_ref() == Some(&gate.primary.tenure.id) {
             return Ok(());
         }
         let why = format!(
@@ -76,8 +76,8 @@ impl Route {
         Err(Failure::with_source(NodeErrorKind::Unconfirmed, why))
     }
 
-    /// Completes the result of a connection attempt. For a group, the attempt fails if its term has
-    /// ended, and a failure of the server includes the server's address.
+    /// Completes the result of a connection attempt. For a group, the attempt fails if its tenure
+    /// has ended, and a failure of the server includes the server's address.
     pub(crate) fn conclude<T>(&self, result: Result<T, Failure>) -> Result<T, Failure> {
         let Some(gate) = &self.gate else { return result };
         if let Some(failure) = gate.closed() {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use redis::{Cmd, FromRedisValue, Value};
 
 use crate::redis_node::address::group::{Endpoint, is_plain_group_name};
-use crate::redis_node::group::round::{Answer, Remarks, Roster, abridged, read_id};
-use crate::redis_node::group::term::{Primary, Term};
+use crate::redis_node::group::roll_call::{Answer, Remarks, Roster, abridged, read_id};
+use crate::redis_node::group::tenure::{Primary, Tenure};
 use crate::redis_node::protocol::values::words;
 
 /// The fields with which a sentinel describes a server or another sentinel.
@@ -90,7 +90,7 @@ pub(crate) fn answer(
         *memory = Memory::new(now, epoch, &replicas);
     }
     let run_id = run_id.or_else(|| memory.promoted(&address, epoch, now));
-    let primary = run_id.map(|id| Primary { term: Term { id, epoch }, endpoint: address });
+    let primary = run_id.map(|id| Primary { tenure: Tenure { id, epoch }, endpoint: address });
     let detection = group.get("down-after-milliseconds").and_then(|millis| millis.parse().ok());
     let remarks = Remarks { detection: detection.map(Duration::from_millis), is_migrating: false };
     Some(Answer { id, roster, quorum, primary, remarks })
@@ -162,7 +162,10 @@ mod tests {
             replies[1] = list(&format!("ip b port 1 runid '' config-epoch {epoch} quorum 2"));
             (replies[2], replies[3]) = (list("b 1"), Value::Array(Vec::new()));
             let later = now + Duration::from_secs(seconds);
-            read_with(&replies, &mut memory, later).unwrap().primary.map(|primary| primary.term.id)
+            read_with(&replies, &mut memory, later)
+                .unwrap()
+                .primary
+                .map(|primary| primary.tenure.id)
         };
         assert_eq!(id_after("slave", 8, 20).as_deref(), Some("new"));
         assert_eq!(id_after("slave", 8, 21), None, "too long ago");
@@ -173,8 +176,8 @@ mod tests {
     #[test]
     fn the_run_id_is_that_of_the_server_at_the_named_address() {
         let named = |address| {
-            let Primary { term, endpoint } = read(&replies(address)).unwrap().primary?;
-            Some(format!("{endpoint} {} {}", term.id, term.epoch))
+            let Primary { tenure, endpoint } = read(&replies(address)).unwrap().primary?;
+            Some(format!("{endpoint} {} {}", tenure.id, tenure.epoch))
         };
         assert_eq!(named("10.0.0.1 6379").unwrap(), "10.0.0.1:6379 old 7");
         assert_eq!(named("2001:db8::2 6379").unwrap(), "[2001:db8::2]:6379 new 7");

@@ -1,6 +1,6 @@
 //! Asks every witness of a group for its view, so that `quorlock doctor` can compare them.
 //!
-//! Unlike a round, a survey waits for all witnesses, and tries every address of each.
+//! Unlike a roll call, a survey waits for all witnesses, and tries every address of each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::error::Failure;
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::contact::ask;
-use crate::redis_node::group::round::{Answer, Roster, Round};
+use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
 
 /// What the witnesses of a group say.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ pub struct WitnessView {
     /// The IDs of all witnesses that it knows, including itself.
     pub knows: BTreeSet<String>,
     /// The ID and epoch of the primary that it names.
-    pub term: Option<(String, u64)>,
+    pub tenure: Option<(String, u64)>,
     /// The address of that primary.
     pub primary: Option<String>,
     /// A sentinel's `quorum`, or zero for a cluster member.
@@ -62,22 +62,22 @@ pub struct WitnessView {
 
 pub(crate) async fn survey(group: &Group) -> GroupSurvey {
     let (seeds, known) = (&group.address.seeds, Roster::new());
-    let (mut round, mut results) = (Round::new(seeds, &known), Vec::new());
+    let (mut roll_call, mut results) = (RollCall::new(seeds, &known), Vec::new());
     loop {
-        let mut unheard = round.addresses(&BTreeMap::new());
-        unheard.retain(|endpoint| !round.has_heard(endpoint));
+        let mut unheard = roll_call.addresses(&BTreeMap::new());
+        unheard.retain(|endpoint| !roll_call.has_heard(endpoint));
         if unheard.is_empty() {
             break;
         }
         let timed = join_all(unheard.iter().map(|endpoint| ask_twice(group, endpoint))).await;
         for (endpoint, result) in unheard.into_iter().zip(timed) {
-            round.record(endpoint.clone(), result.clone().map(|(answer, _)| answer));
+            roll_call.record(endpoint.clone(), result.clone().map(|(answer, _)| answer));
             results.push((endpoint, result));
         }
     }
     let mut witnesses = Vec::new();
     for (endpoint, result) in results {
-        let listed = round.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
+        let listed = roll_call.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
         witnesses.push(WitnessSurvey {
             address: endpoint.to_string(),
             is_seed: seeds.contains(&endpoint),
@@ -86,9 +86,9 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
         });
     }
     GroupSurvey {
-        count: round.listed().len(),
-        needed: round.needed(),
-        primary: round.confirmed().map(|primary| primary.endpoint.to_string()),
+        count: roll_call.listed().len(),
+        needed: roll_call.needed(),
+        primary: roll_call.confirmed().map(|primary| primary.endpoint.to_string()),
         witnesses,
     }
 }
@@ -106,7 +106,7 @@ fn view(answer: Answer, latency: Duration) -> WitnessView {
         id: answer.id,
         knows: answer.roster.into_keys().collect(),
         primary: answer.primary.as_ref().map(|primary| primary.endpoint.to_string()),
-        term: answer.primary.map(|primary| (primary.term.id, primary.term.epoch)),
+        tenure: answer.primary.map(|primary| (primary.tenure.id, primary.tenure.epoch)),
         quorum: answer.quorum,
         detection: answer.remarks.detection,
         is_migrating: answer.remarks.is_migrating,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use redis::Value;
 
 use crate::error::{Failure, NodeErrorKind};
-use crate::redis_node::group::term::Pause;
+use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::protocol::values::text;
 
 /// The prefix that `join.lua` adds to its last reply field if the node may have forgotten locks.
@@ -26,7 +26,7 @@ pub(crate) struct JoinReply {
     pub(crate) replaced_in: Option<Duration>,
     uptime: Duration,
     pub(crate) start: Start,
-    /// Whether the previous record was outdated, or belonged to another process or term.
+    /// Whether the previous record was outdated, or belonged to another process or tenure.
     pub(crate) has_forgotten: bool,
 }
 

@@ -45,7 +45,7 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::core::peers::Takeover;
-use crate::redis_node::group::term::PAUSE;
+use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::group::wrong_url::cluster_member;
 use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
 use crate::redis_node::membership::other_clients::OtherClients;
@@ -111,7 +111,7 @@ struct Findings {
     written: Option<String>,
     /// See [`NodeCheck::has_forgotten`].
     has_forgotten: bool,
-    /// Whether a group's term has just been confirmed, so that the next run needs no round.
+    /// Whether a group's tenure has just been confirmed, so that the next run needs no roll call.
     is_confirmed: bool,
 }
 
@@ -166,7 +166,7 @@ impl Checker {
     ) -> (NodeCheck, bool) {
         loop {
             let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
-            let reply = self.run_script_in_term(connection, findings).await;
+            let reply = self.run_script_in_tenure(connection, findings).await;
             // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));
             let (joined, tracking) = match reply {
@@ -226,11 +226,11 @@ impl Checker {
         if self.expected.is_group { PAUSE } else { Duration::ZERO }
     }
 
-    /// Runs the script. For a group, this closes the connection instead if its term has ended.
+    /// Runs the script. For a group, this closes the connection instead if its tenure has ended.
     ///
-    /// The term is confirmed first. Otherwise, if the same server got a new epoch, a client of the
-    /// old term would keep writing the old epoch back, and restart the quarantine each time.
-    async fn run_script_in_term(
+    /// The tenure is confirmed first. Otherwise, if the same server got a new epoch, a client of
+    /// the old tenure would keep writing the old epoch back, and restart the quarantine each time.
+    async fn run_script_in_tenure(
         &self,
         connection: &Connection,
         findings: &mut Findings,
@@ -266,15 +266,16 @@ impl Checker {
         claim: Option<&Claim>,
     ) -> Result<(JoinReply, Tracking), Failure> {
         let pipeline = &connection.pipeline;
-        let term = connection.gate.as_ref().map(|gate| [gate.primary.term.epoch, millis(PAUSE)]);
-        let join = |form| pipeline.ask(command::join(form, &self.expected, claim, None, term));
+        let tenure =
+            connection.gate.as_ref().map(|gate| [gate.primary.tenure.epoch, millis(PAUSE)]);
+        let join = |form| pipeline.ask(command::join(form, &self.expected, claim, None, tenure));
         let mut reply = join(Form::SetOrEvalsha).await;
         if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
             reply = join(Form::Eval).await;
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
-            let reply = self.run_script_without_info(pipeline, claim, term).await;
+            let reply = self.run_script_without_info(pipeline, claim, tenure).await;
             let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
             return Ok((joined, Tracking::UnsupportedWithoutInfo));
         }
@@ -296,10 +297,10 @@ impl Checker {
         &self,
         pipeline: &NodePipeline,
         claim: Option<&Claim>,
-        term: Option<[u64; 2]>,
+        tenure: Option<[u64; 2]>,
     ) -> RedisResult<Value> {
         let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
-        let join = command::join(Form::Eval, &self.expected, claim, Some(&info), term);
+        let join = command::join(Form::Eval, &self.expected, claim, Some(&info), tenure);
         let commands = [join, words(&["INFO", "server"]), words(&["INFO", "replication"])];
         let mut replies = pipeline.ask_all(&commands).await.into_iter();
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);

@@ -153,13 +153,13 @@ pub(crate) enum Claim {
 /// Builds a call to `join.lua`, which checks a node before it may grant locks.
 ///
 /// If the server forbids `INFO` in scripts, `info` must be the `INFO` output that the client has
-/// read itself. For a group, `term` is the primary's epoch and the pause in milliseconds.
+/// read itself. For a group, `tenure` is the primary's epoch and the pause in milliseconds.
 pub(crate) fn join(
     form: Form,
     expected: &ExpectedMembership,
     claim: Option<&Claim>,
     info: Option<&str>,
-    term: Option<[u64; 2]>,
+    tenure: Option<[u64; 2]>,
 ) -> Cmd {
     let mut eval = Cmd::new();
     begin_script_call(&mut eval, &loaded::JOIN, form);
@@ -174,7 +174,7 @@ pub(crate) fn join(
         Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
         Some(Claim::Outdated(record)) => ("outdated", &**record),
     };
-    with_record(&mut eval, expected).arg(mode).arg(record).arg(info).arg(term.as_ref());
+    with_record(&mut eval, expected).arg(mode).arg(record).arg(info).arg(tenure.as_ref());
     eval
 }
 

@@ -8,7 +8,7 @@ fn witness(number: usize) -> WitnessSurvey {
     let view = WitnessView {
         id: format!("id{number}"),
         knows: ["id0", "id1", "id2"].map(str::to_owned).into(),
-        term: Some(("p".to_owned(), 1)),
+        tenure: Some(("p".to_owned(), 1)),
         primary: Some("p:1".to_owned()),
         quorum: 2,
         detection: Some(Duration::from_secs(5)),
@@ -71,7 +71,7 @@ fn a_witness_that_fails_is_reported_according_to_the_cause() {
 #[test]
 fn seeds_that_know_nothing_of_each_other_must_name_the_same_primary() {
     let isolate = |survey: &mut GroupSurvey| view(survey, 2).knows = ["x".to_owned()].into();
-    let rename = |survey: &mut GroupSurvey| view(survey, 2).term = Some(("q".to_owned(), 1));
+    let rename = |survey: &mut GroupSurvey| view(survey, 2).tenure = Some(("q".to_owned(), 1));
     assert_eq!(after(isolate), []);
     assert_eq!(after(rename), [(Warning, "disagreement")]);
     let both = after(|survey| {

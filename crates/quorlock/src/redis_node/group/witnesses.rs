@@ -1,7 +1,7 @@
-//! Runs the rounds in which a group's witnesses are asked for the primary.
+//! Runs the roll calls in which a group's witnesses are asked for the primary.
 //!
-//! Rounds run only on demand, so an idle handle sends nothing. A round asks all known witnesses at
-//! once, then those that it learns of, and ends as soon as a term is confirmed.
+//! Roll calls run only on demand, so an idle handle sends nothing. A roll call asks all known
+//! witnesses at once, then those that it learns of, and ends as soon as a tenure is confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -16,38 +16,39 @@ use crate::error::Failure;
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::contact::{Contact, ask};
-use crate::redis_node::group::round::{Answer, Roster, Round};
-use crate::redis_node::group::term::Primary;
+use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
+use crate::redis_node::group::tenure::Primary;
 use crate::runtime::clock::sleep;
 
-/// How long a round waits for a majority. This is less than the timeout of a connection attempt, so
-/// that the attempt can report which witnesses did not answer.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a roll call waits for a majority. This is less than the timeout of a connection
+/// attempt, so that the attempt can report which witnesses did not answer.
+const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Runs `connection_task`, and alongside it the rounds that its connections request.
-pub(crate) async fn with_rounds(group: Arc<Group>, connection_task: impl Future<Output = ()>) {
+/// Runs `connection_task`, and alongside it the roll calls that its connections request.
+pub(crate) async fn with_roll_calls(group: Arc<Group>, connection_task: impl Future<Output = ()>) {
     tokio::select! {
         biased;
         () = connection_task => {}
-        never = run_rounds(&group) => match never {},
+        never = run_roll_calls(&group) => match never {},
     }
 }
 
-async fn run_rounds(group: &Group) -> Infallible {
+async fn run_roll_calls(group: &Group) -> Infallible {
     let (mut witnesses, mut known) = (Witnesses::new(group), Roster::new());
     loop {
         tokio::select! {
             biased;
-            // An answer that arrives after its round only frees its connection for the next one.
+            // An answer that arrives after its roll call only frees its connection for the next
+            // one.
             Some(asked) = witnesses.questions.next() => drop(witnesses.finish(asked)),
-            () = group.round_due() => {
+            () = group.roll_call_due() => {
                 let began = group.clock.now();
-                let mut round = Round::new(&group.address.seeds, &known);
-                let outcome = witnesses.run(&mut round).await;
-                if let Some(roster) = round.into_roster() {
+                let mut roll_call = RollCall::new(&group.address.seeds, &known);
+                let outcome = witnesses.run(&mut roll_call).await;
+                if let Some(roster) = roll_call.into_roster() {
                     known = roster;
                 }
-                group.finish_round(began, outcome);
+                group.finish_roll_call(began, outcome);
             }
         }
     }
@@ -78,16 +79,17 @@ impl<'a> Witnesses<'a> {
         }
     }
 
-    /// Asks the witnesses until a term is confirmed, all of them have replied, or time runs out.
-    async fn run(&mut self, round: &mut Round<'_>) -> Result<Primary, Failure> {
+    /// Asks the witnesses until a tenure is confirmed, all of them have replied, or time runs out.
+    async fn run(&mut self, roll_call: &mut RollCall<'_>) -> Result<Primary, Failure> {
         let group = self.group;
-        let mut timeout = std::pin::pin!(sleep(&*group.clock, ROUND_TIMEOUT));
-        // An answer to the question of an earlier round may be older than this round, so it must
-        // not count. Its witness is asked again when it arrives.
+        let mut timeout = std::pin::pin!(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+        // An answer to the question of an earlier roll call may be older than this roll call, so it
+        // must not count. Its witness is asked again when it arrives.
         let mut asked = BTreeSet::new();
         let addresses = loop {
-            let addresses = round.addresses(&self.at_seeds);
-            if round.confirmed().is_some() || addresses.iter().all(|it| round.has_heard(it)) {
+            let addresses = roll_call.addresses(&self.at_seeds);
+            if roll_call.confirmed().is_some() || addresses.iter().all(|it| roll_call.has_heard(it))
+            {
                 break addresses;
             }
             for endpoint in &addresses {
@@ -101,11 +103,11 @@ impl<'a> Witnesses<'a> {
                 () = &mut timeout => break addresses,
             };
             if asked.contains(&endpoint) {
-                round.record(endpoint, result);
+                roll_call.record(endpoint, result);
             }
         };
         self.idle.retain(|endpoint, _| addresses.contains(endpoint));
-        if let Some(primary) = round.confirmed() {
+        if let Some(primary) = roll_call.confirmed() {
             return Ok(primary.clone());
         }
         let silence = if group.address.has_tls() && self.at_seeds.is_empty() {
@@ -113,7 +115,7 @@ impl<'a> Witnesses<'a> {
         } else {
             "no reply"
         };
-        Err(round.failure(&addresses, group.address.kind.witnesses(), silence))
+        Err(roll_call.failure(&addresses, group.address.kind.witnesses(), silence))
     }
 
     fn ask(&mut self, endpoint: Endpoint) {

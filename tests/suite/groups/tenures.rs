@@ -42,7 +42,7 @@ async fn g1_a_grant_of_a_replaced_primary_is_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn g1_an_answer_from_before_a_round_does_not_count_in_it() {
+async fn g1_an_answer_from_before_a_roll_call_does_not_count_in_it() {
     let world = World::new(3);
     let redlock = world.ready().await;
     world.change(2..3, |it| it.delay = 1400 * MS);
@@ -55,10 +55,10 @@ async fn g1_an_answer_from_before_a_round_does_not_count_in_it() {
     assert_eq!(world.servers[1].accepted(), 1);
 }
 
-/// The witnesses may have read their state as soon as the round began. A slow round that covered
-/// replies for a second after its end would outlast the pause of the next primary.
+/// The witnesses may have read their state as soon as the roll call began. A slow roll call that
+/// covered replies for a second after its end would outlast the pause of the next primary.
 #[tokio::test(start_paused = true)]
-async fn g1_a_slow_round_covers_replies_only_for_a_second_after_it_began() {
+async fn g1_a_slow_roll_call_covers_replies_only_for_a_second_after_it_began() {
     let world = World::new(3);
     let redlock = world.ready().await;
     world.change(0..3, |it| it.delay = 900 * MS);
@@ -68,7 +68,10 @@ async fn g1_a_slow_round_covers_replies_only_for_a_second_after_it_began() {
         sleep(PAUSE).await;
     };
     let (first, ()) = tokio::join!(redlock.try_lock("first").into_future(), fail_over);
-    assert!(matches!(first, Ok(Some(_))), "the round should confirm the old primary: {first:?}");
+    assert!(
+        matches!(first, Ok(Some(_))),
+        "the roll call should confirm the old primary: {first:?}"
+    );
 
     // Other clients may use the new primary from now on.
     redlock.try_lock("a").await.expect_err("a grant of the old primary must not count");

@@ -7,57 +7,57 @@ use crate::quorum::message::Verb;
 use crate::redis_node::address::group::Endpoint;
 use crate::runtime::clock::saturating_add;
 
-/// How long after its start a round covers replies. All versions of quorlock must agree on this,
-/// because one client's pause has to outlast every other client's rounds.
+/// How long after its start a roll call covers replies. All versions of quorlock must agree on
+/// this, because one client's pause has to outlast every other client's roll calls.
 const COVERAGE: Duration = Duration::from_secs(1);
-/// The age of the latest round at which a request starts another one. The replies of a busy client
-/// are then never held back.
+/// The age of the latest roll call at which a request starts another one. The replies of a busy
+/// client are then never held back.
 const REFRESH: Duration = Duration::from_millis(500);
-/// The age that a term's membership record must reach before its primary is used. It exceeds
+/// The age that a tenure's membership record must reach before its primary is used. It exceeds
 /// [`COVERAGE`] by an allowance for clock drift, because the server's clock measures it.
 pub(crate) const PAUSE: Duration = Duration::from_millis(1200);
 
 /// A period in which one server is the primary of a group.
 ///
-/// The address is not part of a term, so a connection outlives a change of the announced address.
+/// The address is not part of a tenure, so a connection outlives a change of the announced address.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Term {
+pub(crate) struct Tenure {
     /// The server's `run_id`, or its ID in the cluster.
     pub(crate) id: String,
     /// The configuration epoch, which grows with every failover.
     pub(crate) epoch: u64,
 }
 
-/// A term and the address of its server.
+/// A tenure and the address of its server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Primary {
-    pub(crate) term: Term,
+    pub(crate) tenure: Tenure,
     pub(crate) endpoint: Endpoint,
 }
 
-/// The outcomes of the most recent rounds.
+/// The outcomes of the most recent roll calls.
 #[derive(Debug, Default)]
 pub(crate) struct Confirmations {
-    /// When the most recent round began.
+    /// When the most recent roll call began.
     latest: Option<Instant>,
-    /// When the most recent successful round began, and what it confirmed.
+    /// When the most recent successful roll call began, and what it confirmed.
     confirmed: Option<(Instant, Primary)>,
-    /// When the most recent round ended, and why it failed, if it did.
+    /// When the most recent roll call ended, and why it failed, if it did.
     failed: Option<(Instant, Failure)>,
 }
 
-/// The decision on data that was read from the primary of a term.
+/// The decision on data that was read from the primary of a tenure.
 #[derive(Debug)]
 pub(crate) enum Ruling {
     Counts,
     /// The data never counts, because the witnesses have confirmed this other primary.
     Replaced(Endpoint),
-    /// No round covers the data, and the round that should have done so has failed.
+    /// No roll call covers the data, and the roll call that should have done so has failed.
     Unconfirmed(Failure),
 }
 
 impl Confirmations {
-    /// Records a round. `began` must have been read before the first question was sent.
+    /// Records a roll call. `began` must have been read before the first question was sent.
     pub(crate) fn record(
         &mut self,
         began: Instant,
@@ -78,8 +78,8 @@ impl Confirmations {
         self.latest.is_none_or(|began| now.saturating_duration_since(began) > REFRESH)
     }
 
-    /// Returns the primary if a round that began at `asked` or later has confirmed it, or the
-    /// failure if a round has failed since then. Otherwise, another round is needed.
+    /// Returns the primary if a roll call that began at `asked` or later has confirmed it, or the
+    /// failure if a roll call has failed since then. Otherwise, another roll call is needed.
     pub(crate) fn since(&self, asked: Instant) -> Option<Result<Primary, Failure>> {
         match &self.confirmed {
             Some((began, primary)) if *began >= asked => Some(Ok(primary.clone())),
@@ -87,16 +87,16 @@ impl Confirmations {
         }
     }
 
-    /// Returns the address of the confirmed primary if its term is not `term`.
-    pub(crate) fn successor(&self, term: &Term) -> Option<Endpoint> {
+    /// Returns the address of the confirmed primary if its tenure is not `tenure`.
+    pub(crate) fn successor(&self, tenure: &Tenure) -> Option<Endpoint> {
         let (_, primary) = self.confirmed.as_ref()?;
-        (primary.term != *term).then(|| primary.endpoint.clone())
+        (primary.tenure != *tenure).then(|| primary.endpoint.clone())
     }
 
-    /// Decides on data from the primary of `term`, or returns `None` if another round is needed.
-    /// `read_at` must have been read after the data.
-    pub(crate) fn ruling(&self, term: &Term, read_at: Instant) -> Option<Ruling> {
-        if let Some(successor) = self.successor(term) {
+    /// Decides on data from the primary of `tenure`, or returns `None` if another roll call is
+    /// needed. `read_at` must have been read after the data.
+    pub(crate) fn ruling(&self, tenure: &Tenure, read_at: Instant) -> Option<Ruling> {
+        if let Some(successor) = self.successor(tenure) {
             return Some(Ruling::Replaced(successor));
         }
         match self.confirmed {
@@ -125,7 +125,7 @@ pub(crate) enum Pause {
 }
 
 impl Pause {
-    /// Returns the state of the pause, given the age of the term's membership record.
+    /// Returns the state of the pause, given the age of the tenure's membership record.
     pub(crate) fn at_age(age: Duration, now: Instant) -> Self {
         match PAUSE.saturating_sub(age) {
             Duration::ZERO => Self::Over,
@@ -157,7 +157,7 @@ mod tests {
 
     fn primary(id: &str, epoch: u64) -> Primary {
         let endpoint = Endpoint { host: id.to_owned(), port: 1 };
-        Primary { term: Term { id: id.to_owned(), epoch }, endpoint }
+        Primary { tenure: Tenure { id: id.to_owned(), epoch }, endpoint }
     }
 
     fn failed() -> Result<Primary, Failure> {
@@ -165,61 +165,64 @@ mod tests {
     }
 
     #[test]
-    fn a_round_covers_replies_for_a_second_from_its_start_however_long_it_took() {
-        let (mut rounds, start, old) =
+    fn a_roll_call_covers_replies_for_a_second_from_its_start_however_long_it_took() {
+        let (mut roll_calls, start, old) =
             (Confirmations::default(), SystemClock.now(), primary("a", 1));
-        assert!(rounds.ruling(&old.term, start).is_none(), "no round has finished");
+        assert!(roll_calls.ruling(&old.tenure, start).is_none(), "no roll call has finished");
         let began = start + 5000 * MS;
-        rounds.record(began, began + 900 * MS, Ok(old.clone()));
+        roll_calls.record(began, began + 900 * MS, Ok(old.clone()));
         for read_at in [start, began, began + 1000 * MS] {
-            assert!(matches!(rounds.ruling(&old.term, read_at), Some(Ruling::Counts)));
+            assert!(matches!(roll_calls.ruling(&old.tenure, read_at), Some(Ruling::Counts)));
         }
-        assert!(rounds.ruling(&old.term, began + 1001 * MS).is_none());
+        assert!(roll_calls.ruling(&old.tenure, began + 1001 * MS).is_none());
     }
 
     #[test]
     fn another_id_or_epoch_discards_even_a_reply_that_was_covered() {
         let (now, old) = (SystemClock.now(), primary("a", 1));
         for new in [primary("b", 1), primary("a", 2)] {
-            let mut rounds = Confirmations::default();
-            rounds.record(now, now, Ok(old.clone()));
-            rounds.record(now + MS, now + MS, Ok(new));
-            assert!(matches!(rounds.ruling(&old.term, now), Some(Ruling::Replaced(_))));
+            let mut roll_calls = Confirmations::default();
+            roll_calls.record(now, now, Ok(old.clone()));
+            roll_calls.record(now + MS, now + MS, Ok(new));
+            assert!(matches!(roll_calls.ruling(&old.tenure, now), Some(Ruling::Replaced(_))));
         }
     }
 
     #[test]
-    fn a_failed_round_rejects_only_the_uncovered_replies_that_waited_for_it() {
-        let (mut rounds, now, old) = (Confirmations::default(), SystemClock.now(), primary("a", 1));
-        rounds.record(now, now, Ok(old.clone()));
-        rounds.record(now + 600 * MS, now + 2000 * MS, failed());
-        let ruling = |millis: u32| rounds.ruling(&old.term, now + millis * MS);
+    fn a_failed_roll_call_rejects_only_the_uncovered_replies_that_waited_for_it() {
+        let (mut roll_calls, now, old) =
+            (Confirmations::default(), SystemClock.now(), primary("a", 1));
+        roll_calls.record(now, now, Ok(old.clone()));
+        roll_calls.record(now + 600 * MS, now + 2000 * MS, failed());
+        let ruling = |millis: u32| roll_calls.ruling(&old.tenure, now + millis * MS);
         assert!(matches!(ruling(900), Some(Ruling::Counts)));
         assert!(matches!(ruling(1500), Some(Ruling::Unconfirmed(_))));
         assert!(ruling(2001).is_none());
     }
 
     #[test]
-    fn a_confirmation_needs_a_round_that_began_after_it_asked() {
-        let (mut rounds, now) = (Confirmations::default(), SystemClock.now());
-        rounds.record(now, now + 9 * MS, Ok(primary("a", 1)));
-        assert!(matches!(rounds.since(now), Some(Ok(_))));
-        assert!(rounds.since(now + MS).is_none());
-        rounds.record(now + 10 * MS, now + 20 * MS, failed());
-        assert!(matches!(rounds.since(now + 15 * MS), Some(Err(_))));
-        assert!(rounds.since(now + 21 * MS).is_none());
+    fn a_confirmation_needs_a_roll_call_that_began_after_it_asked() {
+        let (mut roll_calls, now) = (Confirmations::default(), SystemClock.now());
+        roll_calls.record(now, now + 9 * MS, Ok(primary("a", 1)));
+        assert!(matches!(roll_calls.since(now), Some(Ok(_))));
+        assert!(roll_calls.since(now + MS).is_none());
+        roll_calls.record(now + 10 * MS, now + 20 * MS, failed());
+        assert!(matches!(roll_calls.since(now + 15 * MS), Some(Err(_))));
+        assert!(roll_calls.since(now + 21 * MS).is_none());
     }
 
     #[test]
-    fn requests_start_a_round_twice_per_second_even_while_rounds_fail() {
-        let (mut rounds, now) = (Confirmations::default(), SystemClock.now());
-        assert!(rounds.needs_refresh(now));
-        rounds.record(now, now, failed());
-        assert!(!rounds.needs_refresh(now + 500 * MS) && rounds.needs_refresh(now + 501 * MS));
+    fn requests_start_a_roll_call_twice_per_second_even_while_roll_calls_fail() {
+        let (mut roll_calls, now) = (Confirmations::default(), SystemClock.now());
+        assert!(roll_calls.needs_refresh(now));
+        roll_calls.record(now, now, failed());
+        assert!(
+            !roll_calls.needs_refresh(now + 500 * MS) && roll_calls.needs_refresh(now + 501 * MS)
+        );
     }
 
     #[test]
-    fn the_pause_outlasts_a_round_and_blocks_whatever_could_give_a_lock() {
+    fn the_pause_outlasts_a_roll_call_and_blocks_whatever_could_give_a_lock() {
         let now = SystemClock.now();
         assert_eq!(Pause::at_age(COVERAGE, now), Pause::Until(now + 200 * MS));
         assert_eq!(Pause::at_age(PAUSE, now), Pause::Over);

@@ -1,18 +1,19 @@
-//! Counts the answers of a group's witnesses in one round.
+//! Counts the answers of a group's witnesses in one roll call.
 //!
 //! The hosts in the URL are only *seeds*. Each answer lists all witnesses, and the majority is
-//! taken of every ID that the round's answers list. Answers are counted by the witness's ID, so a
-//! witness with two addresses has one vote.
+//! taken of every ID that the roll call's answers list. Answers are counted by the witness's ID, so
+//! a witness with two addresses has one vote.
 //!
-//! A witness's old address may now belong to another group. Once a round has succeeded, an answer
-//! therefore counts only if its ID was listed in that round, or by another answer that counts.
+//! A witness's old address may now belong to another group. Once a roll call has succeeded, an
+//! answer therefore counts only if its ID was listed in that roll call, or by another answer that
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
-use crate::redis_node::group::term::Primary;
+use crate::redis_node::group::tenure::Primary;
 
 /// The minimum number of witnesses. With two, the survivor of a crash is not a majority.
 const MIN_WITNESSES: usize = 3;
@@ -57,10 +58,11 @@ pub(crate) fn read_id(text: &str) -> Option<String> {
     is_valid.then(|| text.to_owned())
 }
 
-/// One round in progress.
-pub(crate) struct Round<'a> {
+/// One roll call in progress.
+pub(crate) struct RollCall<'a> {
     seeds: &'a [Endpoint],
-    /// The witnesses according to the last successful round. It is empty if there has been none.
+    /// The witnesses according to the last successful roll call. It is empty if there has been
+    /// none.
     known: &'a Roster,
     /// The witnesses that the counted answers list.
     listed: Roster,
@@ -73,7 +75,7 @@ pub(crate) struct Round<'a> {
     heard: BTreeMap<Endpoint, Result<String, Failure>>,
 }
 
-impl<'a> Round<'a> {
+impl<'a> RollCall<'a> {
     pub(crate) fn new(seeds: &'a [Endpoint], known: &'a Roster) -> Self {
         Self {
             seeds,
@@ -103,7 +105,7 @@ impl<'a> Round<'a> {
         self.heard.contains_key(endpoint)
     }
 
-    /// Records the result of a question that was sent during this round.
+    /// Records the result of a question that was sent during this roll call.
     pub(crate) fn record(&mut self, endpoint: Endpoint, result: Result<Answer, Failure>) {
         let id = result.as_ref().map(|answer| answer.id.clone()).map_err(Failure::clone);
         self.heard.insert(endpoint.clone(), id);
@@ -128,12 +130,12 @@ impl<'a> Round<'a> {
             || (self.known.is_empty() && self.seeds.contains(endpoint))
     }
 
-    /// Returns the number of witnesses that must name the same term.
+    /// Returns the number of witnesses that must name the same tenure.
     pub(crate) fn needed(&self) -> usize {
         self.quorum.max(self.listed.len() / 2 + 1)
     }
 
-    /// Returns the primary if enough witnesses have named its term and its address.
+    /// Returns the primary if enough witnesses have named its tenure and its address.
     pub(crate) fn confirmed(&self) -> Option<&Primary> {
         if !(MIN_WITNESSES..=MAX_WITNESSES).contains(&self.listed.len()) {
             return None;
@@ -142,10 +144,10 @@ impl<'a> Round<'a> {
         named().find(|one| named().filter(|other| other == one).count() >= self.needed())
     }
 
-    /// Returns the roster for the next round, or `None` if it is unchanged.
+    /// Returns the roster for the next roll call, or `None` if it is unchanged.
     ///
-    /// If only strangers answer at the seeds, all witnesses may have been replaced. The next round
-    /// then starts from the seeds, as that of a new handle would.
+    /// If only strangers answer at the seeds, all witnesses may have been replaced. The next roll
+    /// call then starts from the seeds, as that of a new handle would.
     pub(crate) fn into_roster(self) -> Option<Roster> {
         if self.confirmed().is_some() {
             return Some(self.listed);
@@ -154,7 +156,7 @@ impl<'a> Round<'a> {
         (self.votes.is_empty() && has_new_seed).then(Roster::new)
     }
 
-    /// Explains why the round has not confirmed a term. `asked` are the addresses that it has
+    /// Explains why the roll call has not confirmed a tenure. `asked` are the addresses that it has
     /// asked, `noun` is the plural for the witnesses, and `silence` describes a missing reply.
     pub(crate) fn failure(&self, asked: &BTreeSet<Endpoint>, noun: &str, silence: &str) -> Failure {
         let results = || asked.iter().map(|endpoint| self.heard.get(endpoint));
@@ -190,8 +192,8 @@ impl<'a> Round<'a> {
                 Some(Ok(id)) => match self.votes.get(id) {
                     None => "belongs to another group".to_owned(),
                     Some(None) => "cannot identify the primary".to_owned(),
-                    Some(Some(Primary { term, endpoint })) => {
-                        format!("names {endpoint} (ID {:.8}, epoch {})", term.id, term.epoch)
+                    Some(Some(Primary { tenure, endpoint })) => {
+                        format!("names {endpoint} (ID {:.8}, epoch {})", tenure.id, tenure.epoch)
                     }
                 },
             };
