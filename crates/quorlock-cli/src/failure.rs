@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::{fmt, io};
 
+use quorlock::seam::{BuilderMethod, Cause, failure_of, suggested_method};
 use quorlock::{Error, InvalidInput, NodeError, NodeErrorKind, NodeStatus};
 
 use crate::print::say;
@@ -172,14 +173,25 @@ pub(crate) fn describe_input(error: &InvalidInput) -> String {
         InvalidInput::NoHashTag { .. } => {
             format!("{error}, in the configuration file or with `QUORLOCK_PREFIX`")
         }
-        // `BadUrl` has only a free-form reason, which may suggest a method of the builder.
-        InvalidInput::BadUrl { reason, .. } if reason.contains("`credentials`") => {
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the message for the `error` that parsing `urls` has produced. If it suggests a method of
+/// the builder, the message names the corresponding settings.
+pub(crate) fn describe_urls(error: &InvalidInput, urls: &[String]) -> String {
+    let suggested = match error {
+        InvalidInput::BadUrl { .. } => suggested_method(urls),
+        _ => None,
+    };
+    match suggested {
+        Some(BuilderMethod::Credentials) => {
             format!("{error} (in the CLI, the `username` and `password_file` settings)")
         }
-        InvalidInput::BadUrl { reason, .. } if reason.contains("`tls_identity`") => {
+        Some(BuilderMethod::TlsIdentity) => {
             format!("{error}. In the CLI, `tls_certificate` and `tls_key` replace `tls_identity`")
         }
-        _ => error.to_string(),
+        None => describe_input(error),
     }
 }
 
@@ -194,19 +206,19 @@ pub(crate) fn describe_status(status: &NodeStatus) -> String {
 }
 
 /// Returns the message of a node error, including its cause but not the node's name.
-///
-/// Use this to print a [`NodeError`] or to search for a server's error reply in it. The error's own
-/// `Display` output omits the cause.
+/// The error's own `Display` output omits the cause.
 pub(crate) fn without_node(error: &NodeError) -> String {
-    NodeStatus::Refused(error.clone()).to_string()
+    failure_of(error).to_string()
 }
 
-/// Returns whether `message` contains a server's reply that the user's ACL denies a command or key.
-/// The wording depends on the server's version, and on whether a script was running.
-pub(crate) fn is_denied(message: &str) -> bool {
-    ["NOPERM", "ACL failure in script", "can't run this command", "can't access at least one"]
-        .iter()
-        .any(|part| message.contains(part))
+/// Returns the cause of a node error, if it is a known one.
+pub(crate) fn cause_of(error: &NodeError) -> Option<Cause> {
+    failure_of(error).cause()
+}
+
+/// Returns whether the user's ACL has denied a command, a key or a channel.
+pub(crate) fn is_denied(error: &NodeError) -> bool {
+    cause_of(error).is_some_and(|cause| cause.is_denied_by_acl())
 }
 
 /// Appends the names of the login settings to `message` if any of `errors` is a failed login.
@@ -214,10 +226,9 @@ pub(crate) fn with_login_advice<'a>(
     message: String,
     errors: impl IntoIterator<Item = &'a NodeError>,
 ) -> String {
-    // These kinds cover other problems too, so also check the server's error code.
     let is_failed_login = |error: &NodeError| {
         matches!(error.kind(), NodeErrorKind::Misconfigured | NodeErrorKind::Down)
-            && ["NOAUTH", "WRONGPASS"].iter().any(|code| without_node(error).contains(code))
+            && cause_of(error).is_some_and(|cause| cause.is_failed_login())
     };
     if errors.into_iter().any(is_failed_login) {
         message

@@ -385,15 +385,16 @@ mod manual {
 /// that the CLI needs. This module is not covered by the compatibility policy.
 #[doc(hidden)]
 pub mod seam {
-    pub use crate::error::Failure;
     pub use crate::error::invalid_input::EXAMPLE_PREFIX;
     pub use crate::error::invalid_input::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
+    pub use crate::error::{Cause, Failure, failure_of};
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
     pub use crate::redis_node::protocol::scripts as text;
     pub use crate::redis_node::{
-        Abort, Connector, GroupSurvey, Server, Wire, WitnessSurvey, WitnessView, connections,
+        Abort, BuilderMethod, Connector, GroupSurvey, Server, Wire, WitnessSurvey, WitnessView,
+        connections, suggested_method,
     };
     pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
     pub use crate::runtime::clock::{Clock, Spawner};
@@ -402,10 +403,8 @@ pub mod seam {
     /// The history of jobs, which the CLI reads and writes.
     pub mod history {
         pub use crate::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
-        pub use crate::history::{
-            Attempts, History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, RESERVED_ATTEMPTS, Recording,
-            Replies,
-        };
+        pub use crate::history::merge::{Attempts, RESERVED_ATTEMPTS};
+        pub use crate::history::{History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Recording, Replies};
         pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
     }
 

@@ -11,10 +11,12 @@ use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
 use crate::config::lint::{LoginHint, credential_mistake, url_mistake};
-use crate::config::settings::{NODES, PASSWORD_FILE, PASSWORDS, SETTINGS, Settings, TLS_FILES};
+use crate::config::settings::{
+    NODES, PASSWORD_FILE, PASSWORDS, SETTINGS, SettingError, Settings, TLS_FILES,
+};
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
-use crate::failure::{describe, describe_input};
+use crate::failure::{describe, describe_urls};
 use crate::one_shot::is_stream;
 use crate::text_file::read;
 
@@ -62,17 +64,17 @@ impl Cluster {
     pub(crate) fn new(
         mut settings: Settings,
         variable: impl Fn(&str) -> Result<Option<String>, String>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, SettingError> {
         let nodes = settings.get(NODES).ok_or("no nodes")?.clone();
         let urls = nodes.values.clone();
         let addresses = parse_addresses(&urls)
-            .map_err(|error| format!("{}: {}", nodes.source, describe_input(&error)))?;
+            .map_err(|error| SettingError::at(&nodes.source, describe_urls(&error, &urls)))?;
         let identity = (settings.path("tls_certificate")?, settings.path("tls_key")?);
         let tls_identity = match identity {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
             _ => {
-                return Err("`tls_certificate` and `tls_key` must be set together".to_owned());
+                return Err("`tls_certificate` and `tls_key` must be set together".into());
             }
         };
         settings.read_one_shot_files(addresses.iter().any(Address::has_tls))?;
@@ -97,7 +99,7 @@ impl Cluster {
         };
         cluster.builder().build().map_err(|error| {
             let source = source_of(&error, &settings).unwrap_or(&nodes.source);
-            format!("{source}: {}", describe(&error))
+            SettingError::at(source, describe(&error))
         })?;
         Ok(Self { settings, ..cluster })
     }
@@ -271,7 +273,7 @@ impl Login {
         settings: &Settings,
         nodes: &[Address],
         variable: impl Fn(&str) -> Result<Option<String>, String>,
-    ) -> Result<Option<Self>, String> {
+    ) -> Result<Option<Self>, SettingError> {
         let from_variable = |name: &str| match variable(name)? {
             Some(password) => Ok(Password::Text(password)),
             // Do not print the variable's name, in case the user put the password there by mistake.
@@ -285,39 +287,38 @@ impl Login {
         let file = settings.path(PASSWORD_FILE)?.map(from_file).transpose();
         let given = [
             ("password", settings.text("password")?.map(Password::Text)),
-            (PASSWORD_FILE, file.map_err(|error| format!("{}: {error}", source(PASSWORD_FILE)))?),
+            (PASSWORD_FILE, file.map_err(|why| SettingError::at(source(PASSWORD_FILE), why))?),
             ("password_env", settings.one("password_env", from_variable)?),
         ];
         let mut given = given.into_iter().filter_map(|(name, password)| Some((name, password?)));
         let user = settings.text("username")?;
         let Some((name, password)) = given.next() else {
             return match user {
-                Some(_) => Err(format!(
-                    "{}: a user name requires a password; set `password_file`",
-                    source("username")
-                )),
+                Some(_) => {
+                    let why = "a user name requires a password; set `password_file`";
+                    Err(SettingError::at(source("username"), why))
+                }
                 None => Ok(None),
             };
         };
         if let Some((second, _)) = given.next() {
-            return Err(format!("{}: `{second}` is also set; remove one", source(name)));
+            let why = format!("`{second}` is also set; remove one");
+            return Err(SettingError::at(source(name), why));
         }
         if nodes.iter().any(Address::has_server_password) {
-            let source = source(name);
-            return Err(format!("{source}: a node's URL also contains a password; remove one"));
+            let why = "a node's URL also contains a password; remove one";
+            return Err(SettingError::at(source(name), why));
         }
         let users = nodes.iter().filter_map(Address::user).chain(user.as_deref());
         let mut users: BTreeSet<_> = users.collect();
         let user = users.pop_first().unwrap_or_default().to_owned();
         if !users.is_empty() {
-            let source = source(name);
-            return Err(format!(
-                "{source}: one password cannot be used with several user names; put each node's \
-                 credentials in its URL"
-            ));
+            let why = "one password cannot be used with several user names; put each node's \
+                 credentials in its URL";
+            return Err(SettingError::at(source(name), why));
         }
         let login = Self { user, password };
-        login.read().map(|_| Some(login)).map_err(|error| format!("{}: {error}", source(name)))
+        login.read().map(|_| Some(login)).map_err(|why| SettingError::at(source(name), why))
     }
 
     /// Returns the user name, which is empty for the default user.

@@ -7,10 +7,11 @@
 
 use std::sync::Once;
 
+use quorlock::seam::Cause;
 use quorlock::{Event, Observer};
 
-use crate::config::settings::{NODES, Settings};
-use crate::failure::without_node;
+use crate::config::settings::{NODES, SettingError, Settings};
+use crate::failure::cause_of;
 use crate::print::say;
 
 const NOT_EXPANDED: &str = "quorlock does not expand variables";
@@ -49,16 +50,18 @@ pub(crate) fn warn_about_names(names: &[String]) {
 
 /// If `error` is about a setting that contains a placeholder, names the placeholder as the cause.
 /// Does not add the value, which may be a password.
-pub(super) fn explain(error: String, settings: &Settings) -> String {
-    let suspects =
-        settings.0.iter().filter(|(name, _)| !["password", NODES].contains(&name.as_str()));
-    let mut suspects = suspects.filter(|(_, it)| it.values.iter().any(|it| has_placeholder(it)));
-    let explained = suspects.find_map(|(_, raw)| {
-        let source = &raw.source;
-        let rest = error.strip_prefix(source)?.strip_prefix(": ")?;
-        Some(format!("{source}: unexpanded placeholder ({NOT_EXPANDED}): {rest}"))
-    });
-    explained.unwrap_or(error)
+pub(super) fn explain(error: SettingError, settings: &Settings) -> String {
+    let SettingError { source: Some(source), why } = &error else { return error.into() };
+    for (name, raw) in &settings.0 {
+        let may_be_secret = name == "password" || name == NODES;
+        if raw.source == *source
+            && !may_be_secret
+            && raw.values.iter().any(|value| has_placeholder(value))
+        {
+            return format!("{source}: unexpanded placeholder ({NOT_EXPANDED}): {why}");
+        }
+    }
+    error.into()
 }
 
 /// Returns the likely reason if a node rejects this user name or password, without revealing it.
@@ -108,7 +111,7 @@ impl LoginHint {
 impl Observer for LoginHint {
     fn observe(&self, event: &Event) {
         if let (Some(hint), Event::NodeDown { error, .. }) = (&self.hint, event)
-            && without_node(error).contains("WRONGPASS")
+            && cause_of(error) == Some(Cause::WrongPassword)
         {
             self.printed.call_once(|| say(format_args!("authentication failed: {hint}")));
         }

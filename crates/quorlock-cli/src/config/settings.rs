@@ -79,6 +79,35 @@ enum Contents {
     Withheld,
 }
 
+/// The reason why the settings cannot be used.
+#[derive(Debug)]
+pub(crate) struct SettingError {
+    /// The [source](RawSetting::source) of the invalid setting, if a single one is at fault.
+    pub(crate) source: Option<String>,
+    pub(crate) why: String,
+}
+
+impl SettingError {
+    pub(crate) fn at(source: &str, why: impl Into<String>) -> Self {
+        Self { source: Some(source.to_owned()), why: why.into() }
+    }
+}
+
+impl From<&str> for SettingError {
+    fn from(why: &str) -> Self {
+        Self { source: None, why: why.to_owned() }
+    }
+}
+
+impl From<SettingError> for String {
+    fn from(error: SettingError) -> Self {
+        match error.source {
+            Some(source) => format!("{source}: {}", error.why),
+            None => error.why,
+        }
+    }
+}
+
 /// Returns the name of the environment variable for a setting.
 pub(crate) fn variable_name(name: &str) -> String {
     format!("{PREFIX}{}", name.to_uppercase())
@@ -129,7 +158,7 @@ impl Settings {
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
-    ) -> Result<Option<T>, String> {
+    ) -> Result<Option<T>, SettingError> {
         let Some(RawSetting { values, source, .. }) = self.0.get(name) else { return Ok(None) };
         let parsed = match values.as_slice() {
             [value] if value.trim().is_empty() && name != "prefix" => {
@@ -138,10 +167,10 @@ impl Settings {
             [value] => parse(value),
             _ => Err("expected a single value, not a list".to_owned()),
         };
-        parsed.map(Some).map_err(|why| format!("{source}: {why}"))
+        parsed.map(Some).map_err(|why| SettingError::at(source, why))
     }
 
-    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, String> {
+    pub(crate) fn text(&self, name: &str) -> Result<Option<String>, SettingError> {
         self.one(name, |value| Ok(value.to_owned()))
     }
 
@@ -153,7 +182,7 @@ impl Settings {
 
     /// Returns a setting as an absolute path. A leading `~/` is expanded, and a relative path in a
     /// configuration file is resolved against that file's directory.
-    pub(crate) fn path(&self, name: &str) -> Result<Option<PathBuf>, String> {
+    pub(crate) fn path(&self, name: &str) -> Result<Option<PathBuf>, SettingError> {
         let directory = self.0.get(name).map(|raw| raw.directory.clone()).unwrap_or_default();
         self.one(name, |value| {
             let path = match (value.strip_prefix("~/"), std::env::home_dir()) {
@@ -171,7 +200,7 @@ impl Settings {
     /// # Errors
     ///
     /// Fails if such a file is unreadable or empty.
-    pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), String> {
+    pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), SettingError> {
         // The certificate and its key may be in the same file.
         let mut pem_files = BTreeMap::new();
         for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
@@ -187,13 +216,13 @@ impl Settings {
                 None if name == PASSWORD_FILE => read(&path),
                 None => pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path)).clone(),
             };
-            let text = text.map_err(|error| format!("{}: {error}", raw.source))?;
+            let text = text.map_err(|why| SettingError::at(&raw.source, why))?;
             if text.is_empty() {
-                return Err(format!(
-                    "{}: {} is empty: either nothing was written to it, or it was already read",
-                    raw.source,
+                let why = format!(
+                    "{} is empty: either nothing was written to it, or it was already read",
                     path.display()
-                ));
+                );
+                return Err(SettingError::at(&raw.source, why));
             }
             raw.contents = Some(Contents::Read(text));
         }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::{join_all, try_join};
-use quorlock::seam::GroupSurvey;
 use quorlock::seam::history::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
+use quorlock::seam::{Cause, GroupSurvey, failure_of};
 use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 use quorlock::{NodeError, NodeErrorKind, NodeStatus, Redlock};
 use tokio::time::timeout;
 
 use crate::config::{Access, Cluster};
-use crate::failure::{Failure, is_denied, without_node};
+use crate::failure::{Failure, cause_of, is_denied};
 
 /// The input to the rules.
 #[derive(Clone, Debug)]
@@ -64,12 +64,12 @@ impl Node {
 
     /// Returns `true` if the node is unreachable or cannot be used with its current configuration.
     pub(crate) fn is_unusable(&self) -> bool {
-        matches!(self.status, Status::Unusable { .. })
+        matches!(self.status, Status::Unusable(_))
     }
 
     /// Returns the error with which the server rejects writes, if it does.
-    pub(crate) fn write_error(&self) -> Option<&str> {
-        self.server.as_ref()?.write_error.as_deref()
+    pub(crate) fn write_error(&self) -> Option<&Fault> {
+        self.server.as_ref()?.write_error.as_ref()
     }
 }
 
@@ -81,11 +81,36 @@ pub(crate) enum Status {
         ends_in: Duration,
     },
     /// The node is unreachable or cannot be used with its current configuration.
-    Unusable {
-        kind: NodeErrorKind,
-        /// The error message, including its cause but not the node's name.
-        message: String,
-    },
+    Unusable(Fault),
+}
+
+/// An error of a node, in the form that the rules check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Fault {
+    pub(crate) kind: NodeErrorKind,
+    pub(crate) cause: Option<Cause>,
+    /// The error message, including its details but not the node's name.
+    pub(crate) message: String,
+    /// Only the details, such as the server's reply.
+    pub(crate) details: String,
+}
+
+impl Fault {
+    fn no_answer(message: String) -> Self {
+        Self { kind: NodeErrorKind::NoAnswer, cause: None, details: message.clone(), message }
+    }
+}
+
+impl From<&NodeError> for Fault {
+    fn from(error: &NodeError) -> Self {
+        let failure = failure_of(error);
+        Self {
+            kind: failure.kind(),
+            cause: failure.cause(),
+            message: failure.to_string(),
+            details: failure.reason(),
+        }
+    }
 }
 
 impl Status {
@@ -101,12 +126,11 @@ impl Status {
 
 impl From<&NodeStatus> for Status {
     fn from(status: &NodeStatus) -> Self {
-        let unusable = |kind| Self::Unusable { kind, message: status.to_string() };
         match status {
             NodeStatus::Voting => Self::Grants,
             NodeStatus::Quarantined { ends_in, .. } => Self::Quarantined { ends_in: *ends_in },
-            NodeStatus::Down(error) | NodeStatus::Refused(error) => unusable(error.kind()),
-            _ => unusable(NodeErrorKind::NoAnswer),
+            NodeStatus::Down(error) | NodeStatus::Refused(error) => Self::Unusable(error.into()),
+            _ => Self::Unusable(Fault::no_answer(status.to_string())),
         }
     }
 }
@@ -126,7 +150,7 @@ pub(crate) struct Server {
     /// The missing ACL permissions that only wait queues, the history and `quorlock locks` need.
     pub(crate) missing_optional_permissions: Vec<String>,
     /// The error with which the server rejects writes, if it does.
-    pub(crate) write_error: Option<String>,
+    pub(crate) write_error: Option<Fault>,
     pub(crate) sample: KeySample,
     /// The commands that are disabled, or that a proxy or managed service did not forward.
     pub(crate) unavailable_commands: Vec<&'static str>,
@@ -221,16 +245,19 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
     let servers = join_all(probes).await;
     let nodes = statuses.iter().zip(cluster.access()).zip(servers).zip(surveys);
     let nodes = nodes.map(|((((name, node_status), access), server), survey)| {
-        // A node may have stopped responding since it was connected.
-        let unreachable = |message| Status::Unusable { kind: NodeErrorKind::NoAnswer, message };
-        let (status, server) = match (Status::from(node_status), server) {
-            (status @ Status::Unusable { .. }, server) => {
-                (status, server.ok().and_then(Result::ok))
-            }
-            (status, Ok(Ok(server))) => (status, Some(server)),
-            (_, Ok(Err(error))) => (unreachable(without_node(&error)), None),
-            (_, Err(_)) => (unreachable(format!("no reply within {PROBE_TIMEOUT:?}")), None),
+        let mut status = Status::from(node_status);
+        let probed = match server {
+            Ok(Ok(server)) => Ok(server),
+            Ok(Err(error)) => Err(Fault { kind: NodeErrorKind::NoAnswer, ..Fault::from(&error) }),
+            Err(_) => Err(Fault::no_answer(format!("no reply within {PROBE_TIMEOUT:?}"))),
         };
+        // A node may have stopped responding since it was connected.
+        if let Err(fault) = &probed
+            && !matches!(status, Status::Unusable(_))
+        {
+            status = Status::Unusable(fault.clone());
+        }
+        let server = probed.ok();
         Node { name: name.clone(), access, status, server, survey }
     });
     let mut nodes: Vec<_> = nodes.collect();
@@ -279,7 +306,7 @@ impl Probe<'_> {
     ) -> Option<Vec<String>> {
         match timeout(PROBE_TIMEOUT, self.redlock.raw_command(self.node, command)).await {
             Ok(Ok(reply)) => return Some(reply),
-            Ok(Err(error)) if without_node(&error).contains("NOPERM") => {}
+            Ok(Err(error)) if is_denied(&error) => {}
             _ => unavailable.extend(command.first()),
         }
         None
@@ -295,17 +322,16 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
     let Probe { redlock, node, .. } = probe;
     let mut server = Server::default();
     for (permission, error) in refusals(redlock, node, prefix).await {
-        let message = without_node(&error);
         match error.kind() {
             NodeErrorKind::Down | NodeErrorKind::Disconnected if permission == "+set" => {
                 return Err(error);
             }
-            NodeErrorKind::Misconfigured if message.contains("to run the '") => {
+            NodeErrorKind::Misconfigured if is_command_denied(&error) => {
                 server.missing_permissions.push(permission.to_owned());
             }
             // Either the user may not access the key, or the server rejects all writes.
             NodeErrorKind::Misconfigured | NodeErrorKind::Refused if permission == "+set" => {
-                server.write_error = Some(message);
+                server.write_error = Some(Fault::from(&error));
             }
             _ => {}
         }
@@ -314,7 +340,7 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         let check_access = async |pattern: String| {
             let key = pattern.trim_matches(['~', '*']);
             let reply = redlock.raw_command(node, &["EXISTS", key]).await;
-            reply.is_err_and(|error| is_key_denied(&without_node(&error))).then_some(pattern)
+            reply.is_err_and(|error| cause_of(&error) == Some(Cause::KeyDenied)).then_some(pattern)
         };
         // Skip the first pattern. It covers the lock keys, which `SET` has already tested.
         let missing = join_all(key_patterns(prefix).into_iter().skip(1).map(check_access)).await;
@@ -351,18 +377,19 @@ async fn denied_optional_commands(probe: Probe<'_>, prefix: &str) -> Vec<String>
     let mut denied = Vec::new();
     for command in commands {
         let reply = probe.redlock.raw_command(probe.node, command).await;
-        if reply.is_err_and(|error| without_node(&error).contains("to run the '")) {
+        if reply.is_err_and(|error| is_command_denied(&error)) {
             denied.push(format!("+{}", command[0].to_lowercase()));
         }
     }
     // `SUBSCRIBE` cannot be tried without disturbing the connection, but it is granted together with
     // `PUBLISH`. Nobody subscribes to this channel.
     let published = probe.redlock.raw_command(probe.node, &["PUBLISH", "quorlock:", ""]).await;
-    if published.is_err_and(|error| is_denied(&without_node(&error))) {
+    if published.is_err_and(|error| is_denied(&error)) {
         denied.extend(["&quorlock:*", "+subscribe", "+publish"].map(str::to_owned));
     }
     let scan = probe.script("return redis.pcall('SCAN', '0', 'COUNT', '1').err or ''").await;
-    if scan.is_ok_and(|reply| is_denied(&reply.concat())) {
+    let cause = scan.ok().and_then(|reply| Cause::of_reply(&reply.concat()));
+    if cause.is_some_and(|cause| cause.is_denied_by_acl()) {
         denied.push("+scan".to_owned());
     }
     denied
@@ -387,9 +414,8 @@ async fn probe_without_keys(probe: Probe<'_>, server: &mut Server) {
     server.unavailable_commands = unavailable;
 }
 
-/// Returns `true` if `message` reports that the user's ACL denies access to a key.
-pub(crate) fn is_key_denied(message: &str) -> bool {
-    ["access a key", "access one of the keys"].iter().any(|part| message.contains(part))
+fn is_command_denied(error: &NodeError) -> bool {
+    matches!(cause_of(error), Some(Cause::CommandDenied(_)))
 }
 
 /// Tries the commands that every client needs. For each command that fails, returns the ACL

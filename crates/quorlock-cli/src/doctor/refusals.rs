@@ -1,52 +1,48 @@
 //! Defines the rules about access to a node: why it cannot grant locks, which ACL permissions are
 //! missing, and whether the connection is secure.
-//!
-//! Many causes share a [`NodeErrorKind`], so they are recognized by phrases in the error message.
-//! The phrases come from the server, from rustls or from the library, and must be updated when the
-//! library's wording changes.
 
 use std::net::IpAddr;
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::EXAMPLE_PREFIX;
+use quorlock::seam::{Cause, EXAMPLE_PREFIX};
 use quorlock::tools::{Address, MEMBERSHIP_KEY_PREFIX, key_patterns};
 
-use crate::doctor::facts::{Facts, Node, Server, Status, is_key_denied};
+use crate::doctor::facts::{Facts, Fault, Node, Server, Status};
 use crate::doctor::findings::{Problem, Severity};
 use crate::doctor::groups::unconfirmed;
 use crate::doctor::usage::{MOVE_LOCKS, Usage};
-use crate::failure::is_denied;
 
 /// Reports why a node cannot grant locks. Every such node gets exactly one finding from this rule.
 pub(crate) fn cannot_grant_locks(node: &Node, facts: &Facts) -> Option<Problem> {
     if let Some(left) = node.status.quarantine_secs() {
         return Some(quarantined(facts).with_detail(format!("for another {left}s")));
     }
-    let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
-    let is_stray_member = !node.access.address.is_group()
-        && node.server.as_ref().is_some_and(Server::is_cluster_member);
     let problem = match &node.status {
-        Status::Unusable { kind, message }
-            if has_no_primary || *kind == NodeErrorKind::Unconfirmed =>
-        {
-            unconfirmed(message)
-        }
-        // A cluster member may also be refused as a replica, or redirect the node check to another
-        // member. Report it as a cluster member in either case.
-        Status::Unusable { .. } if is_stray_member => cluster(node),
-        Status::Grants | Status::Quarantined { .. } => {
-            from_message(node.write_error()?, node, facts)
-        }
-        Status::Unusable { kind: NodeErrorKind::Replica, .. } => replica(node),
-        Status::Unusable { kind: NodeErrorKind::Cluster, .. } => cluster(node),
-        Status::Unusable { kind: NodeErrorKind::SameServer, .. } => same_server(node, facts),
-        Status::Unusable { kind: NodeErrorKind::ConfigMismatch, message } => {
-            mismatch(message, facts)
-        }
-        Status::Unusable { message, .. } => from_message(message, node, facts),
+        Status::Unusable(fault) => unusable(fault, node, facts),
+        Status::Grants | Status::Quarantined { .. } => from_cause(node.write_error()?, node, facts),
     };
     let severity = if facts.has_quorum() { Severity::Warning } else { Severity::Error };
     Some(Problem { severity, ..problem })
+}
+
+/// Identifies the problem of a node that the library does not use.
+fn unusable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
+    let has_no_primary = node.survey.as_ref().is_some_and(|survey| survey.primary.is_none());
+    if has_no_primary || fault.kind == NodeErrorKind::Unconfirmed {
+        return unconfirmed(&fault.message);
+    }
+    // A cluster member may also be refused as a replica, or redirect the node check to another
+    // member. Report it as a cluster member in either case.
+    let is_cluster_member = node.server.as_ref().is_some_and(Server::is_cluster_member);
+    if is_cluster_member && !node.access.address.is_group() {
+        return cluster(node);
+    }
+    match fault.kind {
+        NodeErrorKind::Replica => replica(node),
+        NodeErrorKind::Cluster => cluster(node),
+        NodeErrorKind::SameServer => same_server(node, facts),
+        _ => from_cause(fault, node, facts),
+    }
 }
 
 /// Creates a problem with a placeholder severity. [`cannot_grant_locks`] sets the real one, which
@@ -117,7 +113,7 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
     .with_detail(duplicate.map(|other| format!("same as {}", other.name)).unwrap_or_default())
 }
 
-fn mismatch(message: &str, facts: &Facts) -> Problem {
+fn mismatch(difference: &str, facts: &Facts) -> Problem {
     let fix = format!(
         "configure all clients with the same `nodes` and `max_ttl`\n\
          or stop all clients, wait for the longest `max_ttl` among them,\n\
@@ -125,112 +121,138 @@ fn mismatch(message: &str, facts: &Facts) -> Problem {
          DEL '{MEMBERSHIP_KEY_PREFIX}{}'",
         facts.prefix
     );
-    // The library's message has the form `KIND (DIFFERENCE: give all clients ...)`. Extract the
-    // difference.
-    let difference = message.split_once(" (").map_or(message, |(_, difference)| difference);
-    let difference = difference.split(": give all clients").next().unwrap_or_default().to_owned();
     let what = "is used by clients with different settings";
     let why = "Clients with different settings could hold the same lock.";
-    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(difference)
+    Problem::new("mismatch", Severity::Error, what, why, fix).with_detail(difference.to_owned())
 }
-
-/// Known error replies from the server. Each entry holds the phrase to search for, followed by the
-/// problem's `rule`, `what`, `why` and `fix`. The first match is used.
-const KNOWN_REPLIES: [[&str; 5]; 7] = [
-    [
-        "MISCONF Errors writing to the AOF",
-        "cannot-write",
-        "rejects writes because it cannot write to its disk",
-        "The node cannot grant or release locks. The disk may be full; check the server's log for \
-         the cause.",
-        "free up disk space on the server",
-    ],
-    [
-        "MISCONF ",
-        "cannot-save",
-        "rejects writes because it could not save a snapshot",
-        "The node cannot grant or release locks. The disk may be full; check the server's log for \
-         the cause. Turning off snapshots would lose any other data at the next restart.",
-        "free up disk space or make the server's `dir` writable, then run BGSAVE",
-    ],
-    [
-        "NOREPLICAS ",
-        "needs-replicas",
-        "rejects writes because it has too few replicas",
-        "The node cannot grant or release locks. `min-replicas-to-write` limits how much data a \
-         failover can lose, so set it to 0 only on a dedicated lock server without failover.",
-        "reconnect the server's replicas",
-    ],
-    [
-        "LOADING ",
-        "loading",
-        "is loading its data",
-        "The server has just restarted, and cannot grant locks while it is loading.",
-        "wait for the server to finish loading",
-    ],
-    [
-        "BUSY ",
-        "busy",
-        "is blocked by a long-running script",
-        "The server rejects other commands until the script finishes. SCRIPT KILL aborts a script \
-         that has not written anything yet. The server also suggests SHUTDOWN NOSAVE, but that \
-         loses all unsaved data.",
-        "wait for the script to finish, or ask its owner whether it can be aborted",
-    ],
-    [
-        "max number of clients",
-        "too-many-clients",
-        "has reached its connection limit",
-        "A client that loses its connection to this node cannot reconnect. Run CLIENT LIST to see \
-         where the connections come from.",
-        "stop the program that leaks connections, or raise `maxclients`",
-    ],
-    [
-        "DENIED ",
-        "protected",
-        "accepts only local connections",
-        "The server is in protected mode because it has no password. Setting a password locks out \
-         every application and replica that does not have it yet.",
-        REQUIRE_PASSWORD,
-    ],
-];
 
 const REQUIRE_PASSWORD: &str = "follow \"Require a password\" in docs/servers.md";
 
-/// Identifies the problem from an error message, which may come from the server or the library.
-fn from_message(message: &str, node: &Node, facts: &Facts) -> Problem {
-    if let Some(problem) = access_denied(message, node, facts) {
-        return problem;
+/// Identifies the problem from the cause of an error.
+fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
+    use NodeErrorKind::{Disconnected, Down, NoAnswer};
+    match &fault.cause {
+        Some(Cause::PasswordRequired | Cause::WrongPassword) => failed_login(node),
+        Some(Cause::KeyDenied) => {
+            let problem = problem("rights", "denies access to the lock keys", NO_LOCKS, "");
+            with_acl_fix(problem, node, &key_patterns(&facts.prefix))
+        }
+        Some(Cause::CommandDenied(command)) => {
+            with_acl_fix(command_denied(), node, &[format!("+{command}")])
+        }
+        // Some servers, such as Redis 6, do not report which command in a script was denied.
+        Some(Cause::Denied) => command_denied(),
+        Some(Cause::Mismatch { difference }) => mismatch(difference, facts),
+        Some(Cause::Sentinel { advice }) => {
+            let why = "A sentinel stores no locks, but it can name the primary that does.";
+            Problem::new("sentinel", Severity::Error, "is a Sentinel", why, advice.clone())
+        }
+        Some(Cause::OutOfMemory) => {
+            let why = "The server has no memory left to store locks.";
+            with_memory_fix(problem("full", "is out of memory", why, ""), node)
+        }
+        Some(Cause::CannotWriteLog) => problem(
+            "cannot-write",
+            "rejects writes because it cannot write to its disk",
+            "The node cannot grant or release locks. The disk may be full; check the server's log for \
+             the cause.",
+            "free up disk space on the server",
+        ),
+        Some(Cause::CannotSave) => problem(
+            "cannot-save",
+            "rejects writes because it could not save a snapshot",
+            "The node cannot grant or release locks. The disk may be full; check the server's log for \
+             the cause. Turning off snapshots would lose any other data at the next restart.",
+            "free up disk space or make the server's `dir` writable, then run BGSAVE",
+        ),
+        Some(Cause::TooFewReplicas) => problem(
+            "needs-replicas",
+            "rejects writes because it has too few replicas",
+            "The node cannot grant or release locks. `min-replicas-to-write` limits how much data a \
+             failover can lose, so set it to 0 only on a dedicated lock server without failover.",
+            "reconnect the server's replicas",
+        ),
+        Some(Cause::Loading) => problem(
+            "loading",
+            "is loading its data",
+            "The server has just restarted, and cannot grant locks while it is loading.",
+            "wait for the server to finish loading",
+        ),
+        Some(Cause::Busy) => problem(
+            "busy",
+            "is blocked by a long-running script",
+            "The server rejects other commands until the script finishes. SCRIPT KILL aborts a script \
+             that has not written anything yet. The server also suggests SHUTDOWN NOSAVE, but that \
+             loses all unsaved data.",
+            "wait for the script to finish, or ask its owner whether it can be aborted",
+        ),
+        Some(Cause::TooManyClients) => problem(
+            "too-many-clients",
+            "has reached its connection limit",
+            "A client that loses its connection to this node cannot reconnect. Run CLIENT LIST to see \
+             where the connections come from.",
+            "stop the program that leaks connections, or raise `maxclients`",
+        ),
+        Some(Cause::ProtectedMode) => problem(
+            "protected",
+            "accepts only local connections",
+            "The server is in protected mode because it has no password. Setting a password locks out \
+             every application and replica that does not have it yet.",
+            REQUIRE_PASSWORD,
+        ),
+        _ if matches!(fault.kind, Down | NoAnswer | Disconnected) => unreachable(fault, facts),
+        _ => {
+            let why = "No client can acquire a lock on this node.";
+            let fix = "look up this message in docs/errors.md";
+            problem("refused", "cannot be used", why, fix).with_detail(fault.message.clone())
+        }
     }
-    if let Some((_, advice)) = message.split_once("this server is a Sentinel: ") {
-        let why = "A sentinel stores no locks, but it can name the primary that does.";
-        let fix = advice.strip_suffix(')').unwrap_or(advice).to_owned();
-        return Problem::new("sentinel", Severity::Error, "is a Sentinel", why, fix);
-    }
-    if message.contains("OOM ") {
-        let why = "The server has no memory left to store locks.";
-        return with_memory_fix(problem("full", "is out of memory", why, ""), node);
-    }
-    let known = KNOWN_REPLIES.iter().find(|[reply, ..]| message.contains(reply));
-    if let Some(&[_, rule, what, why, fix]) = known {
-        return problem(rule, what, why, fix);
-    }
-    let (NodeErrorKind::Down | NodeErrorKind::NoAnswer | NodeErrorKind::Disconnected) = kind(node)
-    else {
-        let why = "No client can acquire a lock on this node.";
-        let fix = "look up this message in docs/errors.md";
-        return problem("refused", "cannot be used", why, fix).with_detail(message.to_owned());
-    };
+}
+
+const NO_LOCKS: &str = "Clients cannot acquire locks on this node.";
+
+fn failed_login(node: &Node) -> Problem {
+    let has_password = node.access.has_password;
+    let what =
+        if has_password { "rejected the username or password" } else { "requires a password" };
+    let why = "A node does not count toward the quorum if the client cannot log in to it.";
+    let fix = "check the `username` and `password_file` settings, or the node's URL";
+    problem("password", what, why, fix)
+}
+
+fn command_denied() -> Problem {
+    let fix = "run ACL LOG to see which command was denied, and allow it for the user";
+    problem("rights", "denies a command that locks require", NO_LOCKS, fix)
+}
+
+fn unreachable(fault: &Fault, facts: &Facts) -> Problem {
     let why = if facts.has_quorum() {
         "Locks still work, but the remaining nodes can tolerate fewer failures."
     } else {
         "Too few nodes remain to form a quorum."
     };
-    let message = without_os_error_code(message);
-    let detail = message.strip_prefix("not connected (").and_then(|rest| rest.strip_suffix(')'));
-    let problem =
-        problem("unreachable", "is unreachable", why, fix_for_unreachable(node, &message));
-    problem.with_detail(detail.unwrap_or(&message).to_owned())
+    let fix = match fault.cause {
+        Some(Cause::TlsFile) => {
+            "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to"
+        }
+        Some(Cause::CertificateForOtherName) => {
+            "if this is the right server, add `?tls_server_name=` and the name in its\n\
+             certificate to its URL in the `nodes` setting"
+        }
+        Some(Cause::TlsAlert) => {
+            "set `tls_certificate` and `tls_key` to a certificate the server accepts"
+        }
+        Some(Cause::CertificateExpired) => {
+            "renew its certificate (docs/servers.md), or correct this host's clock"
+        }
+        Some(Cause::CertificateUntrusted | Cause::NoTrustedRoots) => {
+            "set `tls_roots` to the CA certificate that signed the node's certificate"
+        }
+        _ => "start the server, or correct its URL in the `nodes` setting",
+    };
+    // "Not connected" would add nothing to "is unreachable".
+    let detail = if fault.kind == NodeErrorKind::Down { &fault.details } else { &fault.message };
+    problem("unreachable", "is unreachable", why, fix).with_detail(without_os_error_code(detail))
 }
 
 /// Adds the fix for a server that is running out of memory. A new limit is suggested only if the
@@ -248,79 +270,13 @@ pub(crate) fn with_memory_fix(problem: Problem, node: &Node) -> Problem {
     Problem { fix, ..problem }.if_dedicated(Usage::of(node), risk, &otherwise)
 }
 
-/// Phrases that identify a TLS error, each with its fix. The first match is used.
-const TLS_FIXES: [(&str, &str); 6] = [
-    // This comes first because its message includes a path, which could contain another phrase.
-    (
-        "cannot load TLS file",
-        "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to",
-    ),
-    (
-        "?tls_server_name=",
-        "if this is the right server, add `?tls_server_name=` and the name in its\n\
-         certificate to its URL in the `nodes` setting",
-    ),
-    ("fatal alert", "set `tls_certificate` and `tls_key` to a certificate the server accepts"),
-    // This matches both "Expired" and "expired".
-    ("xpired", "renew its certificate (docs/servers.md), or correct this host's clock"),
-    ("peer certificate", SET_TLS_ROOTS),
-    ("the system trusts no", SET_TLS_ROOTS),
-];
-
-const SET_TLS_ROOTS: &str =
-    "set `tls_roots` to the CA certificate that signed the node's certificate";
-
-/// Returns the fix for a node that is unreachable.
-fn fix_for_unreachable(node: &Node, message: &str) -> &'static str {
-    let has_tls = node.access.address.has_tls();
-    let known = TLS_FIXES.iter().find(|(part, _)| has_tls && message.contains(part));
-    known.map_or("start the server, or correct its URL in the `nodes` setting", |(_, fix)| fix)
-}
-
-/// Removes the `(os error N)` part from an error message.
+/// Shortens an error message for display by removing the `(os error N)` that Rust appends.
 fn without_os_error_code(message: &str) -> String {
     let split = message.split_once(" (os error ").and_then(|(text, number)| {
         let (_, rest) = number.split_once(')')?;
         Some([text, rest].concat())
     });
     split.unwrap_or_else(|| message.to_owned())
-}
-
-fn kind(node: &Node) -> NodeErrorKind {
-    match node.status {
-        Status::Unusable { kind, .. } => kind,
-        _ => NodeErrorKind::Refused,
-    }
-}
-
-/// Returns the problem if `message` reports a failed login, or a command or key that the user's ACL
-/// denies.
-pub(crate) fn access_denied(message: &str, node: &Node, facts: &Facts) -> Option<Problem> {
-    let contains_any = |parts: &[&str]| parts.iter().any(|part| message.contains(part));
-    if contains_any(&["WRONGPASS", "NOAUTH"]) {
-        let has_password = node.access.has_password;
-        let what =
-            if has_password { "rejected the username or password" } else { "requires a password" };
-        let why = "A node does not count toward the quorum if the client cannot log in to it.";
-        let fix = "check the `username` and `password_file` settings, or the node's URL";
-        return Some(Problem::new("password", Severity::Error, what, why, fix));
-    }
-    let why = "Clients cannot acquire locks on this node.";
-    if is_key_denied(message) {
-        let what = "denies access to the lock keys";
-        let problem = Problem::new("rights", Severity::Error, what, why, "");
-        return Some(with_acl_fix(problem, node, &key_patterns(&facts.prefix)));
-    }
-    is_denied(message).then(|| {
-        // Some servers, such as Redis 6, do not report which command in a script was denied.
-        let fix = "run ACL LOG to see which command was denied, and allow it for the user";
-        let what = "denies a command that locks require";
-        let problem = Problem::new("rights", Severity::Error, what, why, fix);
-        match message.split_once("run the '").and_then(|(_, rest)| rest.split_once('\'')) {
-            Some((command, _)) => with_acl_fix(problem, node, &[format!("+{command}")]),
-            None => problem,
-        }
-    })
 }
 
 /// Adds the fix that grants ACL permissions to the clients' user.

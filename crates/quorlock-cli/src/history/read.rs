@@ -136,8 +136,11 @@ pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
     // Unlike `Display`, `Debug` includes the server's reply.
     let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
     let list = list.join("; ");
-    let hint =
-        if is_denied(&list) { " `quorlock doctor` lists the missing ACL permissions." } else { "" };
+    let hint = if failures.iter().any(is_denied) {
+        " `quorlock doctor` lists the missing ACL permissions."
+    } else {
+        ""
+    };
     let message = format!("{what}.{hint} Failures: {list}");
     Failure::new(Code::NoQuorum, with_login_advice(message, failures))
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::{join_all, try_join_all};
+use quorlock::seam::Cause;
 use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
 use serde_json::json;
 use tokio::time::timeout;
@@ -15,7 +16,7 @@ use tokio::time::timeout;
 use self::report::Report;
 use crate::config::{Cluster, ClusterArgs, duration};
 use crate::doctor::refusals;
-use crate::failure::{Code, Failure, describe_status, without_node};
+use crate::failure::{Code, Failure, cause_of, describe_status, without_node};
 use crate::nodes::with_handle;
 use crate::print::{print, print_json, say};
 use crate::run::OnceArgs;
@@ -70,8 +71,6 @@ const SCHEDULE_HELP: &str = "Check the most recent scheduled run, given as for `
 
 /// The ACL permissions that a client needs to acquire and renew a lock.
 const REQUIRED_PERMISSIONS: [&str; 3] = ["+set", "+pexpire", "+pttl"];
-/// A phrase in the server's error reply when the user may run a command but not access its key.
-const KEY_DENIED_PHRASE: &str = "permissions to access";
 
 /// Prints whether each node grants new locks, and the reason if it does not.
 ///
@@ -118,12 +117,15 @@ pub(crate) async fn show_nodes(
 /// Returns the error with which `node` rejects a command that is needed to acquire or renew a lock,
 /// if there is one.
 async fn refusal(redlock: &Redlock, node: &str, cluster: &Cluster) -> Option<String> {
-    let refused = refusals(redlock, node, &cluster.key("")).await.into_iter();
-    let refused = refused.filter(|(permission, _)| REQUIRED_PERMISSIONS.contains(permission));
-    // Without a prefix, the user's ACL may cover only specific lock names, and not the test key.
-    let is_about_key =
-        |message: &String| cluster.key("").is_empty() && message.contains(KEY_DENIED_PHRASE);
-    refused.map(|(_, error)| without_node(&error)).find(|message| !is_about_key(message))
+    let prefix = cluster.key("");
+    for (permission, error) in refusals(redlock, node, &prefix).await {
+        // Without a prefix, the user's ACL may cover only specific lock names, and not the test key.
+        let is_about_test_key = prefix.is_empty() && cause_of(&error) == Some(Cause::KeyDenied);
+        if REQUIRED_PERMISSIONS.contains(&permission) && !is_about_test_key {
+            return Some(without_node(&error));
+        }
+    }
+    None
 }
 
 /// The interval at which `--watch` queries the nodes.

@@ -1,80 +1,309 @@
-//! Finds the configuration problem behind a list of node failures, so that an error message can
-//! start with it. Retrying does not fix these problems, and the list is too long to skim.
+//! Identifies the cause of a node's failure, so that no other code has to search its message.
 
-use crate::error::{NodeError, NodeErrorKind};
-use crate::resources::Resources;
+use std::error::Error as StdError;
+use std::io;
+use std::sync::Arc;
 
-/// Phrases that may appear in the reason for a failure, and the cause that they indicate. The first
-/// match is used.
-const PHRASES: [(&[&str], &str); 5] = [
-    (&["WRONGPASS", "NOAUTH"], "authentication failed"),
-    (&["cannot load TLS file", "the system trusts no"], "the TLS certificates cannot be loaded"),
-    (
-        &["NOPERM", "ACL failure in script", "can't run this command", "Permission denied"],
-        "permission denied",
-    ),
-    (&["invalid peer certificate", "received fatal alert"], "the TLS handshake failed"),
-    (&["`redis://`", "`rediss://`"], "the URL scheme may not match the server's TLS setting"),
+#[cfg(feature = "tls")]
+use tokio_rustls::rustls::{CertificateError, Error as TlsError};
+
+/// The longest command name that is taken from a server's reply.
+const MAX_COMMAND_BYTES: usize = 64;
+
+/// The known cause of a failure. It is more specific than a
+/// [`NodeErrorKind`](crate::NodeErrorKind).
+///
+/// If a failure has several causes, such as one for each sentinel, the one listed first counts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Cause {
+    /// The server requires a password.
+    PasswordRequired,
+    /// The server has rejected the username or password.
+    WrongPassword,
+    /// A certificate or key file cannot be loaded.
+    TlsFile,
+    /// The system's trust store is empty or unreadable.
+    NoTrustedRoots,
+    /// The user's ACL denies access to a key.
+    KeyDenied,
+    /// The user's ACL denies this command.
+    CommandDenied(String),
+    /// The user's ACL denies a channel, or something that the server does not name.
+    Denied,
+    /// The operating system has denied access to a socket or a file.
+    DeniedByOs,
+    /// The server's certificate is for another host name.
+    CertificateForOtherName,
+    /// The server has aborted the TLS handshake, usually because of the client's certificate.
+    TlsAlert,
+    /// The server's certificate has expired.
+    CertificateExpired,
+    /// The server's certificate is not trusted for another reason.
+    CertificateUntrusted,
+    /// The server appears to require TLS although the URL does not use it, or the reverse.
+    WrongScheme,
+    /// The server accepts only local connections, because it has no password.
+    ProtectedMode,
+    /// The server has reached its limit of connections.
+    TooManyClients,
+    /// The server has no memory left.
+    OutOfMemory,
+    /// The server cannot write its append-only file.
+    CannotWriteLog,
+    /// The server cannot save a snapshot.
+    CannotSave,
+    /// The server has fewer replicas than `min-replicas-to-write` requires.
+    TooFewReplicas,
+    /// The server is loading its data.
+    Loading,
+    /// The server is running a long script.
+    Busy,
+    /// The server has rejected a write because it is a replica.
+    ReadOnly,
+    /// The server is a replica that has lost its primary.
+    PrimaryDown,
+    /// A key has another type than the command needs.
+    WrongType,
+    /// Another program has written to a lock's fencing counter.
+    InvalidFenceCounter,
+    /// The server does not know the command.
+    UnknownCommand,
+    /// The server has rejected `AUTH` because it has no password.
+    NoPasswordSet,
+    /// Another member of the cluster owns the key's slot.
+    SlotMoved,
+    /// The key's slot is being migrated, or the cluster is down.
+    SlotUnavailable,
+    /// A cluster command was sent to a server that is not in a cluster.
+    NotACluster,
+    /// A sentinel does not monitor the group.
+    UnknownGroup,
+    /// The URL of a single server leads to a sentinel.
+    Sentinel {
+        /// Says which URL to use instead.
+        advice: String,
+    },
+    /// The node's membership record has other settings than this client.
+    Mismatch {
+        /// Describes the first setting that differs.
+        difference: String,
+    },
+}
+
+/// The beginnings of error replies. They are tried first, because the rest of these replies may
+/// quote a name that the user chose.
+const REPLY_PREFIXES: [(&str, Cause); 7] = [
+    ("FENCE ", Cause::InvalidFenceCounter),
+    ("MOVED ", Cause::SlotMoved),
+    ("ASK ", Cause::SlotUnavailable),
+    ("CLUSTERDOWN", Cause::SlotUnavailable),
+    ("MASTERDOWN", Cause::PrimaryDown),
+    ("ERR unknown command", Cause::UnknownCommand),
+    ("ERR No such master", Cause::UnknownGroup),
 ];
 
-/// Returns the message of [`Error::NoQuorum`](crate::Error::NoQuorum), without the failures.
-pub(super) fn describe_no_quorum(
-    resources: &Resources,
-    needed: usize,
-    total: usize,
-    failures: &[NodeError],
-) -> String {
-    let summary = format!(
-        "no quorum for {resources}: the request must succeed on at least {needed} of {total} nodes"
-    );
-    let other_failures = failures.iter().filter(|failure| cause(failure).is_none()).count();
-    // A misconfigured node is not the cause if fixing it would still leave no quorum.
-    match leading_causes(failures) {
-        causes if !causes.is_empty() && other_failures + needed <= total => causes + &summary,
-        _ => summary + ". Check the nodes, then try again",
-    }
-}
+/// Phrases that may appear anywhere in an error reply, because older servers wrap the errors of
+/// scripts in other text. The first match is used.
+const REPLY_PHRASES: [(&str, Cause); 15] = [
+    ("NOAUTH", Cause::PasswordRequired),
+    ("WRONGPASS", Cause::WrongPassword),
+    ("OOM ", Cause::OutOfMemory),
+    ("MISCONF Errors writing to the AOF", Cause::CannotWriteLog),
+    ("MISCONF ", Cause::CannotSave),
+    ("NOREPLICAS ", Cause::TooFewReplicas),
+    ("LOADING ", Cause::Loading),
+    ("BUSY ", Cause::Busy),
+    ("max number of clients", Cause::TooManyClients),
+    ("DENIED ", Cause::ProtectedMode),
+    ("READONLY ", Cause::ReadOnly),
+    ("WRONGTYPE", Cause::WrongType),
+    ("cluster support disabled", Cause::NotACluster),
+    // The first of these is from Redis 6.0 and later, and the second from older versions.
+    ("without any password configured", Cause::NoPasswordSet),
+    ("but no password is set", Cause::NoPasswordSet),
+];
 
-/// Returns the distinct causes of `failures` followed by a colon, or an empty string if none is a
-/// configuration problem.
-pub(super) fn leading_causes(failures: &[NodeError]) -> String {
-    let mut causes: Vec<_> = failures.iter().filter_map(cause).collect();
-    causes.sort_unstable();
-    causes.dedup();
-    if causes.is_empty() { String::new() } else { causes.join(", ") + ": " }
-}
+/// Phrases of the replies with which an ACL denies something. The wording depends on the server's
+/// version, and on whether a script was running.
+const ACL_PHRASES: [&str; 4] =
+    ["NOPERM", "ACL failure in script", "can't run this command", "can't access at least one"];
+/// Phrases that show that such a reply is about a key.
+const KEY_PHRASES: [&str; 3] = ["access a key", "access one of the keys", "' key"];
 
-fn cause(error: &NodeError) -> Option<&'static str> {
-    let reason = error.failure().reason();
-    let is_match = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
-    match error.kind() {
-        NodeErrorKind::ConfigMismatch => {
-            Some("other clients use a different node list or `max_ttl`")
+impl Cause {
+    /// Identifies the cause in a server's error reply, which starts with the error code.
+    pub fn of_reply(reply: &str) -> Option<Self> {
+        for (prefix, cause) in REPLY_PREFIXES {
+            if reply.starts_with(prefix) {
+                return Some(cause);
+            }
         }
-        kind => match PHRASES.iter().find(|(phrases, _)| is_match(phrases)) {
-            Some((_, cause)) => Some(cause),
-            None => kind.is_config_problem().then_some("a node is misconfigured"),
-        },
+        if ACL_PHRASES.iter().any(|phrase| reply.contains(phrase)) {
+            return Some(Self::of_acl_reply(reply));
+        }
+        for (phrase, cause) in REPLY_PHRASES {
+            if reply.contains(phrase) {
+                return Some(cause);
+            }
+        }
+        None
     }
+
+    fn of_acl_reply(reply: &str) -> Self {
+        if KEY_PHRASES.iter().any(|phrase| reply.contains(phrase)) {
+            return Self::KeyDenied;
+        }
+        if let Some((_, rest)) = reply.split_once("run the '")
+            && let Some((command, _)) = rest.split_once('\'')
+            && command.len() <= MAX_COMMAND_BYTES
+        {
+            return Self::CommandDenied(command.to_owned());
+        }
+        Self::Denied
+    }
+
+    /// Identifies the cause in `error`, or in one of the errors that it wraps.
+    pub(crate) fn of_error(error: &(dyn StdError + 'static)) -> Option<Self> {
+        if let Some(detail) = error.downcast_ref::<Detail>() {
+            return detail.cause.clone();
+        }
+        #[cfg(feature = "tls")]
+        if let Some(error) = error.downcast_ref::<TlsError>() {
+            return Self::of_tls_error(error);
+        }
+        // The `source` method of the following three types skips the error that they wrap.
+        if let Some(error) = error.downcast_ref::<io::Error>() {
+            return match error.get_ref() {
+                Some(inner) => Self::of_error(inner),
+                None if error.kind() == io::ErrorKind::PermissionDenied => Some(Self::DeniedByOs),
+                None => None,
+            };
+        }
+        if let Some(shared) = error.downcast_ref::<Arc<io::Error>>() {
+            return Self::of_error(&**shared);
+        }
+        if let Some(shared) = error.downcast_ref::<Arc<dyn StdError + Send + Sync>>() {
+            return Self::of_error(&**shared);
+        }
+        Self::of_error(error.source()?)
+    }
+
+    #[cfg(feature = "tls")]
+    fn of_tls_error(error: &TlsError) -> Option<Self> {
+        use CertificateError::{Expired, ExpiredContext, NotValidForName, NotValidForNameContext};
+        match error {
+            TlsError::AlertReceived(_) => Some(Self::TlsAlert),
+            TlsError::InvalidCertificate(Expired | ExpiredContext { .. }) => {
+                Some(Self::CertificateExpired)
+            }
+            TlsError::InvalidCertificate(NotValidForName | NotValidForNameContext { .. }) => {
+                Some(Self::CertificateForOtherName)
+            }
+            TlsError::InvalidCertificate(_) => Some(Self::CertificateUntrusted),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the server requires a password or has rejected it.
+    pub fn is_failed_login(&self) -> bool {
+        matches!(self, Self::PasswordRequired | Self::WrongPassword)
+    }
+
+    /// Returns whether the user's ACL denies a command, a key or a channel.
+    pub fn is_denied_by_acl(&self) -> bool {
+        matches!(self, Self::KeyDenied | Self::CommandDenied(_) | Self::Denied)
+    }
+
+    /// Returns whether a cluster member has refused to run a command for its slot. The client never
+    /// follows such a redirection, because only the witnesses decide where requests go.
+    pub(crate) fn is_redirection(&self) -> bool {
+        matches!(self, Self::SlotMoved | Self::SlotUnavailable)
+    }
+
+    /// Returns an error that has this cause and is displayed as `text`.
+    pub(crate) fn described_as(self, text: impl Into<String>) -> Detail {
+        Detail { text: text.into(), cause: Some(self) }
+    }
+}
+
+/// Details of a failure that are plain text, and therefore belong in the error message.
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub(crate) struct Detail {
+    pub(crate) text: String,
+    pub(crate) cause: Option<Cause>,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::Failure;
 
     #[test]
-    fn a_cause_comes_first_only_if_fixing_it_could_restore_the_quorum() {
-        let failure =
-            |kind, reason| NodeError::new(&"n".into(), Failure::with_source(kind, reason));
-        let wrong = || failure(NodeErrorKind::Misconfigured, "WRONGPASS invalid password");
-        let down = || failure(NodeErrorKind::Down, "Connection refused");
-        let describe = |failures: &[NodeError]| describe_no_quorum(&"a".into(), 2, 3, failures);
-        let summary = "no quorum for `a`: the request must succeed on at least 2 of 3 nodes";
-        for failures in [[wrong(), wrong()], [down(), wrong()]] {
-            assert_eq!(describe(&failures), format!("authentication failed: {summary}"));
+    fn the_cause_of_a_reply_is_found_in_the_wording_of_every_server_version() {
+        let info = || Some(Cause::CommandDenied("info".to_owned()));
+        for (reply, expected) in [
+            ("NOPERM User app has no permissions to run the 'info' command", info()),
+            (
+                "ERR ACL failure in script: User a has no permissions to run the 'info' command",
+                info(),
+            ),
+            ("NOPERM No permissions to access a key", Some(Cause::KeyDenied)),
+            (
+                "NOPERM this user has no permissions to access one of the keys",
+                Some(Cause::KeyDenied),
+            ),
+            ("NOPERM User a has no permissions to access the 'b' key", Some(Cause::KeyDenied)),
+            ("NOPERM No permissions to access a channel", Some(Cause::Denied)),
+            ("ERR The user executing the script can't run this command", Some(Cause::Denied)),
+            (
+                "ERR Error running script: @user_script: 1: -READONLY You can't",
+                Some(Cause::ReadOnly),
+            ),
+            ("MISCONF Errors writing to the AOF file: full", Some(Cause::CannotWriteLog)),
+            ("MISCONF Redis is configured to save RDB snapshots", Some(Cause::CannotSave)),
+            ("ERR syntax error", None),
+        ] {
+            assert_eq!(Cause::of_reply(reply), expected, "{reply}");
         }
-        let outage = describe(&[wrong(), down(), down()]);
-        assert_eq!(outage, format!("{summary}. Check the nodes, then try again"));
+    }
+
+    #[test]
+    fn a_name_in_a_reply_does_not_change_its_cause() {
+        let cause = Cause::of_reply("FENCE the counter of NOPERM BOOM is not a number");
+        assert_eq!(cause, Some(Cause::InvalidFenceCounter));
+    }
+
+    #[test]
+    fn a_command_name_is_taken_from_a_reply_only_up_to_its_limit() {
+        let cause = |bytes| Cause::of_reply(&format!("NOPERM run the '{}'", "a".repeat(bytes)));
+        assert!(matches!(cause(MAX_COMMAND_BYTES), Some(Cause::CommandDenied(_))));
+        assert_eq!(cause(MAX_COMMAND_BYTES + 1), Some(Cause::Denied));
+    }
+
+    #[test]
+    fn the_cause_of_an_error_does_not_depend_on_its_message() {
+        let shared = Arc::new(io::Error::other(Cause::TlsFile.described_as("WRONGPASS")));
+        assert_eq!(Cause::of_error(&io::Error::other(shared)), Some(Cause::TlsFile));
+        assert_eq!(Cause::of_error(&io::Error::other("WRONGPASS")), None);
+        let denied = io::Error::from(io::ErrorKind::PermissionDenied);
+        assert_eq!(Cause::of_error(&denied), Some(Cause::DeniedByOs));
+    }
+
+    /// With TLS 1.3, a server rejects the client's certificate only after the handshake, so the
+    /// error arrives through the parser for replies.
+    #[test]
+    #[cfg(feature = "tls")]
+    fn a_tls_error_is_found_inside_an_error_of_the_redis_client() {
+        use tokio_rustls::rustls::AlertDescription;
+        let certificate = TlsError::InvalidCertificate;
+        for (error, expected) in [
+            (TlsError::AlertReceived(AlertDescription::CertificateRequired), Cause::TlsAlert),
+            (certificate(CertificateError::Expired), Cause::CertificateExpired),
+            (certificate(CertificateError::NotValidForName), Cause::CertificateForOtherName),
+            (certificate(CertificateError::UnknownIssuer), Cause::CertificateUntrusted),
+        ] {
+            let error = redis::RedisError::from(io::Error::new(io::ErrorKind::InvalidData, error));
+            assert_eq!(Cause::of_error(&error), Some(expected));
+        }
     }
 }

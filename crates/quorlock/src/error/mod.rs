@@ -4,16 +4,19 @@
 mod cause;
 pub(crate) mod invalid_input;
 mod node;
+mod summary;
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::cause::{describe_no_quorum, leading_causes};
+pub use self::cause::Cause;
+pub(crate) use self::cause::Detail;
 use self::invalid_input::InvalidInput;
 pub(crate) use self::node::join_failures;
-pub use self::node::{Failure, NodeError, NodeErrorKind};
+pub use self::node::{Failure, NodeError, NodeErrorKind, failure_of};
+use self::summary::{describe_no_quorum, leading_causes};
 use crate::holders::{Holder, last};
 use crate::resources::Resources;
 

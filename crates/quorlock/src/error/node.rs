@@ -4,14 +4,12 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-/// Phrases that identify an authentication or ACL error reply, each with the advice to append.
-const ACCESS_HINTS: [(&str, &str); 5] = [
-    ("NOAUTH", "set a username and password in the node's URL or in the client's settings"),
-    ("WRONGPASS", "check the username and password in the node's URL or in the client's settings"),
-    ("NOPERM", ACL_HINT),
-    ("ACL failure in script", ACL_HINT),
-    ("can't run this command", ACL_HINT),
-];
+use crate::error::cause::{Cause, Detail};
+
+const PASSWORD_REQUIRED_HINT: &str =
+    "set a username and password in the node's URL or in the client's settings";
+const WRONG_PASSWORD_HINT: &str =
+    "check the username and password in the node's URL or in the client's settings";
 const ACL_HINT: &str = "run `ACL LOG` on this node to see which command or key was rejected, and allow it for quorlock's own user";
 
 /// The reason why a request to a node failed. [`NodeError`] adds the name of the node.
@@ -83,15 +81,15 @@ impl StdError for NodeError {
     }
 }
 
+/// Returns the failure in `error`, which is displayed with its cause but without the node's name.
+pub fn failure_of(error: &NodeError) -> &Failure {
+    error.failure()
+}
+
 /// Formats `failures` as one line that includes the cause of each.
 pub(crate) fn join_failures(failures: &[NodeError]) -> String {
     failures.iter().map(|failure| format!("{failure:?}")).collect::<Vec<_>>().join("; ")
 }
-
-/// Details of a failure that are plain text, and therefore belong in the error message.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Detail(String);
 
 /// A string or an error that explains a [`Failure`].
 ///
@@ -115,13 +113,13 @@ impl IntoSource<()> for Box<dyn StdError + Send + Sync> {
 
 impl IntoSource<()> for String {
     fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
-        Arc::new(Detail(self))
+        Arc::new(Detail { text: self, cause: None })
     }
 }
 
 impl IntoSource<()> for &str {
     fn into_source(self) -> Arc<dyn StdError + Send + Sync> {
-        Arc::new(Detail(self.to_owned()))
+        self.to_owned().into_source()
     }
 }
 
@@ -254,6 +252,16 @@ impl Failure {
         Self { source: Some(source.into_source()), ..Self::from(kind) }
     }
 
+    /// Creates a failure from a server's error reply, which starts with the error code.
+    pub(crate) fn from_reply(kind: NodeErrorKind, reply: &str) -> Self {
+        Self::with_source(kind, Detail { text: reply.to_owned(), cause: Cause::of_reply(reply) })
+    }
+
+    /// Creates a new failure of this `kind`, which has the same reason and cause.
+    pub(crate) fn restated_as(&self, kind: NodeErrorKind) -> Self {
+        Self::with_source(kind, Detail { text: self.reason(), cause: self.cause() })
+    }
+
     /// Marks the failure as having occurred partway through a script.
     pub(crate) fn partially_applied(self) -> Self {
         Self { is_partially_applied: true, ..self }
@@ -276,9 +284,26 @@ impl Failure {
         Self { kind, is_partially_applied: false, ..self }
     }
 
-    /// Replaces the details of the failure with `text`.
+    /// Replaces the details of the failure with `text`, and keeps its cause.
     pub(crate) fn with_details(self, text: impl Into<String>) -> Self {
-        Self { source: Some(Arc::new(Detail(text.into()))), ..self }
+        let detail = Detail { text: text.into(), cause: self.cause() };
+        Self { source: Some(Arc::new(detail)), ..self }
+    }
+
+    /// Returns the cause of the failure, if it is a known one.
+    pub fn cause(&self) -> Option<Cause> {
+        Cause::of_error(self.source.as_deref()?)
+    }
+
+    /// Returns whether the failure has this cause.
+    pub fn is_caused_by(&self, cause: &Cause) -> bool {
+        self.cause().as_ref() == Some(cause)
+    }
+
+    /// Returns whether the failure is a cluster's [redirection](Cause::is_redirection).
+    pub(crate) fn is_redirection(&self) -> bool {
+        self.kind == NodeErrorKind::Misconfigured
+            && self.cause().is_some_and(|cause| cause.is_redirection())
     }
 
     /// Returns the kind of failure.
@@ -310,8 +335,9 @@ impl Failure {
         matches!(self.kind, Refused | Misconfigured | Unclear)
     }
 
-    /// Returns the details of the failure, or the description of its kind if there are none.
-    pub(crate) fn reason(&self) -> String {
+    /// Returns the details of the failure, or the description of its kind if there are none. This
+    /// is only for messages. Use [`cause`](Self::cause) to make decisions.
+    pub fn reason(&self) -> String {
         self.source.as_ref().map_or_else(|| self.kind.to_string(), ToString::to_string)
     }
 }
@@ -326,9 +352,13 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.kind.fmt(f)?;
         let Some(source) = &self.source else { return Ok(()) };
-        let details = source.to_string();
-        write!(f, " ({details})")?;
-        let known = ACCESS_HINTS.iter().find(|(reply, _)| details.contains(reply));
-        known.map_or(Ok(()), |(_, hint)| write!(f, ": {hint}"))
+        write!(f, " ({source})")?;
+        let hint = match self.cause() {
+            Some(Cause::PasswordRequired) => PASSWORD_REQUIRED_HINT,
+            Some(Cause::WrongPassword) => WRONG_PASSWORD_HINT,
+            Some(cause) if cause.is_denied_by_acl() => ACL_HINT,
+            _ => return Ok(()),
+        };
+        write!(f, ": {hint}")
     }
 }

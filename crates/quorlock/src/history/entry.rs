@@ -123,8 +123,12 @@ impl Attempt {
         add("at", &self.started.as_micros());
         add("client", &self.client);
         add("pid", &self.pid);
-        self.label.iter().for_each(|label| add("label", label));
-        self.run.iter().for_each(|run| add("run", run));
+        if let Some(label) = &self.label {
+            add("label", label);
+        }
+        if let Some(run) = &self.run {
+            add("run", run);
+        }
         if self.slot != 1 {
             add("slot", &self.slot);
         }

@@ -8,15 +8,16 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::error::invalid_input::InvalidInput;
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::resources::MEMBERSHIP_KEY_PREFIX;
 
 /// The maximum number of characters of an unreadable record to quote in an error.
 const MAX_SHOWN: usize = 200;
 
 const USED_DIRECTLY: &str = "its membership record is from clients that connect to the primary \
-    directly, and would not notice a failover: give all clients the same URLs";
-const USED_AS_GROUP: &str = "its membership record is from clients that use this server as the \
-    primary of a group: give all clients the group's URL";
+    directly, and would not notice a failover";
+const USED_AS_GROUP: &str =
+    "its membership record is from clients that use this server as the primary of a group";
 
 /// The sorted names of all nodes.
 #[derive(Clone, PartialEq, Eq)]
@@ -103,47 +104,72 @@ impl ExpectedMembership {
         (is_other && nodes == self.nodes.to_string()).then_some(max_ttl)
     }
 
-    /// Describes how a record differs from this client's configuration, and how to fix it.
+    /// Returns the failure for a record that differs from this client's configuration.
     ///
     /// The message lists only the nodes that differ. It first suggests configuring all clients
     /// alike, and then offers `instead` as an alternative. The default alternative is to delete the
     /// record.
-    pub(crate) fn mismatch(&self, record: &str, instead: Option<&str>) -> String {
-        // `join.lua` defines the format of the record.
-        let fields: Vec<_> = record.split(' ').collect();
-        let [version, _, _, max_ttl, nodes, ..] = fields[..] else {
-            let record: String =
-                record.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
-            return format!(
-                "its membership record cannot be parsed and may be from a newer version of quorlock: {record}"
-            );
+    pub(crate) fn mismatch(&self, record: &str, instead: Option<&str>) -> Failure {
+        let failure = |difference: String, message: String| {
+            let detail = Cause::Mismatch { difference }.described_as(message);
+            Failure::with_source(NodeErrorKind::ConfigMismatch, detail)
         };
-        let mut all = Vec::new();
+        let Some(differences) = self.differences(record) else {
+            let shown: String =
+                record.chars().take(MAX_SHOWN).flat_map(char::escape_debug).collect();
+            let message = format!(
+                "its membership record cannot be parsed and may be from a newer version of quorlock: {shown}"
+            );
+            return failure(message.clone(), message);
+        };
+        let mut advice = Vec::new();
+        for Difference { what, fix } in &differences {
+            advice.push(format!("{what}: give all clients {fix}"));
+        }
+        let alternative = match instead {
+            Some(instead) => instead.to_owned(),
+            None => format!(
+                "stop all clients, wait for the longest `max_ttl`, and delete the key `{}` on every node",
+                self.record_key.escape_debug()
+            ),
+        };
+        let message = format!("{}; or {alternative}", advice.join("; "));
+        let first = differences.into_iter().next().map(|difference| difference.what);
+        failure(first.unwrap_or_default(), message)
+    }
+
+    /// Compares a record with this client's configuration. Returns `None` if it cannot be parsed.
+    fn differences(&self, record: &str) -> Option<Vec<Difference>> {
+        // `join.lua` defines the format of the record.
+        let fields: Vec<&str> = record.split(' ').collect();
+        let [version, _, _, max_ttl, nodes, ..] = fields[..] else { return None };
+        let mut differences = Vec::new();
         let own_ttl = self.max_ttl.as_millis().to_string();
         if max_ttl != own_ttl {
-            all.push(format!(
-                "`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record: give all clients the same value"
-            ));
+            let what =
+                format!("`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record");
+            differences.push(Difference { what, fix: "the same value" });
         }
-        let own = self.nodes.to_string();
-        if version == if self.is_group { "1" } else { "2" } {
-            all.push(if self.is_group { USED_DIRECTLY } else { USED_AS_GROUP }.to_owned());
-        } else if nodes != own {
-            let (own, theirs): (Vec<_>, Vec<_>) =
-                (own.split(',').collect(), nodes.split(',').collect());
-            all.push(format!(
-                "{}: give all clients the same URLs or the same `node_names`",
-                list_difference(&own, &theirs)
-            ));
+        let own_nodes = self.nodes.to_string();
+        if self.is_group && version == "1" {
+            differences.push(Difference { what: USED_DIRECTLY.to_owned(), fix: "the same URLs" });
+        } else if !self.is_group && version == "2" {
+            differences.push(Difference { what: USED_AS_GROUP.to_owned(), fix: "the group's URL" });
+        } else if nodes != own_nodes {
+            let own: Vec<&str> = own_nodes.split(',').collect();
+            let recorded: Vec<&str> = nodes.split(',').collect();
+            let what = list_difference(&own, &recorded);
+            differences.push(Difference { what, fix: "the same URLs or the same `node_names`" });
         }
-        let delete = || {
-            let key = self.record_key.escape_debug();
-            format!(
-                "stop all clients, wait for the longest `max_ttl`, and delete the key `{key}` on every node"
-            )
-        };
-        format!("{}; or {}", all.join("; "), instead.map_or_else(delete, str::to_owned))
+        Some(differences)
     }
+}
+
+/// One setting in which a membership record differs from this client's configuration.
+struct Difference {
+    what: String,
+    /// What all clients must be given.
+    fix: &'static str,
 }
 
 /// Describes how this client's node list differs from the list in a membership record.
@@ -257,8 +283,12 @@ mod tests {
             ),
         ] {
             let remedy = "; or stop all clients, wait for the longest `max_ttl`, and delete the key `quorlock:marker:` on every node";
-            let mismatch = membership.mismatch(record, None);
+            let mismatch = membership.mismatch(record, None).reason();
             assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
+            let difference = expected.split(": give all clients").next().unwrap().to_owned();
+            assert!(
+                membership.mismatch(record, None).is_caused_by(&Cause::Mismatch { difference })
+            );
             assert_eq!(mismatch.ends_with(remedy), record.starts_with("1 "), "{mismatch}");
         }
     }
@@ -277,8 +307,8 @@ mod tests {
         let other_max_ttl = |is_group| records.map(|it| expected(is_group).other_max_ttl(it));
         assert_eq!(other_max_ttl(false), [Some("30000"), None]);
         assert_eq!(other_max_ttl(true), [None, Some("30000")]);
-        assert!(expected(true).mismatch(records[0], None).contains(USED_DIRECTLY));
-        assert!(expected(false).mismatch(records[1], None).contains(USED_AS_GROUP));
+        assert!(expected(true).mismatch(records[0], None).reason().contains(USED_DIRECTLY));
+        assert!(expected(false).mismatch(records[1], None).reason().contains(USED_AS_GROUP));
     }
 
     #[test]

@@ -13,6 +13,7 @@
 
 pub(crate) mod completion;
 pub(crate) mod fencing;
+pub(crate) mod history;
 pub(crate) mod lock_value;
 pub(crate) mod membership;
 pub(crate) mod message;
@@ -25,9 +26,9 @@ use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
@@ -174,32 +175,66 @@ impl Nodes {
         listing: Listing,
         end: Instant,
     ) -> Result<Reports, Vec<NodeError>> {
-        let (mut ballot, mut reports) = (Ballot::new(self), Reports::default());
-        let ask = async |index: usize| (index, self.list[index].holders(keys, listing).await);
-        let mut replies: FuturesUnordered<_> = (0..self.len()).map(ask).collect();
+        let replies = self.list.iter().map(|node| node.holders(keys, listing)).collect();
+        // Keep waiting after a quorum has replied, because the other nodes hold keys too.
+        let Gathered { replies, mut ballot, .. } = self.gather(replies, end, None).await;
+        if ballot.close() != Verdict::Won {
+            return Err(ballot.errors(self, end));
+        }
+        let mut reports = Reports::default();
+        for (_, found) in replies {
+            reports.holders.extend(found);
+            reports.answered += 1;
+        }
+        Ok(reports)
+    }
+
+    /// Collects one reply from each node until `end`. If `after_quorum` is set, the wait instead
+    /// ends that long after a quorum has replied.
+    pub(crate) async fn gather<T>(
+        &self,
+        pending: Vec<BoxFuture<'static, Result<T, Failure>>>,
+        end: Instant,
+        mut after_quorum: Option<Duration>,
+    ) -> Gathered<T> {
+        let mut gathered = Gathered { replies: Vec::new(), ballot: Ballot::new(self), end };
+        let mut outstanding = FuturesUnordered::new();
+        for (index, reply) in pending.into_iter().enumerate() {
+            outstanding.push(reply.map(move |reply| (index, reply)));
+        }
         let mut timer = self.clock.sleep_until(end);
         loop {
-            let reply = tokio::select! {
+            let next = tokio::select! {
                 biased;
-                reply = replies.next() => reply,
+                next = outstanding.next() => next,
                 () = &mut timer => None,
             };
-            let Some((index, reply)) = reply else { break };
-            // Keep waiting after a quorum has replied, because the other nodes hold keys too.
-            let _ = match reply {
-                Ok(found) => {
-                    reports.holders.extend(found);
-                    reports.answered += 1;
-                    ballot.record(index, None)
+            let Some((index, reply)) = next else { return gathered };
+            let failure = match reply {
+                Ok(reply) => {
+                    gathered.replies.push((index, reply));
+                    None
                 }
-                Err(failure) => ballot.record(index, Some(failure)),
+                Err(failure) => Some(failure),
             };
-        }
-        match ballot.close() {
-            Verdict::Won => Ok(reports),
-            _ => Err(ballot.errors(self, end)),
+            let has_quorum =
+                gathered.ballot.record(index, failure) == ControlFlow::Break(Verdict::Won);
+            if has_quorum && let Some(span) = after_quorum.take() {
+                gathered.end = saturating_add(self.clock.now(), span);
+                timer = self.clock.sleep_until(gathered.end);
+            }
         }
     }
+}
+
+/// The result of [`Nodes::gather`].
+pub(crate) struct Gathered<T> {
+    /// The successful replies in order of arrival, each with the index of its node.
+    pub(crate) replies: Vec<(usize, T)>,
+    /// Counts each successful reply as a grant.
+    pub(crate) ballot: Ballot,
+    /// The time at which the wait was due to end.
+    pub(crate) end: Instant,
 }
 
 /// Receives the replies to a request that was sent to several nodes.
@@ -374,6 +409,13 @@ impl Ballot {
             self.tally.close();
         }
         self.tally.verdict()
+    }
+
+    /// Like [`close`](Self::close), but reports the missing votes as timeouts even if the round was
+    /// decided without them.
+    pub(crate) fn close_after_timeout(&mut self) -> Verdict {
+        self.silent = self.awaited;
+        self.close()
     }
 
     /// Returns an error for each node that denied the request, failed or timed out, in the order of

@@ -12,6 +12,7 @@ use crate::error::invalid_input::USUAL_NODES;
 use crate::error::{Failure, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
+use crate::quorum::history::HistoryStore;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{NodeRequest, Reply, Verb};
 use crate::quorum::notice::{QueueId, Subscription};
@@ -129,6 +130,11 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
     /// node must be connected, but it may be one that the client refuses to use for locks.
     fn raw_command(&self, _command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
+    }
+
+    /// Returns the node's copy of the history of jobs, or the reason why it must not be used.
+    fn history(&self) -> Result<Arc<dyn HistoryStore>, Failure> {
+        Err(NodeErrorKind::Unclear.into())
     }
 
     /// Registers a callback to run whenever the node reconnects after a restart or data loss, so

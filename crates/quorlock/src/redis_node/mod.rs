@@ -77,7 +77,9 @@ use std::sync::{Arc, OnceLock};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-pub use self::address::{Address, Server, connections, parse_addresses};
+pub use self::address::{
+    Address, BuilderMethod, Server, connections, parse_addresses, suggested_method,
+};
 #[cfg(feature = "redis-1")]
 pub(crate) use self::address::{RedisClient, addresses_from_clients};
 use self::connect::handshake::Dialer;
@@ -105,6 +107,7 @@ use crate::error::Failure;
 use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::observe::EventSink;
+use crate::quorum::history::HistoryStore;
 use crate::quorum::node::{ChangeOutcome, KeyWatch, Mode, Node, OnDataLoss, ReplyTo, Urgency};
 use crate::quorum::notice::{QueueId, Subscription};
 use crate::resources::Name;
@@ -282,6 +285,14 @@ impl Node for RedisNode {
         let inquirer = Arc::clone(&self.inquirer);
         let command = words(command);
         Box::pin(async move { inquirer.raw_command(command).await })
+    }
+
+    fn history(&self) -> Result<Arc<dyn HistoryStore>, Failure> {
+        // A refused node may belong to other clients, or be the same server as another node.
+        if let NodeStatus::Refused(error) = self.status() {
+            return Err(error.failure().clone());
+        }
+        Ok(Arc::<Inquirer>::clone(&self.inquirer))
     }
 
     fn on_data_loss(&self, callback: OnDataLoss) {

@@ -6,10 +6,11 @@ use quorlock::NodeErrorKind::{
     self, Cluster, ConfigMismatch, Disconnected, Down, Misconfigured, NoAnswer, Refused, Replica,
     SameServer, Unclear,
 };
+use quorlock::seam::Cause;
 use quorlock::tools::{Address, parse_addresses};
 
 use crate::config::Access;
-use crate::doctor::facts::{ClockReading, Facts, KeySample, Node, Server, Status};
+use crate::doctor::facts::{ClockReading, Facts, Fault, KeySample, Node, Server, Status};
 use crate::doctor::findings::Severity::{Error, Note, Warning};
 use crate::doctor::findings::{Finding, Severity};
 use crate::doctor::rules::evaluate;
@@ -74,9 +75,20 @@ fn dedicated(fields: &[(&str, &str)]) -> Server {
     Server { info, sample: KeySample { own: 1, foreign: 0 }, ..Server::default() }
 }
 
+/// Returns the fault that is displayed as `message`. Its details are the part in parentheses.
+fn fault(kind: NodeErrorKind, message: &str) -> Fault {
+    let details = message.split_once(" (").and_then(|(_, rest)| rest.rsplit_once(')'));
+    let details = details.map_or(message, |(details, _)| details).to_owned();
+    let cause = match kind {
+        ConfigMismatch => Some(Cause::Mismatch { difference: DIFFERENCE.to_owned() }),
+        _ => Cause::of_reply(&details),
+    };
+    Fault { kind, cause, message: message.to_owned(), details }
+}
+
 fn unusable(kind: NodeErrorKind, message: &str) -> impl FnOnce(&mut Node) {
-    let message = message.to_owned();
-    move |node| node.status = Status::Unusable { kind, message }
+    let fault = fault(kind, message);
+    move |node| node.status = Status::Unusable(fault)
 }
 
 #[test]
@@ -196,6 +208,8 @@ const MISMATCH: &str = "its other clients use a different node list or `max_ttl`
      30000 ms here and 60000 ms in its membership record: give all clients the same value; or stop \
      the other clients and wait for their locks to expire)";
 
+const DIFFERENCE: &str = "`max_ttl` is 30000 ms here and 60000 ms in its membership record";
+
 /// Errors as `NodeStatus` displays them, each with the expected rule and a part of its fix.
 const NODE_ERRORS: [(NodeErrorKind, &str, &str, &str); 17] = [
     (
@@ -293,32 +307,24 @@ fn each_node_error_has_a_finding_with_a_fix() {
 #[test]
 fn a_mismatch_shows_the_difference_without_the_advice_from_the_library() {
     let findings = findings_after(unusable(ConfigMismatch, MISMATCH));
-    let expected = "`max_ttl` is 30000 ms here and 60000 ms in its membership record";
-    assert_eq!(findings[0].nodes[0].detail, expected);
+    assert_eq!(findings[0].nodes[0].detail, DIFFERENCE);
 }
 
 #[test]
 fn the_fix_for_a_tls_error_names_the_relevant_setting() {
     let (roots, file) = ("set `tls_roots`", "`tls_roots`, `tls_certificate` or `tls_key`");
-    for (message, setting) in [
-        ("invalid peer certificate: UnknownIssuer", roots),
-        ("the system trusts no certificates: its trust store is empty or unreadable", roots),
-        ("received fatal alert: CertificateRequired", "`tls_certificate` and `tls_key`"),
-        (
-            "invalid peer certificate: certificate expired: verification time 9 (UNIX), but \
-             certificate is not valid after 5 (4 seconds ago)",
-            "renew",
-        ),
-        (
-            "invalid peer certificate: NotValidForName: if this is the right server, add \
-             `?tls_server_name=` and the name in its certificate to its URL",
-            "`?tls_server_name=`",
-        ),
-        ("cannot load TLS file /ca.crt: the file contains no certificates", file),
-        ("cannot load TLS file expired/ca.crt: No such file or directory (os error 2)", file),
-        ("Connection refused (os error 111)", "start the server"),
+    for (cause, setting) in [
+        (Some(Cause::CertificateUntrusted), roots),
+        (Some(Cause::NoTrustedRoots), roots),
+        (Some(Cause::TlsAlert), "`tls_certificate` and `tls_key`"),
+        (Some(Cause::CertificateExpired), "renew"),
+        (Some(Cause::CertificateForOtherName), "`?tls_server_name=`"),
+        (Some(Cause::TlsFile), file),
+        (None, "start the server"),
     ] {
-        let findings = findings_after(unusable(Down, &format!("not connected ({message})")));
+        let message = format!("not connected (cannot load TLS file expired/ca.crt: {cause:?})");
+        let fault = Fault { cause, ..fault(Down, &message) };
+        let findings = findings_after(|node| node.status = Status::Unusable(fault));
         assert_eq!(summarize(&findings), [(Warning, "unreachable")], "{message}");
         assert!(
             findings[0].problem.fix.contains(setting),
@@ -454,7 +460,8 @@ fn a_new_memory_limit_exceeds_the_current_usage_and_fits_the_machine() {
         let [limit, used, machine] = [limit, used, machine].map(|mb| (mb << 20).to_string());
         let memory =
             [("maxmemory", &*limit), ("used_memory", &used), ("total_system_memory", &machine)];
-        let server = Server { write_error: Some(OUT_OF_MEMORY.to_owned()), ..dedicated(&memory) };
+        let server =
+            Server { write_error: Some(fault(Refused, OUT_OF_MEMORY)), ..dedicated(&memory) };
         findings_after(|node| node.server = Some(server)).remove(0).problem.fix
     };
     assert_eq!(fix(256, 256, 4096), "CONFIG SET maxmemory 512mb");

@@ -24,7 +24,7 @@ pub(crate) fn addresses_from_clients<C: Borrow<Client>>(
 ) -> Result<Vec<Address>, InvalidInput> {
     read_each(clients.into_iter().collect(), |index, client: C| {
         read(client.borrow())
-            .map_err(|reason| InvalidInput::BadClient { index, reason: reason.into_owned() })
+            .map_err(|reason| InvalidInput::BadClient { index, reason: reason.text.into_owned() })
     })
 }
 

@@ -178,7 +178,7 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     let mut parts = read_parts(login, tail, is_tls)?;
     let seeds = read_seeds(hosts, &parts.parameters.group.seeds, syntax.default_port);
     let seeds = seeds.map_err(expected)?;
-    let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why))?;
+    let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why.text))?;
     let tls_server_name = parts.parameters.tls_server_name.take();
     let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
     let first = group.seeds.first().ok_or_else(|| expected("the host is missing"))?;

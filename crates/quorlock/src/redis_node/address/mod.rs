@@ -64,7 +64,40 @@ fn host_and_port_or(text: &str, default_port: u16) -> Result<(String, u16), &'st
 ///
 /// It never quotes the URL, except for a parameter name, because any other part could belong to a
 /// password.
-type Reason = Cow<'static, str>;
+#[derive(Debug)]
+pub(crate) struct Reason {
+    text: Cow<'static, str>,
+    suggested: Option<BuilderMethod>,
+}
+
+impl From<&'static str> for Reason {
+    fn from(text: &'static str) -> Self {
+        Self { text: text.into(), suggested: None }
+    }
+}
+
+impl From<String> for Reason {
+    fn from(text: String) -> Self {
+        Self { text: text.into(), suggested: None }
+    }
+}
+
+/// A method of the builder that the message about an invalid URL suggests. The CLI names its own
+/// settings in addition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BuilderMethod {
+    /// `Builder::credentials`.
+    Credentials,
+    /// `Builder::tls_identity`.
+    TlsIdentity,
+}
+
+impl BuilderMethod {
+    /// Returns the reason with this `text`, which suggests the method.
+    fn suggested_by(self, text: impl Into<Cow<'static, str>>) -> Reason {
+        Reason { text: text.into(), suggested: Some(self) }
+    }
+}
 
 /// The endpoint that a server listens on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -247,14 +280,23 @@ impl fmt::Debug for Address {
 pub fn parse_addresses(texts: &[String]) -> Result<Vec<Address>, InvalidInput> {
     let urls: Vec<_> = texts.iter().flat_map(|text| split(text)).collect();
     let mut addresses = read_each(urls, |index, text| {
-        group::read(text)
-            .unwrap_or_else(|| url::read(text))
-            .map_err(|reason| InvalidInput::BadUrl { index, reason: reason.into_owned() })
+        read_url(text)
+            .map_err(|reason| InvalidInput::BadUrl { index, reason: reason.text.into_owned() })
     })?;
     if let [Address { group: Some(group), .. }] = &mut addresses[..] {
         Arc::make_mut(group).is_alone = true;
     }
     Ok(addresses)
+}
+
+/// Returns the method that the error for the first invalid URL in `texts` suggests, if any.
+pub fn suggested_method(texts: &[String]) -> Option<BuilderMethod> {
+    let mut urls = texts.iter().flat_map(|text| split(text));
+    urls.find_map(|url| read_url(url).err())?.suggested
+}
+
+fn read_url(text: &str) -> Result<Address, Reason> {
+    group::read(text).unwrap_or_else(|| url::read(text))
 }
 
 /// Converts each of `nodes` to an address, and checks that the number of nodes is supported and

@@ -22,7 +22,7 @@ fn refused(text: &str) -> String {
 fn login(text: &str) -> RedisConnectionInfo {
     match url::read(text) {
         Ok(address) => address.login,
-        Err(reason) => panic!("{text:?}: {reason}"),
+        Err(reason) => panic!("{text:?}: {reason:?}"),
     }
 }
 

@@ -8,7 +8,8 @@ use std::path::Path;
 use redis::{ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo};
 
 use crate::redis_node::address::{
-    Address, MULTIPLE_NODES, Reason, Server, has_separator, host_and_port, read_certificate_name,
+    Address, BuilderMethod, MULTIPLE_NODES, Reason, Server, has_separator, host_and_port,
+    read_certificate_name,
 };
 
 const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after percent-decoding; \
@@ -201,7 +202,7 @@ fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
 }
 
 /// Splits the text after `://` into the credentials, the host and port, and the rest.
-pub(crate) fn split_parts(text: &str) -> Result<(&str, &str, &str), &'static str> {
+pub(crate) fn split_parts(text: &str) -> Result<(&str, &str, &str), Reason> {
     let (authority, tail) = text.split_at(text.find(['/', '?', '#']).unwrap_or(text.len()));
     let (login, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     check_parts(text, login, tail)?;
@@ -209,24 +210,30 @@ pub(crate) fn split_parts(text: &str) -> Result<(&str, &str, &str), &'static str
 }
 
 /// Rejects a URL that would be split into parts differently than its author intended.
-fn check_parts(text: &str, login: &str, tail: &str) -> Result<(), &'static str> {
+fn check_parts(text: &str, login: &str, tail: &str) -> Result<(), Reason> {
     // A URL parser ends the host at the first `/`, `?` or `#`. If a password contains one of these,
     // the text before it would be mistaken for the host.
-    Err(if tail.contains('@') {
-        "found `@` after a `/`, `?` or `#`; percent-encode the password (`/` as `%2F`, `?` as \
-         `%3F`, `#` as `%23`, `@` as `%40`), or use `credentials`"
-    } else if text.split_once('#').is_some_and(|(url, _)| url.ends_with(char::is_whitespace)) {
-        "it is followed by a `#` comment; remove the comment"
-    } else if tail.split(['?', '#']).next().is_some_and(has_separator) {
+    if tail.contains('@') {
+        return Err(BuilderMethod::Credentials.suggested_by(
+            "found `@` after a `/`, `?` or `#`; percent-encode the password (`/` as `%2F`, `?` as \
+             `%3F`, `#` as `%23`, `@` as `%40`), or use `credentials`",
+        ));
+    }
+    if text.split_once('#').is_some_and(|(url, _)| url.ends_with(char::is_whitespace)) {
+        return Err("it is followed by a `#` comment; remove the comment".into());
+    }
+    if tail.split(['?', '#']).next().is_some_and(has_separator) {
         // For example, `redis://a/0,b/0`.
-        MULTIPLE_NODES
-    } else if has_host(login) {
-        "it contains either several nodes or a password with `@` and `,`; give each node its own \
-         `redis://` URL, percent-encode the password (`@` as `%40`, `,` as `%2C`), or use \
-         `credentials`"
-    } else {
-        return Ok(());
-    })
+        return Err(MULTIPLE_NODES.into());
+    }
+    if has_host(login) {
+        return Err(BuilderMethod::Credentials.suggested_by(
+            "it contains either several nodes or a password with `@` and `,`; give each node its \
+             own `redis://` URL, percent-encode the password (`@` as `%40`, `,` as `%2C`), or use \
+             `credentials`",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether the text before the last `@` contains one node's host followed by another node's
@@ -239,18 +246,22 @@ fn has_host(login: &str) -> bool {
 }
 
 /// Rejects input that the redis-rs parser would silently drop or misinterpret.
-fn check_login(login: &str, tail: &str) -> Result<(), &'static str> {
-    Err(if login.contains(['\t', '\n', '\r']) {
-        "the user name or password contains a line break or tab; percent-encode it (a line break \
-         as `%0A`), or use `credentials`"
-    } else if login.split(':').any(is_placeholder) {
-        "the user name or password is an unexpanded placeholder (in a real password, encode `{` \
-         as `%7B` and `<` as `%3C`)"
-    } else if tail.contains(char::is_control) {
-        "found a line break or tab after the host"
-    } else {
-        return Ok(());
-    })
+fn check_login(login: &str, tail: &str) -> Result<(), Reason> {
+    if login.contains(['\t', '\n', '\r']) {
+        return Err(BuilderMethod::Credentials.suggested_by(
+            "the user name or password contains a line break or tab; percent-encode it (a line \
+             break as `%0A`), or use `credentials`",
+        ));
+    }
+    if login.split(':').any(is_placeholder) {
+        let why = "the user name or password is an unexpanded placeholder (in a real password, \
+                   encode `{` as `%7B` and `<` as `%3C`)";
+        return Err(why.into());
+    }
+    if tail.contains(char::is_control) {
+        return Err("found a line break or tab after the host".into());
+    }
+    Ok(())
 }
 
 /// The parts of a URL other than its scheme and hosts.
@@ -279,7 +290,7 @@ pub(crate) fn read_parts(login: &str, tail: &str, is_tls: bool) -> Result<Parts,
     let login = login.trim_end_matches(['\t', '\n', '\r']);
     check_login(login, tail)?;
     let url = redis::parse_redis_url(&format!("redis://{login}@host{tail}"));
-    let mut url = url.ok_or(INVALID_UTF8)?;
+    let mut url = url.ok_or_else(|| BuilderMethod::Credentials.suggested_by(INVALID_UTF8))?;
     if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
         return Err(FRAGMENT.into());
     }
@@ -287,7 +298,9 @@ pub(crate) fn read_parts(login: &str, tail: &str, is_tls: bool) -> Result<Parts,
     let path = url.path().trim_matches('/').to_owned();
     url.set_path("");
     url.set_query(None);
-    let info = url.into_connection_info().map_err(|_| INVALID_UTF8)?;
+    let info = url
+        .into_connection_info()
+        .map_err(|_| BuilderMethod::Credentials.suggested_by(INVALID_UTF8))?;
     Ok(Parts { before_host: info.redis_settings().clone(), path, parameters })
 }
 
@@ -479,17 +492,15 @@ fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
     } else {
         "one of the query parameters".to_owned()
     };
-    let hint = if ["ssl", "tls", "sni", "verify", "insecure"]
-        .iter()
-        .any(|word| normalized.contains(word))
-    {
-        "use `rediss://` for TLS, which always verifies certificates; set the certificates with \
-         `tls_roots` and `tls_identity`, and the expected host name with the parameter \
-         `tls_server_name`"
-    } else if normalized.contains("sentinel")
-        || normalized.contains("master")
-        || normalized.contains("cluster")
-    {
+    let mentions = |words: &[&str]| words.iter().any(|word| normalized.contains(word));
+    if mentions(&["ssl", "tls", "sni", "verify", "insecure"]) {
+        return BuilderMethod::TlsIdentity.suggested_by(format!(
+            "{what} is not supported; use `rediss://` for TLS, which always verifies certificates; \
+             set the certificates with `tls_roots` and `tls_identity`, and the expected host name \
+             with the parameter `tls_server_name`"
+        ));
+    }
+    let hint = if mentions(&["sentinel", "master", "cluster"]) {
         &group_hint()
     } else if normalized.contains("prefix") {
         "use the `prefix` setting"

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use futures::future::try_join3;
 use redis::{RedisConnectionInfo, RedisResult, Value};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::quorum::notice::Subscription;
 use crate::redis_node::address::{Address, Server};
@@ -64,7 +64,8 @@ impl Dialer {
         }
         abort.set();
         if abort.awaits_tls() {
-            return Err(Failure::with_source(NodeErrorKind::NoAnswer, NO_TLS_REPLY));
+            let detail = Cause::WrongScheme.described_as(NO_TLS_REPLY);
+            return Err(Failure::with_source(NodeErrorKind::NoAnswer, detail));
         }
         Err(NodeErrorKind::NoAnswer.into())
     }

@@ -85,7 +85,7 @@ impl NodeCore {
         // witnesses.
         let keeps_kind = why.kind().is_config_problem() || why.kind() == NodeErrorKind::Unconfirmed;
         let kind = if keeps_kind { why.kind() } else { NodeErrorKind::Down };
-        let failure = Failure::with_source(kind, why.reason());
+        let failure = why.restated_as(kind);
 
         let mut state = lock(&self.state);
         let failure = state.furthest_step.classify(Step::Login, failure);

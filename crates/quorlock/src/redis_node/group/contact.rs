@@ -6,12 +6,12 @@ use std::sync::Arc;
 use futures::future::join;
 use redis::{RedisConnectionInfo, RedisError, RedisResult, Value};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::redis_node::address::group::{Endpoint, GroupKind};
 use crate::redis_node::group::roll_call::Answer;
 use crate::redis_node::group::{Group, cluster, sentinel};
-use crate::redis_node::protocol::reply::{is_unknown_command, login_failure};
+use crate::redis_node::protocol::reply::login_failure;
 use crate::redis_node::protocol::values::{read, words};
 use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
 use crate::redis_node::wire::login::{Handshake, closed_without_reply, log_in};
@@ -78,13 +78,13 @@ impl Contact {
         endpoint: &Endpoint,
     ) -> Result<Answer, Failure> {
         let GroupKind::Sentinel { name, login } = &group.address.kind else {
-            let result = self.ask(group, endpoint, Some(group.credentials.get().await?)).await;
-            return result.map_err(|failure| match failure.reason() {
-                reason if reason.contains("cluster support disabled") => {
-                    failure.with_details(format!("{reason} (use `redis://` for a single server)"))
+            let login = group.credentials.get().await?;
+            return match self.ask(group, endpoint, Some(login)).await {
+                Err(failure) if failure.is_caused_by(&Cause::NotACluster) => {
+                    Err(with_hint(failure, "use `redis://` for a single server"))
                 }
-                _ => failure,
-            });
+                result => result,
+            };
         };
         // Many sentinels have no password, and those need not see the password of the servers.
         let mut result = self.ask(group, endpoint, None).await;
@@ -99,18 +99,17 @@ impl Contact {
         let hint = if is_denied(&failure) {
             "the parameters `sentinel_username` and `sentinel_password` set a login for sentinels"
                 .to_owned()
-        } else if is_unknown_command(&failure) {
+        } else if failure.is_caused_by(&Cause::UnknownCommand) {
             "this server is not a sentinel; list the sentinels in the URL, usually on port 26379"
                 .to_owned()
-        } else if failure.reason().starts_with("ERR No such master") {
+        } else if failure.is_caused_by(&Cause::UnknownGroup) {
             let info =
                 drive(&mut self.driver, self.pipeline.ask(words(&["INFO", "sentinel"]))).await;
             sentinel::unknown_group(name, &read::<String>(&info).unwrap_or_default())
         } else {
             return Err(failure);
         };
-        let reason = failure.reason();
-        Err(failure.with_details(format!("{reason} ({hint})")))
+        Err(with_hint(failure, &hint))
     }
 
     /// Sends the question, preceded by `AUTH` if `login` has a password.
@@ -166,14 +165,16 @@ fn question_failure(error: RedisError, group: &Group, password: &str) -> Failure
     let failure = login_failure(error, password);
     match failure.kind() {
         // The server has rejected the question for a reason that is not known to be temporary.
-        NodeErrorKind::Unclear => {
-            Failure::with_source(NodeErrorKind::Misconfigured, failure.reason())
-        }
+        NodeErrorKind::Unclear => failure.restated_as(NodeErrorKind::Misconfigured),
         _ => failure,
     }
 }
 
 fn is_denied(failure: &Failure) -> bool {
-    let reason = failure.reason();
-    ["NOAUTH", "NOPERM", "WRONGPASS"].iter().any(|code| reason.starts_with(code))
+    failure.cause().is_some_and(|cause| cause.is_failed_login() || cause.is_denied_by_acl())
+}
+
+fn with_hint(failure: Failure, hint: &str) -> Failure {
+    let details = format!("{} ({hint})", failure.reason());
+    failure.with_details(details)
 }

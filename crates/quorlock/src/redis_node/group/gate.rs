@@ -12,11 +12,10 @@ use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::Group;
 use crate::redis_node::group::tenure::{Primary, Ruling};
-use crate::redis_node::protocol::redirection::Redirection;
 use crate::redis_node::wire::transport::Wire;
 use crate::runtime::lock;
 
@@ -71,11 +70,13 @@ impl Gate {
     /// Turns a cluster's redirection into a temporary failure. If the slot has moved for good, this
     /// also closes the connection.
     pub(crate) fn reinterpret(&self, failure: Failure) -> Failure {
-        let Some(redirection) = Redirection::of(&failure) else { return failure };
-        if redirection == Redirection::Moved {
+        if !failure.is_redirection() {
+            return failure;
+        }
+        if failure.is_caused_by(&Cause::SlotMoved) {
             self.step_down();
         }
-        Failure::with_source(NodeErrorKind::Refused, failure.reason())
+        failure.restated_as(NodeErrorKind::Refused)
     }
 
     /// Makes the next read fail, and returns `why`.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Detail, Failure, NodeErrorKind};
 use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
 use crate::redis_node::group::tenure::Primary;
 
@@ -168,18 +168,22 @@ impl<'a> RollCall<'a> {
             );
             return Failure::with_source(NodeErrorKind::Misconfigured, why);
         }
-        let misconfigured = results()
-            .filter(|result| matches!(result, Some(Err(why)) if why.kind().is_config_problem()));
-        let kind = match misconfigured.count() * 2 > asked.len() {
-            true => NodeErrorKind::Misconfigured,
-            false => NodeErrorKind::Unconfirmed,
+        let failures: Vec<&Failure> =
+            results().flatten().filter_map(|result| result.as_ref().err()).collect();
+        let misconfigured = failures.iter().filter(|why| why.kind().is_config_problem()).count();
+        let kind = if misconfigured * 2 > asked.len() {
+            NodeErrorKind::Misconfigured
+        } else {
+            NodeErrorKind::Unconfirmed
         };
         let summary = match count {
             0 => format!("none of its {noun} gave a usable answer"),
             1..MIN_WITNESSES => format!("at least {MIN_WITNESSES} {noun} must be known"),
             _ => format!("{} of its {count} {noun} must name the same primary", self.needed()),
         };
-        Failure::with_source(kind, format!("{summary}: {}", self.describe(asked, silence)))
+        let text = format!("{summary}: {}", self.describe(asked, silence));
+        let cause = failures.iter().filter_map(|failure| failure.cause()).min();
+        Failure::with_source(kind, Detail { text, cause })
     }
 
     /// Lists what each address has answered, combining equal answers.

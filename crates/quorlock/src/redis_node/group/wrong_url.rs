@@ -3,7 +3,7 @@
 use redis::{RedisResult, Value};
 
 use crate::error::invalid_input::EXAMPLE_PREFIX;
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::redis_node::address::Address;
 use crate::redis_node::group::sentinel::group_names;
 use crate::redis_node::protocol::values::{read, words};
@@ -40,8 +40,10 @@ pub(crate) async fn refuse_sentinel(
     let db = if address.db() == 0 { String::new() } else { format!("/{}", address.db()) };
     let others = if names.len() > 1 { ", or the name of another of its groups" } else { "" };
     let url = format!("{}/{name}{db}", address.group_url("sentinel"));
-    let why = format!("this server is a Sentinel: use the URL `{url}`{others}");
-    Err(Failure::with_source(NodeErrorKind::Misconfigured, why))
+    let advice = format!("use the URL `{url}`{others}");
+    let why = format!("this server is a Sentinel: {advice}");
+    let detail = Cause::Sentinel { advice }.described_as(why);
+    Err(Failure::with_source(NodeErrorKind::Misconfigured, detail))
 }
 
 /// Returns the failure for a cluster member that was given as an independent server.

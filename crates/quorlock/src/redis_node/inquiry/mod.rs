@@ -1,6 +1,8 @@
 //! Sends inquiries, which are commands outside the lock protocol: finding a lock's holders,
-//! watching its keys (`listen.rs`), and running raw commands for tools.
+//! watching its keys (`listen.rs`), storing the history of jobs (`history.rs`), and running raw
+//! commands for tools.
 
+mod history;
 pub(crate) mod listen;
 
 use std::sync::Arc;
@@ -39,11 +41,7 @@ impl Inquirer {
     /// Sends `command` to a connected node, whatever its eligibility, and returns the reply
     /// [flattened](flatten) into strings.
     pub(crate) async fn raw_command(&self, command: Cmd) -> Result<Vec<String>, Failure> {
-        let (connection, _) = self.node.connection()?;
-        let reply = self.ask(&connection, command).await?;
-        let mut strings = Vec::new();
-        flatten(reply, &mut strings);
-        Ok(strings)
+        Ok(flatten(self.ask_any(command).await?))
     }
 
     /// Returns the holders of the keys in `keys` that exist on the node.
@@ -60,6 +58,12 @@ impl Inquirer {
         let reply = self.ask(&connection, holders::command(&keys, listing)).await;
         let reply = reply.map_err(|failure| connection.reinterpret(failure))?;
         holders_in(keys, &reply).ok_or_else(|| unexpected(&reply))
+    }
+
+    /// Like [`ask`](Self::ask), on the current connection and whatever the node's eligibility.
+    async fn ask_any(&self, command: Cmd) -> Result<Value, Failure> {
+        let (connection, _) = self.node.connection()?;
+        self.ask(&connection, command).await
     }
 
     /// Queues `command` when first polled, and waits for the reply. Fails without sending anything

@@ -126,8 +126,7 @@ impl Checker {
             })),
             Some("mismatch") => {
                 let record = parts.get(1).and_then(text).unwrap_or_default();
-                let why = self.expected.mismatch(&record, None);
-                Err(Failure::with_source(NodeErrorKind::ConfigMismatch, why))
+                Err(self.expected.mismatch(&record, None))
             }
             _ => Err(NodeErrorKind::Unclear.into()),
         }

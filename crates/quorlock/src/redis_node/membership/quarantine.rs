@@ -52,7 +52,6 @@ use crate::redis_node::membership::other_clients::OtherClients;
 use crate::redis_node::membership::servers::Servers;
 use crate::redis_node::membership::takeover::users_of_record;
 use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form};
-use crate::redis_node::protocol::redirection::Redirection;
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::protocol::values::{read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
@@ -241,7 +240,7 @@ impl Checker {
                 Ok((joined, _)) if joined.state == RecordState::ClusterMember => {
                     Err(cluster_member(&self.address))
                 }
-                Err(why) if Redirection::of(&why).is_some() => Err(cluster_member(&self.address)),
+                Err(why) if why.is_redirection() => Err(cluster_member(&self.address)),
                 result => result,
             };
         };
@@ -317,7 +316,6 @@ impl Checker {
     /// clients still use a record with a different `max_ttl`, and only affects the error message.
     fn decide(&self, joined: &JoinReply, users: Option<OtherClients>, now: Instant) -> Eligibility {
         let refused = |kind: NodeErrorKind| Eligibility::Refused(kind.into());
-        let because = |kind, why| Eligibility::Refused(Failure::with_source(kind, why));
         // Look for a duplicate server first, because it is the only refusal that also blocks
         // renewals.
         if !joined.run_id.is_empty() && !self.servers.register(self.index, &joined.run_id) {
@@ -332,13 +330,13 @@ impl Checker {
             RecordState::Accepted => {}
             RecordState::Replica => return refused(NodeErrorKind::Replica),
             RecordState::ClusterMember | RecordState::Expiring | RecordState::Mismatch => {
-                let why =
-                    self.expected.mismatch(&joined.record, users.and_then(OtherClients::remedy));
-                return because(NodeErrorKind::ConfigMismatch, why);
+                let remedy = users.and_then(OtherClients::remedy);
+                return Eligibility::Refused(self.expected.mismatch(&joined.record, remedy));
             }
         }
         if joined.may_evict() && self.expected.eviction == Eviction::Refuse {
-            return because(NodeErrorKind::MayEvict, joined.policy.clone());
+            let failure = Failure::with_source(NodeErrorKind::MayEvict, joined.policy.clone());
+            return Eligibility::Refused(failure);
         }
         let left = (self.expected.max_ttl + self.pause()).saturating_sub(joined.intact_for);
         if left.is_zero() {

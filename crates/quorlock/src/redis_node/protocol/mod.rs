@@ -1,8 +1,8 @@
 //! Encodes requests as Redis commands, and interprets the replies. Nothing here performs I/O.
 
 pub(crate) mod command;
+pub(crate) mod history;
 pub(crate) mod holders;
-pub(crate) mod redirection;
 pub(crate) mod reply;
 pub mod scripts;
 pub(crate) mod values;

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
 use crate::redis_node::protocol::command::{ExpectedRecord, Form, REPLIES_WITH_INFO, uses_script};
-use crate::redis_node::protocol::redirection::Redirection;
 use crate::redis_node::protocol::values::info_field;
 
 /// The result of interpreting a server's response.
@@ -64,7 +63,7 @@ pub(crate) fn read(
             // A user who lacks a permission for the queue cannot have an entry to remove.
             if request.verb == Verb::Dequeue
                 && failure.kind() == NodeErrorKind::Misconfigured
-                && Redirection::of(&failure).is_none()
+                && !failure.is_redirection()
             {
                 return Outcome::Reply(Reply::Released { deleted: 0, others: 0 });
             }
@@ -208,7 +207,7 @@ fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome 
     let failure = request_failure(error, &release.lock_value.secret_text());
     match failure.kind() {
         NodeErrorKind::Disconnected => Outcome::Reply(Reply::Failed(failure)),
-        _ if is_temporary || Redirection::of(&failure).is_some() => Outcome::TryNextForm,
+        _ if is_temporary || failure.is_redirection() => Outcome::TryNextForm,
         _ => Outcome::FormRefused,
     }
 }
@@ -303,14 +302,13 @@ const PERMANENT: [&str; 10] = [
 const TEMPORARY_ERR: [&str; 1] = ["max number of clients"];
 /// Message prefixes of permanent errors that have the generic code `ERR`.
 const PERMANENT_ERR: [&str; 6] = [
-    UNKNOWN_COMMAND,
+    "unknown command",
     "DB index",
     "AUTH",
     "Client sent AUTH",
     "SELECT is not allowed in cluster mode",
     "This instance has Lua scripting support disabled",
 ];
-const UNKNOWN_COMMAND: &str = "unknown command";
 /// Parts of the error for a script that calls a command without the ACL permission for it. The
 /// wording changed with Redis 7.0.
 const FORBIDDEN_TO_USER: [&str; 2] =
@@ -337,20 +335,16 @@ pub(crate) fn is_forbidden_in_scripts(error: &RedisError) -> bool {
     contains_any(error.detail().unwrap_or_default(), &FORBIDDEN_IN_SCRIPTS)
 }
 
-/// Returns whether the server does not recognize the command.
-pub(crate) fn is_unknown_command(failure: &Failure) -> bool {
-    failure.reason().strip_prefix("ERR ").is_some_and(|text| text.starts_with(UNKNOWN_COMMAND))
-}
-
 /// Returns whether the lock's fence counter is unusable because another program has written to it.
 pub(crate) fn is_invalid_fence_counter(failure: &Failure) -> bool {
-    failure.kind() == NodeErrorKind::Misconfigured && failure.reason().starts_with("FENCE ")
+    failure.kind() == NodeErrorKind::Misconfigured
+        && failure.is_caused_by(&Cause::InvalidFenceCounter)
 }
 
 /// Returns whether the server rejected a write, sent directly or from a script, because it is a
 /// replica.
 pub(crate) fn is_read_only(failure: &Failure) -> bool {
-    failure.is_server_reply() && failure.reason().contains("READONLY ")
+    failure.is_server_reply() && failure.is_caused_by(&Cause::ReadOnly)
 }
 
 /// Converts the error of a command that contains no secrets into a failure.
@@ -365,12 +359,10 @@ pub(crate) fn failure(error: RedisError) -> Failure {
 /// every command.
 pub(crate) fn check_failure(error: RedisError) -> Failure {
     let failure = failure(error).not_sent();
-    match failure.reason() {
-        text if text.starts_with("MASTERDOWN") => {
-            Failure::with_source(NodeErrorKind::Replica, text)
-        }
-        _ => failure,
+    if failure.is_caused_by(&Cause::PrimaryDown) {
+        return failure.restated_as(NodeErrorKind::Replica);
     }
+    failure
 }
 
 /// Converts the error of a lock request into a failure, redacting the lock value if the server
@@ -443,7 +435,7 @@ fn classify(error: RedisError) -> Failure {
     } else {
         NodeErrorKind::Unclear
     };
-    let failure = Failure::with_source(kind, format!("{code} {detail}").trim_end());
+    let failure = Failure::from_reply(kind, format!("{code} {detail}").trim_end());
     if is_in_script { failure.partially_applied() } else { failure }
 }
 

@@ -55,6 +55,13 @@ pub const JOIN: &str = lua!("join");
 /// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");
 
+// The scripts for the history of jobs are sent with `EVAL`, because they must be queued at once and
+// cannot be retried after `NOSCRIPT`.
+pub(crate) const HISTORY_WRITE: &str = lua!("history_write");
+pub(crate) const HISTORY_READ: &str = lua!("history_read");
+pub(crate) const HISTORY_NAMES: &str = lua!("history_names");
+pub(crate) const HISTORY_FORGET: &str = lua!("history_forget");
+
 /// The source of a script and its SHA-1 hash for `EVALSHA`, which is computed on first use.
 pub(crate) type Script = LazyLock<(&'static str, String)>;
 

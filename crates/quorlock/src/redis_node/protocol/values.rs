@@ -43,7 +43,13 @@ pub(crate) fn run_id(info: &str) -> Option<String> {
 
 /// Flattens a reply into strings. A scalar yields one string, each map entry yields its key and
 /// value, and nil yields nothing.
-pub(crate) fn flatten(reply: Value, strings: &mut Vec<String>) {
+pub(crate) fn flatten(reply: Value) -> Vec<String> {
+    let mut strings = Vec::new();
+    flatten_into(reply, &mut strings);
+    strings
+}
+
+fn flatten_into(reply: Value, strings: &mut Vec<String>) {
     match reply {
         Value::Nil => {}
         Value::Okay => strings.push("OK".to_owned()),
@@ -52,13 +58,13 @@ pub(crate) fn flatten(reply: Value, strings: &mut Vec<String>) {
         Value::SimpleString(text) | Value::VerbatimString { text, .. } => strings.push(text),
         Value::Array(parts) | Value::Set(parts) => {
             for part in parts {
-                flatten(part, strings);
+                flatten_into(part, strings);
             }
         }
         Value::Map(pairs) => {
             for (name, value) in pairs {
-                flatten(name, strings);
-                flatten(value, strings);
+                flatten_into(name, strings);
+                flatten_into(value, strings);
             }
         }
         // Read-only commands do not return any other type.
@@ -82,9 +88,7 @@ mod tests {
         let pairs = [(text("save"), text("")), (text("timeout"), Value::Int(0))];
         let older = pairs.iter().flat_map(|(name, value)| [name.clone(), value.clone()]).collect();
         for reply in [Value::Array(older), Value::Map(pairs.to_vec())] {
-            let mut strings = Vec::new();
-            flatten(reply, &mut strings);
-            assert_eq!(strings, ["save", "", "timeout", "0"]);
+            assert_eq!(flatten(reply), ["save", "", "timeout", "0"]);
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use redis::{Cmd, ProtocolVersion, RedisConnectionInfo, RedisError, Value};
 
-use crate::error::{Failure, NodeErrorKind};
-use crate::redis_node::protocol::reply::{is_unknown_command, login_failure, unexpected};
+use crate::error::{Cause, Failure, NodeErrorKind};
+use crate::redis_node::protocol::reply::{login_failure, unexpected};
 use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::NodePipeline;
 use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
@@ -74,7 +74,7 @@ pub(crate) async fn log_in(
             }
             Ok(other) => unexpected(&other),
             // The server has no password, so it does not matter that it rejected `AUTH`.
-            Err(failure) if needs_no_password(&failure) => continue,
+            Err(failure) if failure.is_caused_by(&Cause::NoPasswordSet) => continue,
             Err(failure) => failure,
         };
         if index < required.len() {
@@ -95,10 +95,12 @@ pub(crate) async fn log_in(
 /// A proxy or a container's published port does this while the server behind it is down. So does a
 /// server that requires TLS, and the client cannot tell the two apart.
 pub(crate) fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Failure {
-    let failure = Failure::with_source(NodeErrorKind::Disconnected, error);
-    let tls = if may_need_tls { ", or it may require TLS (`rediss://`)" } else { "" };
-    let reason = failure.reason();
-    failure.with_details(format!("{reason} at the first command: {DOWN_BEHIND_PROXY}{tls}"))
+    let why = format!("{error} at the first command: {DOWN_BEHIND_PROXY}");
+    if !may_need_tls {
+        return Failure::with_source(NodeErrorKind::Disconnected, why);
+    }
+    let why = format!("{why}, or it may require TLS (`rediss://`)");
+    Failure::with_source(NodeErrorKind::Disconnected, Cause::WrongScheme.described_as(why))
 }
 
 /// Returns the failure for a server that sent the error `refusal` and then hung up.
@@ -108,18 +110,9 @@ pub(crate) fn closed_without_reply(may_need_tls: bool, error: RedisError) -> Fai
 fn why_it_hung_up(refusal: Failure) -> Failure {
     match refusal.kind() {
         NodeErrorKind::Refused => refusal,
-        NodeErrorKind::Misconfigured if !is_unknown_command(&refusal) => refusal,
-        _ => Failure::with_source(NodeErrorKind::Disconnected, refusal.reason()),
+        NodeErrorKind::Misconfigured if !refusal.is_caused_by(&Cause::UnknownCommand) => refusal,
+        _ => refusal.restated_as(NodeErrorKind::Disconnected),
     }
-}
-
-/// Returns whether the server rejected `AUTH` because it has no password. The first message is from
-/// Redis 6.0 and later, and the second from older versions.
-fn needs_no_password(failure: &Failure) -> bool {
-    let reason = failure.reason();
-    ["without any password configured", "but no password is set"]
-        .iter()
-        .any(|end| reason.contains(end))
 }
 
 /// Returns the login commands that must succeed.

@@ -4,7 +4,7 @@ use super::*;
 
 fn one(name: &str, value: &str, is_tls: bool) -> Result<Parameters, String> {
     let read = read_parameters([(name.into(), value.into())].into_iter(), is_tls);
-    read.map_err(Reason::into_owned)
+    read.map_err(|reason| reason.text.into_owned())
 }
 
 #[test]

@@ -11,6 +11,8 @@ use std::task::{Context, Poll, ready};
 use redis::{Parser, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, ReadBuf};
 
+use crate::error::Cause;
+
 /// The size of the read buffer. A line that is longer than this is passed to the parser in parts.
 const BUFFER_SIZE: usize = 8 << 10;
 /// The number of pieces at which a reply counts as long. A piece is usually one line, and the
@@ -179,10 +181,12 @@ impl Decoder {
 }
 
 fn invalid_reply(bytes: &[u8]) -> RedisError {
-    invalid(match bytes {
-        [TLS_ALERT, ..] => "the server expects TLS; use `rediss://` in its URL",
-        _ => "invalid reply; this does not appear to be a Redis or Valkey server",
-    })
+    if bytes.first() == Some(&TLS_ALERT) {
+        let why = "the server expects TLS; use `rediss://` in its URL";
+        let detail = Cause::WrongScheme.described_as(why);
+        return io::Error::new(io::ErrorKind::InvalidData, detail).into();
+    }
+    invalid("invalid reply; this does not appear to be a Redis or Valkey server")
 }
 
 fn invalid(why: &str) -> RedisError {

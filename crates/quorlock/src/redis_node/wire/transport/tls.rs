@@ -13,8 +13,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{CertificateError, ClientConfig, Error as TlsError, RootCertStore};
+use tokio_rustls::rustls::{ClientConfig, Error as TlsError, RootCertStore};
 
+use crate::error::Cause;
 use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
 use crate::redis_node::wire::transport::{LastGood, TcpWire};
 
@@ -68,26 +69,27 @@ pub(crate) async fn wrap(
 
 /// Adds the likely causes to the error of a failed TLS handshake.
 fn with_hint(error: io::Error) -> io::Error {
-    let tls_error = error.get_ref().and_then(|error| error.downcast_ref());
-    let hint = match (error.kind(), tls_error) {
-        (io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset, _) => &format!(
+    let explained = |cause: Cause, hint: &str| {
+        io::Error::new(error.kind(), cause.described_as(format!("{error}: {hint}")))
+    };
+    if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) {
+        let hint = format!(
             "the connection was closed during the TLS handshake: {DOWN_BEHIND_PROXY}, \
              have too many clients, or not support TLS (`redis://`)"
-        ),
-        (_, Some(TlsError::InvalidMessage(_))) => {
-            "the server does not appear to support TLS; use `redis://` in its URL"
-        }
-        (
-            _,
-            Some(TlsError::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )),
-        ) => {
-            "if this is the right server, add `?tls_server_name=` and the name in its certificate to its URL"
-        }
-        _ => return error,
-    };
-    io::Error::new(error.kind(), format!("{error}: {hint}"))
+        );
+        return explained(Cause::WrongScheme, &hint);
+    }
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref());
+    if let Some(TlsError::InvalidMessage(_)) = tls_error {
+        let hint = "the server does not appear to support TLS; use `redis://` in its URL";
+        return explained(Cause::WrongScheme, hint);
+    }
+    if Cause::of_error(&error) == Some(Cause::CertificateForOtherName) {
+        let hint = "if this is the right server, add `?tls_server_name=` and the name in its \
+                    certificate to its URL";
+        return explained(Cause::CertificateForOtherName, hint);
+    }
+    error
 }
 
 /// Builds the TLS configuration from the certificate files. This blocks while it reads them.
@@ -126,12 +128,11 @@ fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
     let Some(file) = file else {
         let found = rustls_native_certs::load_native_certs();
         let (added, _) = roots.add_parsable_certificates(found.certs);
-        return match added {
-            0 => Err(io::Error::other(
-                "the system trusts no certificates: its trust store is empty or unreadable",
-            )),
-            _ => Ok(roots),
-        };
+        if added == 0 {
+            let why = "the system trusts no certificates: its trust store is empty or unreadable";
+            return Err(io::Error::other(Cause::NoTrustedRoots.described_as(why)));
+        }
+        return Ok(roots);
     };
     for certificate in read_certificates(files, file)? {
         roots.add(certificate).map_err(|error| in_file(file, error))?;
@@ -149,7 +150,8 @@ fn read_certificates(files: &Preloaded, file: &Path) -> io::Result<Vec<Certifica
 }
 
 fn in_file(file: &Path, error: impl Display) -> io::Error {
-    io::Error::other(format!("cannot load TLS file {}: {error}", file.display()))
+    let why = format!("cannot load TLS file {}: {error}", file.display());
+    io::Error::other(Cause::TlsFile.described_as(why))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
--- Reads the newest entries of a job's history, and its latest success. See `write.lua` for the
--- layout.
+-- Reads the newest entries of a job's history, and its latest success. See
+-- `history_write.lua` for the layout.
 --
 -- KEYS[1]  the job's history
 -- ARGV[1]  the number of entries to read

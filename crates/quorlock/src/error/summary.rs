@@ -1,0 +1,77 @@
+//! Finds the configuration problem behind a list of node failures, so that an error message can
+//! start with it. Retrying does not fix these problems, and the list is too long to skim.
+
+use crate::error::cause::Cause;
+use crate::error::{NodeError, NodeErrorKind};
+use crate::resources::Resources;
+
+/// Returns the message of [`Error::NoQuorum`](crate::Error::NoQuorum), without the failures.
+pub(super) fn describe_no_quorum(
+    resources: &Resources,
+    needed: usize,
+    total: usize,
+    failures: &[NodeError],
+) -> String {
+    let summary = format!(
+        "no quorum for {resources}: the request must succeed on at least {needed} of {total} nodes"
+    );
+    let other_failures = failures.iter().filter(|failure| cause(failure).is_none()).count();
+    // A misconfigured node is not the cause if fixing it would still leave no quorum.
+    match leading_causes(failures) {
+        causes if !causes.is_empty() && other_failures + needed <= total => causes + &summary,
+        _ => summary + ". Check the nodes, then try again",
+    }
+}
+
+/// Returns the distinct causes of `failures` followed by a colon, or an empty string if none is a
+/// configuration problem.
+pub(super) fn leading_causes(failures: &[NodeError]) -> String {
+    let mut causes: Vec<_> = failures.iter().filter_map(cause).collect();
+    causes.sort_unstable();
+    causes.dedup();
+    if causes.is_empty() { String::new() } else { causes.join(", ") + ": " }
+}
+
+/// Describes the configuration problem that `error` shows, if it shows one.
+fn cause(error: &NodeError) -> Option<&'static str> {
+    if error.kind() == NodeErrorKind::ConfigMismatch {
+        return Some("other clients use a different node list or `max_ttl`");
+    }
+    let description = match error.failure().cause() {
+        Some(Cause::PasswordRequired | Cause::WrongPassword) => "authentication failed",
+        Some(Cause::TlsFile | Cause::NoTrustedRoots) => "the TLS certificates cannot be loaded",
+        Some(Cause::KeyDenied | Cause::CommandDenied(_) | Cause::Denied | Cause::DeniedByOs) => {
+            "permission denied"
+        }
+        Some(
+            Cause::CertificateForOtherName
+            | Cause::TlsAlert
+            | Cause::CertificateExpired
+            | Cause::CertificateUntrusted,
+        ) => "the TLS handshake failed",
+        Some(Cause::WrongScheme) => "the URL scheme may not match the server's TLS setting",
+        _ if error.kind().is_config_problem() => "a node is misconfigured",
+        _ => return None,
+    };
+    Some(description)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Failure;
+
+    #[test]
+    fn a_cause_comes_first_only_if_fixing_it_could_restore_the_quorum() {
+        let failure = |kind, reason| NodeError::new(&"n".into(), Failure::from_reply(kind, reason));
+        let wrong = || failure(NodeErrorKind::Misconfigured, "WRONGPASS invalid password");
+        let down = || failure(NodeErrorKind::Down, "Connection refused");
+        let describe = |failures: &[NodeError]| describe_no_quorum(&"a".into(), 2, 3, failures);
+        let summary = "no quorum for `a`: the request must succeed on at least 2 of 3 nodes";
+        for failures in [[wrong(), wrong()], [down(), wrong()]] {
+            assert_eq!(describe(&failures), format!("authentication failed: {summary}"));
+        }
+        let outage = describe(&[wrong(), down(), down()]);
+        assert_eq!(outage, format!("{summary}. Check the nodes, then try again"));
+    }
+}

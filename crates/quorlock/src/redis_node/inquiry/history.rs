@@ -1,0 +1,46 @@
+//! Stores and reads the history of jobs on one node.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use redis::{Cmd, Value};
+
+use crate::quorum::history::{
+    HistoryStore, JobKeys, PendingReply, ReadEntries, StoredEntry, WriteEntry,
+};
+use crate::redis_node::inquiry::Inquirer;
+use crate::redis_node::protocol::history;
+use crate::redis_node::protocol::values::flatten;
+
+impl HistoryStore for Inquirer {
+    fn write(self: Arc<Self>, write: &WriteEntry<'_>) -> PendingReply<()> {
+        queue(self, history::write(write), drop)
+    }
+
+    fn read(self: Arc<Self>, read: &ReadEntries<'_>) -> PendingReply<Vec<StoredEntry>> {
+        queue(self, history::read(read), history::entries_in)
+    }
+
+    fn names(self: Arc<Self>, index_key: &str, limit: usize) -> PendingReply<Vec<String>> {
+        queue(self, history::names(index_key, limit), flatten)
+    }
+
+    fn forget(self: Arc<Self>, job: &JobKeys<'_>) -> PendingReply<bool> {
+        queue(self, history::forget(job), history::was_known)
+    }
+}
+
+/// Queues `command` before returning. The future waits for the reply, and passes it to `parse`.
+fn queue<T: Send + 'static>(
+    inquirer: Arc<Inquirer>,
+    command: Cmd,
+    parse: fn(Value) -> T,
+) -> PendingReply<T> {
+    let mut reply = Box::pin(async move { inquirer.ask_any(command).await.map(parse) });
+    // The first poll queues the command.
+    match (&mut reply).now_or_never() {
+        Some(result) => Box::pin(ready(result)),
+        None => reply,
+    }
+}
