@@ -23,7 +23,8 @@ pub(crate) async fn check(redlock: &Redlock) -> Result<(), String> {
         Some((Timestamp::now(), remote))
     };
     let mut readings: FuturesUnordered<_> = nodes.iter().map(|(node, _)| read(node)).collect();
-    let (quorum, mut wrong) = (nodes.len() / 2 + 1, 0);
+    let quorum = nodes.len() / 2 + 1;
+    let mut wrong = 0;
     // Stop as soon as the outcome is certain, so that a frozen node causes no delay.
     while wrong + readings.len() >= quorum
         && let Some(reading) = readings.next().await

@@ -44,10 +44,13 @@ pub(crate) struct LocksArgs {
 pub(crate) fn locks(cluster: &ClusterArgs, args: &LocksArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
     with_handle(&cluster, async |redlock| {
-        let (nodes, prefix) = (redlock.connect().await?, cluster.key(""));
+        let nodes = redlock.connect().await?;
+        let prefix = cluster.key("");
         let scans =
             join_all(nodes.iter().map(|(node, _)| scan(redlock, node, &prefix, args.limit)));
-        let (mut names, mut complete, mut failures) = (BTreeSet::new(), 0, Vec::new());
+        let mut names = BTreeSet::new();
+        let mut complete = 0;
+        let mut failures = Vec::new();
         for scan in scans.await {
             match scan {
                 Ok((found, is_complete)) => {
@@ -88,7 +91,8 @@ async fn scan(
     let record = format!("{MEMBERSHIP_KEY_PREFIX}{prefix}");
     let pattern = prefix.chars().flat_map(|char| ['\\', char]).chain(['*']).collect::<String>();
     let [count, longest] = [limit.min(PAGE_SIZE), MAX_KEY_BYTES as u64].map(|it| it.to_string());
-    let (mut names, mut cursor) = (Vec::new(), "0".to_owned());
+    let mut names = Vec::new();
+    let mut cursor = "0".to_owned();
     for _ in 0..limit.div_ceil(PAGE_SIZE) {
         let script = ["EVAL", include_str!("scan.lua"), "1", &record];
         let command =

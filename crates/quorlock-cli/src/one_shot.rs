@@ -49,7 +49,9 @@ pub(crate) fn wait_for<T: Send>(file: impl Display, operation: impl FnOnce() -> 
         });
         while finished.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             #[cfg(target_os = "linux")]
-            signals.iter().for_each(|signals| signals.exit_if_pending());
+            if let Some(signals) = &signals {
+                signals.exit_if_pending();
+            }
             if start.take_if(|start| start.elapsed() > PROGRESS_DELAY).is_some()
                 && is_stderr_watched()
             {

@@ -505,7 +505,8 @@ impl Builder {
     }
 
     pub(crate) fn nodes(mut self, nodes: Vec<Box<dyn Node>>, queues: Arc<LocalQueues>) -> Self {
-        (self.custom_nodes, self.queues) = (Some(nodes), queues);
+        self.custom_nodes = Some(nodes);
+        self.queues = queues;
         self
     }
 }

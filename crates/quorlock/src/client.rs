@@ -70,7 +70,8 @@ impl Client {
         nodes.on_gap = Some(renewer.on_gap());
         let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
         nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
-        let (receiver, clock) = (Arc::clone(&queues), Arc::clone(&nodes.clock));
+        let receiver = Arc::clone(&queues);
+        let clock = Arc::clone(&nodes.clock);
         let on_notice = Arc::new(move |notice| receiver.receive(notice, clock.now()));
         let subscription = Subscription { client: id, on_notice };
         nodes.list.iter().for_each(|node| node.subscribe(subscription.clone()));
@@ -212,7 +213,8 @@ impl Client {
     async fn bootstrap_each(&self, mode: Mode) -> (Vec<ChangeOutcome>, Vec<NodeError>) {
         let nodes = &self.nodes.list;
         let outcomes = join_all(nodes.iter().map(|node| node.bootstrap(mode))).await;
-        let (mut acted, mut failures) = (Vec::new(), Vec::new());
+        let mut acted = Vec::new();
+        let mut failures = Vec::new();
         for (node, outcome) in nodes.iter().zip(outcomes) {
             match outcome {
                 Ok(done) => acted.push(done),

@@ -156,7 +156,8 @@ impl fmt::Display for Holders {
                 Some(_) => {
                     for (index, holder) in by_quorum.enumerate() {
                         let how = if holder.is_reader { "read" } else { "held" };
-                        let (semicolon, nodes) = (if index == 0 { "" } else { "; " }, holder.nodes);
+                        let semicolon = if index == 0 { "" } else { "; " };
+                        let nodes = holder.nodes;
                         write!(
                             f,
                             "{semicolon}{how} by {holder}, on {nodes} of {} nodes",

@@ -145,7 +145,8 @@ pub(crate) fn nodes(count: usize) -> (Arc<Nodes>, Vec<Arc<Scripted>>) {
         })
         .collect();
     let list = scripted.iter().map(|node| Box::new(Handle(Arc::clone(node))) as Box<dyn Node>);
-    let (clock, spawner) = (Arc::new(SystemClock), Arc::new(TokioSpawner::default()));
+    let clock = Arc::new(SystemClock);
+    let spawner = Arc::new(TokioSpawner::default());
     let nodes =
         Nodes::new(list.collect(), clock, spawner, EventSink::default(), WriteCoalescer::default());
     (Arc::new(nodes), scripted)

@@ -132,7 +132,8 @@ impl Settings {
     /// Returns an error if the TTL is out of range, or if it exceeds `max_ttl` while quarantine is
     /// enabled.
     pub(crate) fn validity(&self, ttl: Duration) -> Result<Validity, InvalidInput> {
-        let (validity, max_ttl) = (Validity::new(ttl, self.drift_factor)?, self.max_ttl);
+        let validity = Validity::new(ttl, self.drift_factor)?;
+        let max_ttl = self.max_ttl;
         if self.quarantine == Quarantine::On && ttl > max_ttl {
             return Err(InvalidInput::TtlAboveMax { ttl, max_ttl });
         }
@@ -198,7 +199,9 @@ impl Settings {
         let validity = self.validity(ttl.unwrap_or(self.ttl))?;
         let keys = Keys::parse(resources, &self.prefix)?;
         let time_limit = self.time_limit_for(validity);
-        let (access, hold_at_least, fencing) = (Access::Exclusive, Duration::ZERO, Fencing::Off);
+        let access = Access::Exclusive;
+        let hold_at_least = Duration::ZERO;
+        let fencing = Fencing::Off;
         Ok(LockSpec { keys, access, validity, hold_at_least, fencing, time_limit })
     }
 }

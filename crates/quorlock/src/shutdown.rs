@@ -107,7 +107,8 @@ impl Client {
 
     /// Waits until no lock is held and no attempt is waiting for replies, or until `end`.
     async fn until_unused(&self, end: Instant) {
-        let (clock, coalescer) = (&self.nodes.clock, &self.nodes.coalescer);
+        let clock = &self.nodes.clock;
+        let coalescer = &self.nodes.coalescer;
         let is_in_use = || coalescer.has_operations() || self.renewer.has_leases();
         let mut was_in_use = is_in_use();
         let mut keeps_waiting = was_in_use;

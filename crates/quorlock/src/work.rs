@@ -170,7 +170,8 @@ impl Once {
     }
 
     fn begin_recording(&self) -> Option<Recording> {
-        let (history, name) = (self.history.as_ref()?, self.spec.keys.resources().names().next()?);
+        let history = self.history.as_ref()?;
+        let name = self.spec.keys.resources().names().next()?;
         Some(history.begin(name, std::process::id(), Some(&self.label), 1, None))
     }
 
@@ -370,7 +371,8 @@ impl Redlock {
         name: impl Into<Resources>,
         labels: impl IntoIterator<Item = L>,
     ) -> impl Future<Output = Result<Vec<Success>, Error>> + 'static {
-        let (client, name) = (Arc::clone(&self.client), name.into());
+        let client = Arc::clone(&self.client);
+        let name = name.into();
         let labels: Vec<String> = labels.into_iter().map(Into::into).collect();
         async move {
             let spec = client.settings.spec(name, None)?;

@@ -22,7 +22,8 @@ pub(super) fn warnings(settings: &Settings) -> Vec<String> {
     let mut warnings = Vec::new();
     for name in ["prefix", "node_names", "label"] {
         let Some(raw) = settings.get(name) else { continue };
-        let (source, value) = (&raw.source, raw.values.join(","));
+        let source = &raw.source;
+        let value = raw.values.join(",");
         if has_placeholder(&value) {
             let effect = if name == "prefix" { SHARED_LOCKS } else { "so it is used literally" };
             warnings.push(format!(
@@ -127,7 +128,8 @@ fn has_placeholder(text: &str) -> bool {
     let is_name = |word: &str| word.starts_with(|char: char| is_word(char) && !char.is_numeric());
     let is_uppercase = |word: &str| is_name(word) && !word.contains(char::is_lowercase);
     let has_dollar = text.match_indices('$').any(|(at, _)| {
-        let (before, after) = (&text[..at], &text[at + 1..]);
+        let before = &text[..at];
+        let after = &text[at + 1..];
         let word = after.split(|char| !is_word(char)).next().unwrap_or_default();
         after.starts_with(['{', '('])
             || (is_name(word) && !before.ends_with(is_word))

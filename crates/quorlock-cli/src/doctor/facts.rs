@@ -450,7 +450,8 @@ impl Server {
         let started = Instant::now();
         let mut round_trips = Vec::new();
         while round_trips.len() < MAX_ROUND_TRIPS && started.elapsed() < MAX_MEASUREMENT_TIME {
-            let (local, sent) = (SystemTime::now(), Instant::now());
+            let local = SystemTime::now();
+            let sent = Instant::now();
             let Some(time) = time().await else { break };
             let round_trip = sent.elapsed();
             round_trips.push(round_trip);

@@ -53,7 +53,9 @@ impl Problem {
         why: impl Into<Text>,
         fix: impl Into<Text>,
     ) -> Self {
-        let (what, why, fix) = (what.into(), why.into(), fix.into());
+        let what = what.into();
+        let why = why.into();
+        let fix = fix.into();
         Self { rule, severity, what, detail: "".into(), why, fix }
     }
 
@@ -202,7 +204,9 @@ fn wrap(text: &str, margin: &str) -> Vec<String> {
 
 /// Returns a line that states whether locks can be acquired and how many more nodes can fail.
 fn summary(facts: &Facts) -> String {
-    let (granting, all, quorum) = (facts.granting(), facts.nodes.len(), facts.quorum());
+    let granting = facts.granting();
+    let all = facts.nodes.len();
+    let quorum = facts.quorum();
     match granting {
         _ if granting < quorum => {
             format!(

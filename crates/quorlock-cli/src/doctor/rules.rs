@@ -240,7 +240,8 @@ fn clock_offset(node: &Node, facts: &Facts) -> Option<Problem> {
     let mut all: Vec<_> = facts.nodes.iter().filter_map(clock).collect();
     all.sort_by(|a, b| a.ahead.total_cmp(&b.ahead));
     let median = all[all.len() / 2];
-    let (ahead, uncertainty) = (own.ahead - median.ahead, own.uncertainty + median.uncertainty);
+    let ahead = own.ahead - median.ahead;
+    let uncertainty = own.uncertainty + median.uncertainty;
     (ahead.abs() > MAX_CLOCK_OFFSET + uncertainty).then(|| {
         let side = if ahead > 0.0 { "ahead" } else { "behind" };
         let why = "If the clock is corrected in a single step, locks expire too early or too late.";

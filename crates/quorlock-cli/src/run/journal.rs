@@ -43,7 +43,8 @@ impl Journal {
     /// Records the start of an attempt that holds the lock in `slot`. `args` must still have the
     /// names that the user gave.
     pub(crate) fn begin(redlock: &Redlock, args: &RunArgs, slot: u8) -> Self {
-        let (history, run) = (redlock.history(), args.once.label());
+        let history = redlock.history();
+        let run = args.once.label();
         // The launcher is the process that the scheduler started, and that accepts signals.
         let pid = getppid().map_or(0, Pid::as_raw_pid).unsigned_abs();
         let mut names: Vec<_> = args.names.iter().collect();
@@ -59,7 +60,9 @@ impl Journal {
         });
         let is_compared = args.verbose || args.once.plan().is_some();
         let comparison = run.zip(names.first()).filter(|_| is_compared).map(|(run, name)| {
-            let (name, run, subject) = ((*name).clone(), run.to_owned(), args.subject());
+            let name = (*name).clone();
+            let run = run.to_owned();
+            let subject = args.subject();
             let own = Own { name, run, subject, plan: args.once.plan(), is_verbose: args.verbose };
             tokio::spawn(own.compare(redlock.clone()))
         });
@@ -70,7 +73,8 @@ impl Journal {
     pub(crate) fn end(&mut self, ending: Ending) {
         let writes = self.recordings.drain(..).map(|it| it.end(ending).boxed()).collect();
         if let Some(log) = &mut self.log {
-            (log.writes, log.ending) = (writes, Some((ending, self.started.elapsed())));
+            log.writes = writes;
+            log.ending = Some((ending, self.started.elapsed()));
         }
     }
 
@@ -102,7 +106,8 @@ impl Own {
     /// zones make the hosts disagree on the runs.
     async fn compare(self, redlock: Redlock) {
         let Self { name, run, subject, plan, is_verbose } = self;
-        let (recent, own) = (redlock.history().attempts(&name, 2).await.value.recent, redlock.id());
+        let recent = redlock.history().attempts(&name, 2).await.value.recent;
+        let own = redlock.id();
         let Some(previous) = recent.iter().take_while(|attempt| attempt.client != own).last()
         else {
             return;

@@ -69,13 +69,16 @@ fn start(cluster: &Cluster, args: &RunArgs, withheld: &Withheld) -> io::Result<O
     // `command` holds a copy of the supervisor's end of the socket. While that copy is open, we
     // would not notice the supervisor's death.
     drop(command);
-    let (stdin, settings) = (io::stdin(), (cluster, args, format(), callers, withheld));
+    let stdin = io::stdin();
+    let settings = (cluster, args, format(), callers, withheld);
     send_setup(&mut ours, [stdin.as_fd(), valid_until.file().as_fd()], &settings)?;
     let runtime = prepare()?;
     close_stdin_and_stdout()?;
     let process = Pid::from_child(&supervisor);
     let outcome = runtime.block_on(async {
-        let (names, supervisor, signals) = (args.quoted_names(), Link::new(ours)?, Signals::new()?);
+        let names = args.quoted_names();
+        let supervisor = Link::new(ours)?;
+        let signals = Signals::new()?;
         Launcher { names, supervisor, signals, valid_until }.run(process).await
     });
     // When PID 1 exits, the kernel kills the supervisor, which may still have releases to deliver.
@@ -100,7 +103,8 @@ impl Launcher {
         let alarm = Alarm::new()?;
         // As PID 1 of a container, this process inherits orphans and must reap them.
         let mut child = signal(SignalKind::child())?;
-        let (mut under_lock, mut validity) = (None, Duration::ZERO);
+        let mut under_lock = None;
+        let mut validity = Duration::ZERO;
         let mut consequence = "before the command started";
         loop {
             let limit = self.kill_at();
@@ -188,7 +192,8 @@ fn all_exited(tree: Tree) -> bool {
 /// belongs to another program.
 fn save_terminal() -> Option<impl FnOnce()> {
     let device = File::options().read(true).write(true).open("/dev/tty").ok()?;
-    let (modes, group) = (tcgetattr(&device).ok()?, tcgetpgrp(&device).ok()?);
+    let modes = tcgetattr(&device).ok()?;
+    let group = tcgetpgrp(&device).ok()?;
     (group == getpgrp()).then_some(move || {
         // The command may have moved another process group to the foreground. This call would then
         // stop the launcher with SIGTTOU if that signal were not blocked.

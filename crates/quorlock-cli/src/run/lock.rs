@@ -71,7 +71,8 @@ async fn acquire_in_time(
     args: &RunArgs,
     events: &EventWatcher,
 ) -> Result<(Guard, Option<u64>), Failure> {
-    let (node_timeout, mut lock_timeout) = (args.wait_for_nodes(), args.wait.limit());
+    let node_timeout = args.wait_for_nodes();
+    let mut lock_timeout = args.wait.limit();
     if node_timeout.is_none() && !args.wait.no_wait {
         return acquire_unless_done(redlock, args, lock_timeout).await;
     }

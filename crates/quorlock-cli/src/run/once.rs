@@ -96,9 +96,11 @@ impl OnceArgs {
 
     /// Returns what the history needs in order to tell when the job's other runs are due.
     pub(crate) fn plan(&self) -> Option<Plan> {
-        let (run, zone) = (self.run.as_ref()?, self.zone_name.clone()?);
+        let run = self.run.as_ref()?;
+        let zone = self.zone_name.clone()?;
         let schedule = self.schedule.as_ref()?.split_whitespace().collect::<Vec<_>>().join(" ");
-        let (due, next) = (run.at.as_second(), run.next.as_second());
+        let due = run.at.as_second();
+        let next = run.next.as_second();
         (schedule.len() + zone.len() <= MAX_PLAN_BYTES).then_some(Plan {
             schedule,
             zone,
@@ -116,7 +118,9 @@ impl OnceArgs {
 
     /// Rejects an unknown time zone, and warns about a doubtful one.
     pub(crate) fn check(&self) -> Result<(), String> {
-        self.resolve()?.and_then(|(_, warning)| warning).into_iter().for_each(say);
+        if let Some((_, Some(warning))) = self.resolve()? {
+            say(warning);
+        }
         Ok(())
     }
 
@@ -187,7 +191,8 @@ impl OnceArgs {
         if self.found.get().is_some_and(|found| other_program(found, command).is_some()) {
             return Ok(());
         }
-        let (run, script) = (self.run.as_ref(), script_of(command));
+        let run = self.run.as_ref();
+        let script = script_of(command);
         let time = run.and_then(|run| run.daily_time.as_deref()).map(|time| (TIME_NOTE, time));
         let script = script.as_deref().map(|script| (SCRIPT_NOTE, script));
         let due = run.filter(|run| run.daily_time.is_some()).map(|run| run.at.to_string());
@@ -238,7 +243,8 @@ impl OnceArgs {
         match self.other_time(success) {
             Some(why) => Failure::from(format!("{text}, but {why}")),
             None if is_verbose => {
-                let (run, when) = (&success.label, when_and_where(success));
+                let run = &success.label;
+                let when = when_and_where(success);
                 Failure::new(
                     Code::Success,
                     format!("{names} for `{run}`: skipped: it already succeeded{when}"),
@@ -263,8 +269,8 @@ impl OnceArgs {
 
 /// Returns the program or script that `success` names, if `command` runs a different one.
 fn other_program<'a>(success: &'a Success, command: &[OsString]) -> Option<&'a str> {
-    let (program, script) =
-        (success.program.as_deref()?, success.notes.get(SCRIPT_NOTE).map(String::as_str));
+    let program = success.program.as_deref()?;
+    let script = success.notes.get(SCRIPT_NOTE).map(String::as_str);
     (!is_same_job(command, program, script)).then(|| script.unwrap_or(program))
 }
 

@@ -64,7 +64,9 @@ fn try_run(command: Vec<OsString>) -> io::Result<()> {
         let args = RunArgs { command, ..args };
         set_format(log_format);
         #[cfg(linux)]
-        valid_until.command.warning().into_iter().for_each(say);
+        if let Some(warning) = valid_until.command.warning() {
+            say(warning);
+        }
         let listener = Listener::new(Signals::new()?, launcher);
         let supervisor = Supervisor { args, callers, withheld, listener };
         supervisor.run(&cluster, stdin, valid_until).await

@@ -126,7 +126,9 @@ impl Watch<'_> {
         }
         while let Some(received) = self.listener.signals.pending() {
             self.relay.observe(received, boot_time());
-            received.signal().into_iter().for_each(|signal| self.send(signal));
+            if let Some(signal) = received.signal() {
+                self.send(signal);
+            }
         }
     }
 

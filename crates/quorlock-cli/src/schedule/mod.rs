@@ -100,7 +100,8 @@ impl Schedule {
     /// `now`, newest first.
     pub(crate) fn runs_within(&self, grace: Duration, now: Timestamp) -> Result<Vec<Run>, String> {
         let since = now.checked_sub(grace).map_err(|_| "the --grace period is too long")?;
-        let (oldest, mut run) = (self.latest(since)?, self.latest(now)?);
+        let oldest = self.latest(since)?;
+        let mut run = self.latest(now)?;
         let mut runs = Vec::new();
         while run.at > oldest.at && runs.len() < MAX_RECENT_RUNS {
             let previous = self.latest(run.at - SignedDuration::from_secs(1))?;
@@ -123,7 +124,8 @@ impl Schedule {
         let mut planned = self.cron.find_previous_occurrence(&local.datetime(), true).ok()?;
         loop {
             let following = self.cron.find_next_occurrence(&planned, false).ok()?;
-            let (at, next) = (self.due_time(planned)?, self.due_time(following)?);
+            let at = self.due_time(planned)?;
+            let next = self.due_time(following)?;
             if next > now {
                 let daily_time = self.daily_time.clone();
                 let id =

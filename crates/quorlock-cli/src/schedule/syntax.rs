@@ -99,7 +99,8 @@ impl Expression {
             let (hour, minute) = time.split_once(':')?;
             Some((hour.parse::<u8>().ok()?, minute.parse::<u8>().ok()?))
         };
-        let (own, other) = (read(self.daily_time.as_ref()?)?, read(other)?);
+        let own = read(self.daily_time.as_ref()?)?;
+        let other = read(other)?;
         let ((first, minute), (second, _)) = (own.min(other), own.max(other));
         let zone = self.zone.as_ref().map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
         (own.1 == other.1).then(|| format!("{zone}{minute} {first},{second} {}", self.days))
@@ -178,7 +179,8 @@ fn date_fields(date: &str, weekdays: &str) -> Option<String> {
 /// Translates a list of weekdays and days of the month, any of which may match, into the three day
 /// fields.
 fn day_list_fields(list: &str) -> Option<String> {
-    let (mut days, mut weekdays) = (Vec::new(), Vec::new());
+    let mut days = Vec::new();
+    let mut weekdays = Vec::new();
     for item in list.split(',').filter(|_| !list.is_empty()) {
         match item.trim().parse::<u8>() {
             Ok(day @ 1..=LAST_COMMON_DAY) => days.push(day.to_string()),
@@ -203,7 +205,8 @@ fn weekday_range(text: &str) -> Option<String> {
     };
     let range = text.split_once("..").or_else(|| text.split_once('-'));
     let (first, last) = range.unwrap_or((text, text));
-    let (first, last) = (number(first)?, number(last)?);
+    let first = number(first)?;
+    let last = number(last)?;
     let days = (first..=first + (last + 7 - first) % 7).map(|day| (day % 7).to_string());
     Some(days.collect::<Vec<_>>().join(","))
 }

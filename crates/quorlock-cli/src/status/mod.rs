@@ -153,7 +153,8 @@ async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<
 /// Prints the status of `names` whenever their holders change. Keeps running while the nodes are
 /// unreachable.
 async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
-    let (mut clients, mut error) = (None, None);
+    let mut clients = None;
+    let mut error = None;
     loop {
         let labels = args.once.labels(Duration::ZERO)?;
         let poll = async {
@@ -171,7 +172,8 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
                 if let Some(reports) = update {
                     print_all(&reports, args.json)?;
                 }
-                (clients, error) = (Some(now), None);
+                clients = Some(now);
+                error = None;
             }
             Err(failed) if failed.is_worth_retrying() => {
                 let code = Some(Code::of(&failed));

@@ -164,7 +164,8 @@ impl Report {
 
     /// Returns a line for each slot that is in use, or for the lock itself if none is.
     fn holder_lines(&self) -> Vec<String> {
-        let (text, now) = (self.holders.to_string(), Timestamp::now());
+        let text = self.holders.to_string();
+        let now = Timestamp::now();
         let used = self.used_slots();
         let lines = self.holders.resources.names().zip(text.lines());
         let lines = lines
@@ -176,7 +177,8 @@ impl Report {
                 return line.to_owned();
             };
             let run = row.run.as_ref().map(|run| format!(" {run}")).unwrap_or_default();
-            let (since, ago) = (local_time(started, &local_zone()), ago(started, now));
+            let since = local_time(started, &local_zone());
+            let ago = ago(started, now);
             format!("{line}; running{run} since {since} ({ago})")
         };
         lines.map(line).collect()

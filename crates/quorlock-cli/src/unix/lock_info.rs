@@ -93,8 +93,8 @@ pub(crate) fn serve_info(
             withheld,
         })
     };
-    let (all, for_others) =
-        (serialize(withheld.clone())?, serialize(withheld.clone().without_logins())?);
+    let all = serialize(withheld.clone())?;
+    let for_others = serialize(withheld.clone().without_logins())?;
     tokio::spawn(async move {
         while let Ok((mut socket, _)) = listener.accept().await {
             let uid = socket.peer_cred().map(|peer| peer.uid());

@@ -228,7 +228,8 @@ impl Signals {
         // These two signals need handlers. macOS discards a blocked SIGWINCH, and it still
         // considers a process stopped after the process has received SIGCONT through `sigwait`.
         for handled in [SIGCONT, SIGWINCH] {
-            let (mut stream, send) = (signal(SignalKind::from_raw(handled as i32))?, send.clone());
+            let mut stream = signal(SignalKind::from_raw(handled as i32))?;
+            let send = send.clone();
             blocked.remove(handled);
             SigSet::from(handled).thread_unblock()?;
             tokio::spawn(async move {

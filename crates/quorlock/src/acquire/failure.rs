@@ -90,7 +90,8 @@ impl Client {
             // With `any_of`, a foreign key only makes one of the locks unavailable.
             return None;
         }
-        let (needed, mut undo) = (self.needed(params), undo.take()?);
+        let needed = self.needed(params);
+        let mut undo = undo.take()?;
         let survey = Occupancy::collect(
             &self.nodes,
             needed,

@@ -128,7 +128,8 @@ impl Client {
         round_trip: Duration,
         first: Option<AcquireFailure>,
     ) -> Result<Guard, Error> {
-        let (clock, time_limit) = (&self.nodes.clock, params.spec.time_limit);
+        let clock = &self.nodes.clock;
+        let time_limit = params.spec.time_limit;
         let mut pacing = Pacing {
             limit,
             delays: self.settings.retry.delays(round_trip, &self.entropy),
@@ -326,8 +327,8 @@ impl Client {
         self: &Arc<Self>,
         params: &LockParams,
     ) -> Result<Option<Guard>, Error> {
-        let (choice, time_limit) =
-            (params.choice.as_deref().unwrap_or_default(), params.spec.time_limit);
+        let choice = params.choice.as_deref().unwrap_or_default();
+        let time_limit = params.spec.time_limit;
         let first = self.default_choice(params).unwrap_or_default();
         let Some(default) = self.choose(params, Some(first)) else { return Ok(None) };
         let took = match self.attempt(&default, time_limit, self.nodes.clock.now()).await {

@@ -51,7 +51,8 @@ impl Client {
         // to shorten the quarantine.
         let mut pause = Duration::from_millis(1);
         loop {
-            let (statuses, now) = (self.statuses(), clock.now());
+            let statuses = self.statuses();
+            let now = clock.now();
             let voting = statuses.iter().filter(|node| matches!(node, NodeStatus::Voting)).count();
             let mut undecided =
                 statuses.iter().zip(&is_decided).filter(|(_, is_decided)| !**is_decided);

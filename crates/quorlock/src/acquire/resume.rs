@@ -47,7 +47,8 @@ impl Client {
             }
             return Err(error);
         }
-        let (resources, valid_for) = (held.life.resources().clone(), held.life.valid_for());
+        let resources = held.life.resources().clone();
+        let valid_for = held.life.valid_for();
         let now = self.nodes.clock.now();
         let guard = self.new_guard(Arc::new(held), auto_extend, now);
         self.nodes.events.emit(|| Event::TakenUp { resources, valid_for });
@@ -67,7 +68,8 @@ impl Client {
         let nodes = &self.nodes;
         let mut spec = self.settings.spec(lease.resources.clone(), Some(lease.ttl))?;
         let validity = spec.validity;
-        let (now, wall) = (nodes.clock.now(), nodes.clock.wall());
+        let now = nodes.clock.now();
+        let wall = nodes.clock.wall();
         let left = |until: SystemTime| until.duration_since(wall).unwrap_or_default();
         // Prefer the `hold_at_least` time that was left at the transfer to its end time. The wall
         // clock may have been adjusted since then, or may differ between the hosts.

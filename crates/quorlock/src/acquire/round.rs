@@ -79,7 +79,8 @@ pub(crate) fn acquire(
         let request =
             NodeRequest { fence, time_limit, ..spec.request(Verb::Acquire, &lock_value, start) };
         let mut broadcast = nodes.ask(nodes.all(), request, WakePolicy::Decided { needed });
-        let (ballot, counters) = (Ballot::needing(needed, nodes), Counters::default());
+        let ballot = Ballot::needing(needed, nodes);
+        let counters = Counters::default();
         let mut attempt =
             Attempt { undo, ballot, fence, counters, denied_by: None, held_back: false };
         let end = saturating_add(start, time_limit).min(latest);
@@ -147,7 +148,8 @@ impl Attempt<'_> {
     ) -> Result<Acquired, AcquireFailure> {
         let is_decided = self.ballot.tally.verdict() != Verdict::Pending;
         let verdict = self.ballot.close();
-        let (nodes, lock_value) = (self.undo.nodes, self.undo.lock_value);
+        let nodes = self.undo.nodes;
+        let lock_value = self.undo.lock_value;
         // Read the clock again, because this process may have been paused since the last reply.
         let at = nodes.clock.now();
         let took = at.saturating_duration_since(start);

@@ -38,7 +38,8 @@ impl Client {
         time_limit: Duration,
         start: Instant,
     ) -> Result<Guard, AcquireFailure> {
-        let (clock, end) = (&self.nodes.clock, saturating_add(start, time_limit));
+        let clock = &self.nodes.clock;
+        let end = saturating_add(start, time_limit);
         loop {
             let now = clock.now();
             let (attempt, began, ends) = match self.join_or_start(params, now, end) {
@@ -115,7 +116,8 @@ impl Client {
     /// Returns the settings that must match for tasks to share a lease.
     fn common(&self, params: &LockParams) -> SharedReadSettings {
         let LockParams { max_hold, auto_extend, .. } = *params;
-        let (ttl, runtime) = (params.spec.validity.ttl(), self.nodes.spawner.runtime());
+        let ttl = params.spec.validity.ttl();
+        let runtime = self.nodes.spawner.runtime();
         SharedReadSettings { ttl, max_hold, auto_extend, runtime }
     }
 
@@ -162,7 +164,8 @@ impl Client {
         let held = won.lease().filter(|held| held.join(Joining::Awaited))?;
         // Other tasks have yet to claim their guards. Give them one request timeout, so that a task
         // that is never polled cannot hold the lease forever.
-        let (clock, won) = (Arc::clone(&self.nodes.clock), Arc::downgrade(&won));
+        let clock = Arc::clone(&self.nodes.clock);
+        let won = Arc::downgrade(&won);
         self.nodes.spawner.spawn(Box::pin(async move {
             clock.sleep_until(saturating_add(clock.now(), time_limit)).await;
             if let Some(won) = won.upgrade() {

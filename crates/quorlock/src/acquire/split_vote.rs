@@ -165,7 +165,8 @@ impl Client {
         let AcquireFailure::Denied { took, undo: Some(mut undo), held_back, .. } = failure else {
             return Err(self.acquire_error(params, failure, Duration::ZERO));
         };
-        let (clock, time_limit) = (&self.nodes.clock, params.spec.time_limit);
+        let clock = &self.nodes.clock;
+        let time_limit = params.spec.time_limit;
         let reply_timeout = self.reply_timeout(took, time_limit);
         // If the attempt timed out, it has already waited a full request timeout.
         let blocked_timeout = took.map_or(Duration::ZERO, |_| LONGEST_ATTEMPT.min(time_limit));
@@ -250,7 +251,8 @@ impl<'a> Occupancy<'a> {
         enough: impl Fn(&Self) -> bool,
     ) -> Self {
         let ballot = Ballot::needing(needed, nodes);
-        let (free, answered) = (NodeSet::EMPTY, NodeSet::EMPTY);
+        let free = NodeSet::EMPTY;
+        let answered = NodeSet::EMPTY;
         let mut occupancy =
             Self { nodes, ballot, holders: Vec::new(), not_permitted: 0, free, answered, end };
         undo.until(end, |index, reply| {
@@ -290,7 +292,8 @@ impl<'a> Occupancy<'a> {
     /// Returns `true` once the replies settle whether foreign keys block the lock, whether a client
     /// holds it and, if none does, whether an attempt could succeed.
     pub(crate) fn is_conclusive(&self) -> bool {
-        let (awaited, needed) = (self.ballot.awaited.len(), self.ballot.tally.needed());
+        let awaited = self.ballot.awaited.len();
+        let needed = self.ballot.tally.needed();
         let is_held_by_none = self.max_nodes_per_holder() + awaited < self.nodes.quorum();
         let is_open_known = self.free.len() >= needed || self.free.len() + awaited < needed;
         self.is_foreign_key_decided() && (self.is_held() || is_held_by_none && is_open_known)

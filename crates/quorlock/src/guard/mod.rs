@@ -155,7 +155,8 @@ impl Guard {
     /// This method is cancel safe. If you drop the future, you can call `lost` again without
     /// missing the end of the lock.
     pub fn lost(&self) -> Lost {
-        let (ended, owner) = (self.registration.ended(), self.owner);
+        let ended = self.registration.ended();
+        let owner = self.owner;
         Lost(Box::pin(async move {
             if owner.is_forked_child() { LostReason::Forked } else { ended.await }
         }))

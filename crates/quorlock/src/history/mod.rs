@@ -85,7 +85,8 @@ impl History {
         slot: u8,
         plan: Option<Plan>,
     ) -> Recording {
-        let (client, clock) = (&self.client, &self.client.nodes.clock);
+        let client = &self.client;
+        let clock = &self.client.nodes.clock;
         let attempt = Attempt {
             started: clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default(),
             client: client.id.to_string(),

@@ -195,7 +195,9 @@ pub(crate) async fn extend_round(
     let audit = Audit::begin(nodes, lock_value, baselines, start, old_deadline);
     let wake = WakePolicy::Decided { needed: nodes.quorum() };
     let mut replies = nodes.ask(nodes.all(), spec.request(Verb::Extend, lock_value, start), wake);
-    let (ballot, missing, unchecked) = (Ballot::new(nodes), NodeSet::EMPTY, NodeSet::EMPTY);
+    let ballot = Ballot::new(nodes);
+    let missing = NodeSet::EMPTY;
+    let unchecked = NodeSet::EMPTY;
     let mut votes = Votes { nodes, spec, audit: &audit, ballot, gaps, missing, unchecked };
     let left = old_deadline.saturating_duration_since(start);
     // A round that also waits for gaps must leave enough time for another round.
@@ -278,8 +280,8 @@ impl Votes<'_> {
     /// Asks the unchecked nodes whether they have kept their data, and counts their votes until the
     /// round is decided or `end` has passed.
     async fn check(&mut self, end: Instant) -> Verdict {
-        let (nodes, unchecked) =
-            (self.nodes, std::mem::replace(&mut self.unchecked, NodeSet::EMPTY));
+        let nodes = self.nodes;
+        let unchecked = std::mem::replace(&mut self.unchecked, NodeSet::EMPTY);
         let check = async |index: usize| (index, nodes.list[index].has_kept_its_data().await);
         let checks = (0..nodes.len()).filter(|index| unchecked.contains(*index)).map(check);
         let mut checks: FuturesUnordered<_> = checks.collect();

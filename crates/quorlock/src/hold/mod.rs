@@ -62,7 +62,8 @@ impl Acquired {
         until: Instant,
         touched: NodeSet,
     ) -> Self {
-        let (lock_value, granted) = (Arc::new(lock_value.reissue()), NodeSet::EMPTY);
+        let lock_value = Arc::new(lock_value.reissue());
+        let granted = NodeSet::EMPTY;
         let (took, votes, margin, fencing, rounds) = Default::default();
         Self { lock_value, at, until, touched, granted, took, votes, margin, fencing, rounds }
     }
@@ -130,7 +131,8 @@ impl HeldLease {
         max_hold: Option<Duration>,
         entropy: &Arc<Entropy>,
     ) -> Self {
-        let (clock, events) = (&nodes.clock, &nodes.events);
+        let clock = &nodes.clock;
+        let events = &nodes.events;
         let life = Lifetime::begin(won.until, max_hold, &spec, &won.lock_value, clock, events);
         let baselines = Baselines::new(won.granted, won.until, spec.validity);
         let fencing = won.fencing.map_or(Fencing::Off, Fencing::Has);
@@ -224,7 +226,8 @@ impl HeldLease {
     pub(crate) fn transfer(&self) -> Result<Lease, LostReason> {
         // Read the wall clock first. A pause between the two reads can then only make the recorded
         // deadline earlier than the real one, which is safe.
-        let (wall, now) = (self.nodes.clock.wall(), self.now());
+        let wall = self.nodes.clock.wall();
+        let now = self.now();
         let until = self.life.held_until();
         let free_in = Some(self.free_in()).filter(|left| !left.is_zero());
         self.life.end(now)?;
@@ -301,7 +304,8 @@ impl HeldLease {
     ///
     /// Returns the reason if the lease was already lost.
     pub(crate) fn downgrade(&self) -> Result<Self, LostReason> {
-        let (now, until) = (self.now(), self.life.held_until());
+        let now = self.now();
+        let until = self.life.held_until();
         self.life.end(now)?;
         let Footprint { touched, ttl } = *lock(&self.footprint);
         let spec = LockSpec {
@@ -328,7 +332,8 @@ impl HeldLease {
         header: &str,
         program: &str,
     ) -> Result<(), Error> {
-        let (nodes, spec) = (&self.nodes, &self.spec);
+        let nodes = &self.nodes;
+        let spec = &self.spec;
         let key = completion_record_key(&spec.keys, label)?;
         let record = record(header, nodes.clock.wall(), &self.lock_value.owner(), program);
         let recorded = nodes.record(&key, record, spec.time_limit, |failures| {

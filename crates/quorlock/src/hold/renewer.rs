@@ -75,7 +75,8 @@ impl Renewer {
     /// It is called when a node may have lost its keys: the renewal repairs the node, or finds that
     /// the lease is lost. It is also called when a node reconnects while renewals are failing.
     pub(crate) fn on_data_loss(&self) -> impl Fn() + Send + Sync + 'static {
-        let (clock, schedules) = (Arc::clone(&self.clock), Arc::clone(&self.schedules));
+        let clock = Arc::clone(&self.clock);
+        let schedules = Arc::clone(&self.schedules);
         move || {
             let schedules = lock(&schedules).clone();
             schedules.iter().for_each(|schedule| schedule.extend_all(clock.now()));
@@ -85,7 +86,8 @@ impl Renewer {
     /// Returns the callback that is called when a node lacks the keys for a lock value. It
     /// schedules an early renewal of that lease, which repairs the node.
     pub(crate) fn on_gap(&self) -> OnGap {
-        let (clock, schedules) = (Arc::clone(&self.clock), Arc::downgrade(&self.schedules));
+        let clock = Arc::clone(&self.clock);
+        let schedules = Arc::downgrade(&self.schedules);
         OnGap(Arc::new(move |lock_value| {
             let Some(schedules) = schedules.upgrade().filter(|_| !lock_value.is_retired()) else {
                 return;
@@ -169,7 +171,8 @@ impl Registration {
 
     /// Returns a future that resolves when the lease ends or this guard leaves it.
     pub(crate) fn ended(&self) -> impl Future<Output = LostReason> + Send + use<> {
-        let (life, left_signal) = (Arc::clone(&self.held.life), self.left_signal.clone());
+        let life = Arc::clone(&self.held.life);
+        let left_signal = self.left_signal.clone();
         async move {
             let Some(left_signal) = left_signal else { return life.ended().await };
             tokio::select! {
@@ -225,8 +228,9 @@ impl Registration {
         let reading = Arc::new(self.held.downgrade()?);
         let auto_extend =
             if self.held.is_repair_only() { AutoExtend::OneTtl } else { AutoExtend::Extended };
-        let (schedule, now, nodes) =
-            (Arc::clone(&self.schedule), reading.now(), Arc::clone(&reading.nodes));
+        let schedule = Arc::clone(&self.schedule);
+        let now = reading.now();
+        let nodes = Arc::clone(&reading.nodes);
         Ok(Self::new(schedule, reading, auto_extend, now, (&nodes.clock, &nodes.spawner)))
     }
 

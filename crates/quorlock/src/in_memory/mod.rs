@@ -98,7 +98,8 @@ impl InMemory {
             EventSink::default(),
             WriteCoalescer::default(),
         );
-        let (entropy, queues) = (Arc::new(entropy), Arc::clone(&self.queues));
+        let entropy = Arc::new(entropy);
+        let queues = Arc::clone(&self.queues);
         Redlock::new(Client::new(nodes, Settings::default(), entropy, id, None, queues))
     }
 

@@ -270,7 +270,8 @@ impl Keyspace {
 
     /// Acquires all of the keys or none of them.
     fn acquire(&mut self, request: &NodeRequest, now: i64) -> Reply {
-        let (keys, access) = (request.keys(), request.access);
+        let keys = request.keys();
+        let access = request.access;
         let held = |key| self.locks.get(key).filter(|held| !held.grants.is_empty());
         let is_shared = |held: &LockEntry| [access, held.access] == [Access::Shared; 2];
         if !keys.iter().filter_map(held).all(is_shared) {
@@ -304,7 +305,8 @@ impl Keyspace {
     /// Extends all of the keys or none of them. A request for shared access downgrades an exclusive
     /// lock.
     fn extend(&mut self, request: &NodeRequest, now: i64) -> Reply {
-        let (keys, lock_value) = (request.keys(), &*request.lock_value());
+        let keys = request.keys();
+        let lock_value = &*request.lock_value();
         let mut found = i64::MAX;
         for key in keys {
             let held = self.locks.get(key).filter(|held| !held.grants.is_empty());
@@ -329,8 +331,10 @@ impl Keyspace {
 
     /// Removes the client's grants, or shortens them for `Verb::Expire`.
     fn release(&mut self, request: &NodeRequest, now: i64) -> (Reply, Vec<Arc<Notify>>) {
-        let (keys, lock_value) = (request.keys(), &*request.lock_value());
-        let (mut deleted, mut others) = (0, Vec::new());
+        let keys = request.keys();
+        let lock_value = &*request.lock_value();
+        let mut deleted = 0;
+        let mut others = Vec::new();
         for key in keys {
             let Some(held) = self.locks.get_mut(key).filter(|held| !held.grants.is_empty()) else {
                 continue;
@@ -363,7 +367,8 @@ impl Keyspace {
 
     /// Sets the intent that blocks new readers of `key`, or removes it if it is this writer's.
     fn update_intent(&mut self, key: &Name, request: &NodeRequest, now: i64) {
-        let (name, writer) = (writer_intent_key(key), request.lock_value());
+        let name = writer_intent_key(key);
+        let writer = request.lock_value();
         let access =
             |key| self.locks.get(key).filter(|it| !it.grants.is_empty()).map(|it| it.access);
         if request.verb == Verb::LetIn {

@@ -265,7 +265,8 @@ fn count_for_node(name: &'static str, node: &Arc<str>) {
 
 fn count_failures(failures: &[NodeError]) {
     for failure in failures {
-        let (node, reason) = (failure.node().to_owned(), label(failure.kind()));
+        let node = failure.node().to_owned();
+        let reason = label(failure.kind());
         counter!(NODE_FAILURES, "node" => node, "reason" => reason).increment(1);
     }
 }

@@ -214,7 +214,9 @@ impl Nodes {
     async fn lookup(self: &Arc<Self>, key: &Keys, time_limit: Duration) -> Lookup {
         let end = saturating_add(self.clock.now(), time_limit);
         let mut ballot = Ballot::new(self);
-        let (mut record, mut with, mut without) = (None, NodeSet::EMPTY, NodeSet::EMPTY);
+        let mut record = None;
+        let mut with = NodeSet::EMPTY;
+        let mut without = NodeSet::EMPTY;
         let request = self.record_request(Verb::Look, key, None, time_limit);
         let mut replies = self.ask(self.all(), request, WakePolicy::Each);
         replies

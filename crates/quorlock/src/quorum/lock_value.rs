@@ -109,7 +109,8 @@ impl LockValue {
     }
 
     pub(crate) fn bytes(&self) -> LockValueBytes {
-        let (mut bytes, mut length) = ([b':'; MAX_LENGTH], LENGTH);
+        let mut bytes = [b':'; MAX_LENGTH];
+        let mut length = LENGTH;
         self.client.hyphenated().encode_lower(&mut bytes[..Hyphenated::LENGTH]);
         self.secret.simple().encode_lower(&mut bytes[Hyphenated::LENGTH + 1..LENGTH]);
         if let Some(label) = &self.label {

@@ -315,7 +315,9 @@ impl Inbox {
             WakePolicy::Each => None,
             WakePolicy::Decided { needed } => Some(Tally::new(needed.min(count), count)),
         };
-        let (arrived, waiter, recipient) = (SmallVec::new(), None, Recipient::Waiter);
+        let arrived = SmallVec::new();
+        let waiter = None;
+        let recipient = Recipient::Waiter;
         let state = InboxState { arrived, outstanding: count, tally, waiter, recipient };
         Self { request, replies: Replies::Own(Mutex::new(state)) }
     }
@@ -378,7 +380,8 @@ impl Inbox {
             };
         }
         // Free these now, because a pending release can keep the inbox alive for a long time.
-        let (arrived, waiter) = (std::mem::take(&mut state.arrived), state.waiter.take());
+        let arrived = std::mem::take(&mut state.arrived);
+        let waiter = state.waiter.take();
         drop(state);
         for (index, reply) in &arrived {
             // There is no need to call `on_gap`: the renewal task checks for gaps when it takes
@@ -404,7 +407,8 @@ impl Inbox {
         if state.outstanding > 0 {
             state.recipient = Recipient::Handler(Arc::clone(&handler));
         }
-        let (arrived, waiter) = (std::mem::take(&mut state.arrived), state.waiter.take());
+        let arrived = std::mem::take(&mut state.arrived);
+        let waiter = state.waiter.take();
         drop(state);
         drop(waiter);
         for (index, reply) in arrived {

@@ -113,12 +113,15 @@ fn read(
     let mut request = spec.request(Verb::Acquire, &lock_value, SystemClock.now());
     let parsed = redis::parse_redis_value(bytes);
     let read = requests.map(|((verb, fence, access), form)| {
-        (request.verb, request.fence, request.access) = (verb, fence, access);
+        request.verb = verb;
+        request.fence = fence;
+        request.access = access;
         let reply = match reply::read(&request, form, None, parsed.clone()) {
             Outcome::Reply(reply) => Some(reply),
             Outcome::TryNextForm | Outcome::FormRefused => None,
         };
-        let (fenced, shared) = (fence.is_some(), access == Access::Shared);
+        let fenced = fence.is_some();
+        let shared = access == Access::Shared;
         Read { verb, fenced, shared, way: form.into(), reply }
     });
     Ok(read.collect())
@@ -140,7 +143,8 @@ pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
     let mut stream = Stream { rest: bytes, size: usize::MAX, is_pending: true };
     let mut decoder = Decoder::new();
     let replies: Vec<_> = std::iter::from_fn(|| next_reply(&mut decoder, &mut stream)).collect();
-    let (seed, known) = (Endpoint { host: "seed".to_owned(), port: 1 }, Roster::new());
+    let seed = Endpoint { host: "seed".to_owned(), port: 1 };
+    let known = Roster::new();
     let answers = [
         sentinel::answer(&replies, &seed, &mut sentinel::Memory::default(), SystemClock.now()),
         cluster::answer(&replies, &seed, 0),

@@ -123,7 +123,8 @@ impl Redlock {
         &self,
         resources: impl Into<Resources>,
     ) -> impl Future<Output = Result<Holders, Error>> + 'static {
-        let (client, resources) = (Arc::clone(&self.client), resources.into());
+        let client = Arc::clone(&self.client);
+        let resources = resources.into();
         async move { client.holders(resources).await }
     }
 

@@ -102,7 +102,8 @@ fn suspended() -> Duration {
 /// Reads all three clocks. This runs several times per lock, so it avoids unnecessary conversions.
 #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
 fn reading() -> Reading {
-    let (timer, boot) = (timer_clock(), boot_clock());
+    let timer = timer_clock();
+    let boot = boot_clock();
     // `SystemTime` goes through the C library, so this sees the same time as the rest of the
     // program even if a tool is faking the wall clock.
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

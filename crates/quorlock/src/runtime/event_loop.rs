@@ -124,7 +124,8 @@ impl Wake for ServiceWaker {
 
 impl Task {
     fn new(arrivals: Arc<Mutex<Arrivals>>, coalescer: WriteCoalescer) -> Self {
-        let (services, woken) = (Vec::new(), Arc::default());
+        let services = Vec::new();
+        let woken = Arc::default();
         Self { arrivals, services, woken, coalescer, is_write_phase: false, is_finished: false }
     }
 

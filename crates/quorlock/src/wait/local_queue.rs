@@ -116,7 +116,8 @@ impl LocalQueues {
     fn with<T>(&self, id: QueueId, now: Option<Instant>, f: impl FnOnce(&mut Queue) -> T) -> T {
         let mut state = lock(&self.state);
         let queue = state.queues.entry(id).or_default();
-        let (result, to_wake) = (f(queue), std::mem::take(&mut queue.to_wake));
+        let result = f(queue);
+        let to_wake = std::mem::take(&mut queue.to_wake);
         if queue.calls.is_empty() && queue.contended_until.is_none() {
             state.queues.remove(&id);
         }
@@ -174,7 +175,8 @@ impl LocalEntry<'_> {
                 // This call displaces the first one.
                 queue.wake_first();
             }
-            let (access, moved) = (self.access, Arc::clone(&self.moved));
+            let access = self.access;
+            let moved = Arc::clone(&self.moved);
             let call =
                 Call { access, expires: saturating_add(now, ENTRY_TTL), is_admitted: false, moved };
             let is_admitted =

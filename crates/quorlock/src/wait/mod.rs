@@ -155,7 +155,8 @@ impl<'a> Waiter<'a> {
 
     /// Performs step 3. `is_queued` is `false` if no node stores the queue.
     async fn wait_at_front(&mut self, timing: &Timing, is_queued: bool, due: Instant) -> Wake {
-        let (moved, due) = (self.local_entry.moved(), self.caller.nodes.clock.sleep_until(due));
+        let moved = self.local_entry.moved();
+        let due = self.caller.nodes.clock.sleep_until(due);
         tokio::select! {
             biased;
             () = due => Wake::Due,
@@ -168,7 +169,8 @@ impl<'a> Waiter<'a> {
         let queue = is_queued.then_some(self.node_entry.queue);
         // Reading the keys tells their holder about the queue, so that must not be delayed. A queued
         // call backs off only if it then finds the lock free.
-        let (mut may_pause, mut change_means_free) = (!is_queued, false);
+        let mut may_pause = !is_queued;
+        let mut change_means_free = false;
         loop {
             let pause = self.backoff.pause(is_queued, timing.slot, self.caller.entropy.unit());
             if change_means_free && pause.is_zero() {

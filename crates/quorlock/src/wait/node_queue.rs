@@ -77,13 +77,15 @@ impl<'a> NodeEntry<'a> {
 
     /// Removes the entry in the background. The next refresh restores it, with the same position.
     pub(crate) fn leave(&mut self) {
-        (self.stored, self.was_front) = (None, false);
+        self.stored = None;
+        self.was_front = false;
     }
 
     /// Sends the entry to `node`. If that succeeds, removes it from any other node. Returns `None` if
     /// `node` cannot store the queue.
     async fn enqueue(&mut self, node: usize) -> Option<Reply> {
-        let (caller, on) = (self.caller, NodeSet::EMPTY.with(node));
+        let caller = self.caller;
+        let on = NodeSet::EMPTY.with(node);
         let host = caller.nodes.list.get(node)?;
         if !host.connected().await || !host.can_store_queues() {
             return None;

@@ -220,7 +220,8 @@ pub(crate) struct Timing {
 impl Pacing<'_> {
     /// Plans the next pause. `is_denied` means that another client holds the lock or wants it.
     pub(crate) fn plan(&mut self, now: Instant, is_denied: bool) -> Timing {
-        let (slot, is_untried) = (self.slot, self.is_untried);
+        let slot = self.slot;
+        let is_untried = self.is_untried;
         let mut reserve = self.delays.shortest();
         if is_untried {
             // This attempt may be the only one, so its replies need time to arrive.

@@ -75,7 +75,9 @@ impl<'a> WaiterKey<'a> {
 impl Drop for WaiterKey<'_> {
     fn drop(&mut self) {
         let removal = lock(&self.caller.waiter_keys.0).remove(&self.value.text());
-        removal.into_iter().for_each(|removal| removal.send(self.caller.nodes));
+        if let Some(removal) = removal {
+            removal.send(self.caller.nodes);
+        }
     }
 }
 

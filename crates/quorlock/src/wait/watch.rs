@@ -51,7 +51,8 @@ impl<'a> Watch<'a> {
     ///
     /// That node has the keys, and it is probably the nearest, so it is the best one to watch.
     pub(crate) fn restart(&mut self, denied_by: Option<usize>) {
-        (self.node, self.free_lock) = (denied_by.or(self.node), None);
+        self.node = denied_by.or(self.node);
+        self.free_lock = None;
     }
 
     /// Watches `node` unless a better one is known.
@@ -90,7 +91,8 @@ impl<'a> Watch<'a> {
     /// are held only briefly, so this sends nothing at first.
     pub(crate) async fn changed_on_next_node(&mut self, timing: &Timing) {
         self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)).await;
-        let (nodes, watched) = (&self.caller.nodes.list, self.node.unwrap_or_default());
+        let nodes = &self.caller.nodes.list;
+        let watched = self.node.unwrap_or_default();
         for (index, node) in
             nodes.iter().enumerate().cycle().skip(watched).take(nodes.len()).skip(1)
         {
@@ -108,7 +110,8 @@ impl<'a> Watch<'a> {
 
     /// Tries the nodes in order, starting with the preferred one, until one of them replies.
     async fn listen(&mut self, timing: &Timing, queue: Option<QueueId>) -> Option<KeyWatch> {
-        let (nodes, preferred) = (&self.caller.nodes.list, self.node.unwrap_or_default());
+        let nodes = &self.caller.nodes.list;
+        let preferred = self.node.unwrap_or_default();
         let mut free = None;
         for (index, node) in nodes.iter().enumerate().cycle().skip(preferred).take(nodes.len()) {
             let watch = tokio::select! {

@@ -39,7 +39,8 @@ impl<'a> WriterIntent<'a> {
     /// Blocks new readers for [`ENTRY_TTL`], unless it is time to let them in. Does nothing if the
     /// call is a reader.
     pub(crate) fn refresh(&mut self) {
-        let (caller, now) = (self.caller, self.caller.now());
+        let caller = self.caller;
+        let now = self.caller.now();
         let Caller { nodes, spec, .. } = caller;
         if periods(caller.waited(), spec) % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS {
             return self.withdraw();

@@ -83,7 +83,8 @@ mod tests {
 
     /// Counts the pauses before a job gives up, if every request fails after `took`.
     fn pauses(kind: JobKind, wait_for: Option<Duration>, error: &Error, took: Duration) -> usize {
-        let (mut wait, start) = (QuarantineWait::new(kind, wait_for, MINUTE), Instant::now());
+        let mut wait = QuarantineWait::new(kind, wait_for, MINUTE);
+        let start = Instant::now();
         std::iter::from_fn(|| wait.pause_after(error, start, start + took)).take(10_000).count()
     }
 

@@ -182,7 +182,8 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     let tls_server_name = parts.parameters.tls_server_name.take();
     let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
     let first = group.seeds.first().ok_or_else(|| expected("the host is missing"))?;
-    let (server, login) = (group.server(first), parts.into_login()?);
+    let server = group.server(first);
+    let login = parts.into_login()?;
     Ok(Address { server, login, group: Some(Arc::new(group)) })
 }
 

@@ -178,7 +178,8 @@ impl NodeCore {
     /// The first pass updates the node's state for all replies, so the mutex is locked only once.
     /// The second pass runs without the mutex and wakes the callers.
     pub(crate) fn receive(&self, origin: &Origin, arrived: &mut Vec<(InFlight, Outcome)>) {
-        let (mut has_outbox_shrunk, mut dropped) = (false, 0);
+        let mut has_outbox_shrunk = false;
+        let mut dropped = 0;
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
             session.received += arrived.len() as u64;
@@ -516,7 +517,8 @@ impl Session {
         release: Option<u64>,
     ) -> Result<(), InFlight> {
         let request = to.request();
-        let (verb, is_eligible) = (request.verb, self.check.eligibility.is_eligible());
+        let verb = request.verb;
+        let is_eligible = self.check.eligibility.is_eligible();
         debug_assert!(
             !verb.is_release() || request.lock_value.is_retired(),
             "invariant 2: {verb:?}"

@@ -31,8 +31,10 @@ pub(crate) fn question() -> Vec<Cmd> {
 /// Returns `None` if the reply is malformed.
 pub(crate) fn answer(replies: &[Value], asked: &Endpoint, slot: u16) -> Option<Answer> {
     let text = String::from_redis_value_ref(replies.first()?).ok()?;
-    let (mut roster, mut remarks) = (Roster::new(), Remarks::default());
-    let (mut own_ids, mut owners) = (Vec::new(), Vec::new());
+    let mut roster = Roster::new();
+    let mut remarks = Remarks::default();
+    let mut own_ids = Vec::new();
+    let mut owners = Vec::new();
     let migration = format!("[{slot}-");
     for line in text.lines() {
         let fields: Vec<_> = line.split(' ').collect();
@@ -44,7 +46,8 @@ pub(crate) fn answer(replies: &[Value], asked: &Endpoint, slot: u16) -> Option<A
             // The ID of a member that is still joining is only a placeholder.
             continue;
         }
-        let (id, mut endpoint) = (read_id(id)?, endpoint(address));
+        let id = read_id(id)?;
+        let mut endpoint = endpoint(address);
         if has_flag("myself") {
             own_ids.push(id.clone());
             roster.entry(id.clone()).or_default().insert(asked.clone());

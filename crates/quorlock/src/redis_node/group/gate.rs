@@ -62,7 +62,8 @@ impl Gate {
 
     /// Closes the connection because the server itself says that it is not the primary.
     pub(crate) fn step_down(&self) -> Failure {
-        let (endpoint, witnesses) = (&self.primary.endpoint, self.group.address.kind.witnesses());
+        let endpoint = &self.primary.endpoint;
+        let witnesses = self.group.address.kind.witnesses();
         let why = format!("its {witnesses} name {endpoint}, which is not the primary anymore");
         self.close(Failure::with_source(NodeErrorKind::Unconfirmed, why))
     }

@@ -71,8 +71,8 @@ pub(crate) fn answer(
     };
     let id = read_id(&parse::<String>(id)?)?;
     let group: Fields = parse(group)?;
-    let (epoch, quorum) =
-        (group.get("config-epoch")?.parse().ok()?, group.get("quorum")?.parse().ok()?);
+    let epoch = group.get("config-epoch")?.parse().ok()?;
+    let quorum = group.get("quorum")?.parse().ok()?;
     let mut roster = Roster::from([(id.clone(), [asked.clone()].into())]);
     for other in others {
         let other: Fields = parse(other)?;

@@ -61,8 +61,10 @@ pub struct WitnessView {
 }
 
 pub(crate) async fn survey(group: &Group) -> GroupSurvey {
-    let (seeds, known) = (&group.address.seeds, Roster::new());
-    let (mut roll_call, mut results) = (RollCall::new(seeds, &known), Vec::new());
+    let seeds = &group.address.seeds;
+    let known = Roster::new();
+    let mut roll_call = RollCall::new(seeds, &known);
+    let mut results = Vec::new();
     loop {
         let mut unheard = roll_call.addresses(&BTreeMap::new());
         unheard.retain(|endpoint| !roll_call.has_heard(endpoint));

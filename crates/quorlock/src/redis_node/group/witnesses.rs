@@ -34,7 +34,8 @@ pub(crate) async fn with_roll_calls(group: Arc<Group>, connection_task: impl Fut
 }
 
 async fn run_roll_calls(group: &Group) -> Infallible {
-    let (mut witnesses, mut known) = (Witnesses::new(group), Roster::new());
+    let mut witnesses = Witnesses::new(group);
+    let mut known = Roster::new();
     loop {
         tokio::select! {
             biased;

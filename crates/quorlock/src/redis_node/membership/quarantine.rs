@@ -164,7 +164,8 @@ impl Checker {
         findings: &mut Findings,
     ) -> (NodeCheck, bool) {
         loop {
-            let (active_at, changes) = (node.clock.now(), connection.invalidations.changes());
+            let active_at = node.clock.now();
+            let changes = connection.invalidations.changes();
             let reply = self.run_script_in_tenure(connection, findings).await;
             // Only the first run may sweep, because a sweep makes every other client check again.
             findings.claim.take_if(|claim| matches!(claim, Claim::NewTracker));

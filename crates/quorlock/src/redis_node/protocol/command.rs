@@ -287,7 +287,8 @@ pub(crate) fn uses_script(request: &NodeRequest, expected: Option<&ExpectedRecor
 
 /// Writes the command for one request. Only an acquire has an `expected` record.
 fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&ExpectedRecord>) {
-    let (keys, lock_value) = (request.keys(), &request.lock_value.bytes()[..]);
+    let keys = request.keys();
+    let lock_value = &request.lock_value.bytes()[..];
     if let Form::Native(delete) = form {
         let condition = (delete == NativeDelete::Delex).then_some("IFEQ");
         cmd.arg(delete.name()).arg(keys).arg(condition).arg(lock_value);
@@ -418,8 +419,12 @@ impl PackedReleases {
                 cmd.clear();
                 begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
                 cmd.arg(releases.len());
-                releases.clone().for_each(|release| _ = cmd.arg(release.keys()));
-                lock_values().for_each(|lock_value| _ = cmd.arg(&lock_value.bytes()[..]));
+                for release in releases.clone() {
+                    cmd.arg(release.keys());
+                }
+                for lock_value in lock_values() {
+                    cmd.arg(&lock_value.bytes()[..]);
+                }
                 cmd.write_packed_command(&mut self.bytes);
             });
             self.lock_values.extend(lock_values().map(Arc::clone));

@@ -47,7 +47,8 @@ pub(crate) fn holders_in(keys: Vec<Name>, reply: &Value) -> Option<Vec<Holder>> 
             }
             let (client, label) = std::str::from_utf8(holder).ok().and_then(client).unzip();
             let left = u64::try_from(*left).ok().map(Duration::from_millis);
-            let (resource, label) = (key.as_str().to_owned(), label.flatten());
+            let resource = key.as_str().to_owned();
+            let label = label.flatten();
             holders.push(Holder {
                 resource,
                 client,

@@ -49,14 +49,16 @@ pub(crate) async fn log_in(
     login: &RedisConnectionInfo,
     handshake: Handshake,
 ) -> Result<ProtocolVersion, Failure> {
-    let (required, password) = (required(login), login.password().unwrap_or_default());
+    let required = required(login);
+    let password = login.password().unwrap_or_default();
     let mut commands: Vec<_> = required.iter().cloned().chain(optional(handshake)).collect();
     if commands.is_empty() {
         // A proxy accepts connections even while its server is down, so wait for an actual reply.
         commands.push(words(&["PING"]));
     }
     let replies = pipeline.ask_all(&commands).await;
-    let (mut protocol, mut first_refusal) = (ProtocolVersion::RESP2, None);
+    let mut protocol = ProtocolVersion::RESP2;
+    let mut first_refusal = None;
     for (index, reply) in replies.into_iter().enumerate() {
         let reply = match reply {
             Err(error) if index == 0 && error.is_connection_dropped() => {

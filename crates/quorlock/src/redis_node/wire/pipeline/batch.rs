@@ -168,12 +168,10 @@ impl<R: Batchable> SendQueue<R> {
     ) -> bool {
         if self.should_shrink {
             self.should_shrink = false;
-            [&mut *sending, &mut self.out]
-                .into_iter()
-                .for_each(|bytes| bytes.shrink_to(KEPT_BYTES));
-            [&mut *awaited, &mut self.awaited]
-                .into_iter()
-                .for_each(|all| all.shrink_to(KEPT_REPLIES));
+            sending.shrink_to(KEPT_BYTES);
+            self.out.shrink_to(KEPT_BYTES);
+            awaited.shrink_to(KEPT_REPLIES);
+            self.awaited.shrink_to(KEPT_REPLIES);
         }
         if self.is_empty() {
             return false;

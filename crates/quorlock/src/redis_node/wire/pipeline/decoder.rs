@@ -101,7 +101,8 @@ pub(crate) struct Decoder {
 
 impl Decoder {
     pub(crate) fn new() -> Self {
-        let (buffer, parser) = (vec![0; BUFFER_SIZE].into(), Parser::new());
+        let buffer = vec![0; BUFFER_SIZE].into();
+        let parser = Parser::new();
         Self { buffer, start: 0, end: 0, parser, pieces: 0, is_list: false, lines: 0, line: 0 }
     }
 
@@ -117,7 +118,8 @@ impl Decoder {
             }
             if self.start > 0 {
                 self.buffer.copy_within(self.start..self.end, 0);
-                (self.start, self.end) = (0, self.end - self.start);
+                self.end -= self.start;
+                self.start = 0;
             }
             let mut into = ReadBuf::new(&mut self.buffer[self.end..]);
             ready!(Pin::new(&mut *wire).poll_read(cx, &mut into))?;
@@ -172,7 +174,8 @@ impl Decoder {
                 Err(_) if is_exhausted => self.pieces += 1,
                 parsed => {
                     self.pieces = if is_long { self.pieces } else { 0 };
-                    (self.lines, self.line) = (0, 0);
+                    self.lines = 0;
+                    self.line = 0;
                     return Some(parsed);
                 }
             }

@@ -258,7 +258,9 @@ impl DnsCache {
             Ok(addresses) => addresses,
             Err(error) => known.last().ok_or(error)?,
         };
-        addresses.iter_mut().for_each(|address| address.set_port(port));
+        for address in &mut addresses {
+            address.set_port(port);
+        }
         Ok(addresses)
     }
 }
@@ -360,12 +362,14 @@ impl ReadLimited {
     /// Switches to the limits that apply after the handshake, where each request raises the
     /// allowance.
     pub(crate) fn end_handshake(&mut self) {
-        (self.allowed, self.allowance_per_byte) = (MAX_ALLOWANCE, ALLOWANCE_PER_BYTE);
+        self.allowed = MAX_ALLOWANCE;
+        self.allowance_per_byte = ALLOWANCE_PER_BYTE;
     }
 
     /// Accepts at most `bytes` more, whatever the client sends.
     pub(crate) fn allow_only(&mut self, bytes: usize) {
-        (self.allowed, self.allowance_per_byte) = (bytes, 0);
+        self.allowed = bytes;
+        self.allowance_per_byte = 0;
     }
 }
 
