@@ -26,7 +26,7 @@ jobs:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
-      - name: Install micromamba, for Redis 8 and cargo-deny
+      - name: Install micromamba, for Redis 8, cargo-deny and lychee
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: ${{ runner.temp }}/bin/micromamba

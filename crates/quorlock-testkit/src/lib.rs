@@ -179,6 +179,8 @@ mod open_files;
 pub mod picture;
 #[cfg_attr(windows, path = "windows.rs")]
 pub mod platform;
+#[doc(hidden)]
+pub mod poll;
 mod pool;
 mod process;
 pub mod proxy;

@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::{Error, Redlock};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep};
 
 use crate::support::MS;
-use crate::support::{Dice, assert_no_residue, cluster, pipes, redlock};
+use crate::support::{assert_no_residue, cluster, pipes, redlock};
 use crate::waiting::notifications::{commands, handle};
 
 fn slots(count: usize) -> impl Iterator<Item = String> {
@@ -21,12 +22,12 @@ fn slots(count: usize) -> impl Iterator<Item = String> {
 /// Runs several jobs, each under any one of `locks` locks. Returns the highest number of concurrent
 /// workers that it observed, including itself.
 async fn compete(redlock: Redlock, locks: usize, seed: u64, working: Arc<AtomicUsize>) -> usize {
-    let (mut dice, mut most) = (Dice::new(seed), 0);
+    let (mut dice, mut most) = (Dice::new(seed, "suite"), 0);
     for _ in 0..5 {
-        sleep(dice.below(30 * MS)).await;
+        sleep(dice.duration_below(30 * MS)).await;
         let work = async {
             most = most.max(working.fetch_add(1, Ordering::SeqCst) + 1);
-            sleep(dice.below(40 * MS)).await;
+            sleep(dice.duration_below(40 * MS)).await;
             working.fetch_sub(1, Ordering::SeqCst);
         };
         redlock.any_of(slots(locks)).run(work).await.expect("the lock is acquired");

@@ -1,7 +1,8 @@
-//! Enforces the repository's conventions for file headers, file length, imports and Markdown links.
+//! Enforces the repository's conventions for file headers, file length, imports and the manual.
 //!
-//! Rules that Clippy can check are left to Clippy: see `clippy.toml` in the library and the lint
-//! attributes in its `lib.rs`. The `rejects` module tests the checks themselves on bad input.
+//! Rules that Clippy can check are left to Clippy: see the two `clippy.toml` files and the lint
+//! attributes in the library's `lib.rs`. Broken links are left to lychee, which `.ci/run` calls. The
+//! `rejects` module tests the checks themselves on bad input.
 
 mod book;
 mod imports;
@@ -140,14 +141,6 @@ fn public_enums_and_their_struct_variants_are_non_exhaustive() {
     assert_none(exhaustive.filter(|violation| !violation.contains("`InvalidInput::")));
 }
 
-/// `Cargo.toml` turns debug assertions off for these crates, so one would never run.
-#[test]
-fn the_model_the_test_kit_and_the_tests_have_no_debug_assertions() {
-    let sources = under(&["crates/quorlock-model", "crates/quorlock-testkit", "tests"]);
-    let others = sources.iter().filter(|source| !source.path.ends_with("project/tidy.rs"));
-    assert_none(others.flat_map(|source| source.occurrences(&["debug_assert"])));
-}
-
 /// The manifests set `test = false` for these targets, so a unit test would never run.
 #[test]
 fn targets_that_are_not_tested_have_no_unit_tests() {
@@ -167,10 +160,9 @@ fn every_select_is_biased() {
 }
 
 #[test]
-fn no_markdown_link_is_broken_and_the_readme_lists_every_page() {
+fn the_readme_lists_every_page() {
     let pages = book::pages();
     assert!(pages.len() > 12, "only {} pages were found", pages.len());
-    assert_none(book::broken_links(&pages, book::exists_in_repository));
     assert_none(book::unlisted_pages(&pages));
 }
 
@@ -206,33 +198,10 @@ mod rejects {
     }
 
     #[test]
-    fn broken_links_and_unlisted_pages() {
-        let pages = [
-            page("README.md", "| [A](docs/a.md) | what |"),
-            page(
-                "docs/a.md",
-                "# Of two `words`\n[b](b.md#its-heading) [c](../c.md) [up](#of-two-words) [web](https://x)\n```text\n[no](link)\n```",
-            ),
-            page("docs/b.md", "## Its heading\n[gone](gone.md) [a](a.md#gone) [d](../d.md)"),
-            page("crates/quorlock/README.md", "[b](docs/b.md#its-heading) [c](../../../c.md)"),
-        ];
-        let exists = |path: &str| path == "c.md" || pages.iter().any(|page| page.path == path);
-        let expected = [
-            "docs/b.md: gone.md",
-            "docs/b.md: a.md#gone",
-            "docs/b.md: ../d.md",
-            "crates/quorlock/README.md: ../../../c.md",
-        ];
-        assert_eq!(book::broken_links(&pages, exists), expected);
+    fn a_page_that_the_readme_does_not_list() {
+        let readme = "| [A](docs/a.md) | what |\n```text\n[no link](docs/b.md)\n```";
+        let pages = [page("README.md", readme), page("docs/a.md", ""), page("docs/b.md", "")];
         assert_eq!(book::unlisted_pages(&pages), ["the README does not list docs/b.md"]);
-    }
-
-    #[test]
-    fn broken_link_definitions() {
-        let text = "# Top\n[a]: a.md#top\n[b]: <a.md> \"Title\"\n[c]: gone.md\n[d]: #gone\n\
-                    [e]: https://x\n[^1]: A footnote.\nSee [a]: it is no definition.\n";
-        let broken = book::broken_links(&[page("a.md", text)], |path| path == "a.md");
-        assert_eq!(broken, ["a.md: gone.md", "a.md: #gone"]);
     }
 
     #[test]

@@ -9,10 +9,11 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use quorlock::{Error, LostReason, ReadGuard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::MS;
-use crate::support::{Dice, TTL, assert_no_residue, builder, cluster, pipes, redlock};
+use crate::support::{TTL, assert_no_residue, builder, cluster, pipes, redlock};
 use crate::waiting::notifications::handle;
 
 /// The amount that a writer adds to the shared counter. It exceeds any possible number of readers.
@@ -63,11 +64,11 @@ async fn a_read_lock_covers_all_of_its_names_or_none() {
 /// Reads and writes at random, and asserts that no conflicting holder is active. Returns the number
 /// of writes.
 async fn read_and_write(redlock: Redlock, seed: u64, state: Arc<AtomicIsize>) -> usize {
-    let (mut dice, mut writes) = (Dice::new(seed), 0);
+    let (mut dice, mut writes) = (Dice::new(seed, "suite"), 0);
     for _ in 0..12 {
-        sleep(dice.below(20 * MS)).await;
-        let is_reader = dice.up_to(4) > 0;
-        let span = dice.below(60 * MS);
+        sleep(dice.duration_below(20 * MS)).await;
+        let is_reader = dice.below(4) > 0;
+        let span = dice.duration_below(60 * MS);
         let work = async |change: isize| {
             let before = state.fetch_add(change, Ordering::SeqCst);
             let is_allowed = if is_reader { before < WRITING } else { before == 0 };
@@ -107,9 +108,9 @@ async fn a_writer_never_overlaps_with_another_holder() {
 
 /// Reads in a loop. With several of these tasks, the lock always has at least one reader.
 async fn read_forever(redlock: Redlock, seed: u64) {
-    let mut dice = Dice::new(seed);
+    let mut dice = Dice::new(seed, "suite");
     loop {
-        let reading = sleep(20 * MS + dice.below(20 * MS));
+        let reading = sleep(20 * MS + dice.duration_below(20 * MS));
         redlock.read("r").run(reading).await.expect("the lock is acquired");
     }
 }

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use quorlock::seam::text;
+use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{Backend, Cluster, Node, skip};
 use redis::aio::MultiplexedConnection;
 
-use crate::support::{BOUND, Dice, open_cluster};
+use crate::support::{BOUND, open_cluster};
 
 const TTL_MS: u64 = 10_000;
 const LONGEST_LABEL: usize = 64;
@@ -30,8 +31,8 @@ enum Values {
 impl Values {
     fn draw(self, dice: &mut Dice) -> String {
         let (start, length) = match self {
-            Self::Random => (dice.draw() >> 32, dice.up_to(LONGEST_LABEL + 1)),
-            Self::Colliding => (dice.draw() % 4 * 16, 5 + usize::from(dice.up_to(12) == 0)),
+            Self::Random => (dice.number() >> 32, dice.below(LONGEST_LABEL + 1)),
+            Self::Colliding => (dice.number() % 4 * 16, 5 + usize::from(dice.below(12) == 0)),
         };
         lock_value(start, length, dice)
     }
@@ -39,11 +40,11 @@ impl Values {
 
 /// Returns a lock value whose secret starts with `start`, with a label of `length` bytes.
 fn lock_value(start: u64, length: usize, dice: &mut Dice) -> String {
-    let client = format!("{:08x}-0000-4000-8000-000000000000", dice.draw() >> 32);
-    let secret = format!("{start:08x}{:024x}", dice.draw());
+    let client = format!("{:08x}-0000-4000-8000-000000000000", dice.number() >> 32);
+    let secret = format!("{start:08x}{:024x}", dice.number());
     let characters = b"web-19 %:";
     let label: String =
-        (0..length).map(|_| char::from(characters[dice.up_to(characters.len())])).collect();
+        (0..length).map(|_| char::from(characters[dice.below(characters.len())])).collect();
     format!("{client}:{secret}{}{label}", if label.is_empty() { "" } else { ":" })
 }
 
@@ -213,18 +214,18 @@ impl Lock {
     }
 
     async fn random_operation(&mut self, scripts: &Scripts, value: &str, dice: &mut Dice) {
-        let ttl = 1 + dice.draw() % (2 * TTL_MS);
-        match dice.up_to(20) {
+        let ttl = 1 + dice.number() % (2 * TTL_MS);
+        match dice.below(20) {
             0..7 => self.read(scripts, value, "acquire", ttl).await,
             7..12 => self.read(scripts, value, "extend", ttl).await,
             12..14 => self.read(scripts, value, "repair", ttl).await,
             14..17 => self.leave(scripts, value, None).await,
             17 => self.leave(scripts, value, Some(ttl)).await,
-            18 => self.advance(dice.draw() % 1_000),
+            18 => self.advance(dice.number() % 1_000),
             _ => {
                 // Moves to one millisecond before the next expiry, or exactly to it.
                 let next = self.leases.values().min().map_or(1, |until| until - self.now);
-                self.advance(next - dice.draw() % 2);
+                self.advance(next - dice.number() % 2);
             }
         }
     }
@@ -248,7 +249,7 @@ impl Lock {
             self.read(scripts, value, "extend", 2 * TTL_MS).await;
         }
         for _ in 0..200 {
-            let (scripts, value) = &readers[dice.up_to(readers.len())];
+            let (scripts, value) = &readers[dice.below(readers.len())];
             self.random_operation(scripts, value, dice).await;
         }
         for (scripts, value) in readers {
@@ -271,7 +272,7 @@ async fn compare_with_a_map(node: &Node) {
     let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 40, 200];
     let cases = sizes.into_iter().flat_map(|it| [(it, Values::Random), (it, Values::Colliding)]);
     for (seed, (count, values)) in (0..).zip(cases) {
-        let mut dice = Dice::new(seed);
+        let mut dice = Dice::new(seed, "suite");
         let readers: Vec<_> = (0..count).map(|_| (&current, values.draw(&mut dice))).collect();
         let mut lock = Lock::new(&server, format!("seed {seed}, {count} {values:?} readers")).await;
         lock.exercise(&readers, &mut dice).await;
@@ -290,12 +291,12 @@ async fn compare_with_a_map(node: &Node) {
 async fn share(server: &MultiplexedConnection, current: &Scripts, other: &Scripts) {
     let sizes: &[usize] = if other.version == Version::HashTable { &[4, 20, 40] } else { &[24] };
     for (seed, &count) in (0..).zip(sizes) {
-        let mut dice = Dice::new(seed);
+        let mut dice = Dice::new(seed, "suite");
         let mut reader = |_| {
             // All lengths are even, because 0b9621f can lose its own entry if that is exactly one
             // byte longer than the others.
-            let value = lock_value(dice.draw() % 4 * 16, 2 + 2 * dice.up_to(32), &mut dice);
-            (if dice.up_to(2) == 0 { current } else { other }, value)
+            let value = lock_value(dice.number() % 4 * 16, 2 + 2 * dice.below(32), &mut dice);
+            (if dice.below(2) == 0 { current } else { other }, value)
         };
         let readers: Vec<_> = (0..count).map(&mut reader).collect();
         let mut lock = Lock::new(server, format!("seed {seed}, {count} mixed readers")).await;
@@ -307,7 +308,7 @@ async fn read_duplicate_entries(server: &mut MultiplexedConnection, current: &Sc
     // After 0b9621f has lost an entry, its repair adds a second one. The longer lease counts.
     for order in [[5_000, 9_000], [9_000, 5_000]] {
         let mut lock = Lock::new(server, format!("duplicate entries {order:?}")).await;
-        let value = lock_value(0, 6, &mut Dice::new(0));
+        let value = lock_value(0, 6, &mut Dice::new(0, "suite"));
         let entries = order.map(|left| format!("\n{} {value}", lock.now + left)).concat();
         let stored = format!("00000000-0000-0000-0000-000000000000{entries}");
         redis::cmd("SET").arg("r").arg(stored).exec_async(server).await.expect("the node is up");
@@ -359,7 +360,7 @@ async fn g1_a_user_who_may_not_use_the_sorted_set_shares_a_lock_with_one_who_may
 async fn costs(server: &MultiplexedConnection, extra: u64) -> Vec<u64> {
     let scripts = Scripts::load(server, Version::Current, "").await;
     let mut lock = Lock::new(server, format!("{extra} extra readers")).await;
-    let mut dice = Dice::new(0);
+    let mut dice = Dice::new(0, "suite");
     let mut value = || lock_value(0, 6, &mut dice);
     for _ in 0..20 {
         lock.read(&scripts, &value(), "acquire", TTL_MS).await;

@@ -16,12 +16,12 @@ use futures::future::{BoxFuture, join_all};
 use quorlock::seam::{Abort, Connector, Server, Wire};
 use quorlock::{Event, Guard, Redlock};
 use quorlock_testkit::proxy::{Proxy, Relay};
+use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{Backend, Cluster, Node, skip};
 use tokio::net::TcpStream;
 
 use crate::support::{
-    BOUND, Dice, Events, TTL, cluster, connected, eventually, node_name, on, plaintext_cluster,
-    proxied,
+    BOUND, Events, TTL, cluster, connected, eventually, node_name, on, plaintext_cluster, proxied,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -365,7 +365,7 @@ async fn work(redlock: &Redlock, number: usize, dice: &Mutex<Dice>) {
         guard.extend().await?;
         guard.release().await
     };
-    let limit = dice.lock().unwrap_or_else(PoisonError::into_inner).below(2 * LIMIT);
+    let limit = dice.lock().unwrap_or_else(PoisonError::into_inner).duration_below(2 * LIMIT);
     drop(tokio::time::timeout(limit, work).await);
 }
 
@@ -374,8 +374,8 @@ async fn g4_a_random_series_of_network_faults_leaves_no_key() {
     let cluster = proxied(5).await;
     let seed = u64::from(std::process::id());
     eprintln!("seed {seed}");
-    let dice = Mutex::new(Dice::new(seed));
-    let draw = |end| dice.lock().unwrap_or_else(PoisonError::into_inner).up_to(end);
+    let dice = Mutex::new(Dice::new(seed, "suite"));
+    let draw = |end| dice.lock().unwrap_or_else(PoisonError::into_inner).below(end);
     let client = Client::new(on(cluster.urls())).await;
     let inject_faults = async {
         for _ in 0..12 {

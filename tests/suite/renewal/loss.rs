@@ -3,7 +3,7 @@
 //! Most tests check this to the millisecond in paused time. The last test uses the real clock.
 
 use crate::support::{
-    BOUND, Dice, Events, MS, TTL, assert_no_residue, cluster, eventually, margin, pipes, redlock,
+    BOUND, Events, MS, TTL, assert_no_residue, cluster, eventually, margin, pipes, redlock,
 };
 use futures::FutureExt;
 use futures::future::join_all;
@@ -11,6 +11,7 @@ use quorlock::{Error, Event, Guard, LostReason, Redlock};
 use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
+use quorlock_testkit::simulation::Dice;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time;
@@ -23,14 +24,14 @@ const WAIT_LIMIT: Duration = Duration::from_secs(60);
 #[tokio::test(start_paused = true)]
 async fn g5_loss_is_reported_exactly_at_the_notice_time_for_100_random_fault_schedules() {
     for seed in 0..100 {
-        let mut dice = Dice::new(seed);
+        let mut dice = Dice::new(seed, "suite");
         let (fixture, guard) = Fixture::new(&mut dice).await;
-        let until = dice.below(3 * TTL);
+        let until = dice.duration_below(3 * TTL);
         let watch = Watch::on(&guard);
         let work = timeout(WAIT_LIMIT, guard.run(watch.work()));
         let inject_faults = async {
             sleep(until).await;
-            let count = 3 + dice.up_to(3);
+            let count = 3 + dice.below(3);
             fixture.break_some(&mut dice, count);
             last_deadline(&guard).await
         };
@@ -49,12 +50,12 @@ async fn g5_loss_is_reported_exactly_at_the_notice_time_for_100_random_fault_sch
 #[tokio::test(start_paused = true)]
 async fn g5_no_loss_is_reported_while_a_majority_is_healthy() {
     for seed in 0..50 {
-        let mut dice = Dice::new(seed);
+        let mut dice = Dice::new(seed, "suite");
         let (fixture, guard) = Fixture::new(&mut dice).await;
         let watch = Watch::on(&guard);
         let inject_faults = async {
-            sleep(dice.below(TTL)).await;
-            let count = dice.up_to(3);
+            sleep(dice.duration_below(TTL)).await;
+            let count = dice.below(3);
             fixture.break_some(&mut dice, count);
             sleep(4 * TTL).await;
         };
@@ -249,20 +250,20 @@ impl Fixture {
     async fn new(dice: &mut Dice) -> (Self, Guard) {
         let (nodes, net, builder) = pipes(5);
         for node in &nodes {
-            net.relay(&node.name()).slow(dice.below(30 * MS));
+            net.relay(&node.name()).slow(dice.duration_below(30 * MS));
         }
-        let redlock = builder.seed(dice.draw()).build().expect("the settings should be valid");
+        let redlock = builder.seed(dice.number()).build().expect("the settings should be valid");
         let guard = redlock.lock("r").await.expect("the lock should be acquired");
         (Self { nodes, net, _redlock: redlock, faults: RefCell::default() }, guard)
     }
 
     /// Injects a random fault on each of `count` nodes.
     fn break_some(&self, dice: &mut Dice, count: usize) {
-        let first = dice.up_to(self.nodes.len());
+        let first = dice.below(self.nodes.len());
         for i in 0..count {
             let node = &self.nodes[(first + i) % self.nodes.len()];
             let relay = self.net.relay(&node.name());
-            let name = match dice.up_to(6) {
+            let name = match dice.below(6) {
                 0 => (node.pause(), "pause").1,
                 1 => (node.crash(), "crash").1,
                 2 => (relay.partition(), "partition").1,
@@ -343,7 +344,7 @@ const MAX_FREEZES: usize = 32;
 async fn g5_loss_is_reported_before_the_validity_ends_in_100_trials_with_a_paused_majority() {
     let cluster = cluster(5).await;
     let redlock = redlock(&cluster);
-    let mut dice = Dice::new(5);
+    let mut dice = Dice::new(5, "suite");
     let mut counted = 0;
     for _ in 0..MAX_FREEZES {
         let trials = freeze_once(&cluster, &redlock, &mut dice).await;
@@ -390,9 +391,9 @@ async fn freeze_once(cluster: &Cluster, redlock: &Redlock, dice: &mut Dice) -> V
             .await
             .expect("the lock should be free");
         watches.push(tokio::spawn(watch(guard)));
-        sleep(dice.below(2 * TTL / 3 / GUARDS)).await;
+        sleep(dice.duration_below(2 * TTL / 3 / GUARDS)).await;
     }
-    let first = dice.up_to(cluster.len());
+    let first = dice.below(cluster.len());
     let majority = (0..3).map(|i| cluster.node((first + i) % cluster.len()));
     let majority: Vec<_> = majority.collect();
     join_all(

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorlock::{Builder, Event, NodeStatus, Observer, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Cluster, ClusterBuilder, Tls};
+use quorlock_testkit::{Cluster, ClusterBuilder, Tls, poll};
 
 pub(crate) const MS: Duration = Duration::from_millis(1);
 /// The `max_ttl` of the test handles. It is long because some tests need keys that do not expire
@@ -151,14 +151,7 @@ pub(crate) async fn eventually<F: Future<Output = bool>>(
     what: &str,
     mut condition: impl FnMut() -> F,
 ) {
-    let poll = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(POLL_TIMEOUT, poll)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
+    poll::eventually(POLL_TIMEOUT, what, async || condition().await).await;
 }
 
 /// An observer that records every event.
@@ -315,31 +308,4 @@ impl Events {
 /// restates guarantee G5 independently of the library's code.
 pub(crate) fn margin(ttl: Duration) -> Duration {
     Duration::from_millis(5).max(ttl / 100)
-}
-
-/// A seeded random number generator (SplitMix64), which makes failures reproducible.
-pub(crate) struct Dice(u64);
-
-impl Dice {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-
-    pub(crate) fn draw(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// Returns a number in `0..end`.
-    pub(crate) fn up_to(&mut self, end: usize) -> usize {
-        usize::try_from(self.draw() % end as u64).expect("the result is less than `end`")
-    }
-
-    /// Returns a duration in whole milliseconds that is less than `end`.
-    pub(crate) fn below(&mut self, end: Duration) -> Duration {
-        let end = u64::try_from(end.as_millis()).expect("the duration fits in a u64");
-        Duration::from_millis(self.draw() % end)
-    }
 }

@@ -1,15 +1,14 @@
 //! Tests that competing clients hold a lock one at a time (guarantee G1), and that each of them
 //! eventually acquires it.
 
-use crate::support::{
-    BOUND, Dice, MAX_TTL, MS, cluster, eventually, holders, pipes, proxied, redlock,
-};
+use crate::support::{BOUND, MAX_TTL, MS, cluster, eventually, holders, pipes, proxied, redlock};
 use futures::future::{join_all, try_join_all};
 use quorlock::{Error, Guard, Redlock};
 use quorlock_testkit::checker::{Checker, Losses, holds};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::history::{Event, History, Recorder};
 use quorlock_testkit::proxy::Direction;
+use quorlock_testkit::simulation::Dice;
 use quorlock_testkit::{Cluster, Fault};
 use redis::aio::MultiplexedConnection;
 use std::cell::RefCell;
@@ -66,21 +65,23 @@ async fn g1_eight_clients_exclude_each_other_while_random_nodes_fail_one_at_a_ti
     let contenders = clients(8, || redlock(&cluster));
     let contenders: Vec<_> = (1..)
         .zip(contenders)
-        .map(|(seed, client)| tokio::spawn(contend(client, Dice::new(seed), Arc::clone(&stop))))
+        .map(|(seed, client)| {
+            tokio::spawn(contend(client, Dice::new(seed, "suite"), Arc::clone(&stop)))
+        })
         .collect();
-    let mut dice = Dice::new(8);
+    let mut dice = Dice::new(8, "suite");
     for _ in 0..FAULTS {
-        let node = dice.up_to(5);
-        let fault = match dice.up_to(4) {
+        let node = dice.below(5);
+        let fault = match dice.below(4) {
             0 => Fault::Pause(node),
             1 => Fault::Partition(node),
             2 => Fault::PartitionOneway(node, Direction::Replies),
             _ => Fault::Hold(node),
         };
         fault.inject(&cluster).await.unwrap();
-        sleep(dice.below(250 * MS)).await;
+        sleep(dice.duration_below(250 * MS)).await;
         fault.heal(&cluster).await.unwrap();
-        sleep(dice.below(50 * MS)).await;
+        sleep(dice.duration_below(50 * MS)).await;
     }
     stop.store(true, Ordering::SeqCst);
     let history = checked_history(try_join_all(contenders).await.unwrap(), &cluster).await;
@@ -92,15 +93,15 @@ async fn g1_eight_clients_exclude_each_other_while_random_nodes_fail_one_at_a_ti
 async fn contend(mut client: Client, mut dice: Dice, stop: Arc<AtomicBool>) -> Client {
     loop {
         let guard = client.lock().await.expect("a majority should always be healthy");
-        sleep(dice.below(15 * MS)).await;
-        match dice.up_to(4) {
+        sleep(dice.duration_below(15 * MS)).await;
+        match dice.below(4) {
             0 => client.drop(guard),
             _ => client.release(guard).await,
         }
         if stop.load(Ordering::SeqCst) {
             return client;
         }
-        sleep(dice.below(10 * MS)).await;
+        sleep(dice.duration_below(10 * MS)).await;
     }
 }
 
@@ -347,10 +348,10 @@ async fn run_trials(
     clients: &[Redlock],
     start: impl AsyncFn(&Redlock, String) -> bool,
 ) -> Vec<usize> {
-    let (mut dice, mut ran) = (Dice::new(7), Vec::new());
+    let (mut dice, mut ran) = (Dice::new(7, "suite"), Vec::new());
     for trial in 0..TRIALS {
         let spread = [MS, 10 * MS, 50 * MS, 101 * MS][trial % 4];
-        let starts = clients.iter().map(|client| (client, dice.below(spread)));
+        let starts = clients.iter().map(|client| (client, dice.duration_below(spread)));
         let runs = starts.map(async |(client, delay)| {
             sleep(delay).await;
             start(client, format!("trial {trial}")).await

@@ -4,10 +4,11 @@
 //! Most tests run in paused time. If a handover takes no time there, it was caused by a
 //! notification and not by polling.
 
-use crate::support::{BOUND, Dice, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
+use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, builder, cluster, eventually, pipes};
 use futures::future::join_all;
 use quorlock::{Builder, Error, Event, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::simulation::Dice;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -356,7 +357,7 @@ async fn a_waiting_lock_is_not_starved_by_clients_that_never_wait() {
         let waiter = builder.seed(seed).build().unwrap();
         let greedy = [seed + 100, seed + 200].map(|seed| {
             let redlock = client(&nodes, &net).seed(seed).build().unwrap();
-            tokio::spawn(grab(redlock, Dice::new(seed)))
+            tokio::spawn(grab(redlock, Dice::new(seed, "suite")))
         });
         let bound = Duration::from_secs(20);
         let got = timeout(bound, waiter.lock("r").into_future()).await;
@@ -376,7 +377,7 @@ async fn grab(redlock: Redlock, mut dice: Dice) {
             sleep(40 * MS).await;
             drop(guard);
         }
-        sleep(MS + dice.below(30 * MS)).await;
+        sleep(MS + dice.duration_below(30 * MS)).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
     path::Path,
     process::{Child, Command, ExitStatus, Stdio},
     sync::{Arc, Mutex},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use nix::{
@@ -17,6 +17,7 @@ use nix::{
     },
     unistd::Pid,
 };
+use quorlock_testkit::poll::until;
 
 /// The timeout for every wait, which is generous enough for a heavily loaded host.
 const WITHIN: Duration = Duration::from_secs(120);
@@ -40,7 +41,9 @@ impl Demo {
     }
 
     fn end(&mut self) -> ExitStatus {
-        until("the demo exits", || self.0.try_wait().expect("waiting for the demo should succeed"))
+        until(WITHIN, "the demo exits", || {
+            self.0.try_wait().expect("waiting for the demo should succeed")
+        })
     }
 }
 
@@ -49,18 +52,6 @@ impl Drop for Demo {
         // The process may have exited already.
         self.0.kill().ok();
         self.0.wait().ok();
-    }
-}
-
-/// Polls `look` until it returns a value. Panics after [`WITHIN`].
-fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let end = Instant::now() + WITHIN;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < end, "timed out after {WITHIN:?} waiting for: {what}");
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -103,7 +94,8 @@ fn the_dashboard_handles_keys_and_restores_the_terminal() {
             screen.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
         }
     });
-    let shows = |words: &str| until(words, || shown.lock().unwrap().contains(words).then_some(()));
+    let shows =
+        |words: &str| until(WITHIN, words, || shown.lock().unwrap().contains(words).then_some(()));
     shows("1 of 9: all nodes are healthy");
     keyboard.write_all(b"f").unwrap();
     shows("node-0 is frozen");
@@ -126,22 +118,22 @@ fn an_invalid_node_url_exits_with_status_2() {
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn an_interrupted_demo_stops_its_workers_and_exits_with_status_130() {
     let mut demo = Demo::start(&[]);
-    let workers = until("two workers run", || workers_of(demo.0.id()));
+    let workers = until(WITHIN, "two workers run", || workers_of(demo.0.id()));
     kill(demo.pid(), Signal::SIGINT).unwrap();
     assert_eq!(demo.end().code(), Some(130));
     // If the demo was still starting its workers, it killed them without waiting, and they may take
     // a moment to exit on a loaded host.
-    until("no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
+    until(WITHIN, "no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
 }
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
 fn the_workers_exit_when_the_demo_is_killed() {
     let mut demo = Demo::start(&[]);
-    let workers = until("two workers run", || workers_of(demo.0.id()));
+    let workers = until(WITHIN, "two workers run", || workers_of(demo.0.id()));
     kill(demo.pid(), Signal::SIGKILL).unwrap();
     demo.end();
-    until("no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
+    until(WITHIN, "no worker runs", || workers.iter().all(|worker| !runs(*worker)).then_some(()));
 }
 
 fn read(file: &Path) -> serde_json::Value {

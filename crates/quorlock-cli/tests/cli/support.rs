@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use quorlock_testkit::embedded::ClockJump;
-use quorlock_testkit::{Backend, Cluster, skip};
+use quorlock_testkit::{Backend, Cluster, poll, skip};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::runtime::{Builder, Runtime};
 
@@ -313,19 +313,18 @@ pub(crate) fn rounds(default: usize) -> usize {
 /// Polls `check` until it returns a value. Panics after [`TIMEOUT`], naming the condition `what`.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
-    try_until(check).unwrap_or_else(|| panic!("timed out waiting until {what}"))
+    poll::until(TIMEOUT, what, check)
+}
+
+/// Like [`until`], for a condition without a value.
+#[track_caller]
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    until(what, || condition().then_some(()));
 }
 
 /// Polls `check` until it returns a value. Returns `None` after [`TIMEOUT`].
-pub(crate) fn try_until<T>(mut check: impl FnMut() -> Option<T>) -> Option<T> {
-    let started = Instant::now();
-    while started.elapsed() < TIMEOUT {
-        if let Some(found) = check() {
-            return Some(found);
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
-    None
+pub(crate) fn try_until<T>(check: impl FnMut() -> Option<T>) -> Option<T> {
+    poll::try_until(TIMEOUT, check)
 }
 
 /// Returns a process's standard output followed by its standard error.

@@ -214,8 +214,17 @@ impl Dice {
         self.0.random_range(0..end.max(1))
     }
 
-    pub(crate) fn number(&mut self) -> u64 {
+    /// Returns 64 random bits.
+    #[doc(hidden)]
+    pub fn number(&mut self) -> u64 {
         self.0.random()
+    }
+
+    /// Returns a whole number of milliseconds that is less than `end`, or zero.
+    #[doc(hidden)]
+    pub fn duration_below(&mut self, end: Duration) -> Duration {
+        let end = u64::try_from(end.as_millis()).unwrap_or(u64::MAX);
+        Duration::from_millis(self.0.random_range(0..end.max(1)))
     }
 
     /// Returns `true` with this probability.

@@ -47,10 +47,11 @@ mod leaves_nothing_behind {
     use std::fs;
     use std::path::Path;
     use std::process::{Command, Stdio};
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     use nix::sys::signal::{Signal, kill};
     use nix::unistd::Pid;
+    use quorlock_testkit::poll::until;
 
     /// The timeout for each step, generous enough for a busy host.
     const TIMEOUT: Duration = Duration::from_secs(120);
@@ -80,15 +81,19 @@ mod leaves_nothing_behind {
             .expect("chaos should start");
         let pid = Pid::from_raw(run.id().try_into().expect("the PID should fit in an i32"));
         // Wait for the two clients and the store.
-        until("all processes are running", || processes_in(temp.path()) == 3);
+        until(TIMEOUT, "all processes are running", || {
+            (processes_in(temp.path()) == 3).then_some(())
+        });
         for signal in signals {
             kill(pid, *signal).expect("failed to signal chaos");
             std::thread::sleep(Duration::from_millis(500));
         }
         let code = run.wait().expect("failed to wait for chaos").code();
-        until("all processes have exited", || processes_in(temp.path()) == 0);
-        until("all files are gone", || {
-            fs::read_dir(temp.path()).is_ok_and(|left| left.count() == 0)
+        until(TIMEOUT, "all processes have exited", || {
+            (processes_in(temp.path()) == 0).then_some(())
+        });
+        until(TIMEOUT, "all files are gone", || {
+            fs::read_dir(temp.path()).is_ok_and(|left| left.count() == 0).then_some(())
         });
         code
     }
@@ -99,13 +104,5 @@ mod leaves_nothing_behind {
         let directories =
             processes.filter_map(|process| fs::read_link(process.path().join("cwd")).ok());
         directories.filter(|cwd| cwd.starts_with(directory)).count()
-    }
-
-    fn until(what: &str, condition: impl Fn() -> bool) {
-        let end = Instant::now() + TIMEOUT;
-        while !condition() {
-            assert!(Instant::now() < end, "timed out after {TIMEOUT:?} waiting until {what}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
     }
 }

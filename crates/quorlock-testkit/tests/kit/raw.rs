@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorlock_testkit::poll;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// A TCP or in-memory connection to a node.
@@ -61,14 +62,5 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// Polls `condition` until it returns `true`, and panics if that takes longer than [`TIMEOUT`].
 #[track_caller]
 pub(crate) fn eventually(what: &str, condition: impl Fn() -> bool) -> impl Future<Output = ()> {
-    let caller = std::panic::Location::caller();
-    async move {
-        for _ in 0..TIMEOUT.as_millis() {
-            if condition() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        panic!("{caller}: timed out after {TIMEOUT:?} waiting until {what}");
-    }
+    poll::eventually(TIMEOUT, what, async move || condition())
 }

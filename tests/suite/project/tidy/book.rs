@@ -1,6 +1,6 @@
 //! Reads the repository's Markdown pages and extracts their links and the test names they cite.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -70,36 +70,6 @@ fn definition(line: &str) -> Option<&str> {
     rest.strip_prefix(':').filter(|_| !is_footnote)
 }
 
-/// Returns the anchor that GitHub generates for a heading.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim().to_lowercase().replace(' ', "-");
-    kept.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
-}
-
-fn anchors(text: &str) -> BTreeSet<String> {
-    let headings = prose(text).filter(|line| line.starts_with('#'));
-    headings.map(|line| anchor(line.trim_start_matches('#'))).collect()
-}
-
-/// Reports the links whose file or heading does not exist.
-pub(super) fn broken_links(pages: &[Page], exists: impl Fn(&str) -> bool) -> Vec<String> {
-    let by_path: BTreeMap<_, _> =
-        pages.iter().map(|page| (page.path.as_str(), anchors(&page.text))).collect();
-    let mut broken = Vec::new();
-    for page in pages {
-        for link in links(&page.text) {
-            let path = resolve(&page.path, link);
-            let heading = link.split_once('#').map_or("", |(_, heading)| heading);
-            let has_heading = heading.is_empty()
-                || by_path.get(path.as_str()).is_some_and(|anchors| anchors.contains(heading));
-            if !exists(&path) || !has_heading {
-                broken.push(format!("{}: {link}", page.path));
-            }
-        }
-    }
-    broken
-}
-
 /// Reports the links from pages in `docs/` to files outside that directory.
 pub(super) fn links_out_of_docs(pages: &[Page]) -> Vec<String> {
     let manual = pages.iter().filter(|page| page.path.starts_with("docs/"));
@@ -126,12 +96,7 @@ fn resolve(page: &str, link: &str) -> String {
             part => parts.push(part),
         }
     }
-    // The library's `docs` directory is a symbolic link to the top-level one.
-    parts.join("/").replace("crates/quorlock/docs/", "docs/")
-}
-
-pub(super) fn exists_in_repository(path: &str) -> bool {
-    !path.starts_with("..") && root().join(path).exists()
+    parts.join("/")
 }
 
 /// Reports the pages in `docs/` that the top-level README does not link to.

@@ -8,12 +8,13 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use quorlock_testkit::skip;
 use redis::{FromRedisValue, RedisResult};
 use serde_json::Value;
 use tempfile::TempDir;
+
+use crate::support::wait_until;
 
 /// The number of keys that the simulated application stores.
 pub(crate) const APP_KEYS: usize = 50;
@@ -158,15 +159,6 @@ impl Drop for Server {
 
 pub(crate) fn query<T: FromRedisValue>(url: &str, command: &[&str]) -> RedisResult<T> {
     redis::Cmd::new().arg(command).query(&mut redis::Client::open(url)?.get_connection()?)
-}
-
-#[track_caller]
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(30), "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Returns a command that runs `quorlock` with `args`, and with `url` as its only node.

@@ -2,13 +2,16 @@
 //! must not. `.ci/release` runs all of them.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorlock_testkit::group::Group;
+use quorlock_testkit::poll::eventually;
 use quorlock_testkit::{scratch_folder, skip};
 use tokio::process::Command;
 
 use super::TestResult;
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_failovers");
 
@@ -50,9 +53,9 @@ async fn a_killed_run_leaves_no_server_behind() -> TestResult {
     let mut command = Command::new(PROGRAM);
     command.arg("sentinel-planned").env("TMPDIR", &directory).stdout(std::process::Stdio::null());
     let mut run = command.kill_on_drop(true).spawn()?;
-    until("all six servers run", || processes_in(&directory) >= 6).await;
+    eventually(MINUTE, "all six servers run", async || processes_in(&directory) >= 6).await;
     run.kill().await?;
-    until("no server is left", || processes_in(&directory) == 0).await;
+    eventually(MINUTE, "no server is left", async || processes_in(&directory) == 0).await;
     Ok(())
 }
 
@@ -61,12 +64,4 @@ fn processes_in(directory: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let directories = processes.filter_map(|process| process.path().join("cwd").read_link().ok());
     directories.filter(|it| it.starts_with(directory)).count()
-}
-
-async fn until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }

@@ -9,7 +9,7 @@ mod open_files;
 
 use std::time::Duration;
 
-use quorlock_testkit::{Backend, Error, Node, skip};
+use quorlock_testkit::{Backend, Error, Node, poll, skip};
 use redis::AsyncConnectionConfig;
 use redis::aio::MultiplexedConnection;
 
@@ -64,12 +64,6 @@ async fn field(node: &Node, name: &str) -> Result<String, Error> {
 }
 
 /// Polls `condition` until it returns `true`, and panics if that takes longer than [`TIMEOUT`].
-async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let polling = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    let waited = tokio::time::timeout(TIMEOUT, polling).await;
-    assert!(waited.is_ok(), "timed out after {TIMEOUT:?} waiting until {what}");
+async fn until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    poll::eventually(TIMEOUT, what, condition).await;
 }
