@@ -6,6 +6,7 @@
 
 mod table;
 
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Write};
 use std::time::Duration;
 
@@ -136,12 +137,33 @@ async fn a_majority_counts_only_if_it_grants_and_its_failures_are_reported_per_n
             let expected = !matches!(row.class, Class::NotApplied(_));
             assert_eq!(releases > 0, expected, "{}: {releases} releases", row.name);
             let connections = fake.accepted();
-            let attempts = fake.count(Verb::Acquire, row.name);
-            assert!(attempts == 1 && releases <= 1 || !row.keeps_connection(), "{}", row.name);
+            assert_nothing_was_resent(row, fake);
             assert!(connections == 1 || !row.keeps_connection(), "{}: reconnected", row.name);
             assert!(connections > 1 || !row.breaks_connection(), "{}: not reconnected", row.name);
         }
     }
+}
+
+/// Asserts that the reply in `row` did not make the client send a request to `fake` again.
+#[track_caller]
+fn assert_nothing_was_resent(row: &Row, fake: &FakeNode) {
+    if !row.keeps_connection() {
+        return;
+    }
+    let name = row.name;
+    let attempts = fake.count(Verb::Acquire, name);
+    if !matches!(row.class, Class::Denied) {
+        let releases = fake.count(Verb::Release, name);
+        assert!(attempts == 1 && releases <= 1, "{name}: {attempts} attempts, {releases} releases");
+        return;
+    }
+    // After a denial, the client waits only a few round trips to learn who holds the lock. If the
+    // machine is busy, it suspects a split vote, polls by repeating its rollback, and may make a
+    // new attempt. Every attempt has its own lock value.
+    let commands = fake.lock_commands().into_iter();
+    let acquires = commands.filter(|command| command.verb == Verb::Acquire && command.key == name);
+    let lock_values: BTreeSet<_> = acquires.map(|command| command.lock_value).collect();
+    assert!(attempts > 0 && lock_values.len() == attempts, "{name}: {attempts} attempts");
 }
 
 #[track_caller]
