@@ -36,6 +36,27 @@ async fn g10_a_leftover_key_on_the_node_with_the_queue_barely_delays_a_handover(
     assert!(took < FALLBACK_POLL[0], "no handover should wait for the timer: {took:?}");
 }
 
+/// The leftover key hides the release from a waiter that watches its node.
+#[tokio::test(start_paused = true)]
+async fn g10_a_leftover_key_on_the_watched_node_barely_delays_a_handover() {
+    for watched in 0..5 {
+        let (nodes, net, _) = pipes(5);
+        // This node replies first, so the waiter watches it after its attempt is denied.
+        for (index, node) in nodes.iter().enumerate() {
+            net.relay(&node.name()).slow(if index == watched { MS } else { 2 * MS });
+        }
+        nodes[watched].run(&["SET", "r", "old", "PX", "60000"]);
+        let guard = handle(&nodes, &net).lock("r").ttl(60_000 * MS).await.unwrap();
+        let mut crowd = Crowd::wait(1, &nodes, &net).await;
+        sleep(100 * MS).await;
+        drop(guard);
+        let released = Instant::now();
+        crowd.until_served().await;
+        let took = released.elapsed();
+        assert!(took < 100 * MS, "node {watched}: the handover waited for the timer: {took:?}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn g10_the_queue_moves_away_from_a_node_that_rejects_writes() {
     let fault = |node: &EmbeddedNode| node.fail_with(Some("MISCONF no disk".to_owned()));
