@@ -1,8 +1,9 @@
 //! Decides what happened to each run of a job, from its attempts, holders and completion records.
 //!
 //! A *run* is one piece of work that should succeed once, such as tonight's backup. An *attempt* is
-//! one host's try at it. The nodes store only attempts. That an attempt has died or a run was
-//! missed is inferred here, because no process is left to record it.
+//! one host's try at it. An attempt that was started with a schedule stores that schedule in its
+//! [`Plan`]. The nodes store only attempts. That an attempt has died or a run was missed is inferred
+//! here, because no process is left to record it.
 //!
 //! The work has two stages, because the caller has to read from the nodes in between:
 //!
@@ -99,7 +100,8 @@ impl Evidence {
             }
         }
 
-        // Ask for one more run, to learn whether there are more.
+        // This also fills in the due times of rows without a plan. Ask for one more run than is
+        // needed, to learn whether there are more.
         let mut unattempted = find_unattempted(&mut rows, &plans, now, MAX_UNATTEMPTED + 1);
         let has_more_unattempted = unattempted.len() > MAX_UNATTEMPTED;
         unattempted.truncate(MAX_UNATTEMPTED);
@@ -231,8 +233,8 @@ impl Evidence {
         }
         let mut counted = Vec::new();
         for row in &scheduled {
-            // A completion record does not say when its run started. If it is late, the run may
-            // just have been slow, so only an attempt is left out.
+            // A row from a completion record has only the time at which its run finished. It looks
+            // like a backfill if that run was merely slow, so only attempts are left out here.
             let is_attempt = row.started.is_some();
             if is_attempt && is_backfill(row, &scheduled) {
                 continue;
@@ -248,8 +250,8 @@ impl Evidence {
     fn last_success(&self, counted: &[Row]) -> Option<Row> {
         let has_schedule = self.schedule.is_some();
         for row in counted.iter().rev() {
-            // A late completion record counts as its run's outcome, but its time would make the
-            // job look more up to date than it is.
+            // `counted` still has the completion records that may be backfills. Their times could
+            // make the job look more up to date than it is.
             if has_schedule && is_backfill(row, counted) {
                 continue;
             }
@@ -259,9 +261,11 @@ impl Evidence {
         }
         let stored = self.attempts.last_success.as_ref()?;
         if has_schedule && stored.plan.is_none() {
+            // A scheduled job is not judged by other commands under its name.
             return None;
         }
-        Some(Row::of_attempt(stored, State::Unknown))
+        let state_if_unfinished = State::Unknown;
+        Some(Row::of_attempt(stored, state_if_unfinished))
     }
 
     /// Returns whether the *expected run*, which is the latest one whose grace period is over, still
@@ -294,7 +298,8 @@ impl Evidence {
         let mut previous: Option<&Row> = None;
         for row in counted {
             if row.state == State::Running && is_expected_or_later(row) {
-                return previous.is_some_and(|previous| !previous.has_succeeded());
+                let is_deferred = previous.is_none_or(Row::has_succeeded);
+                return !is_deferred;
             }
             previous = Some(row);
         }
@@ -310,7 +315,8 @@ fn state_if_unfinished(
     name: &str,
     holders: Option<&Holders>,
 ) -> State {
-    // A service uses one client ID for all of its attempts, but holds the lock for only one.
+    // A long-running program uses one client ID for all of its attempts, so its lock belongs only
+    // to the last one. A job with `--at-most` has several locks, which are its slots.
     if later.iter().any(|other| other.client == attempt.client && other.slot == attempt.slot) {
         return State::Died;
     }

@@ -20,46 +20,48 @@
 //!
 //! # Invariants
 //!
-//! Each invariant ends with the code that enforces it.
+//! Each invariant ends with the code that enforces it. A *request* is an operation on a lock, such as
+//! an acquire or a release. Other commands are *inquiries*.
 //!
 //! 1. Requests are queued while the `state` mutex is held, so they are sent in call order. In
 //!    particular, a release follows its acquire on the wire. There are two exceptions. Requests for
-//!    other keys may overtake a release that is batched with others into one command. A request
-//!    that waits for the first connection or has to be sent again is queued at that later time,
-//!    which invariant 2 makes safe. See `submit` in `core/exchange.rs`, and
-//!    `wire/pipeline/batch.rs`.
-//! 2. A lock value is marked as retired before its release is requested, and every request checks
-//!    that mark under the same mutex. A command that sets a key is therefore never queued after the
-//!    release of that key, on this connection or on a later one. See `submit` and `push` in
-//!    `core/exchange.rs`, and `is_revoked` in `quorum/message.rs`.
+//!    other keys may overtake a release while it waits to be batched with others. A request that
+//!    waits for the first connection or has to be sent again is queued at that later time, which
+//!    invariant 2 makes safe. See `submit` in `core/exchange.rs`, and `wire/pipeline/batch.rs`.
+//! 2. The caller marks a lock value as retired before it requests the release, and every request
+//!    checks that mark under the same mutex. A command that sets a key to that value is therefore
+//!    never queued after the release, on this connection or on a later one. See `submit` in
+//!    `core/exchange.rs`, and `is_revoked` in `quorum/message.rs`. `push` asserts the caller's part.
 //! 3. A release is added to the outbox before it is sent, and stays there until the node confirms
 //!    it. The exceptions are a full outbox, and a release that the node keeps rejecting until its
 //!    keys have expired. See `core/exchange.rs` and `core/outbox.rs`.
 //!
-//!    A new connection first kills the old connection on the server, then sends the whole outbox,
-//!    and only then sends other requests. See `kill_previous` in `connect/handshake.rs`, and
-//!    `mark_up` in `core/link.rs`.
-//! 4. The pipeline is unbounded, so its users enforce the limits. At most `MAX_IN_FLIGHT` requests
-//!    are in flight, not counting releases, which are limited by the number of locks. The same
-//!    number of inquiries may be in flight. See `refusal` in `core/exchange.rs`, and `ask` in
+//!    A new connection first tries to kill the old connection on the server, then sends the whole
+//!    outbox, and only then sends other requests. If the old connection may have survived, it is
+//!    recorded as an *overlap*, during which releases are repeated. See `kill_previous` in
+//!    `connect/handshake.rs`, and `mark_up` in `core/link.rs`.
+//! 4. The pipeline is unbounded, so its users enforce the limits. While `MAX_IN_FLIGHT` requests are
+//!    in flight, only releases and writes of completion records are accepted. The same number of
+//!    inquiries may be in flight. See `refusal` in `core/exchange.rs`, and `ask` in
 //!    `inquiry/mod.rs`.
 //!
-//!    Of the calls that wait for a lock, one at a time adds two commands per key, plus two to
-//!    subscribe to changes. See `wait/local_queue.rs` and `inquiry/listen.rs`.
+//!    Watching keys is not counted toward either limit. Instead, only the first of the calls that
+//!    wait for a lock does it. Each read costs two commands per key, and a few to subscribe to
+//!    changes. See `wait/local_queue.rs` and `inquiry/listen.rs`.
 //! 5. An acquire is sent only to an eligible node. See `refusal` in `core/exchange.rs` and in
 //!    `core/eligibility.rs`.
 //!
-//!    A grant counts only if the node's membership record did not change between the request and
-//!    the reply. Either the server has reported no change, or it has compared the record as part of
-//!    the acquire (G1, exclusion). See `push` and `respond` in `core/exchange.rs`, and
-//!    `wire/in_flight.rs`.
+//!    Unless the quarantine is disabled, a grant counts only if the node's membership record had not
+//!    changed when the acquire ran (G1, exclusion). Either the server has reported no change before
+//!    its reply (`wire/tracking.rs`), or the acquire's script has compared the record. See `push`
+//!    and `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
 //! 6. A connection is closed if a request is in flight, no reply arrives for half of the *silence
 //!    timeout*, and a `PING` gets no reply during the other half. All requests on the connection
 //!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is
-//!    twice the longest request timeout, and at least 100 ms. See `detect_silence` and `serve` in
-//!    `connect/task.rs`, and `progress` in `core/exchange.rs`.
-//! 7. Every reply is read and processed, whether or not a caller is still waiting for it. See
-//!    `drive` in `connect/task.rs`, and `receive` in `core/exchange.rs`.
+//!    twice the longest timeout of any request on that connection so far, and at least 100 ms. See
+//!    `detect_silence` and `serve` in `connect/task.rs`, and `progress` in `core/exchange.rs`.
+//! 7. While the connection is open, every reply is read and processed, whether or not a caller is
+//!    still waiting for it. See `drive` in `connect/task.rs`, and `receive` in `core/exchange.rs`.
 
 mod address;
 mod connect;
