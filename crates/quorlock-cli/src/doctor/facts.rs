@@ -248,7 +248,7 @@ pub(crate) async fn collect(redlock: &Redlock, cluster: &Cluster) -> Result<Fact
         let mut status = Status::from(node_status);
         let probed = match server {
             Ok(Ok(server)) => Ok(server),
-            Ok(Err(error)) => Err(Fault { kind: NodeErrorKind::NoAnswer, ..Fault::from(&error) }),
+            Ok(Err(error)) => Err(Fault::from(&error)),
             Err(_) => Err(Fault::no_answer(format!("no reply within {PROBE_TIMEOUT:?}"))),
         };
         // A node may have stopped responding since it was connected.

@@ -39,7 +39,7 @@ pub struct GroupModel {
 pub enum Action {
     /// The witness starts to name the tenure.
     Learn(usize, u8),
-    /// A client begins a roll call of questions, and the witness is the first to vote for the
+    /// A client begins a roll call, and the witness is the first to vote for the
     /// tenure.
     Ask(usize, u8),
     /// The witness adds its vote to the roll call for the tenure.

@@ -9,6 +9,8 @@ use tokio_rustls::rustls::{CertificateError, Error as TlsError};
 
 /// The longest command name that is taken from a server's reply.
 const MAX_COMMAND_BYTES: usize = 64;
+/// The error number with which a firewall rejects a connection. Its kind is `PermissionDenied` too.
+const EPERM: i32 = 1;
 
 /// The known cause of a failure. It is more specific than a
 /// [`NodeErrorKind`](crate::NodeErrorKind).
@@ -173,11 +175,11 @@ impl Cause {
         }
         // The `source` method of the following three types skips the error that they wrap.
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return match error.get_ref() {
-                Some(inner) => Self::of_error(inner),
-                None if error.kind() == io::ErrorKind::PermissionDenied => Some(Self::DeniedByOs),
-                None => None,
-            };
+            if let Some(inner) = error.get_ref() {
+                return Self::of_error(inner);
+            }
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            return (is_denied && error.raw_os_error() != Some(EPERM)).then_some(Self::DeniedByOs);
         }
         if let Some(shared) = error.downcast_ref::<Arc<io::Error>>() {
             return Self::of_error(&**shared);
@@ -287,6 +289,7 @@ mod tests {
         assert_eq!(Cause::of_error(&io::Error::other("WRONGPASS")), None);
         let denied = io::Error::from(io::ErrorKind::PermissionDenied);
         assert_eq!(Cause::of_error(&denied), Some(Cause::DeniedByOs));
+        assert_eq!(Cause::of_error(&io::Error::from_raw_os_error(EPERM)), None);
     }
 
     /// With TLS 1.3, a server rejects the client's certificate only after the handshake, so the

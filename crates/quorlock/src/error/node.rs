@@ -259,7 +259,12 @@ impl Failure {
 
     /// Creates a new failure of this `kind`, which has the same reason and cause.
     pub(crate) fn restated_as(&self, kind: NodeErrorKind) -> Self {
-        Self::with_source(kind, Detail { text: self.reason(), cause: self.cause() })
+        Self::with_source(kind, self.to_detail())
+    }
+
+    /// Returns an error that has the reason and the cause of this failure.
+    pub(crate) fn to_detail(&self) -> Detail {
+        Detail { text: self.reason(), cause: self.cause() }
     }
 
     /// Marks the failure as having occurred partway through a script.

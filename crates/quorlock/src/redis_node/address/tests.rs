@@ -18,6 +18,21 @@ fn refused(text: &str) -> String {
     error
 }
 
+#[test]
+fn every_message_that_names_a_method_of_the_builder_reports_that_method() {
+    for (url, method) in [
+        ("redis://u:a/b@host", BuilderMethod::Credentials),
+        ("redis://u:p@a,u:p@b", BuilderMethod::Credentials),
+        ("redis://u:%ff@a", BuilderMethod::Credentials),
+        ("unix://u:p@/socket", BuilderMethod::Credentials),
+        ("unix:///u:p@/socket", BuilderMethod::Credentials),
+        ("redis://a?ssl=true", BuilderMethod::TlsIdentity),
+    ] {
+        assert_eq!(suggested_method(&["redis://valid".into(), url.into()]), Some(method), "{url}");
+    }
+    assert_eq!(suggested_method(&["redis://valid".into(), "https://a".into()]), None);
+}
+
 #[track_caller]
 fn login(text: &str) -> RedisConnectionInfo {
     match url::read(text) {

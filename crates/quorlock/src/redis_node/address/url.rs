@@ -40,7 +40,7 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
     let path = text.strip_prefix("//").unwrap_or(text);
     let host = &path[..path.find(['/', '?', '#']).unwrap_or(path.len())];
     if host.contains('@') {
-        return Err(LOGIN.into());
+        return Err(BuilderMethod::Credentials.suggested_by(LOGIN));
     }
     if !path[host.len()..].starts_with('/')
         || !(host.is_empty() || text.starts_with("//localhost/"))
@@ -318,17 +318,17 @@ fn is_placeholder(text: &str) -> bool {
 
 /// Rejects a socket path that looks like a mistake. The path becomes the node's name, so it must
 /// not contain a password.
-fn check_socket_path(path: &str) -> Result<(), &'static str> {
+fn check_socket_path(path: &str) -> Result<(), Reason> {
     let separates = |char: char| ",;|".contains(char) || char.is_whitespace();
     let lower_case = path.to_ascii_lowercase();
-    Err(if path.contains(char::is_control) {
+    let why = if path.contains(char::is_control) {
         "the path contains a line break or tab"
     } else if path.split('/').any(|part| part.ends_with(separates)) {
         "found a comma, semicolon, `|` or space before a `/` or at the end of the socket path; \
          give each node its own `unix://` URL, or percent-encode the character if it is part of \
          the path"
     } else if path.contains("@/") || is_login(path) {
-        LOGIN
+        return Err(BuilderMethod::Credentials.suggested_by(LOGIN));
     } else if path.ends_with(['"', '\'', '`', '”']) {
         "the path ends with a quotation mark; remove it, or percent-encode it (`%22`, `%27`)"
     } else if ["${", "{{"].iter().any(|begin| path.contains(begin)) {
@@ -338,7 +338,8 @@ fn check_socket_path(path: &str) -> Result<(), &'static str> {
          path as `%3D`)"
     } else {
         return Ok(());
-    })
+    };
+    Err(why.into())
 }
 
 /// Returns whether a path contains `user:secret@` or a URL. A URL counts even without an `@`,

@@ -122,7 +122,7 @@ impl Gate {
             (None, Poll::Ready(Ruling::Replaced(successor))) => self.close(replaced_by(&successor)),
             (None, Poll::Ready(Ruling::Unconfirmed(failure))) => self.close(failure),
         };
-        Poll::Ready(Err(io::Error::other(failure.reason())))
+        Poll::Ready(Err(io::Error::other(failure.to_detail())))
     }
 }
 

@@ -100,7 +100,7 @@ impl Group {
         }
     }
 
-    /// Returns the primary that a roll call confirms which began at most `max_age` ago.
+    /// Returns the primary, as confirmed by a roll call that began at most `max_age` ago.
     ///
     /// # Errors
     ///
