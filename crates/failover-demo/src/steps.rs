@@ -173,7 +173,12 @@ pub(crate) async fn cut_off(demo: &Demo, slot: Slot) -> Result<String> {
     let mut rival = demo.client_on(&slot.name("rival"), redlock.clone());
     let mut held = holder.lock(LEDGER, ACQUIRED_WITHIN).await?;
     let majority = &proxies[..demo.nodes.quorum()];
-    majority.iter().for_each(|proxy| proxy.partition());
+    for proxy in majority {
+        proxy.partition();
+        // The holder reconnects many times per second. A partitioned proxy would keep each of those
+        // connections open, which exceeds a low limit on open files.
+        proxy.refuse();
+    }
     let (text, is_expected) = check_quorum_loss(&mut held, &mut rival).await;
     // The release reaches only a minority, and stays pending on the other nodes.
     held.release().await.ok();
