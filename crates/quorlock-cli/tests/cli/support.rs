@@ -316,12 +316,6 @@ pub(crate) fn until<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
     poll::until(TIMEOUT, what, check)
 }
 
-/// Like [`until`], for a condition without a value.
-#[track_caller]
-pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    until(what, || condition().then_some(()));
-}
-
 /// Polls `check` until it returns a value. Returns `None` after [`TIMEOUT`].
 pub(crate) fn try_until<T>(check: impl FnMut() -> Option<T>) -> Option<T> {
     poll::try_until(TIMEOUT, check)

@@ -5,8 +5,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::server::{Server, finding, quorlock, report};
-use crate::support::wait_until;
+use super::server::{Server, finding, quorlock, report, wait_until};
 
 /// Returns the Redis commands in a finding's fix, including conditional ones.
 fn commands(finding: &Value) -> Vec<Vec<&str>> {

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use quorlock_testkit::{Backend, Cluster};
 
-use super::server::{finding, quorlock, report, text};
-use crate::support::wait_until;
+use super::server::{finding, quorlock, report, text, wait_until};
 
 /// The default value of `max_ttl`.
 const MAX_TTL: Duration = Duration::from_secs(60);

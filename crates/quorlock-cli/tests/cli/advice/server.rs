@@ -8,13 +8,12 @@ use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::time::Duration;
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{poll, skip};
 use redis::{FromRedisValue, RedisResult};
 use serde_json::Value;
 use tempfile::TempDir;
-
-use crate::support::wait_until;
 
 /// The number of keys that the simulated application stores.
 pub(crate) const APP_KEYS: usize = 50;
@@ -159,6 +158,11 @@ impl Drop for Server {
 
 pub(crate) fn query<T: FromRedisValue>(url: &str, command: &[&str]) -> RedisResult<T> {
     redis::Cmd::new().arg(command).query(&mut redis::Client::open(url)?.get_connection()?)
+}
+
+#[track_caller]
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    poll::until(Duration::from_secs(30), what, || condition().then_some(()));
 }
 
 /// Returns a command that runs `quorlock` with `args`, and with `url` as its only node.
