@@ -62,11 +62,13 @@ impl Ledger {
             Some(LockCommand::Release { lock_values }) => {
                 for lock_value in lock_values {
                     let account = self.0.entry(lock_value.clone()).or_default();
-                    if is_error {
-                        account.release = Release::Rejected;
-                    } else {
+                    // The client has abandoned an older connection, so it never sees this reply.
+                    let is_stale = account.released_on.is_some_and(|newer| newer > on);
+                    if !is_error {
                         account.release = Release::Executed;
                         account.released_on = Some(on);
+                    } else if !is_stale {
+                        account.release = Release::Rejected;
                     }
                 }
             }
@@ -198,6 +200,17 @@ mod tests {
             release(&mut ledger, released_on, "v", &Reply::Int(0));
             set(&mut ledger, set_on, "v");
             assert_eq!(ledger.account("v").release, expected, "{released_on:?} {set_on:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejection_on_an_abandoned_connection_does_not_hide_that_a_request_was_overtaken() {
+        for (rejected_on, expected) in [(OLD, Release::Overtook), (NEW, Release::Rejected)] {
+            let mut ledger = Ledger::default();
+            release(&mut ledger, NEW, "v", &Reply::Int(0));
+            set(&mut ledger, OLD, "v");
+            release(&mut ledger, rejected_on, "v", &Reply::error("NOSCRIPT"));
+            assert_eq!(ledger.account("v").release, expected, "{rejected_on:?}");
         }
     }
 

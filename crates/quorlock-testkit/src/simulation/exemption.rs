@@ -26,6 +26,9 @@ pub enum Exemption {
     RestoredKey,
     /// A client reported a clock anomaly for one of its keys that a crash had rolled back.
     RolledBackExpiry,
+    /// A client reported a clock anomaly because the simulation had moved the node's clock forward
+    /// by at least that much, to undo a backward jump when the faults ended.
+    UndoneClockJump,
     /// A guard reported a lost majority although a quorum has its key, because some of those nodes
     /// had lacked the key for a time.
     InterruptedKey,
@@ -67,6 +70,7 @@ impl Exemption {
         Self::OvertakenRequest,
         Self::RestoredKey,
         Self::RolledBackExpiry,
+        Self::UndoneClockJump,
         Self::InterruptedKey,
         Self::PausedNotice,
         Self::PausedCall,
@@ -95,6 +99,7 @@ impl Exemption {
             Self::OvertakenRequest => "G4: key set after its release",
             Self::RestoredKey => "G4: key restored with older data",
             Self::RolledBackExpiry => "G5: anomaly from a rolled-back expiry",
+            Self::UndoneClockJump => "G5: anomaly from an undone clock jump",
             Self::InterruptedKey => "G5: loss of a key that came back",
             Self::PausedNotice => "G5: late notice in a paused process",
             Self::PausedCall => "G7: slow call in a paused process",

@@ -373,6 +373,9 @@ impl Nemesis {
             let by = Duration::from_millis(offset.unsigned_abs());
             let back = if offset > 0 { ClockJump::Backward } else { ClockJump::Forward };
             node.jump_clock(by, back);
+            if offset < 0 {
+                lock(&self.world.final_jumps)[number] = by;
+            }
             self.world.stop_clock(number);
             for routes in &self.world.routes {
                 routes[number].cut(Flow::Pass, Flow::Pass);

@@ -127,6 +127,8 @@ pub(super) struct World {
     dice: Mutex<Dice>,
     /// The keys that a crash or a returning server has restored.
     restored: Mutex<BTreeSet<(usize, String, Arc<str>)>>,
+    /// How far each node's clock was moved forward when the faults ended.
+    pub(super) final_jumps: Mutex<Vec<Duration>>,
     max_ttl: Duration,
     wipe_dice: Mutex<Dice>,
 }
@@ -175,6 +177,7 @@ impl World {
             errors,
             dice: Mutex::new(dice),
             restored: Mutex::default(),
+            final_jumps: Mutex::new(vec![Duration::ZERO; plan.nodes]),
             max_ttl: plan.max_ttl(),
             wipe_dice: Mutex::new(plan.dice("ways to forget")),
         }

@@ -55,6 +55,14 @@ fn the_report_counts_every_exemption() {
 }
 
 #[test]
+fn seeds_that_once_raised_a_false_alarm_pass() {
+    let output = simulate("--seeds 13518..13519");
+    assert!(output.status.success(), "{}", stdout(&output));
+    let output = simulate("--seeds 16419..16420");
+    assert!(output.status.success(), "{}", stdout(&output));
+}
+
+#[test]
 fn the_depth_option_is_accepted_and_ignored() {
     let digest = |depth| {
         let output = simulate(&format!("--seeds 0..2 {depth}"));
