@@ -222,8 +222,10 @@
 // 6. `quorum/mod.rs`: `Nodes::ask` passes that request to every node.
 // 7. `redis_node/mod.rs`: `RedisNode::ask` starts the connection if necessary.
 // 8. `redis_node/core/exchange.rs`: `submit` forwards the request if the node may grant new locks.
-// 9. `redis_node/wire/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing task.
-// 10. `redis_node/wire/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX 10000`,
+// 9. `redis_node/wire/pipeline/mod.rs`: `Pipeline::push` queues the request and wakes the writing
+//    task.
+// 10. `redis_node/wire/pipeline/batch.rs`: `SendQueue` holds the command, `SET name VALUE NX PX
+// 10000`,
 //     as `redis_node/protocol/command.rs` has encoded it.
 //
 // The replies travel back as follows. `drive` in `redis_node/connect/task.rs` reads the bytes, and

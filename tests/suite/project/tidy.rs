@@ -1,8 +1,8 @@
 //! Enforces the repository's conventions for file headers, file length, imports and the manual.
 //!
 //! Rules that Clippy can check are left to Clippy: see the two `clippy.toml` files and the lint
-//! attributes in the library's `lib.rs`. Broken links are left to lychee, which `.ci/run` calls. The
-//! `rejects` module tests the checks themselves on bad input.
+//! attributes in the library's `lib.rs`. Broken links are left to lychee, which `.ci/run` calls.
+//! The `rejects` module tests the checks themselves on bad input.
 
 mod book;
 mod imports;

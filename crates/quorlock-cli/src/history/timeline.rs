@@ -2,16 +2,16 @@
 //!
 //! A *run* is one piece of work that should succeed once, such as tonight's backup. An *attempt* is
 //! one host's try at it. An attempt that was started with a schedule stores that schedule in its
-//! [`Plan`]. The nodes store only attempts. That an attempt has died or a run was missed is inferred
-//! here, because no process is left to record it.
+//! [`Plan`]. The nodes store only attempts. That an attempt has died or a run was missed is
+//! inferred here, because no process is left to record it.
 //!
 //! The work has two stages, because the caller has to read from the nodes in between:
 //!
-//! 1. [`Evidence::new`] turns each attempt into a [`Row`], and finds the scheduled runs that have no
-//!    attempt. The caller then reads the completion records of the
-//!    [runs in doubt](Evidence::runs_in_doubt).
-//! 2. [`Evidence::timeline`] corrects the rows with those records, adds rows for the runs without an
-//!    attempt, and decides whether the job is overdue.
+//! 1. [`Evidence::new`] turns each attempt into a [`Row`], and finds the scheduled runs that have
+//!    no attempt. The caller then reads the completion records of the [runs in
+//!    doubt](Evidence::runs_in_doubt).
+//! 2. [`Evidence::timeline`] corrects the rows with those records, adds rows for the runs without
+//!    an attempt, and decides whether the job is overdue.
 //!
 //! The functions take the current time and do no I/O.
 
@@ -223,8 +223,9 @@ impl Evidence {
 
     /// Returns the rows by which the job is judged.
     ///
-    /// Without a schedule or without any row of a scheduled run, these are all rows. Otherwise, they
-    /// are the rows of the scheduled runs, ordered by due time and without [backfills](is_backfill).
+    /// Without a schedule or without any row of a scheduled run, these are all rows. Otherwise,
+    /// they are the rows of the scheduled runs, ordered by due time and without
+    /// [backfills](is_backfill).
     fn counted_rows(&self, rows: &[Row]) -> Vec<Row> {
         let scheduled: Vec<Row> =
             rows.iter().filter(|row| self.credible_due(row).is_some()).cloned().collect();
@@ -268,8 +269,8 @@ impl Evidence {
         Some(Row::of_attempt(stored, state_if_unfinished))
     }
 
-    /// Returns whether the *expected run*, which is the latest one whose grace period is over, still
-    /// needs attention.
+    /// Returns whether the *expected run*, which is the latest one whose grace period is over,
+    /// still needs attention.
     fn is_overdue(
         &self,
         rows: &[Row],
@@ -408,7 +409,8 @@ fn is_backfill(row: &Row, rows: &[Row]) -> bool {
     false
 }
 
-/// Returns whether the job already existed at `time`. A run from before its first one is not overdue.
+/// Returns whether the job already existed at `time`. A run from before its first one is not
+/// overdue.
 fn has_existed_at(rows: &[Row], time: Timestamp) -> bool {
     // With this many scheduled attempts, the nodes may have trimmed older ones.
     let may_have_older_runs = rows.iter().filter(|row| row.has_plan).count() >= RESERVED_ATTEMPTS;

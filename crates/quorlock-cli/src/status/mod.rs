@@ -119,7 +119,8 @@ pub(crate) async fn show_nodes(
 async fn refusal(redlock: &Redlock, node: &str, cluster: &Cluster) -> Option<String> {
     let prefix = cluster.key("");
     for (permission, error) in refusals(redlock, node, &prefix).await {
-        // Without a prefix, the user's ACL may cover only specific lock names, and not the test key.
+        // Without a prefix, the user's ACL may cover only specific lock names, and not the test
+        // key.
         let is_about_test_key = prefix.is_empty() && cause_of(&error) == Some(Cause::KeyDenied);
         if REQUIRED_PERMISSIONS.contains(&permission) && !is_about_test_key {
             return Some(without_node(&error));

@@ -62,10 +62,18 @@ impl Acquired {
         until: Instant,
         touched: NodeSet,
     ) -> Self {
-        let lock_value = Arc::new(lock_value.reissue());
-        let granted = NodeSet::EMPTY;
-        let (took, votes, margin, fencing, rounds) = Default::default();
-        Self { lock_value, at, until, touched, granted, took, votes, margin, fencing, rounds }
+        Self {
+            lock_value: Arc::new(lock_value.reissue()),
+            at,
+            until,
+            touched,
+            granted: NodeSet::EMPTY,
+            took: Duration::ZERO,
+            votes: 0,
+            margin: 0,
+            fencing: None,
+            rounds: 0,
+        }
     }
 }
 

@@ -59,9 +59,15 @@ pub(crate) struct LockValue {
 
 impl LockValue {
     pub(crate) fn new(client: Uuid, secret: [u8; 16]) -> Self {
-        let (label, retired, is_transferred, gaps, late_grants) = Default::default();
-        let secret = Uuid::from_bytes(secret);
-        Self { client, secret, label, retired, is_transferred, gaps, late_grants }
+        Self {
+            client,
+            secret: Uuid::from_bytes(secret),
+            label: None,
+            retired: AtomicBool::new(false),
+            is_transferred: false,
+            gaps: AtomicU64::new(0),
+            late_grants: AtomicU64::new(0),
+        }
     }
 
     pub(crate) fn labelled(self, label: Option<Label>) -> Self {

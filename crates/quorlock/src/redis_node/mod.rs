@@ -20,8 +20,8 @@
 //!
 //! # Invariants
 //!
-//! Each invariant ends with the code that enforces it. A *request* is an operation on a lock, such as
-//! an acquire or a release. Other commands are *inquiries*.
+//! Each invariant ends with the code that enforces it. A *request* is an operation on a lock, such
+//! as an acquire or a release. Other commands are *inquiries*.
 //!
 //! 1. Requests are queued while the `state` mutex is held, so they are sent in call order. In
 //!    particular, a release follows its acquire on the wire. There are two exceptions. Requests for
@@ -31,7 +31,8 @@
 //! 2. The caller marks a lock value as retired before it requests the release, and every request
 //!    checks that mark under the same mutex. A command that sets a key to that value is therefore
 //!    never queued after the release, on this connection or on a later one. See `submit` in
-//!    `core/exchange.rs`, and `is_revoked` in `quorum/message.rs`. `push` asserts the caller's part.
+//!    `core/exchange.rs`, and `is_revoked` in `quorum/message.rs`. `push` asserts the caller's
+//!    part.
 //! 3. A release is added to the outbox before it is sent, and stays there until the node confirms
 //!    it. The exceptions are a full outbox, and a release that the node keeps rejecting until its
 //!    keys have expired. See `core/exchange.rs` and `core/outbox.rs`.
@@ -40,9 +41,9 @@
 //!    outbox, and only then sends other requests. If the old connection may have survived, it is
 //!    recorded as an *overlap*, during which releases are repeated. See `kill_previous` in
 //!    `connect/handshake.rs`, and `mark_up` in `core/link.rs`.
-//! 4. The pipeline is unbounded, so its users enforce the limits. While `MAX_IN_FLIGHT` requests are
-//!    in flight, only releases and writes of completion records are accepted. The same number of
-//!    inquiries may be in flight. See `refusal` in `core/exchange.rs`, and `ask` in
+//! 4. The pipeline is unbounded, so its users enforce the limits. While `MAX_IN_FLIGHT` requests
+//!    are in flight, only releases and writes of completion records are accepted. The same number
+//!    of inquiries may be in flight. See `refusal` in `core/exchange.rs`, and `ask` in
 //!    `inquiry/mod.rs`.
 //!
 //!    Watching keys is not counted toward either limit. Instead, only the first of the calls that
@@ -51,10 +52,10 @@
 //! 5. An acquire is sent only to an eligible node. See `refusal` in `core/exchange.rs` and in
 //!    `core/eligibility.rs`.
 //!
-//!    Unless the quarantine is disabled, a grant counts only if the node's membership record had not
-//!    changed when the acquire ran (G1, exclusion). Either the server has reported no change before
-//!    its reply (`wire/tracking.rs`), or the acquire's script has compared the record. See `push`
-//!    and `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
+//!    Unless the quarantine is disabled, a grant counts only if the node's membership record had
+//!    not changed when the acquire ran (G1, exclusion). Either the server has reported no change
+//!    before its reply (`wire/tracking.rs`), or the acquire's script has compared the record. See
+//!    `push` and `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
 //! 6. A connection is closed if a request is in flight, no reply arrives for half of the *silence
 //!    timeout*, and a `PING` gets no reply during the other half. All requests on the connection
 //!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is

@@ -88,8 +88,8 @@ impl Imports {
     }
 
     /// Reports imports from a higher layer, modules that are missing from `layers`, and entries in
-    /// `layers` that have no module. A submodule belongs to the layer of its top-level module, and a
-    /// module without a layer counts as higher than all others.
+    /// `layers` that have no module. A submodule belongs to the layer of its top-level module, and
+    /// a module without a layer counts as higher than all others.
     pub(super) fn against(&self, layers: &[Vec<String>]) -> Vec<String> {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
         let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));

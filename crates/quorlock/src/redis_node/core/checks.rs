@@ -43,8 +43,9 @@ impl NodeCore {
             && session.check.view.is_current(&session.connection.invalidations)
     }
 
-    /// Stores the result of a check that ran on `connection`, and returns whether that result allows
-    /// new locks. Discards it and returns `false` if the connection is no longer the current one.
+    /// Stores the result of a check that ran on `connection`, and returns whether that result
+    /// allows new locks. Discards it and returns `false` if the connection is no longer the current
+    /// one.
     pub(crate) fn store_check(&self, connection: &Connection, mut check: NodeCheck) -> bool {
         let mut state = lock(&self.state);
         if !state.session().is_some_and(|session| session.connection.is_same(connection)) {
@@ -84,7 +85,8 @@ impl NodeCore {
         lock(&self.state).has_ever_forgotten
     }
 
-    /// Returns whether this handle wrote the membership record. Only the first call gets the record.
+    /// Returns whether this handle wrote the membership record. Only the first call gets the
+    /// record.
     pub(crate) fn claim_own_record(&self) -> OwnRecord {
         let mut state = lock(&self.state);
         let Link::Up(session) = &mut state.link else { return OwnRecord::NotWritten };
@@ -132,7 +134,8 @@ impl NodeCore {
         }
     }
 
-    /// Emits an event if the eviction policy has changed. `None` means that locks cannot be evicted.
+    /// Emits an event if the eviction policy has changed. `None` means that locks cannot be
+    /// evicted.
     pub(super) fn report_eviction(&self, before: Option<&str>, after: Option<&str>) {
         if after == before {
             return;

@@ -55,7 +55,8 @@ impl Connection {
     }
 }
 
-/// A connection that has finished its handshake and is about to become the node's current connection.
+/// A connection that has finished its handshake and is about to become the node's current
+/// connection.
 pub(crate) struct Opened {
     pub(crate) connection: Connection,
     pub(crate) identity: Identity,

@@ -319,8 +319,8 @@ impl NodeState {
     /// Updates the node's state from the reply to a request that is not a release.
     ///
     /// A success proves that this handle has the ACL permissions that locks need. A granted acquire
-    /// also proves that the node's address still led to this server. `last_server.rs` uses that fact
-    /// to detect that the address has been moved from one server to another.
+    /// also proves that the node's address still led to this server. `last_server.rs` uses that
+    /// fact to detect that the address has been moved from one server to another.
     fn note_reply(&mut self, origin: &Origin, sent: &InFlight, reply: &mut Reply) {
         let request = sent.to.request();
         // Reading a completion record and joining a wait queue need separate ACL permissions, so

@@ -1,5 +1,5 @@
-//! Owns the state of one node: its current connection, its pending releases and what its node checks
-//! have found.
+//! Owns the state of one node: its current connection, its pending releases and what its node
+//! checks have found.
 //!
 //! One mutex protects that state. It is private to this directory, and only three files lock it:
 //!
