@@ -169,6 +169,9 @@ impl Cause {
         if let Some(detail) = error.downcast_ref::<Detail>() {
             return detail.cause.clone();
         }
+        if let Some(ServerReply(reply)) = error.downcast_ref() {
+            return Self::of_reply(reply);
+        }
         #[cfg(feature = "tls")]
         if let Some(error) = error.downcast_ref::<TlsError>() {
             return Self::of_tls_error(error);
@@ -235,6 +238,12 @@ pub(crate) struct Detail {
     pub(crate) text: String,
     pub(crate) cause: Option<Cause>,
 }
+
+/// A server's error reply. Like a [`Detail`], it belongs in the error message. Its cause is
+/// identified only on demand, because most failures are merely counted.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct ServerReply(pub(super) String);
 
 #[cfg(test)]
 mod tests {

@@ -4,7 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::error::cause::{Cause, Detail};
+use crate::error::cause::{Cause, Detail, ServerReply};
 
 const PASSWORD_REQUIRED_HINT: &str =
     "set a username and password in the node's URL or in the client's settings";
@@ -21,7 +21,7 @@ pub struct Failure {
     /// Whether the step that failed, such as the login, has succeeded on this node before for this
     /// handle.
     was_accepted: bool,
-    /// The details of the failure, as either a [`Detail`] or an underlying error.
+    /// The details of the failure, as a [`Detail`], a [`ServerReply`] or an underlying error.
     source: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -77,7 +77,8 @@ impl fmt::Debug for NodeError {
 impl StdError for NodeError {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         let source = self.failure.source.as_deref()?;
-        (!source.is::<Detail>()).then_some(source as _)
+        let is_in_message = source.is::<Detail>() || source.is::<ServerReply>();
+        (!is_in_message).then_some(source as _)
     }
 }
 
@@ -254,7 +255,7 @@ impl Failure {
 
     /// Creates a failure from a server's error reply, which starts with the error code.
     pub(crate) fn from_reply(kind: NodeErrorKind, reply: &str) -> Self {
-        Self::with_source(kind, Detail { text: reply.to_owned(), cause: Cause::of_reply(reply) })
+        Self::with_source(kind, ServerReply(reply.to_owned()))
     }
 
     /// Creates a new failure of this `kind`, which has the same reason and cause.
