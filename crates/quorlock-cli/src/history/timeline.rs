@@ -139,7 +139,7 @@ impl Evidence {
     /// Draws the conclusions. `records` is `None` if the completion records are unknown. A run may
     /// start up to `grace` late before it is reported.
     pub(crate) fn timeline(mut self, records: Option<&[Success]>, grace: Duration) -> Timeline {
-        // The grace period is over for every run that was due at this time or before.
+        // The grace period has elapsed for every run that was due at this time or before.
         let cutoff = self.now.checked_sub(grace).unwrap_or(Timestamp::MIN);
 
         let mut rows = std::mem::take(&mut self.rows);
@@ -269,7 +269,7 @@ impl Evidence {
         Some(Row::of_attempt(stored, state_if_unfinished))
     }
 
-    /// Returns whether the *expected run*, which is the latest one whose grace period is over,
+    /// Returns whether the *expected run*, which is the latest one whose grace period has ended,
     /// still needs attention.
     fn is_overdue(
         &self,

@@ -1,7 +1,7 @@
 //! Finds the scheduled runs of a job that have no attempt.
 //!
 //! Each scheduled attempt stores a [`Plan`]: the schedule, when its run was due, and when the next
-//! run is due. A *gap* is the time from one plan's run to that of the next plan, or to the present.
+//! run is due. A *gap* is the time from one plan's run to the next plan's run, or to the present.
 //! No host has started the runs in a gap with a schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ pub(crate) const MAX_MISSED: usize = 100;
 const MAX_RUNS_PER_GAP: usize = 2 * MAX_MISSED + 1;
 
 /// Returns up to `limit` scheduled runs that none of `rows` has attempted, newest first. `plans`
-/// are those of the job's attempts, oldest first.
+/// come from the job's attempts, oldest first.
 ///
 /// An attempt with `--once` can name a scheduled run without knowing when it was due. This function
 /// also fills in the due time of such rows.

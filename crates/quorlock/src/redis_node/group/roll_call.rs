@@ -147,7 +147,7 @@ impl<'a> RollCall<'a> {
     /// Returns the roster for the next roll call, or `None` if it is unchanged.
     ///
     /// If only strangers answer at the seeds, all witnesses may have been replaced. The next roll
-    /// call then starts from the seeds, as that of a new handle would.
+    /// call then starts from the seeds, as it would for a new handle.
     pub(crate) fn into_roster(self) -> Option<Roster> {
         if self.confirmed().is_some() {
             return Some(self.listed);

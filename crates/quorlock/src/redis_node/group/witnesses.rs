@@ -1,7 +1,7 @@
 //! Runs the roll calls in which a group's witnesses are asked for the primary.
 //!
 //! Roll calls run only on demand, so an idle handle sends nothing. A roll call asks all known
-//! witnesses at once, then those that it learns of, and ends as soon as a tenure is confirmed.
+//! witnesses concurrently, then those that it learns of, and ends once a tenure is confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

@@ -55,8 +55,8 @@ pub const JOIN: &str = lua!("join");
 /// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");
 
-// The scripts for the history of jobs are sent with `EVAL`, because they must be queued at once and
-// cannot be retried after `NOSCRIPT`.
+// The scripts for the history of jobs are sent with `EVAL`. A write must precede the lock's
+// release, so it cannot be retried after `NOSCRIPT`.
 pub(crate) const HISTORY_WRITE: &str = lua!("history_write");
 pub(crate) const HISTORY_READ: &str = lua!("history_read");
 pub(crate) const HISTORY_NAMES: &str = lua!("history_names");
