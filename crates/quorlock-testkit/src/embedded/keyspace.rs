@@ -93,6 +93,14 @@ impl Keyspace {
         expired
     }
 
+    /// Returns the value of `key` if it is an unexpired string.
+    pub(crate) fn text(&self, db: usize, key: &[u8], now_ms: i64) -> Option<&[u8]> {
+        match &self.0[db].get(key).filter(|entry| entry.is_live(now_ms))?.value {
+            Value::Text(text) => Some(text),
+            Value::List(_) | Value::Hash(_) | Value::SortedSet(_) => None,
+        }
+    }
+
     /// Returns the unexpired keys and entries in one database.
     pub(crate) fn entries(
         &self,

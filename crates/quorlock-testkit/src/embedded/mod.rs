@@ -200,6 +200,15 @@ impl EmbeddedNode {
         })
     }
 
+    /// Calls `judge` with the value of each of `keys` in database 0, or with `None` if the key is
+    /// missing or not a string.
+    pub(crate) fn inspect<T>(&self, keys: &[&str], judge: impl Fn(Option<&[u8]>) -> T) -> Vec<T> {
+        self.with(|server| {
+            let now_ms = server.now_ms();
+            keys.iter().map(|key| judge(server.keyspace.text(0, key.as_bytes(), now_ms))).collect()
+        })
+    }
+
     /// Returns the number of commands that clients have sent.
     pub fn commands(&self) -> u64 {
         self.with(|server| server.stats.commands)

@@ -55,8 +55,18 @@ pub enum Exemption {
     FreeOnArrival,
     /// A former holder overtook a waiter, because the first waiter had only just left the queue.
     FirstWaiterLeft,
-    /// A former holder overtook a waiter after switching between reading and writing.
-    ChangedAccess,
+    /// A reader waited for a lock that would have admitted it, because a writer was waiting too.
+    ReaderBehindWriter,
+    /// A reader overtook a writer that had blocked readers for ten TTLs.
+    ReaderAfterTenTtls,
+    /// A call overtook a waiter that was behind a dead one.
+    DeadWaiterAhead,
+    /// An `any_of` call overtook a waiter while another slot was being handed over.
+    AnotherSlotFree,
+    /// A call overtook a waiter that had no queue, and had only recently become the oldest.
+    NoQueue,
+    /// A call overtook a waiter, because an earlier call could not reach a quorum of free nodes.
+    PartialView,
 }
 
 impl Exemption {
@@ -83,7 +93,12 @@ impl Exemption {
         Self::JoinedReader,
         Self::FreeOnArrival,
         Self::FirstWaiterLeft,
-        Self::ChangedAccess,
+        Self::ReaderBehindWriter,
+        Self::ReaderAfterTenTtls,
+        Self::DeadWaiterAhead,
+        Self::AnotherSlotFree,
+        Self::NoQueue,
+        Self::PartialView,
     ];
 
     /// Returns a short description, which is also the exemption's key in
@@ -112,7 +127,12 @@ impl Exemption {
             Self::JoinedReader => "G10: overtaken by a joining reader",
             Self::FreeOnArrival => "G10: overtaken during a handover",
             Self::FirstWaiterLeft => "G10: overtaken after a waiter left",
-            Self::ChangedAccess => "G10: overtaken after a change of access",
+            Self::ReaderBehindWriter => "G10: reader blocked by a writer",
+            Self::ReaderAfterTenTtls => "G10: overtaken by readers after ten TTLs",
+            Self::DeadWaiterAhead => "G10: overtaken behind a dead waiter",
+            Self::AnotherSlotFree => "G10: overtaken with another slot free",
+            Self::NoQueue => "G10: overtaken without a queue",
+            Self::PartialView => "G10: overtaken behind a cut-off waiter",
         }
     }
 }

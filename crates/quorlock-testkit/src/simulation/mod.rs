@@ -19,7 +19,8 @@
 //! | Fault kinds and fault injection | `fault`, `nemesis` |
 //! | Holding a lock through an outage | `outage` |
 //! | Holding thousands of concurrent locks | `burst` |
-//! | The order in which waiters acquire a lock | `fairness` |
+//! | The order in which waiters acquire a lock | `fairness`, `episode` |
+//! | How soon waiters acquire a lock under faults | `progress`, `episode` |
 //! | Simulated nodes and connections | `world`, `route` |
 //! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results`, `residue` |
 //! | The exceptions that the checks allow | `exemption` |
@@ -28,6 +29,7 @@
 //! | Minimizing a failing plan | `shrink` |
 
 mod burst;
+mod episode;
 mod exemption;
 mod fairness;
 mod fault;
@@ -41,6 +43,7 @@ mod outage;
 mod outcome;
 mod plan;
 mod process;
+mod progress;
 mod record;
 mod residue;
 mod results;
@@ -56,6 +59,6 @@ pub use self::fault::{Assumptions, Faults, Kind};
 pub use self::outcome::{Census, Finding, Outcome, Struck};
 pub use self::plan::{Dice, Plan};
 pub use self::record::FencedStore;
-pub use self::run::run;
+pub use self::run::{run, run_episodes};
 pub use self::shrink::shrink;
 pub use self::timeline::{Extent, html, timeline};

@@ -8,7 +8,7 @@
 //! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage.
 //! 5. Every surviving client must close cleanly.
 //!
-//! Some simulations are followed by an episode that checks fairness, on separate nodes.
+//! Some simulations are followed by episodes that check fairness and progress, on separate nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -27,6 +27,7 @@ use super::once::Job;
 use super::outcome::{Counters, Finding, Outcome};
 use super::plan::Plan;
 use super::process::{Phase, Process, WallClock};
+use super::progress;
 use super::record::{ClientEvents, Record};
 use super::residue::Leftover;
 use super::worker::Worker;
@@ -53,7 +54,18 @@ pub fn run(plan: &Plan) -> Outcome {
         let hung = timeout(HUNG_AFTER, simulation.run()).await.is_err();
         simulation.outcome(hung)
     });
-    in_virtual_time(fairness::run(&plan, &mut outcome));
+    in_virtual_time(fairness::run(&plan, false, &mut outcome));
+    in_virtual_time(progress::run(&plan, false, &mut outcome));
+    outcome
+}
+
+/// Runs only the episodes that check fairness and progress, even if [`run`] would skip them for
+/// this plan.
+#[must_use]
+pub fn run_episodes(plan: &Plan) -> Outcome {
+    let mut outcome = Outcome::default();
+    in_virtual_time(fairness::run(plan, true, &mut outcome));
+    in_virtual_time(progress::run(plan, true, &mut outcome));
     outcome
 }
 

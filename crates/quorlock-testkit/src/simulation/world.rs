@@ -32,7 +32,7 @@ const MAX_TTL_FOR_REFUSED_KILL: Duration = Duration::from_secs(10);
 const INTERNAL_PREFIX: &str = "quorlock:";
 /// The prefix of a read lock's value, which is the nil UUID. It is followed by one line per reader,
 /// with the reader's expiry time and lock value.
-const READ_LOCK_PREFIX: &str = "00000000-0000-0000-0000-000000000000";
+pub(super) const READ_LOCK_PREFIX: &str = "00000000-0000-0000-0000-000000000000";
 /// Error replies from servers that are running but cannot modify keys.
 const ERRORS: [&str; 6] = [
     "OOM command not allowed when used memory > 'maxmemory'.",

@@ -182,13 +182,19 @@ pub(crate) struct Watchdog {
     slots: Vec<Mutex<Option<(Instant, Plan)>>>,
     timeout: Duration,
     twice: bool,
+    episodes: bool,
 }
 
 impl Watchdog {
     /// Creates a watchdog with one slot per job, plus one for replaying seeds at the end.
     pub(crate) fn new(options: &Options) -> Self {
         let slots = (0..=options.jobs()).map(|_| Mutex::default()).collect();
-        Self { slots, timeout: options.patience(), twice: options.twice }
+        Self {
+            slots,
+            timeout: options.patience(),
+            twice: options.twice,
+            episodes: options.episodes,
+        }
     }
 
     /// Runs a simulation. With `--twice`, runs it again and adds a finding if the two runs differ.
@@ -205,7 +211,8 @@ impl Watchdog {
     fn run_once(&self, slot: usize, plan: &Plan) -> Outcome {
         *lock(&self.slots[slot]) = Some((Instant::now(), plan.clone()));
         MESSAGES.set(Some(Vec::new()));
-        let result = panic::catch_unwind(AssertUnwindSafe(|| simulation::run(plan)));
+        let run = if self.episodes { simulation::run_episodes } else { simulation::run };
+        let result = panic::catch_unwind(AssertUnwindSafe(|| run(plan)));
         let messages = MESSAGES.take().unwrap_or_default();
         *lock(&self.slots[slot]) = None;
         match result {

@@ -113,7 +113,9 @@ impl SeedPrinter<'_> {
     }
 
     fn command(&self, plan: &Plan) -> String {
-        replay_command(plan) + if self.options.twice { " --twice" } else { "" }
+        let episodes = if self.options.episodes { " --episodes" } else { "" };
+        let twice = if self.options.twice { " --twice" } else { "" };
+        replay_command(plan) + episodes + twice
     }
 
     fn run(&self, plan: &Plan) -> Outcome {

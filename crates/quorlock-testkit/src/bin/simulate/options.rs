@@ -60,6 +60,9 @@ pub(crate) struct Options {
     /// Set the number of locks that each task tries to acquire
     #[arg(long)]
     deals: Option<NonZeroUsize>,
+    /// Run only the episodes that check the order and progress of waiters, for every seed
+    #[arg(long)]
+    pub(crate) episodes: bool,
     /// Run every seed twice, and fail if the two runs differ
     #[arg(long)]
     pub(crate) twice: bool,
@@ -128,9 +131,10 @@ impl Options {
         Duration::from_secs(self.patience)
     }
 
-    /// Returns whether every kind of fault is enabled, which is the case without `--faults`.
+    /// Returns whether every kind of fault is enabled, which is the case without `--faults` and
+    /// `--episodes`.
     pub(crate) fn has_all_faults(&self) -> bool {
-        self.faults.is_none()
+        self.faults.is_none() && !self.episodes
     }
 
     pub(crate) fn plan(&self, seed: u64) -> Plan {

@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 44] = [
+const COMMON: [&str; 55] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -53,6 +53,17 @@ const COMMON: [&str; 44] = [
     "lost: majority gone",
     "lost: maximum hold",
     "outage survived",
+    "progress beside an eternal reader",
+    "progress in a partial partition",
+    "progress of a mutex",
+    "progress of readers and writers",
+    "progress of slots",
+    "progress on several names",
+    "progress with a slow minority",
+    "progress with staggered deaths",
+    "progress with unequal latencies",
+    "progress without a permission",
+    "progress without faults",
     "read granted",
     "release batched",
     "release by drop",

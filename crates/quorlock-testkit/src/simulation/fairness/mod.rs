@@ -27,10 +27,10 @@ const SHARE: f64 = 0.08;
 const STUCK_AFTER: Duration = Duration::from_secs(18);
 const RESETS: &str = "connection resets";
 
-/// Runs the episode if this seed has one, and adds its results to `outcome`.
-pub(super) async fn run(plan: &Plan, outcome: &mut Outcome) {
+/// Runs the episode if this seed has one or `is_forced`, and adds its results to `outcome`.
+pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     let mut dice = plan.dice("fairness");
-    if !dice.chance(SHARE) {
+    if !dice.chance(SHARE) && !is_forced {
         return;
     }
     let mut stage = Stage::new(plan.nodes, &mut dice);

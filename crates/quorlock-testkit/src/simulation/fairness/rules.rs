@@ -5,16 +5,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use crate::simulation::episode::{HEAD_START, LAST_ATTEMPT, MEMORY};
 use crate::simulation::exemption::Exemption;
 use crate::simulation::outcome::{Census, Finding};
 
-/// A call is entitled to go first if it began this much earlier than another.
-const HEAD_START: u32 = 3;
 /// Within this time, a writer that holds the lock learns of a waiter, and a writer that waits for
 /// readers blocks new ones.
 const NOTICE: u32 = 8;
-/// A call makes its last attempt within this time of its wait timeout.
-const LAST_ATTEMPT: u32 = 4;
 /// The waiter whose turn it is acquires a free lock within this time.
 const HANDOVER: u32 = 6;
 /// A client whose connection was reset pauses for up to `RECONNECT_DELAY`, and then needs this long
@@ -23,9 +20,6 @@ const HANDSHAKE: u32 = 6;
 const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// How long a dead waiter can keep its position.
 const ENTRY_TTL: Duration = Duration::from_secs(3);
-/// How long a handle remembers other waiters after it releases the lock. It remembers each notice
-/// for three seconds, and gets one every second while it holds the lock.
-const MEMORY: Duration = Duration::from_secs(2);
 
 /// One call that requested the lock. Times count from the start of the episode.
 #[derive(Clone, Copy, Debug)]
@@ -114,16 +108,12 @@ impl<'a> Log<'a> {
         if self.follows_a_departure(call) {
             return Ok(Exemption::FirstWaiterLeft);
         }
-        if previous.call.is_reader != call.is_reader {
-            return Ok(Exemption::ChangedAccess);
-        }
         let text = format!("{call} overtook {waiter}, right after {}", previous.call);
         Err(self.finding("holder did not queue", &text))
     }
 
     /// Returns whether `call` may make its last attempt at `now`, regardless of its position.
     fn is_out_of_time(&self, call: &Call, now: Duration) -> bool {
-        // A call does not join the queue at all unless it has time for two such attempts.
         let margin = LAST_ATTEMPT * self.round_trip;
         call.deadline.is_some_and(|end| now + margin >= end || call.began + 2 * margin >= end)
     }

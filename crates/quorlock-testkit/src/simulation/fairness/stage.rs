@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 use super::rules::Call;
-use crate::embedded::{EmbeddedNode, PipeNet};
+use crate::embedded::EmbeddedNode;
 use crate::proxy::wire::lock;
+use crate::simulation::episode::{Client, sleep_unless_zero, start_nodes};
 use crate::simulation::plan::Dice;
-use crate::simulation::process::{PausedClock, Process, WallClock};
 
 const NAME: &str = "queue";
 const TTL: Duration = Duration::from_secs(10);
@@ -71,12 +71,6 @@ impl Task {
     }
 }
 
-struct Client {
-    redlock: Redlock,
-    process: Process,
-    net: PipeNet,
-}
-
 /// The nodes and clients of an episode.
 pub(super) struct Stage {
     /// An upper bound for the round-trip time between any client and any node.
@@ -90,8 +84,7 @@ pub(super) struct Stage {
 
 impl Stage {
     pub(super) fn new(nodes: usize, dice: &mut Dice) -> Self {
-        let nodes: Vec<_> = (0..nodes).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
-        EmbeddedNode::bootstrap(&nodes, TTL);
+        let nodes = start_nodes(nodes, TTL);
         let round_trip = 2 * dice.millis(1, 10);
         Self { round_trip, nodes, clients: Vec::new(), begun: Instant::now(), calls: Vec::new() }
     }
@@ -102,21 +95,10 @@ impl Stage {
 
     /// Connects a new client, with a random latency to each node, and returns its number.
     pub(super) async fn add_client(&mut self, dice: &mut Dice) -> usize {
-        let net = PipeNet::new(self.nodes.iter().cloned());
         let slowest = self.round_trip.as_millis() as usize / 2;
-        for node in &self.nodes {
-            net.relay(&node.name()).slow(Duration::from_millis(1 + dice.below(slowest) as u64));
-        }
-        let process = Process::new(WallClock::accurate());
-        let builder = Redlock::builder(self.nodes.iter().map(EmbeddedNode::url))
-            .connector(Arc::new(net.clone()))
-            .spawner(Arc::new(process.clone()))
-            .ttl(TTL)
-            .max_ttl(TTL)
-            .seed(dice.number());
-        let redlock = builder.build().expect("the episode's client settings are valid");
-        redlock.connect().await.expect("the handle is open");
-        self.clients.push(Client { redlock, process, net });
+        let draw = |_| 2 * Duration::from_millis(1 + dice.below(slowest) as u64);
+        let round_trips: Vec<_> = self.nodes.iter().map(draw).collect();
+        self.clients.push(Client::connect(&self.nodes, &round_trips, TTL, dice.number()).await);
         self.clients.len() - 1
     }
 
@@ -157,13 +139,7 @@ impl Stage {
 
     /// Freezes a client, or kills it and closes its connections.
     pub(super) fn stop(&self, client: usize, is_frozen: bool) {
-        let Client { process, net, .. } = &self.clients[client];
-        if is_frozen {
-            process.pause(PausedClock::Running);
-        } else {
-            process.kill();
-            self.nodes.iter().for_each(|node| net.relay(&node.name()).hang_up());
-        }
+        self.clients[client].stop(&self.nodes, is_frozen);
     }
 
     /// Resets all connections to the node that stores the wait queue, at regular intervals.
@@ -199,12 +175,5 @@ impl Stage {
 
     pub(super) fn panics(&self) -> impl Iterator<Item = String> {
         self.clients.iter().flat_map(|client| client.process.panics())
-    }
-}
-
-/// Sleeps for `span`. If it is zero, the task continues without letting any other task run.
-async fn sleep_unless_zero(span: Duration) {
-    if !span.is_zero() {
-        sleep(span).await;
     }
 }

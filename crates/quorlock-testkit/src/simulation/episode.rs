@@ -1,0 +1,78 @@
+//! Provides what the `fairness` and `progress` episodes share: their clients, nodes and margins.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorlock::Redlock;
+use tokio::time::sleep;
+
+use super::process::{PausedClock, Process, WallClock};
+use crate::embedded::{EmbeddedNode, PipeNet};
+
+/// The request timeout that the library derives from its default TTL.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// A call is entitled to go first if it began this many round trips earlier than another.
+pub(super) const HEAD_START: u32 = 3;
+/// A call makes its last attempt within this many round trips of its wait timeout. It does not
+/// join the queue at all unless it has time for two such attempts.
+pub(super) const LAST_ATTEMPT: u32 = 4;
+/// How long a handle remembers other waiters after it releases the lock. It remembers each notice
+/// for three seconds, and gets one every second while it holds the lock.
+pub(super) const MEMORY: Duration = Duration::from_secs(2);
+
+/// Starts `count` nodes that grant locks with a TTL of up to `ttl`.
+pub(super) fn start_nodes(count: usize, ttl: Duration) -> Vec<EmbeddedNode> {
+    let nodes: Vec<_> = (0..count).map(|node| EmbeddedNode::pipe(format!("n{node}"))).collect();
+    EmbeddedNode::bootstrap(&nodes, ttl);
+    nodes
+}
+
+/// A process with one handle and its own network.
+pub(super) struct Client {
+    pub(super) redlock: Redlock,
+    pub(super) process: Process,
+    pub(super) net: PipeNet,
+}
+
+impl Client {
+    /// Connects a new client. `round_trips` has its round-trip time to each node.
+    pub(super) async fn connect(
+        nodes: &[EmbeddedNode],
+        round_trips: &[Duration],
+        ttl: Duration,
+        seed: u64,
+    ) -> Self {
+        let net = PipeNet::new(nodes.iter().cloned());
+        for (node, round_trip) in nodes.iter().zip(round_trips) {
+            net.relay(&node.name()).slow(*round_trip / 2);
+        }
+        let process = Process::new(WallClock::accurate());
+        let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url))
+            .connector(Arc::new(net.clone()))
+            .spawner(Arc::new(process.clone()))
+            .ttl(ttl)
+            .max_ttl(ttl)
+            .time_limit(REQUEST_TIMEOUT)
+            .seed(seed);
+        let redlock = builder.build().expect("the episode's client settings are valid");
+        redlock.connect().await.expect("the handle is open");
+        Self { redlock, process, net }
+    }
+
+    /// Freezes the client, or kills it and closes its connections.
+    pub(super) fn stop(&self, nodes: &[EmbeddedNode], is_frozen: bool) {
+        if is_frozen {
+            self.process.pause(PausedClock::Running);
+        } else {
+            self.process.kill();
+            nodes.iter().for_each(|node| self.net.relay(&node.name()).hang_up());
+        }
+    }
+}
+
+/// Sleeps for `span`. If it is zero, the task continues without letting any other task run.
+pub(super) async fn sleep_unless_zero(span: Duration) {
+    if !span.is_zero() {
+        sleep(span).await;
+    }
+}

@@ -1,0 +1,150 @@
+//! Draws the tasks of a progress episode.
+
+use std::time::Duration;
+
+use super::call::{NAMES, Request};
+use crate::simulation::plan::Dice;
+
+/// The kind of lock that the tasks compete for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Workload {
+    /// Plain and fenced locks on one name.
+    Mutex,
+    /// Readers, writers, and tasks that switch between both.
+    ReadWrite,
+    /// `any_of` calls.
+    Slots,
+    /// A writer needs two names, which other tasks use separately.
+    SeveralNames,
+    /// One reader never leaves, so that writers wait indefinitely.
+    EternalReader,
+}
+
+/// How a task uses its lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    Plain,
+    Fenced,
+    /// The task downgrades the lock immediately, and then holds it as a reader.
+    Downgrading,
+    /// Every second call is a read.
+    Alternating,
+}
+
+/// A task that acquires a lock repeatedly.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Task {
+    pub(super) client: usize,
+    pub(super) request: Request,
+    pub(super) style: Style,
+    pub(super) wait_for: Option<Duration>,
+    /// The delay before the first call.
+    pub(super) start: Duration,
+    pub(super) hold: Duration,
+    /// Whether the task waits for the replies to its release, instead of dropping the guard.
+    pub(super) awaits_release: bool,
+    /// The delay between two calls.
+    pub(super) pause: Duration,
+    pub(super) calls: usize,
+}
+
+/// A hold that outlasts every episode.
+pub(super) const FOREVER: Duration = Duration::from_secs(3_600);
+
+impl Task {
+    /// Returns a task that makes one call.
+    pub(super) fn once(client: usize, request: Request, start: Duration, hold: Duration) -> Self {
+        Self {
+            client,
+            request,
+            style: Style::Plain,
+            wait_for: None,
+            start,
+            hold,
+            awaits_release: false,
+            pause: Duration::ZERO,
+            calls: 1,
+        }
+    }
+
+    /// Returns a task that keeps making calls, and holds the lock for about `usual_hold`.
+    fn looping(client: usize, request: Request, usual_hold: Duration, dice: &mut Dice) -> Self {
+        let hold = if dice.chance(0.7) { usual_hold } else { dice.millis(0, 300) };
+        let pause = if dice.chance(0.7) { Duration::ZERO } else { dice.millis(1, 1_000) };
+        Self {
+            wait_for: dice.chance(0.1).then(|| dice.millis(0, 3_000)),
+            awaits_release: dice.chance(0.3),
+            pause,
+            calls: usize::MAX,
+            ..Self::once(client, request, dice.millis(0, 1_500), hold)
+        }
+    }
+}
+
+impl Workload {
+    pub(super) fn draw(dice: &mut Dice) -> Self {
+        match dice.below(12) {
+            0..4 => Self::Mutex,
+            4..7 => Self::ReadWrite,
+            7..10 => Self::Slots,
+            10 => Self::SeveralNames,
+            _ => Self::EternalReader,
+        }
+    }
+
+    /// Returns the key under which the census counts episodes with this workload.
+    pub(super) fn outcome(self) -> &'static str {
+        match self {
+            Self::Mutex => "progress of a mutex",
+            Self::ReadWrite => "progress of readers and writers",
+            Self::Slots => "progress of slots",
+            Self::SeveralNames => "progress on several names",
+            Self::EternalReader => "progress beside an eternal reader",
+        }
+    }
+
+    /// Draws the tasks of `clients` clients, which usually hold the lock for `hold`.
+    pub(super) fn tasks(self, clients: usize, hold: Duration, dice: &mut Dice) -> Vec<Task> {
+        let mut tasks = self.special_tasks(dice);
+        let slots = 2 + dice.below(NAMES.len() - 1);
+        for client in 0..clients {
+            let most = if self == Self::Slots { 5 } else { 2 };
+            for _ in 0..=dice.below(most) {
+                let (request, style) = self.draw_request(slots, dice);
+                tasks.push(Task { style, ..Task::looping(client, request, hold, dice) });
+            }
+        }
+        tasks
+    }
+
+    /// Returns the tasks that make the workload what it is, in addition to the looping ones.
+    fn special_tasks(self, dice: &mut Dice) -> Vec<Task> {
+        let soon = dice.millis(300, 1_500);
+        let brief = dice.millis(0, 100);
+        match self {
+            Self::Mutex | Self::ReadWrite | Self::Slots => Vec::new(),
+            Self::SeveralNames => vec![
+                Task::once(0, Request::Write(1), dice.millis(0, 2_000), dice.millis(500, 9_000)),
+                Task::once(1, Request::AllOf(2), soon, brief),
+            ],
+            Self::EternalReader => vec![
+                Task::once(0, Request::Read(0), Duration::ZERO, FOREVER),
+                Task::once(1, Request::Write(0), soon, brief),
+                // This reader arrives when the writer has already waited for a while.
+                Task::once(0, Request::Read(0), soon + dice.millis(2_000, 9_000), brief),
+            ],
+        }
+    }
+
+    fn draw_request(self, slots: usize, dice: &mut Dice) -> (Request, Style) {
+        let exclusive = if dice.chance(0.2) { Style::Fenced } else { Style::Plain };
+        match (self, dice.below(6)) {
+            (Self::Slots, _) => (Request::AnyOf(slots), exclusive),
+            (Self::Mutex, _) | (Self::ReadWrite, 0 | 1) => (Request::Write(0), exclusive),
+            (Self::ReadWrite, 2) => (Request::Write(0), Style::Downgrading),
+            (Self::ReadWrite, 3) => (Request::Write(0), Style::Alternating),
+            (Self::EternalReader, 0) => (Request::Write(0), Style::Plain),
+            _ => (Request::Read(0), Style::Plain),
+        }
+    }
+}
