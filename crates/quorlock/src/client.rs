@@ -29,6 +29,7 @@ use crate::runtime::clock::saturating_add;
 use crate::runtime::{CloseSignal, Entropy, lock, opaque_debug};
 use crate::settings::Settings;
 use crate::wait::local_queue::LocalQueues;
+use crate::wait::slots::Slots;
 use crate::wait::timing::{AverageRoundTrip, SlowNodes};
 use crate::wait::waiter_keys::WaiterKeys;
 
@@ -52,6 +53,7 @@ pub(crate) struct Client {
     pub(crate) queues: Arc<LocalQueues>,
     pub(crate) waiter_keys: WaiterKeys,
     pub(crate) slow_nodes: SlowNodes,
+    pub(crate) slots: Slots,
     pub(crate) reads: Reads,
     pub(crate) round_trip: AverageRoundTrip,
     pub(crate) closing: CloseSignal,
@@ -70,11 +72,12 @@ impl Client {
         nodes.on_gap = Some(renewer.on_gap());
         let extend_all: OnDataLoss = Arc::new(renewer.on_data_loss());
         nodes.list.iter().for_each(|node| node.on_data_loss(Arc::clone(&extend_all)));
-        let receiver = Arc::clone(&queues);
-        let clock = Arc::clone(&nodes.clock);
-        let on_notice = Arc::new(move |notice| receiver.receive(notice, clock.now()));
-        let subscription = Subscription { client: id, on_notice };
-        nodes.list.iter().for_each(|node| node.subscribe(subscription.clone()));
+        for (index, node) in nodes.list.iter().enumerate() {
+            let receiver = Arc::clone(&queues);
+            let clock = Arc::clone(&nodes.clock);
+            let on_notice = Arc::new(move |notice| receiver.receive(index, notice, clock.now()));
+            node.subscribe(Subscription { client: id, on_notice });
+        }
         Self {
             id,
             label,
@@ -85,6 +88,7 @@ impl Client {
             queues,
             waiter_keys: WaiterKeys::default(),
             slow_nodes: SlowNodes::default(),
+            slots: Slots::default(),
             reads: Reads::default(),
             round_trip: AverageRoundTrip::default(),
             closing: CloseSignal::default(),

@@ -393,6 +393,7 @@ pub mod seam {
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
+    pub use crate::quorum::queue::{Claimant, Order, QueueState, Rank, Report, Waiting};
     pub use crate::redis_node::protocol::scripts as text;
     pub use crate::redis_node::{
         Abort, BuilderMethod, Connector, GroupSurvey, Server, Wire, WitnessSurvey, WitnessView,

@@ -15,6 +15,7 @@ use crate::quorum::fencing::Fencing;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, NodeRequest, Packed, Reply, Verb};
 use crate::quorum::node::{Node, ReplyTo};
+use crate::quorum::queue::{Claimant, QueueState};
 use crate::quorum::spec::{LockSpec, Validity};
 use crate::resources::Keys;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
@@ -70,17 +71,12 @@ impl Scripted {
 /// Returns the immediate reply of a healthy node that holds no other locks.
 fn default(verb: Verb) -> Plan {
     let reply = match verb {
-        Verb::Acquire | Verb::Certify | Verb::Repair | Verb::HoldBack | Verb::Record => {
-            Reply::Granted
-        }
         Verb::Look => Reply::Found(None),
         Verb::Extend => KEPT,
-        Verb::Enqueue { .. } => {
-            Reply::Queued { is_front: true, has_others: false, first_left: Duration::ZERO }
-        }
-        Verb::Release | Verb::Undo | Verb::Expire { .. } | Verb::Dequeue | Verb::LetIn => {
-            Reply::Released { deleted: 1, others: 0 }
-        }
+        Verb::Enqueue { .. } => Reply::Queued(QueueState::ALONE),
+        Verb::CheckPriority { .. } => Reply::Priority { claimant: Claimant::Nobody, spread_ms: 0 },
+        verb if verb.is_release() => Reply::Released { deleted: 1, others: 0 },
+        _ => Reply::Granted,
     };
     Some((Duration::ZERO, reply))
 }
@@ -176,7 +172,7 @@ pub(crate) async fn acquire(
     lock_value: Arc<LockValue>,
     start: Instant,
 ) -> Result<Acquired, AcquireFailure> {
-    round::acquire(nodes, spec, spec.time_limit, lock_value, start).await
+    round::acquire(nodes, spec, spec.time_limit, None, lock_value, start).await
 }
 
 pub(crate) fn lock_value() -> Arc<LockValue> {

@@ -246,6 +246,7 @@ fn verb_of(script: &str) -> Option<Verb> {
         text::RELEASE => Some(Verb::Release),
         text::JOIN | text::RELEASE_TOGETHER | text::EXPIRE | text::WATCH => None,
         text::READ | text::LEAVE | text::HOLD_BACK | text::QUEUE => None,
+        text::ASSIGN | text::PRIORITY | text::ACQUIRE_FENCED_TOGETHER => None,
         other => panic!("unknown script: {other}"),
     }
 }
@@ -265,7 +266,9 @@ fn handshake_reply(words: &[String], connection_id: u64) -> Vec<u8> {
     let second = words.get(1).map(String::as_str).unwrap_or_default();
     let reply = match (words[0].as_str(), second) {
         ("HELLO", _) => format!("%1\r\n{}:3\r\n", bulk("proto")),
-        ("SUBSCRIBE", _) => "-NOPERM this user has no access to channels\r\n".to_owned(),
+        ("PUBLISH" | "SUBSCRIBE", _) => {
+            "-NOPERM this user has no access to channels\r\n".to_owned()
+        }
         ("PING", _) => "+PONG\r\n".to_owned(),
         ("INFO", _) => bulk(&format!("# Server\r\nrun_id:{}\r\n", "0".repeat(40))),
         ("CLIENT", "ID") => format!(":{connection_id}\r\n"),

@@ -4,6 +4,8 @@ mod contention;
 mod dead_waiters;
 pub(crate) mod notifications;
 mod order;
+pub(crate) mod progress;
 mod queue_faults;
 mod queues;
+mod slots;
 mod timeouts;

@@ -18,7 +18,8 @@ async fn serve_after(fault: impl Fn(&EmbeddedNode), delay: Duration) -> (Vec<usi
     let host = nodes.iter().find(|node| !queue_keys(std::slice::from_ref(node)).is_empty());
     fault(host.expect("one node should store the queue"));
     sleep(delay).await;
-    assert_eq!(queue_entries(&nodes), 10, "every waiter should be in one queue");
+    let entries = nodes.chunks(1).map(queue_entries).max();
+    assert_eq!(entries, Some(10), "every waiter should be in one queue");
     drop(guard);
     let released = Instant::now();
     (crowd.until_served().await.0, released.elapsed())

@@ -86,8 +86,8 @@ async fn the_first_waiter_sends_nothing_when_others_leave_the_queue() {
     let (holder, other) = (handle(&nodes, &net), handle(&nodes, &net));
     let _guard = holder.lock("r").await.unwrap();
     let _first = spawn_waiter(&other);
-    // Give the waiter time to start watching a second node.
-    sleep(20 * MS).await;
+    // Give the waiter time to start watching all nodes.
+    sleep(30 * MS).await;
     let before = commands(&nodes);
     for _ in 0..10 {
         let others = [spawn_waiter(&other), spawn_waiter(&other)];

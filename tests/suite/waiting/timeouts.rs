@@ -66,7 +66,9 @@ async fn g1_a_waiter_acquires_the_lock_after_it_is_released_and_not_before() {
     let (holder, waiter) = (holder.build().unwrap(), waiter.build().unwrap());
     let guard = holder.lock("invoice:42").await.unwrap();
     let waiting = tokio::spawn(waiter.lock("invoice:42").into_future());
-    eventually("the waiter is denied three times", async || denials(&events) >= 3).await;
+    eventually("the waiter is denied", async || denials(&events) >= 1).await;
+    // The waiter refreshes its queue entry at least twice in this time.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     guard.release().await.unwrap();
     let next = tokio::time::timeout(BOUND, waiting)

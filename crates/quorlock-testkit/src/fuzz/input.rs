@@ -17,6 +17,7 @@ const REPLIES: &[&str] = &[
     "*2\r\n:-1\r\n:-2\r\n", "*3\r\n:2\r\n:0\r\n:0\r\n", "*3\r\n:0\r\n:1\r\n:1\r\n",
     "*3\r\n:64\r\n:0\r\n:0\r\n", "*3\r\n:1\r\n:2\r\n:3\r\n", "*0\r\n", "*1\r\n:1\r\n",
     "*2\r\n*2\r\n:1\r\n:1\r\n:1\r\n", "*2\r\n$1\r\n1\r\n$1\r\n5\r\n", "$2\r\nOK\r\n", "$0\r\n\r\n",
+    "*6\r\n:2\r\n:3\r\n:1\r\n:1\r\n:2500\r\n:0\r\n", "*6\r\n:3\r\n:0\r\n:0\r\n:0\r\n:0\r\n:0\r\n",
     "$36\r\n00000000-0000-0000-0000-000000000000\r\n",
     "-ERR unknown command 'EVALSHA', with args beginning with: 'x' '1' 'a' 'SECRET' \r\n",
     "-ERR Error compiling script (new function): user_script:1: syntax error\r\n",

@@ -19,6 +19,7 @@ enum Meaning {
     Missing,
     HeldByAnother,
     Queued,
+    Priority,
     Released,
     Found,
     Occupied,
@@ -32,6 +33,7 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
         let Read { verb, fenced, shared, way, reply } = read;
         let expected = match way {
             Way::Natively => expected_native(bytes),
+            Way::Together if fenced => expected_fenced_batch(bytes),
             Way::Together => expected_batched(bytes),
             Way::Alone if fenced && verb == Verb::Acquire => expected_fenced(bytes),
             Way::Alone if shared => expected_shared(verb, bytes),
@@ -49,7 +51,8 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
         };
         // A client without permission to use the wait queue has no entry to remove, so the library
         // takes such an error as a confirmation. The `redis` crate finds it anywhere in a reply.
-        let is_excused = verb == Verb::Dequeue
+        let is_excused = verb.is_for_ordering()
+            && verb.is_release()
             && found == Meaning::Released
             && bytes.iter().any(|byte| matches!(byte, b'-' | b'!'));
         if found != expected && !is_excused {
@@ -68,7 +71,8 @@ fn meaning(reply: &Reply) -> Meaning {
         Reply::Kept { .. } => Meaning::Kept,
         Reply::Missing => Meaning::Missing,
         Reply::HeldByAnother => Meaning::HeldByAnother,
-        Reply::Queued { .. } => Meaning::Queued,
+        Reply::Queued(_) => Meaning::Queued,
+        Reply::Priority { .. } => Meaning::Priority,
         Reply::Released { .. } => Meaning::Released,
         Reply::Found(_) => Meaning::Found,
         Reply::Occupied { .. } => Meaning::Occupied,
@@ -87,7 +91,8 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
         (Verb::Look, b'$', _) if is_bulk_string(bytes) => Meaning::Found,
         (Verb::Acquire, b'_', _) => Meaning::Denied,
         (Verb::Acquire, b'$' | b'*' | b'~', Some(..0)) => Meaning::Denied,
-        (Verb::Certify | Verb::Repair | Verb::HoldBack, b':', Some(1)) => Meaning::Granted,
+        (Verb::Certify | Verb::Repair, b':', Some(1)) => Meaning::Granted,
+        (Verb::HoldBack { .. } | Verb::Assign { .. }, b':', Some(1)) => Meaning::Granted,
         (Verb::Certify | Verb::Repair, b':', Some(0)) => Meaning::Denied,
         (Verb::Extend, b'*', Some(2)) => match numbers::<2>(rest) {
             Some([1, found]) if found >= 0 => Meaning::Kept,
@@ -95,11 +100,14 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
             Some([-1, _]) => Meaning::HeldByAnother,
             _ => Meaning::Failed,
         },
-        (Verb::Release | Verb::Undo | Verb::LetIn | Verb::Dequeue, b':', Some(1)) => {
-            Meaning::Released
-        }
-        (Verb::Enqueue { .. }, b'*', Some(3)) => match numbers::<3>(rest) {
-            Some([0 | 1, 0 | 1, (0..)]) => Meaning::Queued,
+        (Verb::Release | Verb::Undo | Verb::LetIn, b':', Some(1)) => Meaning::Released,
+        (Verb::Dequeue { .. } | Verb::DropPriority, b':', Some(1)) => Meaning::Released,
+        (Verb::Enqueue { .. }, b'*', Some(6)) => match numbers::<6>(rest) {
+            Some([0..=2, 0..=3, 0 | 1, 0 | 1, (0..), (0..)]) => Meaning::Queued,
+            _ => Meaning::Failed,
+        },
+        (Verb::CheckPriority { .. }, b'*', Some(2)) => match numbers::<2>(rest) {
+            Some([0..=2, (0..)]) => Meaning::Priority,
             _ => Meaning::Failed,
         },
         (verb, b'*', Some(parts @ (3 | 4))) if verb.is_release() => match numbers::<3>(rest) {
@@ -130,12 +138,19 @@ fn expected_shared(verb: Verb, bytes: &[u8]) -> Meaning {
     }
 }
 
-/// Like [`expected`], but for a fenced acquisition. A grant is either 1, if the node accepted the
-/// proposed fencing token, or an array of 1 and the token that the node chose.
+/// Like [`expected`], but for one lock in a batch of fenced acquisitions. A grant is 1 if the node
+/// accepted the proposed fencing token, and otherwise the token that the node chose.
+fn expected_fenced_batch(bytes: &[u8]) -> Meaning {
+    match first_line(bytes) {
+        Some((b':', line, _)) if number(line) >= Some(1) => Meaning::Counted,
+        Some((b':', line, _)) if number(line) == Some(0) => Meaning::Denied,
+        _ => Meaning::Failed,
+    }
+}
+
+/// Like [`expected`], but for a fenced acquisition. A grant is an array of 1 and the fencing token.
 fn expected_fenced(bytes: &[u8]) -> Meaning {
     match first_line(bytes) {
-        Some((b':', line, _)) if number(line) == Some(1) => Meaning::Counted,
-        Some((b':', line, _)) if number(line) == Some(0) => Meaning::Denied,
         Some((b'*', line, rest)) if number(line) == Some(2) => match numbers::<2>(rest) {
             Some([1, counter]) if counter > 0 => Meaning::Counted,
             Some([0, _]) => Meaning::Denied,

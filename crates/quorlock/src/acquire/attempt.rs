@@ -52,6 +52,7 @@ impl Client {
                 &self.nodes,
                 &params.spec,
                 time_limit,
+                params.split_timeout.as_deref(),
                 lock_value,
                 start,
             )

@@ -127,7 +127,7 @@ impl Client {
     ) -> Result<Acquired, AcquireFailure> {
         let now = self.nodes.clock.now();
         let left = end.saturating_duration_since(now);
-        round::acquire(&self.nodes, &params.spec, left, self.new_lock_value(), now).await
+        round::acquire(&self.nodes, &params.spec, left, None, self.new_lock_value(), now).await
     }
 }
 

@@ -63,11 +63,15 @@ pub(crate) enum AcquireFailure {
 /// If the lock is not acquired, or the future is dropped, any keys that were set are deleted in the
 /// background. The caller must read `start` (step 1) just before this call, with no await in
 /// between.
+///
+/// If a quorum has replied but disagrees, the remaining nodes decide the round. `split_timeout`
+/// limits the wait for them, for a caller that can try again.
 // This is not an `async fn`, because its future would then store the arguments twice.
 pub(crate) fn acquire(
     nodes: &Arc<Nodes>,
     spec: &LockSpec,
     time_limit: Duration,
+    split_timeout: Option<&Duration>,
     lock_value: Arc<LockValue>,
     start: Instant,
 ) -> impl Future<Output = Result<Acquired, AcquireFailure>> + Send {
@@ -84,7 +88,16 @@ pub(crate) fn acquire(
         let mut attempt =
             Attempt { undo, ballot, fence, counters, denied_by: None, held_back: false };
         let end = saturating_add(start, time_limit).min(latest);
-        broadcast.until(end, |index, reply| attempt.record(index, reply)).await;
+        let is_over = match split_timeout {
+            Some(timeout) => {
+                let soon = saturating_add(start, *timeout).min(end);
+                Box::pin(attempt.is_over_by(soon, &mut broadcast)).await
+            }
+            None => false,
+        };
+        if !is_over {
+            broadcast.until(end, |index, reply| attempt.record(index, reply)).await;
+        }
         let raising =
             CounterRaise { spec, time_limit, lock_value: &lock_value, counters: &attempt.counters };
         let mut rounds = 1;
@@ -135,6 +148,15 @@ impl Attempt<'_> {
             self.undo.exclude(index);
         }
         self.ballot.record(index, failure)
+    }
+
+    /// Counts the replies until `soon`. Returns whether they decide the round, or would make it a
+    /// denial if no more arrived.
+    async fn is_over_by(&mut self, soon: Instant, broadcast: &mut Broadcast) -> bool {
+        broadcast.until(soon, |index, reply| self.record(index, reply)).await;
+        let mut closed = self.ballot.tally;
+        closed.close();
+        self.ballot.tally.verdict() != Verdict::Pending || closed.verdict() == Verdict::Denied
     }
 
     /// Performs steps 3 to 5. `time_limit_end` is when the request timeout expires, and `latest` is
@@ -235,6 +257,11 @@ impl AcquireFailure {
 
     pub(crate) fn is_denied(&self) -> bool {
         matches!(self, Self::Denied { .. })
+    }
+
+    /// Returns `true` for a denial that the replies decided, and for [`Self::UNKNOWN_HOLDER`].
+    pub(crate) fn is_prompt_denial(&self) -> bool {
+        matches!(self, Self::Denied { took: Some(_), .. } | Self::Denied { by: None, .. })
     }
 
     /// Returns `true` if there was no quorum and at least one node was in quarantine.

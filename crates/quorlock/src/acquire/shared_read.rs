@@ -12,10 +12,11 @@ use futures::FutureExt;
 
 use crate::acquire::LockParams;
 use crate::acquire::round::AcquireFailure;
-use crate::client::{Attempt, Client, SharedFailure, SharedGuard, SharedReadSettings};
+use crate::client::{Attempt, Client, SharedFailure, SharedGuard, SharedRead, SharedReadSettings};
 use crate::error::{Error, NodeError, NodeErrorKind};
 use crate::guard::Guard;
 use crate::hold::{HeldLease, Joining};
+use crate::quorum::message::Access;
 use crate::runtime::clock::saturating_add;
 
 /// A lease can be joined for at most `max_hold` divided by this number. `max_hold` counts from when
@@ -84,6 +85,16 @@ impl Client {
         AcquireFailure::NoQuorum(failures.collect())
     }
 
+    /// Returns whether `params` request a read lock whose lease this handle has only just acquired.
+    pub(crate) fn has_joinable_lease(&self, params: &LockParams, now: Instant) -> bool {
+        let lease = |reading: &mut SharedRead| joinable_lease(reading, now);
+        params.spec.access == Access::Shared
+            && self
+                .reads
+                .with(&params.spec.keys, self.common(params), lease)
+                .is_some_and(|held| held.accepts_late_tasks())
+    }
+
     /// Joins the handle's current lease or attempt if possible, or else starts a new attempt.
     fn join_or_start(
         self: &Arc<Self>,
@@ -92,10 +103,7 @@ impl Client {
         end: Instant,
     ) -> Joinable {
         self.reads.with(&params.spec.keys, self.common(params), |reading| {
-            if let Some((lease, until)) = &reading.lease
-                && now < *until
-                && let Some(held) = lease.upgrade()
-                && held.life.is_valid()
+            if let Some(held) = joinable_lease(reading, now)
                 && held.join(Joining::Late)
             {
                 return Joinable::Lease(held);
@@ -174,6 +182,12 @@ impl Client {
         }));
         Some(self.share_guard(held))
     }
+}
+
+/// Returns the most recent lease if it is valid, and recent enough to be joined.
+fn joinable_lease(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLease>> {
+    let (lease, _) = reading.lease.as_ref().filter(|(_, until)| now < *until)?;
+    lease.upgrade().filter(|held| held.life.is_valid())
 }
 
 impl From<SharedFailure> for AcquireFailure {

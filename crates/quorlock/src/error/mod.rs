@@ -47,7 +47,7 @@ pub enum Error {
     #[error(
         "{resources} is held by {} (waited {waited:.1?}). Try again later, or increase the wait timeout{}",
         describe_holder(holders),
-        if is_held_by_this_handle(holders) { ". This handle already holds the lock, and locks are not reentrant" } else { "" }
+        if is_held_by_this_handle(holders) { ". Another request on this handle holds the lock. That is ordinary contention, unless the calling task made that request: locks are not reentrant" } else { "" }
     )]
     #[non_exhaustive]
     Held {

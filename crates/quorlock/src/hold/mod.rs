@@ -180,8 +180,18 @@ impl HeldLease {
         before.is_ok_and(|before| before & !CLOSED == 1)
     }
 
+    /// Returns whether no guard has left yet, so that [`Joining::Late`] would succeed.
+    pub(crate) fn accepts_late_tasks(&self) -> bool {
+        self.guards.load(Ordering::SeqCst) & CLOSED == 0
+    }
+
     fn has_guards(&self) -> bool {
         self.guards.load(Ordering::SeqCst) & !CLOSED > 0
+    }
+
+    /// Returns whether this lease has been released, lost, downgraded or transferred.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.lock_value.is_retired()
     }
 
     /// Returns the lock value as it is stored in the keys.
@@ -267,6 +277,7 @@ impl HeldLease {
         // therefore either covered by the footprint or never sent.
         let was = self.life.end(now);
         let releasing = self.releasing(now);
+        self.nodes.retakes.note_release(&self.spec.keys, now);
         self.nodes.events.emit(|| Event::Released {
             resources: self.life.resources().clone(),
             valid_for,

@@ -79,7 +79,7 @@ pub struct InMemory {
 impl InMemory {
     /// Creates an empty set of locks.
     pub fn new() -> Self {
-        Self { store: Arc::new(Store::new()), queues: Arc::default() }
+        Self { store: Arc::new(Store::new()), queues: Arc::new(LocalQueues::shared()) }
     }
 
     /// Creates a handle for these locks with the default settings. Each handle acts as a separate

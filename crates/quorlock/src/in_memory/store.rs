@@ -19,6 +19,7 @@ use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
 use crate::quorum::node::{Found, HolderId, KeyWatch, Node, OnDataLoss, ReplyTo};
 use crate::quorum::notice::QueueId;
+use crate::quorum::queue::{Claimant, QueueState};
 use crate::resources::Name;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::runtime::lock;
@@ -238,9 +239,9 @@ impl Keyspace {
             Verb::Release | Verb::Undo | Verb::Expire { .. } => {
                 return self.release(request, now);
             }
-            verb @ (Verb::HoldBack | Verb::LetIn) => {
+            verb @ (Verb::HoldBack { .. } | Verb::LetIn) => {
                 keys.iter().for_each(|key| self.update_intent(key, request, now));
-                if verb == Verb::HoldBack {
+                if verb != Verb::LetIn {
                     Reply::Granted
                 } else {
                     changed = keys.iter().map(writer_intent_key).collect();
@@ -248,10 +249,12 @@ impl Keyspace {
                 }
             }
             // The handles share their local queues, so only one call at a time gets this far.
-            Verb::Enqueue { .. } => {
-                Reply::Queued { is_front: true, has_others: false, first_left: request.ttl }
+            Verb::Enqueue { .. } => Reply::Queued(QueueState::ALONE),
+            Verb::Assign { .. } => Reply::Granted,
+            Verb::CheckPriority { .. } => {
+                Reply::Priority { claimant: Claimant::Nobody, spread_ms: 0 }
             }
-            Verb::Dequeue => Reply::Released { deleted: 0, others: 0 },
+            Verb::Dequeue { .. } | Verb::DropPriority => Reply::Released { deleted: 0, others: 0 },
             Verb::Look => {
                 let record = keys.first().and_then(|key| self.records.get(key));
                 let record = record.filter(|(_, until)| now <= *until);

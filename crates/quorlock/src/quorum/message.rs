@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::lock_value::LockValue;
+use crate::quorum::queue::{Claimant, QueueState, Waiting};
 use crate::resources::{Keys, Name, WRITER_INTENT_PREFIX};
 use crate::runtime::opaque_debug;
 
@@ -48,16 +49,36 @@ pub enum Verb {
     Enqueue {
         /// How long the call has waited, in microseconds. This determines a new entry's position.
         waited_us: u64,
-        /// Whether the call is waiting for a read lock.
-        is_reader: bool,
-        /// Whether the previous reply put the entry at the front.
-        was_front: bool,
+        /// The rest of the call's description.
+        call: Waiting,
     },
     /// Removes an entry from a lock's wait queue.
-    Dequeue,
+    Dequeue {
+        /// How long the call that is about to add the handle's next entry has waited, in
+        /// microseconds, or 0 if there is no such call.
+        successor_waited_us: u64,
+    },
+    /// Assigns free locks to the `any_of` calls behind this entry. The reply is ignored.
+    Assign {
+        /// One bit for the index of each free lock.
+        slots: u64,
+    },
+    /// Reads which call has claimed priority. The request's keys are the `KEYS` of `priority.lua`.
+    CheckPriority {
+        /// How long the call has waited, in microseconds.
+        waited_us: u64,
+        /// Whether to claim the priority, unless an older call has.
+        claims: bool,
+    },
+    /// Gives up this call's claim to priority.
+    DropPriority,
     /// Sets the writer-intent key, which blocks new readers for the request's TTL while a writer is
     /// waiting. The reply is ignored.
-    HoldBack,
+    HoldBack {
+        /// Whether the writer needs several keys at once. It then blocks no readers while another
+        /// writer holds one of them.
+        needs_all: bool,
+    },
     /// Deletes this writer's writer-intent key, because the writer has stopped waiting.
     LetIn,
     /// Reads a completion record with `GET key`.
@@ -71,7 +92,25 @@ impl Verb {
     pub fn is_release(self) -> bool {
         matches!(
             self,
-            Self::Release | Self::Undo | Self::Expire { .. } | Self::Dequeue | Self::LetIn
+            Self::Release
+                | Self::Undo
+                | Self::Expire { .. }
+                | Self::Dequeue { .. }
+                | Self::DropPriority
+                | Self::LetIn
+        )
+    }
+
+    /// Returns `true` if the request only orders waiting calls. Locks work without the ACL
+    /// permissions for these requests.
+    pub fn is_for_ordering(self) -> bool {
+        matches!(
+            self,
+            Self::Enqueue { .. }
+                | Self::Dequeue { .. }
+                | Self::Assign { .. }
+                | Self::CheckPriority { .. }
+                | Self::DropPriority
         )
     }
 
@@ -209,13 +248,13 @@ pub enum Reply {
     /// An extension failed because a key contains a different value.
     HeldByAnother,
     /// The client has an entry in the wait queue, in reply to [`Verb::Enqueue`].
-    Queued {
-        /// Whether the entry is first, or is a reader with no writer ahead of it.
-        is_front: bool,
-        /// Whether the queue has other entries.
-        has_others: bool,
-        /// The time until the first entry expires.
-        first_left: Duration,
+    Queued(QueueState),
+    /// The reply to [`Verb::CheckPriority`].
+    Priority {
+        /// The call that has claimed priority.
+        claimant: Claimant,
+        /// For how many more milliseconds the wait queue is spread over all nodes.
+        spread_ms: u32,
     },
     /// The node processed a [release](Verb::is_release) of any kind.
     Released {
@@ -270,7 +309,8 @@ impl Reply {
             Self::Granted
             | Self::Counted(_)
             | Self::Kept { .. }
-            | Self::Queued { .. }
+            | Self::Queued(_)
+            | Self::Priority { .. }
             | Self::Released { .. }
             | Self::Occupied { .. }
             | Self::Found(_) => NodeErrorKind::Unclear.into(),

@@ -19,6 +19,8 @@ pub(crate) mod membership;
 pub(crate) mod message;
 pub(crate) mod node;
 pub(crate) mod notice;
+pub(crate) mod queue;
+pub(crate) mod retakes;
 pub(crate) mod spec;
 pub(crate) mod verdict;
 
@@ -35,6 +37,7 @@ use futures::{FutureExt, StreamExt};
 use self::lock_value::LockValue;
 use self::message::{NodeRequest, Reply};
 use self::node::{INITIAL_CONNECT_TIMEOUT, Inbox, Node, OnGap, OnReply, ReplyTo, WakePolicy};
+use self::retakes::Retakes;
 use self::verdict::{NodeSet, Tally, Verdict, Vote, quorum};
 use crate::error::{Failure, NodeError, NodeErrorKind, describe_pause, pause};
 use crate::holders::{Listing, Reports};
@@ -56,6 +59,7 @@ pub(crate) struct Nodes {
     pub(crate) names: Arc<[Arc<str>]>,
     /// Tells the renewal task to restore the keys of a held lock on the nodes that lack them.
     pub(crate) on_gap: Option<OnGap>,
+    pub(crate) retakes: Arc<Retakes>,
 }
 
 impl Nodes {
@@ -67,7 +71,16 @@ impl Nodes {
         coalescer: WriteCoalescer,
     ) -> Self {
         let names = list.iter().map(|node| Arc::clone(node.name())).collect();
-        Self { list, clock, spawner, events, coalescer, names, on_gap: None }
+        Self {
+            list,
+            clock,
+            spawner,
+            events,
+            coalescer,
+            names,
+            on_gap: None,
+            retakes: Arc::default(),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {

@@ -1,15 +1,14 @@
 //! The notices that a node sends to a client about a lock's wait queue.
 //!
-//! Each handle subscribes to its own Pub/Sub channel on every node, to which `queue.lua` and
-//! `watch.lua` publish. A notice is only a hint, so it does no harm if one is lost, repeated or
-//! forged.
+//! Each handle subscribes to its own Pub/Sub channel on every node, to which the scripts for
+//! waiting publish. A notice is only a hint, so it does no harm if one is lost, repeated or forged.
 
 use std::fmt;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
-use crate::resources::{Keys, Name, QUEUE_PREFIX};
+use crate::resources::{Keys, Name, QUEUE_PREFIX, WRITER_INTENT_PREFIX};
 use crate::runtime::opaque_debug;
 
 /// Identifies the wait queue of the calls that request the same locks.
@@ -33,13 +32,27 @@ impl QueueId {
 
     /// Returns the `KEYS` of `queue.lua` for the queue of a request for `keys`.
     pub(crate) fn keys(self, keys: &Keys) -> Keys {
+        let own = ["waiters", "writers", "expiries", "order"];
+        let own = own.into_iter().map(|suffix| self.key(QUEUE_PREFIX, keys, suffix));
+        keys.with_keys(own.chain([self.spread_key(keys)]).collect())
+    }
+
+    /// Returns the `KEYS` of `priority.lua`. They have the prefix of writer-intent keys, because
+    /// they are meant for users who may lack the key pattern for queues.
+    pub(crate) fn priority_keys(self, keys: &Keys) -> Keys {
+        let claim = self.key(WRITER_INTENT_PREFIX, keys, "priority");
+        keys.with_keys([claim, self.spread_key(keys)].into())
+    }
+
+    fn spread_key(self, keys: &Keys) -> Name {
+        self.key(WRITER_INTENT_PREFIX, keys, "spread")
+    }
+
+    fn key(self, prefix: &str, keys: &Keys, suffix: &str) -> Name {
         // The first lock key puts the handle's prefix into the name, where ACL patterns expect it.
         let first = keys.as_slice().first().map_or(&[][..], Name::as_bytes);
-        let sets = ["waiters", "writers", "expiries"].map(|set| {
-            let suffix = format!(":{self}:{set}");
-            Name::from_bytes(&[QUEUE_PREFIX.as_bytes(), first, suffix.as_bytes()].concat())
-        });
-        keys.with_keys(sets.into())
+        let suffix = format!(":{self}:{suffix}");
+        Name::from_bytes(&[prefix.as_bytes(), first, suffix.as_bytes()].concat())
     }
 }
 
@@ -52,20 +65,34 @@ impl fmt::Display for QueueId {
 /// What a node tells a client about a wait queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Notice {
-    /// The client's entry may have reached or left the front of the queue.
+    /// The position of the client's entries may have changed, so it should ask for them.
     Moved(QueueId),
+    /// The entry of the call with the number `call` has reached the front.
+    Turn { queue: QueueId, call: u64 },
+    /// The `any_of` call with the number `call` may request the free lock with the index `slot`.
+    /// `is_spare` means that there were enough free locks for all calls in the queue.
+    Slot { queue: QueueId, call: u64, slot: usize, is_spare: bool },
     /// Other calls are waiting for a lock that the client holds.
     Wanted(QueueId),
+    /// The connection has closed, so notices about any queue may be lost.
+    Disconnected,
 }
 
 impl Notice {
     /// Parses a message that a script has published.
     pub(crate) fn parse(message: &[u8]) -> Option<Self> {
-        let (kind, queue) = std::str::from_utf8(message).ok()?.split_once(' ')?;
-        let queue = QueueId(u64::from_str_radix(queue, 16).ok()?);
-        match kind {
-            "moved" => Some(Self::Moved(queue)),
-            "wanted" => Some(Self::Wanted(queue)),
+        let words: Vec<&str> = std::str::from_utf8(message).ok()?.splitn(6, ' ').collect();
+        let queue = QueueId(u64::from_str_radix(words.get(1)?, 16).ok()?);
+        match words[..] {
+            ["moved", _] => Some(Self::Moved(queue)),
+            ["wanted", _] => Some(Self::Wanted(queue)),
+            ["turn", _, call] => Some(Self::Turn { queue, call: call.parse().ok()? }),
+            ["slot", _, call, slot, spare] => Some(Self::Slot {
+                queue,
+                call: call.parse().ok()?,
+                slot: slot.parse().ok()?,
+                is_spare: spare == "1",
+            }),
             _ => None,
         }
     }
@@ -115,7 +142,13 @@ mod tests {
     fn only_well_formed_messages_are_notices() {
         assert_eq!(Notice::parse(b"moved 00ff"), Some(Notice::Moved(QueueId(255))));
         assert_eq!(Notice::parse(b"wanted 1"), Some(Notice::Wanted(QueueId(1))));
-        for message in [&b""[..], b"moved", b"moved x", b"other 1", b"moved \xff"] {
+        let queue = QueueId(1);
+        assert_eq!(Notice::parse(b"turn 1 7"), Some(Notice::Turn { queue, call: 7 }));
+        let slot = Notice::Slot { queue, call: 7, slot: 3, is_spare: true };
+        assert_eq!(Notice::parse(b"slot 1 7 3 1"), Some(slot));
+        for message in
+            [&b""[..], b"turn 1", b"slot 1 7 -3 1", b"moved", b"moved x", b"other 1", b"moved \xff"]
+        {
             assert_eq!(Notice::parse(message), None);
         }
     }

@@ -13,6 +13,7 @@ use uuid::Uuid;
 use crate::error::invalid_input::InvalidInput;
 use crate::quorum::lock_value::LockValue;
 use crate::quorum::message::{Access, Fence, Reply, Verb};
+use crate::quorum::queue::Waiting;
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::address::{Address, parse_addresses};
 use crate::redis_node::group::roll_call::{RollCall, Roster};
@@ -55,7 +56,7 @@ impl From<Form> for Way {
     fn from(form: Form) -> Self {
         match form {
             Form::Native(_) => Self::Natively,
-            Form::Together => Self::Together,
+            Form::Together | Form::FencedTogether => Self::Together,
             Form::SetOrEvalsha | Form::Eval => Self::Alone,
         }
     }
@@ -82,7 +83,8 @@ pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let requests = both_forms(plain.chain(fenced));
     let releases = [Form::Native(NativeDelete::Delifeq), Form::Together];
     let releases = releases.map(|form| ((Verb::Release, None, Access::Exclusive), form));
-    read(bytes, requests.chain(releases))
+    let batched = (fenced[0], Form::FencedTogether);
+    read(bytes, requests.chain(releases).chain([batched]))
 }
 
 /// Like [`replies`], but for the requests that readers and waiting clients send.
@@ -93,8 +95,15 @@ pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
 pub fn replies_to_readers(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let shared = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo];
     let shared = shared.map(|verb| (verb, None, Access::Shared));
-    let enqueue = Verb::Enqueue { waited_us: 0, is_reader: false, was_front: false };
-    let waiting = [Verb::HoldBack, Verb::LetIn, enqueue, Verb::Dequeue];
+    let waiting = [
+        Verb::HoldBack { needs_all: false },
+        Verb::LetIn,
+        Verb::Enqueue { waited_us: 0, call: Waiting::default() },
+        Verb::Dequeue { successor_waited_us: 0 },
+        Verb::Assign { slots: 0 },
+        Verb::CheckPriority { waited_us: 0, claims: false },
+        Verb::DropPriority,
+    ];
     let waiting = waiting.map(|verb| (verb, None, Access::Exclusive));
     let requests = shared.into_iter().chain(waiting);
     read(bytes, both_forms(requests))

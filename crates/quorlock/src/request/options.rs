@@ -95,8 +95,13 @@ impl RequestOptions {
         spec.hold_at_least = check_hold_at_least(self.hold_at_least, &self.client.settings)?;
         let Self { client, choice, wait_for, max_hold, auto_extend, .. } = self;
         let keys = |lock| Keys::parse(lock, &client.settings.prefix);
-        let choice = choice.map(|locks| locks.into_iter().map(keys).collect()).transpose()?;
-        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_extend }))
+        let mut choice: Option<Box<[Keys]>> =
+            choice.map(|locks| locks.into_iter().map(keys).collect()).transpose()?;
+        if let Some(locks) = &mut choice {
+            locks.sort_unstable_by(|one, other| one.as_slice().cmp(other.as_slice()));
+        }
+        let split_timeout = None;
+        Ok((client, LockParams { spec, choice, wait_for, max_hold, auto_extend, split_timeout }))
     }
 }
 

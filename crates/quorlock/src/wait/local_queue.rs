@@ -1,23 +1,30 @@
-//! Orders the calls of one handle that are waiting for the same lock.
+//! Orders the calls of one handle that are waiting for the same lock, and delivers their notices.
 //!
 //! Only the oldest of these calls talks to the nodes, so a thousand waiting tasks cost the nodes no
-//! more than one. The queue also remembers for a while that other clients want the lock. A new call
-//! then joins the queue instead of making an attempt that would overtake them.
+//! more than one. For `any_of`, that applies to as many calls as there are locks to choose from.
+//!
+//! The queue also remembers for a while what its calls have learned, such as that other clients want
+//! the lock. A new call then joins the queue instead of making an attempt that would overtake them.
+
+mod queue;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use tokio::sync::futures::OwnedNotified;
 
+pub(crate) use self::queue::{Admit, Mail, Turn};
+use self::queue::{Order, Queue};
+use crate::error::invalid_input::MAX_RESOURCES;
 use crate::quorum::message::Access;
 use crate::quorum::notice::{Notice, QueueId};
 use crate::resources::Keys;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::{lock, opaque_debug};
-use crate::wait::timing::ENTRY_TTL;
+use crate::wait::timing::{CONTENTION_MEMORY, ENTRY_TTL, REFRESH_INTERVAL};
 
 /// The queues of one handle.
 #[derive(Default)]
@@ -25,6 +32,8 @@ pub(crate) struct LocalQueues {
     state: Mutex<State>,
     /// Whether there are any queues. While there are none, a call does not lock the mutex.
     is_used: AtomicBool,
+    /// Whether all clients use these queues, so that the nodes do not order the calls.
+    is_shared: bool,
 }
 
 opaque_debug!(LocalQueues);
@@ -34,59 +43,75 @@ struct State {
     queues: BTreeMap<QueueId, Queue>,
     /// The number of calls that have joined a queue.
     joined: u64,
-    /// When to next remove the queues that are no longer contended.
+    /// When to next remove the queues that are no longer needed.
     prune_at: Option<Instant>,
 }
 
-#[derive(Default)]
-struct Queue {
-    /// The waiting calls, ordered by when they began and then by when they joined.
-    calls: BTreeMap<(Instant, u64), Call>,
-    /// The time until which other clients are assumed to want the lock.
-    contended_until: Option<Instant>,
-    /// The calls to wake once the mutex is unlocked, because a waker may run arbitrary code.
-    to_wake: Vec<Arc<Notify>>,
-}
-
-struct Call {
-    access: Access,
-    expires: Instant,
-    is_admitted: bool,
-    moved: Arc<Notify>,
-}
-
-impl Queue {
-    fn has_waiters(&self, now: Instant) -> bool {
-        !self.calls.is_empty() || self.contended_until.is_some_and(|until| now < until)
-    }
-
-    fn wake_first(&mut self) {
-        self.to_wake.extend(self.calls.values().next().map(|first| Arc::clone(&first.moved)));
-    }
-}
-
 impl LocalQueues {
-    /// Returns `true` if other calls or other clients are waiting for any one of `locks`.
-    #[inline]
-    pub(crate) fn has_waiters(&self, locks: &[Keys], now: Instant) -> bool {
-        self.is_used.load(Ordering::Relaxed)
-            && self.with(QueueId::new(locks), Some(now), |queue| queue.has_waiters(now))
+    /// Creates queues for all clients of an in-memory store.
+    pub(crate) fn shared() -> Self {
+        Self { is_shared: true, ..Self::default() }
     }
 
-    /// Handles a notice from a node.
-    pub(crate) fn receive(&self, notice: Notice, now: Instant) {
+    /// Returns `true` if a new call for any one of `locks` would overtake waiting calls.
+    #[inline]
+    pub(crate) fn has_waiters(&self, locks: &[Keys], access: Access, now: Instant) -> bool {
+        self.is_used.load(Ordering::Relaxed)
+            && self.with(QueueId::new(locks), Some(now), |queue| {
+                // An `any_of` call may be waiting only because it picked the wrong lock.
+                queue.is_contended(now) || locks.len() == 1 && queue.has_rival_of(access)
+            })
+    }
+
+    /// Handles a notice from the node with the index `node`.
+    pub(crate) fn receive(&self, node: usize, notice: Notice, now: Instant) {
         match notice {
-            Notice::Moved(id) => self.with(id, Some(now), Queue::wake_first),
-            Notice::Wanted(id) => self.with(id, Some(now), |queue| {
-                queue.contended_until = Some(saturating_add(now, ENTRY_TTL));
+            Notice::Moved(id) => self.with(id, Some(now), |queue| queue.deliver_move(node)),
+            Notice::Turn { queue: id, call } => {
+                self.with(id, Some(now), |queue| queue.deliver_turn(node, call));
+            }
+            Notice::Slot { queue: id, call, slot, is_spare } => self.with(id, Some(now), |queue| {
+                queue.set_contended(!is_spare, now);
+                queue.deliver_slot(call, slot);
             }),
+            Notice::Wanted(id) => self.with(id, Some(now), |queue| queue.set_contended(true, now)),
+            Notice::Disconnected => {
+                let ids: Vec<_> = lock(&self.state).queues.keys().copied().collect();
+                ids.into_iter().for_each(|id| self.receive(node, Notice::Moved(id), now));
+            }
         }
     }
 
-    /// Adds a call that began at `started` to the queue `id`.
+    /// Records that a call has claimed priority (`priority.rs`).
+    pub(crate) fn note_claim(&self, id: QueueId, now: Instant) {
+        self.with(id, Some(now), |queue| {
+            queue.claimed_until = Some(saturating_add(now, ENTRY_TTL))
+        });
+    }
+
+    /// Returns whether a call has recently claimed priority.
+    pub(crate) fn has_claimant(&self, id: QueueId, now: Instant) -> bool {
+        self.with(id, None, |queue| queue.claimed_until > Some(now))
+    }
+
+    /// Records that the nodes' queue is spread for another `left_ms` milliseconds.
+    pub(crate) fn note_spread(&self, id: QueueId, left_ms: u32, now: Instant) {
+        if left_ms > 0 {
+            let left = Duration::from_millis(left_ms.into()).min(ENTRY_TTL);
+            self.with(id, Some(now), |queue| queue.spread(saturating_add(now, left), now));
+        }
+    }
+
+    /// Returns the time until which the nodes' queue is known to be spread.
+    pub(crate) fn spread_until(&self, id: QueueId) -> Option<Instant> {
+        self.with(id, None, |queue| queue.spread_until)
+    }
+
+    /// Adds a call that began at `started` to the queue `id`, whose calls accept `locks` locks.
     pub(crate) fn join(
         &self,
         id: QueueId,
+        locks: usize,
         access: Access,
         started: Instant,
         now: Instant,
@@ -95,15 +120,14 @@ impl LocalQueues {
         state.joined += 1;
         let order = (started, state.joined);
         drop(state);
-        let had_remote_waiters =
-            self.with(id, Some(now), |queue| queue.contended_until > Some(now));
-        let moved = Arc::default();
+        let had_remote_waiters = self.with(id, Some(now), |queue| queue.is_contended(now));
         let entry = LocalEntry {
             queues: self,
             id,
+            width: if self.is_shared { 1 } else { locks.min(MAX_RESOURCES) },
             order,
             access,
-            moved,
+            changed: Arc::default(),
             had_remote_waiters,
             has_met_others: false,
             checked_at: None,
@@ -118,47 +142,29 @@ impl LocalQueues {
         let queue = state.queues.entry(id).or_default();
         let result = f(queue);
         let to_wake = std::mem::take(&mut queue.to_wake);
-        if queue.calls.is_empty() && queue.contended_until.is_none() {
+        if !queue.is_needed(now) {
             state.queues.remove(&id);
         }
         if let Some(now) = now.filter(|now| state.prune_at <= Some(*now)) {
-            state.queues.retain(|_, queue| queue.has_waiters(now));
-            state.prune_at = Some(saturating_add(now, ENTRY_TTL));
+            state.queues.retain(|_, queue| queue.is_needed(Some(now)));
+            state.prune_at = Some(saturating_add(now, CONTENTION_MEMORY));
         }
         self.is_used.store(!state.queues.is_empty(), Ordering::Relaxed);
         drop(state);
-        to_wake.iter().for_each(|moved| moved.notify_one());
+        to_wake.iter().for_each(|changed| changed.notify_one());
         result
     }
-}
-
-/// The position of a call in its handle's queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Turn {
-    First,
-    /// The call is a reader that may make an attempt along with the first call.
-    Admitted,
-    /// Another call is first. Its entry expires at `until` unless it is refreshed.
-    Behind {
-        until: Instant,
-    },
-}
-
-/// Selects the waiting readers that may make an attempt.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admit {
-    /// The readers that are ahead of every writer.
-    Adjacent,
-    All,
 }
 
 /// A call's entry in its handle's queue. Dropping it wakes the next call.
 pub(crate) struct LocalEntry<'a> {
     queues: &'a LocalQueues,
     id: QueueId,
-    order: (Instant, u64),
+    /// How many of the queue's calls talk to the nodes.
+    width: usize,
+    order: Order,
     access: Access,
-    moved: Arc<Notify>,
+    changed: Arc<Notify>,
     had_remote_waiters: bool,
     /// Whether the call has seen other clients holding the lock or waiting for it.
     has_met_others: bool,
@@ -167,56 +173,41 @@ pub(crate) struct LocalEntry<'a> {
 }
 
 impl LocalEntry<'_> {
+    /// Returns the number by which notices refer to this call.
+    pub(crate) fn number(&self) -> u64 {
+        self.order.1
+    }
+
     /// Extends this entry, or restores it if it has expired, and returns the call's position.
     pub(crate) fn refresh(&self, now: Instant) -> Turn {
         self.queues.with(self.id, Some(now), |queue| {
-            let old_first = queue.calls.first_key_value().map(|(order, _)| *order);
-            if old_first > Some(self.order) {
-                // This call displaces the first one.
-                queue.wake_first();
-            }
-            let access = self.access;
-            let moved = Arc::clone(&self.moved);
-            let call =
-                Call { access, expires: saturating_add(now, ENTRY_TTL), is_admitted: false, moved };
-            let is_admitted =
-                queue.calls.insert(self.order, call).is_some_and(|old| old.is_admitted);
-            while let Some(first) = queue.calls.first_entry().filter(|it| it.get().expires <= now) {
-                first.remove();
-            }
-            let first = queue.calls.first_key_value().filter(|(order, _)| **order != self.order);
-            let first = first.map(|(order, call)| (*order, call.expires));
-            if first.is_some_and(|(order, _)| Some(order) != old_first) {
-                // Another call has become first because entries have expired.
-                queue.wake_first();
-            }
-            match first {
-                _ if is_admitted => Turn::Admitted,
-                Some((_, until)) => Turn::Behind { until },
-                None => Turn::First,
-            }
+            queue.refresh(self.order, self.access, &self.changed, self.width, now)
         })
     }
 
-    /// Returns a future that resolves when the call's position in either queue may have changed.
-    pub(crate) fn moved(&self) -> OwnedNotified {
-        Arc::clone(&self.moved).notified_owned()
+    /// Returns a future that resolves when the call has mail, or its position may have changed.
+    pub(crate) fn changed(&self) -> OwnedNotified {
+        Arc::clone(&self.changed).notified_owned()
+    }
+
+    /// Returns what has happened since the last time.
+    pub(crate) fn take_mail(&self) -> Mail {
+        self.with(|queue| queue.take_mail(self.order))
     }
 
     /// Lets other waiting readers make an attempt now, so that they can share one lease.
     pub(crate) fn admit_readers(&self, admit: Admit) {
-        self.queues.with(self.id, None, |queue| {
-            for (order, call) in &mut queue.calls {
-                match call.access {
-                    Access::Exclusive if admit == Admit::Adjacent => break,
-                    Access::Shared if *order != self.order => {
-                        call.is_admitted = true;
-                        queue.to_wake.push(Arc::clone(&call.moved));
-                    }
-                    _ => {}
-                }
-            }
-        });
+        self.with(|queue| queue.admit_readers(self.order, admit));
+    }
+
+    /// Gives the `free` locks of an `any_of` call to the next calls of this handle.
+    pub(crate) fn assign(&self, free: &[usize], now: Instant) {
+        self.with(|queue| queue.assign(self.order, free, now));
+    }
+
+    /// Returns when the call began that will talk to the nodes once this one has left.
+    pub(crate) fn successor_started(&self) -> Option<Instant> {
+        self.with(|queue| queue.successor()).map(|(started, _)| started)
     }
 
     /// Returns whether other clients were known to want the lock when this call joined.
@@ -230,19 +221,45 @@ impl LocalEntry<'_> {
         self.has_met_others |= has_others;
         self.checked_at = Some(now);
     }
+
+    /// Records that none of the locks of an `any_of` call is free, so that new calls must queue.
+    pub(crate) fn note_shortage(&self, now: Instant) {
+        self.with(|queue| queue.set_contended(true, now));
+    }
+
+    /// Returns whether the lock was already free when the previous call reached the front.
+    pub(crate) fn has_short_holds(&self) -> bool {
+        self.with(|queue| queue.has_short_holds)
+    }
+
+    pub(crate) fn note_short_holds(&self, are_short: bool) {
+        self.with(|queue| queue.has_short_holds = are_short);
+    }
+
+    /// Returns whether it is time for this handle to check for claims, and assumes that it will.
+    pub(crate) fn take_due_check(&self, now: Instant) -> bool {
+        self.with(|queue| {
+            let next = saturating_add(now, REFRESH_INTERVAL[0]);
+            let is_due = *queue.check_at.get_or_insert(next) <= now;
+            if is_due {
+                queue.check_at = Some(next);
+            }
+            is_due
+        })
+    }
+
+    fn with<T>(&self, f: impl FnOnce(&mut Queue) -> T) -> T {
+        self.queues.with(self.id, None, f)
+    }
 }
 
 impl Drop for LocalEntry<'_> {
     fn drop(&mut self) {
-        self.queues.with(self.id, None, |queue| {
+        self.with(|queue| {
             if let Some(at) = self.checked_at {
-                queue.contended_until = self.has_met_others.then(|| saturating_add(at, ENTRY_TTL));
+                queue.set_contended(self.has_met_others, at);
             }
-            let was_first = queue.calls.keys().next() == Some(&self.order);
-            queue.calls.remove(&self.order);
-            if was_first {
-                queue.wake_first();
-            }
+            queue.remove(self.order);
         });
     }
 }

@@ -1,21 +1,24 @@
 //! Computes how long a waiting call pauses between attempts, and when it gives up.
 
-use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::retry::{Delays, jittered};
+use crate::runtime::Entropy;
 use crate::runtime::clock::saturating_add;
-use crate::runtime::{Entropy, lock};
 use crate::settings::NO_QUORUM_LIMIT;
 
-/// How long a queue entry or a writer-intent key lasts unless it is refreshed. This is the longest
-/// time for which dead clients can keep others from a free lock.
-pub(crate) const ENTRY_TTL: Duration = Duration::from_secs(3);
+/// How long a queue entry, or any other key of a waiting call, lasts unless it is refreshed. Together
+/// with `GRACE` in `queue.lua`, this is the longest time for which dead clients can keep others from
+/// a free lock.
+pub(crate) const ENTRY_TTL: Duration = Duration::from_millis(2_500);
+
+/// How long a handle remembers that other clients want a lock.
+pub(crate) const CONTENTION_MEMORY: Duration = Duration::from_secs(3);
 
 /// The bounds of the random interval at which a waiting call refreshes its entries.
-const REFRESH_INTERVAL: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(1)];
+pub(crate) const REFRESH_INTERVAL: [Duration; 2] =
+    [Duration::from_millis(500), Duration::from_secs(1)];
 
 /// The runtime's timers have a resolution of one millisecond, so shorter pauses make no difference.
 const SHORTEST_SLOT: Duration = Duration::from_millis(1);
@@ -30,6 +33,17 @@ const YIELDED_RELEASES: u32 = 64;
 /// another has acquired the lock.
 pub(crate) fn slot(round_trip: Duration) -> Duration {
     round_trip.max(SHORTEST_SLOT)
+}
+
+/// Returns how long to rely on one node before asking all of them. This is generous, because a busy
+/// host delays replies by several milliseconds, and asking all nodes costs more.
+pub(crate) fn node_timeout(slot: Duration) -> Duration {
+    slot.saturating_mul(2).saturating_add(Duration::from_millis(20))
+}
+
+/// Returns how long an attempt waits for slow nodes to settle a split vote.
+pub(crate) fn straggler_timeout(slot: Duration) -> Duration {
+    slot.saturating_mul(4).saturating_add(Duration::from_millis(4))
 }
 
 /// Spreads out the attempts of clients that compete for a lock instead of taking turns.
@@ -59,29 +73,38 @@ impl Backoff {
         self.collisions = 0;
     }
 
-    /// Returns how long to pause before reading the lock's keys again. `is_queued` means that the
+    /// Returns how long to pause when the lock seems to be free. `is_queued` means that the
     /// call is at the front of a queue, and `unit` is a random number in `[0, 1)`.
     pub(crate) fn pause(&mut self, is_queued: bool, slot: Duration, unit: f64) -> Duration {
         self.yields = if is_queued { 0 } else { self.yields.saturating_sub(1) };
-        if self.collisions == 0 && self.yields == 0 {
-            return Duration::ZERO;
+        let window = |doublings: u32| slot.saturating_mul(1 << doublings).mul_f64(unit);
+        match self.collisions {
+            // In a queue, one denial usually means that the release had not reached every node yet.
+            // Later pauses are short too, because they delay all calls behind this one.
+            0 | 1 if is_queued => Duration::ZERO,
+            _ if is_queued => SHORTEST_SLOT.saturating_add(window(self.collisions - 2)),
+            0 if self.yields == 0 => Duration::ZERO,
+            _ => slot.saturating_add(window(self.collisions + 1)),
         }
-        slot.saturating_add(slot.saturating_mul(2 << self.collisions).mul_f64(unit))
     }
 }
 
-/// The nodes that have recently timed out on a request for a wait queue, by index. Each is avoided
-/// until the given time, so that it does not delay every handover.
+/// The nodes that replied later than a quorum of the others, the last time that they were asked as
+/// the home of a queue. There is one bit per node.
 #[derive(Debug, Default)]
-pub(crate) struct SlowNodes(Mutex<BTreeMap<usize, Instant>>);
+pub(crate) struct SlowNodes(AtomicU64);
 
 impl SlowNodes {
-    pub(crate) fn insert(&self, node: usize, until: Instant) {
-        lock(&self.0).insert(node, until);
+    pub(crate) fn insert(&self, node: usize) {
+        self.0.fetch_or(1 << node, Ordering::Relaxed);
     }
 
-    pub(crate) fn contains(&self, node: usize, now: Instant) -> bool {
-        lock(&self.0).get(&node).is_some_and(|until| now < *until)
+    pub(crate) fn remove(&self, node: usize) {
+        self.0.fetch_and(!(1 << node), Ordering::Relaxed);
+    }
+
+    pub(crate) fn contains(&self, node: usize) -> bool {
+        self.0.load(Ordering::Relaxed) & 1 << node != 0
     }
 }
 
@@ -189,6 +212,18 @@ fn next(delay: Duration, reserve: Duration, left: Duration) -> Next {
     }
 }
 
+/// Maps a random number in `[0, 1)` to an index in `0..count`.
+pub(crate) fn nth(unit: f64, count: usize) -> usize {
+    #[expect(
+        clippy::cast_possible_truncation,
+        clippy::cast_precision_loss,
+        clippy::cast_sign_loss,
+        reason = "`count` is small"
+    )]
+    let nth = (unit * count as f64) as usize;
+    nth
+}
+
 /// Plans the pauses of one call.
 pub(crate) struct Pacing<'a> {
     pub(crate) limit: WaitLimit,
@@ -211,8 +246,6 @@ pub(crate) struct Timing {
     pub(crate) poll: Duration,
     /// The interval at which the call refreshes its queue entries.
     pub(crate) refresh: Duration,
-    /// See [`slot`].
-    pub(crate) slot: Duration,
     /// Whether the next attempt is the call's first.
     pub(crate) is_untried: bool,
 }
@@ -240,7 +273,6 @@ impl Pacing<'_> {
             is_over: matches!(next, Next::GiveUpAfter(_)),
             poll,
             refresh: jittered(REFRESH_INTERVAL[0], REFRESH_INTERVAL[1], self.entropy),
-            slot,
             is_untried,
         }
     }

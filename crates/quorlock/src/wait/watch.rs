@@ -1,197 +1,193 @@
-//! Reads a lock's keys on one node to find out what a waiting call is waiting for.
+//! Reads a lock's keys, and reads them again whenever they change, for a call at the front.
+//!
+//! Most locks are held only briefly, so the call starts with one node. That node may be slow or
+//! have a key that its owner failed to release, so after a few round trips it watches all of them.
 
-use std::future::pending;
+use std::time::Instant;
 
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
-use crate::quorum::message::{Access, writer_intent_key};
+use crate::quorum::message::writer_intent_key;
 use crate::quorum::node::{Found, KeyWatch};
-use crate::quorum::notice::QueueId;
-use crate::resources::{Keys, Name};
-use crate::wait::timing::Timing;
+use crate::quorum::verdict::NodeSet;
+use crate::resources::Name;
+use crate::wait::timing::node_timeout;
+use crate::wait::view::{NodeView, Reading, Sight, conclude};
 use crate::wait::waiter_keys::Caller;
 
-/// How many slots (round trips) to wait for a node to reply before reading the keys on the next.
-const READ_TIMEOUT_SLOTS: u32 = 8;
-
-/// Watches the locks that a call would accept.
-pub(crate) struct Watch<'a> {
-    caller: &'a Caller<'a>,
-    locks: &'a [Keys],
-    /// The lock keys. For a reader, their writer-intent keys follow.
-    keys: Vec<Name>,
-    /// The node to read first, once one is known to work.
-    node: Option<usize>,
-    /// The index of a lock that was free when the keys were last read.
-    free_lock: Option<usize>,
-    /// Whether the next node had none of the keys when it was last read.
-    was_free_on_next_node: bool,
+/// Something that has happened on a node.
+enum Event {
+    /// The node has replied, or is unable to.
+    Read(Option<KeyWatch>),
+    /// A key may have changed or expired.
+    Changed,
 }
 
-/// The result of reading the keys.
-pub(crate) struct Snapshot {
-    /// The key that the call has to wait for, or `Free` if there is none.
-    pub(crate) obstacle: Found,
-    /// Whether readers hold any of the keys.
-    pub(crate) has_readers: bool,
-    /// Resolves when one of the existing keys may have changed.
-    pub(crate) changed: BoxFuture<'static, ()>,
+/// Watches the locks that a call would accept.
+pub(super) struct Watch<'a> {
+    caller: &'a Caller<'a>,
+    /// The lock keys. For a reader, their writer-intent keys follow.
+    keys: Vec<Name>,
+    /// The node to start with, once one is known to have the keys.
+    preferred: Option<usize>,
+    /// When to start watching all nodes. This is set when the call first starts to watch.
+    widen_at: Option<Instant>,
+    watched: NodeSet,
+    /// When the last of the watched nodes was added.
+    watched_since: Instant,
+    views: Vec<NodeView>,
+    /// The next event of each watched node.
+    events: FuturesUnordered<BoxFuture<'a, (usize, Event)>>,
 }
 
 impl<'a> Watch<'a> {
-    pub(crate) fn new(caller: &'a Caller<'a>, locks: &'a [Keys]) -> Self {
+    pub(super) fn new(caller: &'a Caller<'a>) -> Self {
         let mut keys = caller.spec.keys.as_slice().to_vec();
-        if caller.spec.access == Access::Shared {
+        if caller.is_reader() {
             keys.extend(caller.spec.keys.as_slice().iter().map(writer_intent_key));
         }
-        Self { caller, locks, keys, node: None, free_lock: None, was_free_on_next_node: false }
+        Self {
+            caller,
+            keys,
+            preferred: None,
+            widen_at: None,
+            watched: NodeSet::EMPTY,
+            watched_since: caller.started,
+            views: vec![NodeView::Unknown; caller.nodes.len()],
+            events: FuturesUnordered::new(),
+        }
     }
 
-    /// Prepares for a new wait after the node `denied_by` was the first to deny an attempt.
-    ///
-    /// That node has the keys, and it is probably the nearest, so it is the best one to watch.
-    pub(crate) fn restart(&mut self, denied_by: Option<usize>) {
-        self.node = denied_by.or(self.node);
-        self.free_lock = None;
+    pub(super) fn prefer(&mut self, node: usize) {
+        self.preferred = Some(node);
     }
 
-    /// Watches `node` unless a better one is known.
-    pub(crate) fn suggest(&mut self, node: usize) {
-        self.node.get_or_insert(node);
-    }
-
-    pub(crate) fn free_lock(&self) -> Option<usize> {
-        self.free_lock
-    }
-
-    /// Reads the keys and subscribes to their next change. Returns `None` if no node can report
-    /// changes. The holders are told about the `queue` in which the call waits.
-    pub(crate) async fn read(
-        &mut self,
-        timing: &Timing,
-        queue: Option<QueueId>,
-    ) -> Option<Snapshot> {
-        let spec = self.caller.spec;
-        let KeyWatch { found, changed } = self.listen(timing, queue).await?;
-        let has_readers = found.iter().any(Found::has_readers);
-        let obstacle = if spec.access == Access::Shared {
-            Found::longest(found.into_iter().filter(|found| !found.has_readers()))
+    /// Starts or continues watching. Begins with the node `fallback` unless a better one is known.
+    pub(super) fn start(&mut self, fallback: usize) {
+        let caller = self.caller;
+        let timeout = node_timeout(caller.slot());
+        let widen_at = *self.widen_at.get_or_insert_with(|| caller.after(timeout));
+        let wanted = if widen_at <= caller.now() || self.views.contains(&NodeView::Unavailable) {
+            caller.nodes.all()
+        } else if self.watched.is_empty() {
+            NodeSet::EMPTY.with(self.preferred.unwrap_or(fallback))
         } else {
-            let states = states(self.locks, &spec.keys, &found);
-            self.free_lock = pick_free(&states, self.caller.entropy.unit());
-            Found::shortest(states)
-        };
-        Some(Snapshot { obstacle, has_readers, changed })
-    }
-
-    /// Resolves when the keys are free or have changed on a second node, and watches that node from
-    /// then on.
-    ///
-    /// The watched node may be frozen, or have a key that its owner failed to release. Most locks
-    /// are held only briefly, so this sends nothing at first.
-    pub(crate) async fn changed_on_next_node(&mut self, timing: &Timing) {
-        self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)).await;
-        let nodes = &self.caller.nodes.list;
-        let watched = self.node.unwrap_or_default();
-        for (index, node) in
-            nodes.iter().enumerate().cycle().skip(watched).take(nodes.len()).skip(1)
-        {
-            let Some(watch) = node.listen(&self.keys, None).await else { continue };
-            // The holder may not have this node. Believing it twice in a row would be a busy loop.
-            let was_free = std::mem::replace(&mut self.was_free_on_next_node, is_free(&watch));
-            if was_free || !self.was_free_on_next_node {
-                watch.changed.await;
-            }
-            self.node = Some(index);
             return;
-        }
-        pending().await
-    }
-
-    /// Tries the nodes in order, starting with the preferred one, until one of them replies.
-    async fn listen(&mut self, timing: &Timing, queue: Option<QueueId>) -> Option<KeyWatch> {
-        let nodes = &self.caller.nodes.list;
-        let preferred = self.node.unwrap_or_default();
-        let mut free = None;
-        for (index, node) in nodes.iter().enumerate().cycle().skip(preferred).take(nodes.len()) {
-            let watch = tokio::select! {
-                biased;
-                watch = node.listen(&self.keys, queue) => watch,
-                () = self.caller.sleep(timing.slot.saturating_mul(READ_TIMEOUT_SLOTS)) => None,
-            };
-            let Some(watch) = watch else { continue };
-            if index == preferred || !is_free(&watch) {
-                self.node = Some(index);
-                return Some(watch);
+        };
+        for node in 0..caller.nodes.len() {
+            if wanted.contains(node) && !self.watched.contains(node) {
+                self.watched = self.watched.with(node);
+                self.watched_since = caller.now();
+                self.read(node);
             }
-            // This node may never have had the keys, so believe it only if no other node has them.
-            free = Some(watch);
         }
-        free
-    }
-}
-
-fn is_free(watch: &KeyWatch) -> bool {
-    watch.found.iter().all(|found| *found == Found::Free)
-}
-
-/// Returns the state of each of `locks`. `found` has the state of each key in `all`, which is the
-/// union of the locks.
-fn states(locks: &[Keys], all: &Keys, found: &[Found]) -> Vec<Found> {
-    let state = |lock: &Keys| {
-        let keys = lock.as_slice().iter();
-        let positions = keys.filter_map(|key| all.as_slice().binary_search(key).ok());
-        Found::longest(positions.filter_map(|position| found.get(position).cloned()))
-    };
-    locks.iter().map(state).collect()
-}
-
-/// Returns the index of a free lock. The choice depends on the random number `unit`, so that clients
-/// that read the keys at the same time request different locks.
-fn pick_free(states: &[Found], unit: f64) -> Option<usize> {
-    let free: Vec<_> = (0..states.len()).filter(|lock| states[*lock] == Found::Free).collect();
-    free.get(nth(unit, free.len())).copied()
-}
-
-/// Maps a random number in `[0, 1)` to an index in `0..count`.
-pub(crate) fn nth(unit: f64, count: usize) -> usize {
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_precision_loss,
-        clippy::cast_sign_loss,
-        reason = "`count` is at most 64"
-    )]
-    let nth = (unit * count as f64) as usize;
-    nth
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-    use crate::quorum::node::HolderId;
-
-    fn held(secs: Option<u64>) -> Found {
-        Found::Held { by: HolderId::from_value(b"another"), left: secs.map(Duration::from_secs) }
     }
 
-    #[test]
-    fn one_of_the_free_locks_is_chosen_at_random() {
-        let states = [Found::Free, held(Some(1)), Found::Free, held(None)];
-        assert_eq!(
-            [0.0, 0.49, 0.5, 0.99].map(|unit| pick_free(&states, unit)),
-            [0, 0, 2, 2].map(Some)
-        );
-        assert_eq!(pick_free(&[held(None)], 0.5), None);
+    /// Stops watching, and forgets what the nodes have said.
+    pub(super) fn stop(&mut self) {
+        if !self.watched.is_empty() {
+            self.events.clear();
+            self.watched = NodeSet::EMPTY;
+            self.views.fill(NodeView::Unknown);
+        }
     }
 
-    #[test]
-    fn a_lock_on_several_names_is_held_until_its_last_key_expires() {
-        let keys = |names: &[&str]| Keys::parse(names.into(), "x/").unwrap();
-        let locks = [keys(&["c"]), keys(&["a", "b"])];
-        let read = |found: [Found; 3]| states(&locks, &keys(&["a", "b", "c"]), &found);
-        assert_eq!(read([Found::Free, Found::Free, held(None)]), [held(None), Found::Free]);
-        assert_eq!(read([held(Some(9)), held(Some(5)), Found::Free]), [Found::Free, held(Some(9))]);
+    /// Like [`stop`](Self::stop), but the call begins with one node again when it next starts.
+    pub(super) fn reset(&mut self) {
+        self.stop();
+        self.widen_at = None;
+    }
+
+    pub(super) fn sight(&self) -> Sight {
+        let Caller { spec, locks, nodes, .. } = self.caller;
+        conclude(&self.views, self.watched.len(), locks.len(), spec.fencing.needed(nodes.quorum()))
+    }
+
+    /// Returns whether all nodes have had time to reply, and yet the call cannot tell that it is
+    /// waiting for another lock holder.
+    pub(super) fn is_inconclusive(&self) -> bool {
+        let watched_for = self.caller.now().saturating_duration_since(self.watched_since);
+        if !self.is_wide() || watched_for < self.caller.slot().saturating_mul(2) {
+            return false;
+        }
+        match self.sight() {
+            Sight::Blocked(it) => {
+                !it.is_decisive || it.has_foreign_key && self.caller.locks.len() == 1
+            }
+            Sight::Unknown | Sight::NoNotifications => true,
+            Sight::Free(_) => false,
+        }
+    }
+
+    /// Resolves when the sight may have changed, or [`start`](Self::start) has more to do.
+    pub(super) async fn changed(&mut self) {
+        let is_narrow = !self.watched.is_empty() && !self.is_wide();
+        let widen_at = self.widen_at.filter(|at| is_narrow && *at > self.caller.now());
+        tokio::select! {
+            biased;
+            Some((node, event)) = self.events.next() => self.record(node, event),
+            () = self.caller.sleep_until(widen_at) => {}
+        }
+    }
+
+    fn is_wide(&self) -> bool {
+        self.watched == self.caller.nodes.all()
+    }
+
+    fn read(&mut self, index: usize) {
+        let caller = self.caller;
+        let keys = self.keys.clone();
+        let read = async move {
+            let node = caller.nodes.list.get(index)?;
+            // Telling the holders about the queue needs the same permissions as the queue itself.
+            node.listen(&keys, node.can_store_queues().then_some(caller.queue)).await
+        };
+        self.events.push(read.map(move |watch| (index, Event::Read(watch))).boxed());
+    }
+
+    fn record(&mut self, node: usize, event: Event) {
+        let caller = self.caller;
+        self.views[node] = match event {
+            Event::Read(None) => NodeView::Unavailable,
+            Event::Read(Some(KeyWatch { found, changed })) => {
+                let reading = if caller.is_reader() {
+                    Reading::for_reader(&found)
+                } else {
+                    Reading::for_writer(caller.locks, &caller.spec.keys, &found)
+                };
+                self.await_change(node, &reading, changed);
+                NodeView::Read(reading)
+            }
+            Event::Changed => {
+                self.read(node);
+                let is_single_key = caller.spec.keys.as_slice().len() == 1;
+                match &self.views[node] {
+                    NodeView::Read(last) if is_single_key && !last.has_readers => {
+                        NodeView::Released
+                    }
+                    // The last reading remains the best guess until the node replies.
+                    _ => return,
+                }
+            }
+        };
+    }
+
+    fn await_change(&self, node: usize, reading: &Reading, changed: BoxFuture<'static, ()>) {
+        let caller = self.caller;
+        let expires = match reading.next_to_expire() {
+            Found::Held { left, .. } => left.map(|left| caller.after(left)),
+            Found::Free => None,
+        };
+        let event = async move {
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = caller.sleep_until(expires) => {}
+            }
+            (node, Event::Changed)
+        };
+        self.events.push(event.boxed());
     }
 }

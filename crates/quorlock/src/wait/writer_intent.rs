@@ -6,16 +6,12 @@
 //!
 //! That would block all readers forever if one reader never left, or if a task that holds a read
 //! lock requested it again. So after ten *periods* (the lock's TTL, or two seconds if that is
-//! longer), the writer lifts the block for one period, and readers that have waited as long make
-//! attempts out of turn.
+//! longer), the writer lifts the block for one period. It reports that to the queue, whose readers
+//! then make attempts out of turn.
 
 use std::time::{Duration, Instant};
 
-use crate::quorum::message::{Access, NodeRequest, Verb};
-use crate::quorum::node::WakePolicy;
-use crate::quorum::spec::LockSpec;
-use crate::runtime::clock::saturating_add;
-use crate::wait::timing::ENTRY_TTL;
+use crate::quorum::message::Verb;
 use crate::wait::waiter_keys::{Caller, WaiterKey};
 
 /// The minimum time between two refreshes of a writer-intent key. Every renewal by a reader wakes
@@ -36,35 +32,44 @@ impl<'a> WriterIntent<'a> {
         Self { caller, key: None, next_refresh: caller.started }
     }
 
-    /// Blocks new readers for [`ENTRY_TTL`], unless it is time to let them in. Does nothing if the
-    /// call is a reader.
+    /// Blocks new readers for a while, unless it is time to let them in. Does nothing if the call
+    /// is a reader.
     pub(crate) fn refresh(&mut self) {
         let caller = self.caller;
-        let now = self.caller.now();
-        let Caller { nodes, spec, .. } = caller;
-        if periods(caller.waited(), spec) % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS {
+        if self.is_lifted() {
             return self.withdraw();
         }
-        if spec.access == Access::Shared || self.key.is_some() && now < self.next_refresh {
+        if caller.is_reader() || self.key.is_some() && caller.now() < self.next_refresh {
             return;
         }
-        self.next_refresh = saturating_add(now, MIN_REFRESH_INTERVAL);
-        let register = || WaiterKey::register(caller, spec, nodes.all(), Verb::LetIn);
-        let request =
-            spec.request(Verb::HoldBack, &self.key.get_or_insert_with(register).value, now);
-        drop(nodes.ask(nodes.all(), NodeRequest { ttl: ENTRY_TTL, ..request }, WakePolicy::Each));
+        self.next_refresh = caller.after(MIN_REFRESH_INTERVAL);
+        let keys = &caller.spec.keys;
+        let new = || WaiterKey::new(caller, keys.clone(), caller.new_value(), Verb::LetIn);
+        let verb = Verb::HoldBack { needs_all: self.needs_several_keys() };
+        drop(self.key.get_or_insert_with(new).send(verb, caller.nodes.all()));
+    }
+
+    /// Blocks new readers if the current ones are all that keeps the writer from the lock.
+    pub(crate) fn update(&mut self, has_readers: bool, has_writer: bool) {
+        if has_writer && self.needs_several_keys() {
+            self.withdraw();
+        } else if has_readers {
+            self.refresh();
+        }
     }
 
     pub(crate) fn withdraw(&mut self) {
         self.key = None;
     }
-}
 
-/// Returns `true` if a call has waited so long that readers may make attempts out of turn.
-pub(crate) fn is_overdue(waited: Duration, spec: &LockSpec) -> bool {
-    periods(waited, spec) >= BLOCKING_PERIODS
-}
+    /// Returns whether the call is a writer that lets readers in during the current period.
+    pub(crate) fn is_lifted(&self) -> bool {
+        let period = self.caller.spec.validity.ttl().max(MIN_PERIOD);
+        let periods = self.caller.waited().as_millis() / period.as_millis();
+        !self.caller.is_reader() && periods % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS
+    }
 
-fn periods(waited: Duration, spec: &LockSpec) -> u128 {
-    waited.as_millis() / spec.validity.ttl().max(MIN_PERIOD).as_millis()
+    fn needs_several_keys(&self) -> bool {
+        matches!(self.caller.locks, [lock] if lock.as_slice().len() > 1)
+    }
 }

@@ -128,7 +128,7 @@ impl Keyspace {
                 self.certify(keys, lock_value, granted, to, counters_until)
             }
             (Verb::Certify, _) => Reply::Denied,
-            (Verb::HoldBack | Verb::LetIn, _) => self.hold_back(request, now),
+            (Verb::HoldBack { .. } | Verb::LetIn, _) => self.hold_back(request, now),
             (Verb::Extend, _) => self.extend(keys, lock_value, now, now + ttl),
             (Verb::Repair, _) => self.repair(keys, lock_value, now + ttl),
             (Verb::Release | Verb::Undo, _) => self.release(verb, keys, lock_value),
@@ -357,7 +357,13 @@ impl Keyspace {
         let own: Vec<u8> =
             request.lock_value.bytes().rev().take(16).map(|byte| b'0' + byte % 10).collect();
         let own: String = own.into_iter().rev().map(char::from).collect();
-        let is_lifted = request.verb == Verb::LetIn;
+        let has_writer = request
+            .keys
+            .iter()
+            .any(|key| self.get(key, now).is_some_and(|it| !it.value.starts_with(READERS_PREFIX)));
+        let is_let_in = request.verb == Verb::LetIn;
+        let is_lifted =
+            is_let_in || has_writer && request.verb == Verb::HoldBack { needs_all: true };
         let is_free = request.keys.iter().all(|key| self.get(key, now).is_none());
         for key in request.keys {
             let intent = writer_intent_key(key);
@@ -376,7 +382,7 @@ impl Keyspace {
                 self.put(&intent, Some(Entry { value, expires_at }));
             }
         }
-        if is_lifted { Reply::Released { deleted: 0, others: 0 } } else { Reply::Granted }
+        if is_let_in { Reply::Released { deleted: 0, others: 0 } } else { Reply::Granted }
     }
 }
 

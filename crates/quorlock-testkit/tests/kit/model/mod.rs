@@ -19,6 +19,8 @@ use self::keyspace::{Keyspace, Readers, Request};
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const LOCK_VALUES: [&str; 3] = ["one", "two", "three"];
 const MS: i64 = 1000;
+/// The TTL of each lock in a batch of acquisitions, in milliseconds.
+const BATCH_TTL: i64 = 20;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -32,6 +34,8 @@ enum Step {
     },
     /// A batch of releases, each given as a key index and a lock value.
     ReleaseBatch(Vec<(usize, &'static str)>),
+    /// A batch of fenced acquisitions, each given as a key index, a lock value and a proposal.
+    AcquireBatch(Vec<(usize, &'static str, u64)>),
     /// Moves the clock by this many microseconds.
     MoveClock(i64),
     /// Moves the clock to `after` microseconds past the key's expiry time.
@@ -52,7 +56,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         Just(Verb::Repair),
         Just(Verb::Release),
         Just(Verb::Undo),
-        Just(Verb::HoldBack),
+        any::<bool>().prop_map(|needs_all| Verb::HoldBack { needs_all }),
         Just(Verb::LetIn),
         (1..=50u64).prop_map(|within_ms| Verb::Expire { within_ms })
     ];
@@ -65,12 +69,13 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(A_MINUTE_BEYOND),
         1 => Just(MORE_THAN_A_MINUTE_BEYOND),
     ];
+    let fenced = (0..KEYS.len(), prop::sample::select(&LOCK_VALUES), number.clone());
     let fence = prop::option::of((number.clone(), number));
     let access = prop_oneof![Just(Access::Exclusive), Just(Access::Shared)];
     let request = (verb, keys, prop::sample::select(&LOCK_VALUES), 1..=50i64, access, fence)
         .prop_map(|(verb, keys, lock_value, ttl, access, fence)| match (verb, access) {
             // Read locks have no fencing tokens.
-            (Verb::Certify | Verb::HoldBack | Verb::LetIn, _) | (_, Access::Exclusive) => {
+            (Verb::Certify | Verb::HoldBack { .. } | Verb::LetIn, _) | (_, Access::Exclusive) => {
                 let (access, fence) = (Access::Exclusive, fence_of(verb, fence));
                 Step::Request { verb, keys, lock_value, ttl, access, fence }
             }
@@ -82,6 +87,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let together = prop::collection::vec((0..KEYS.len(), prop::sample::select(&LOCK_VALUES)), 2..6);
     let step = prop_oneof![
         12 => request,
+        4 => prop::collection::vec(fenced, 1..5).prop_map(Step::AcquireBatch),
         2 => together.prop_map(Step::ReleaseBatch),
         2 => (0..30i64).prop_map(|ms| Step::MoveClock(ms * MS)),
         1 => (-20 * MS..20 * MS).prop_map(Step::MoveClock),
@@ -183,7 +189,7 @@ impl Pair {
         let script = match verb {
             _ if access == Access::Shared && verb.is_release() => text::LEAVE,
             _ if access == Access::Shared => text::READ,
-            Verb::HoldBack | Verb::LetIn => text::HOLD_BACK,
+            Verb::HoldBack { .. } | Verb::LetIn => text::HOLD_BACK,
             Verb::Acquire if fence.is_some() => text::ACQUIRE_FENCED,
             Verb::Acquire => text::ACQUIRE,
             Verb::Certify => text::CERTIFY,
@@ -195,7 +201,9 @@ impl Pair {
         };
         let mut all_keys: Vec<_> = keys.iter().map(|key| key.as_str().to_owned()).collect();
         let auxiliary = match (verb, access) {
-            (Verb::HoldBack | Verb::LetIn, _) | (Verb::Acquire, Access::Shared) => Some("bar"),
+            (Verb::HoldBack { .. } | Verb::LetIn, _) | (Verb::Acquire, Access::Shared) => {
+                Some("bar")
+            }
             _ => fence.map(|_| "fence"),
         };
         if let Some(auxiliary) = auxiliary {
@@ -205,7 +213,8 @@ impl Pair {
         words.extend(all_keys);
         words.push(lock_value.to_owned());
         match verb {
-            Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => words.push(ttl),
+            Verb::Acquire | Verb::Extend | Verb::Repair => words.push(ttl),
+            Verb::HoldBack { needs_all } => words.extend([ttl, u8::from(needs_all).to_string()]),
             Verb::Expire { within_ms } => words.push(within_ms.to_string()),
             Verb::LetIn => words.push("0".to_owned()),
             _ => {}
@@ -237,6 +246,35 @@ impl Pair {
             Reply::Array(parts) => parts.iter().filter_map(Reply::int).collect(),
             other => panic!("unexpected reply to a batched release: {other:?}"),
         }
+    }
+
+    /// Runs a batch of fenced acquisitions, and returns the reply for each lock that it decided.
+    fn acquire_together(&self, locks: &[(usize, &str, u64)]) -> Vec<Option<seam::Reply>> {
+        let mut words = vec!["EVAL".to_owned(), text::ACQUIRE_FENCED_TOGETHER.to_owned()];
+        words.push((2 * locks.len()).to_string());
+        for (key, ..) in locks {
+            words.extend([KEYS[*key].to_owned(), format!("quorlock:fence:{}", KEYS[*key])]);
+        }
+        words.push("86400000".to_owned());
+        for (_, lock_value, proposal) in locks {
+            words.extend([(*lock_value).to_owned(), BATCH_TTL.to_string(), proposal.to_string()]);
+        }
+        let codes = match self.run(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
+            Reply::Int(code) if code == 1 || locks.len() == 1 => vec![code; locks.len()],
+            Reply::Array(parts) => parts.iter().filter_map(Reply::int).collect(),
+            other => panic!("unexpected reply to a batched acquisition: {other:?}"),
+        };
+        let reply = |(code, (.., proposal)): (i64, &(usize, &str, u64))| match code {
+            -1 => {
+                let is_unusual = *proposal == 0 || *proposal >= TOO_FAR_AHEAD;
+                assert!(is_unusual, "the script should have decided the proposal {proposal}");
+                None
+            }
+            0 => Some(seam::Reply::Denied),
+            1 => Some(seam::Reply::Counted(*proposal)),
+            counter => Some(seam::Reply::Counted(counter.unsigned_abs())),
+        };
+        codes.into_iter().zip(locks).map(reply).collect()
     }
 
     /// Returns the name, value and remaining TTL of each key on the node.
@@ -276,6 +314,23 @@ impl Pair {
                 let request = Request { verb: *verb, keys, lock_value, ttl: *ttl, access, fence };
                 let scripts = self.run_scripts(&request);
                 let model = self.model.handle(&request, self.now());
+                return Some([format!("{scripts:?}"), format!("{model:?}")]);
+            }
+            Step::AcquireBatch(locks) => {
+                let scripts = self.acquire_together(locks);
+                let mut model = Vec::new();
+                for (reply, (key, lock_value, proposal)) in scripts.iter().zip(locks) {
+                    let request = Request {
+                        verb: Verb::Acquire,
+                        keys: &[name(KEYS[*key])],
+                        lock_value,
+                        ttl: BATCH_TTL,
+                        access: Access::Exclusive,
+                        fence: Some(Fence::Count(*proposal)),
+                    };
+                    // A lock that the script has not decided must have changed nothing.
+                    model.push(reply.is_some().then(|| self.model.handle(&request, self.now())));
+                }
                 return Some([format!("{scripts:?}"), format!("{model:?}")]);
             }
             Step::ReleaseBatch(locks) => {
@@ -327,13 +382,8 @@ fn interpret_reply(request: &Request<'_>, reply: &Reply) -> seam::Reply {
         (Verb::Acquire, [0, left]) if request.access == Access::Shared => {
             seam::Reply::HeldBack { left: Duration::from_millis(left.unsigned_abs()) }
         }
-        (Verb::HoldBack, [1]) => seam::Reply::Granted,
+        (Verb::HoldBack { .. }, [1]) => seam::Reply::Granted,
         (Verb::LetIn, [1]) => seam::Reply::Released { deleted: 0, others: 0 },
-        // The node accepted the proposed fencing token.
-        (Verb::Acquire, [1]) if request.fence.is_some() => match request.fence {
-            Some(Fence::Count(proposal)) => seam::Reply::Counted(proposal),
-            other => panic!("unexpected fence for an acquire: {other:?}"),
-        },
         (Verb::Acquire, [1, counter]) => seam::Reply::Counted(counter.unsigned_abs()),
         (Verb::Acquire, [0, 0]) => seam::Reply::Denied,
         (Verb::Acquire | Verb::Certify | Verb::Repair, [1]) => seam::Reply::Granted,

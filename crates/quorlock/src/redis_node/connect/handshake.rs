@@ -27,7 +27,7 @@ use crate::redis_node::protocol::values::{read, run_id, words};
 use crate::redis_node::wire::credentials::Credentials;
 use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
 use crate::redis_node::wire::login::{Handshake, log_in};
-use crate::redis_node::wire::notices::{deliver_notice, subscribe};
+use crate::redis_node::wire::notices::{NoticeReceiver, subscribe};
 use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
 use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
@@ -143,10 +143,10 @@ impl Attempt<'_> {
         let record_key = dialer.monitor.record_key().map(str::to_owned);
         let invalidations = Arc::new(Invalidations::new(record_key));
         let receiver = Receiver(Arc::clone(&invalidations));
-        let subscription = dialer.subscription.get().cloned();
+        let notices = NoticeReceiver(dialer.subscription.get().cloned());
         let on_push = move |push| {
             receiver.receive(&push);
-            deliver_notice(subscription.as_ref(), &push);
+            notices.receive(&push);
         };
         let (pipeline, mut driver) =
             Driver::new(ReadLimited::new(wire), dialer.coalescer.clone(), on_push);

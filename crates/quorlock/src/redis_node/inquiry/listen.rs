@@ -8,10 +8,12 @@
 //! A missing key blocks nobody, so it does not need to be watched. A key without an expiry belongs
 //! to another program, and the waiter notices its deletion at the next periodic check.
 
+use std::collections::BTreeSet;
 use std::future::pending;
 use std::time::Duration;
 
 use redis::{Cmd, RedisResult, Value};
+use uuid::Uuid;
 
 use crate::quorum::node::{Found, HolderId, KeyWatch};
 use crate::quorum::notice::QueueId;
@@ -21,8 +23,11 @@ use crate::redis_node::protocol::values::{read, words};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
 use crate::resources::Name;
 
-/// The index of the last byte of the holder's ID in a lock value. The bytes after it are secret.
+/// The index of the last byte of the holder's ID in a lock value.
 const HOLDER_ID_END: &str = "35";
+/// The index of the colon that follows the ID in quorlock's lock values. The bytes after it are
+/// secret.
+const SEPARATOR: &str = "36";
 
 /// Reads `keys`, and returns their state with a future that resolves when a held key may have
 /// changed. Returns `None` if the keys cannot be read or the server cannot report changes.
@@ -40,7 +45,7 @@ pub(crate) async fn listen(
     }
     let ahead = commands.len();
     for key in &keys {
-        commands.push(words(&["GETRANGE"]).arg(key).arg("0").arg(HOLDER_ID_END).take());
+        commands.push(words(&["GETRANGE"]).arg(key).arg("0").arg(SEPARATOR).take());
         commands.push(words(&["PTTL"]).arg(key).take());
     }
     let replies = connection.pipeline.ask_all(&commands).await;
@@ -54,21 +59,24 @@ pub(crate) async fn listen(
         _ => None,
     });
     let (keys, holders) = expiring.unzip();
-    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders, queue)) })
+    let writers = replies[ahead..].iter().step_by(2).filter_map(writer).collect();
+    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders, queue, writers)) })
 }
 
-/// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`.
+/// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`. The
+/// keys' readers and `writers` are told about the `queue`.
 async fn changed(
     connection: Connection,
     keys: Vec<Name>,
     holders: Vec<HolderId>,
     queue: Option<QueueId>,
+    writers: BTreeSet<Uuid>,
 ) {
     if keys.is_empty() {
         return pending().await;
     }
     let track = async |form| {
-        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END, queue)];
+        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END, queue, &writers)];
         connection.pipeline.ask_all(&commands).await
     };
     let listener = connection.invalidations.listen(keys.clone());
@@ -85,6 +93,13 @@ async fn changed(
         // Wait after other errors too. Resolving here would make the caller retry in a tight loop.
         _ => listener.changed().await,
     }
+}
+
+/// Returns the client whose lock value starts as in the reply to `GETRANGE`. Another library's value
+/// may be a UUID too, but it is secret, so it must not become the name of a channel.
+fn writer(reply: &RedisResult<Value>) -> Option<Uuid> {
+    let Ok(Value::BulkString(start)) = reply else { return None };
+    Uuid::try_parse_ascii(start.strip_suffix(b":")?).ok()
 }
 
 fn are_held_by(values: &[Value], holders: &[HolderId]) -> bool {

@@ -6,10 +6,12 @@
 //! script.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::thread::LocalKey;
 
 use redis::{Cmd, RedisWrite, ToRedisArgs};
+use uuid::Uuid;
 
 use crate::quorum::fencing::{fencing_counter_key, retention};
 use crate::quorum::lock_value::LockValue;
@@ -17,6 +19,7 @@ use crate::quorum::membership::{Durability, ExpectedMembership};
 use crate::quorum::message::{Access, Fence, NodeRequest, Verb, writer_intent_key};
 use crate::quorum::node::Mode;
 use crate::quorum::notice::QueueId;
+use crate::quorum::queue::{Report, Waiting};
 use crate::redis_node::protocol::scripts;
 use crate::redis_node::protocol::scripts::{Script, loaded};
 use crate::resources::Name;
@@ -29,7 +32,7 @@ const INFO: &[u8] =
 /// The number of replies to an acquire that is followed by [`INFO`].
 pub(crate) const REPLIES_WITH_INFO: usize = 3;
 
-/// The maximum buffer capacity that [`PackedReleases`] retains for the next command.
+/// The maximum buffer capacity that [`PackedBatch`] retains for the next command.
 const RETAINED_BYTES: usize = 16 << 10;
 
 /// The kind of command that is used to send a request.
@@ -42,6 +45,9 @@ pub(crate) enum Form {
     Native(NativeDelete),
     /// A single `EVALSHA` for all plain releases that are sent at the same time.
     Together,
+    /// A single `EVALSHA` for all fenced acquires of a single resource that are sent at the same
+    /// time, even if there is only one.
+    FencedTogether,
     /// The default form. Most requests use `EVALSHA`. An exclusive, unfenced acquire of a single
     /// resource uses `SET NX` unless the node has to check its membership record, and completion
     /// records use `GET` and `SET`.
@@ -68,10 +74,16 @@ impl Form {
         if is_plain_release { plain_release } else { Self::SetOrEvalsha }
     }
 
+    /// Returns whether `request` can use [`Self::FencedTogether`], provided that the node does not
+    /// have to check its membership record.
+    pub(crate) fn suits_fenced_batch(request: &NodeRequest) -> bool {
+        matches!(request.fence, Some(Fence::Count(1..))) && request.keys().len() == 1
+    }
+
     /// Returns the form in which to resend a request after this form had no effect.
     pub(crate) fn fallback(self) -> Self {
         match self {
-            Self::Native(_) | Self::Together => Self::SetOrEvalsha,
+            Self::Native(_) | Self::Together | Self::FencedTogether => Self::SetOrEvalsha,
             Self::SetOrEvalsha | Self::Eval => Self::Eval,
         }
     }
@@ -179,11 +191,20 @@ pub(crate) fn join(
 }
 
 /// Builds a call to `watch.lua`, which tracks `keys` and reads each value up to the byte index
-/// `last`. It also tells the holders about `queue`.
-pub(crate) fn watch(form: Form, keys: &[Name], last: &str, queue: Option<QueueId>) -> Cmd {
+/// `last`. If there is a `queue`, it also tells `writers` and the readers of the keys about it.
+pub(crate) fn watch(
+    form: Form,
+    keys: &[Name],
+    last: &str,
+    queue: Option<QueueId>,
+    writers: &BTreeSet<Uuid>,
+) -> Cmd {
     let mut eval = Cmd::new();
     begin_script_call(&mut eval, &loaded::WATCH, form);
-    eval.arg(keys.len()).arg(keys).arg(last).arg(queue.map(|queue| queue.to_string()));
+    eval.arg(keys.len()).arg(keys).arg(last);
+    if let Some(queue) = queue {
+        eval.arg(queue.to_string()).arg(writers.iter().map(Uuid::to_string).collect::<Vec<_>>());
+    }
     eval
 }
 
@@ -224,6 +245,9 @@ pub(crate) fn pack(
     expected: Option<&ExpectedRecord>,
     out: &mut Vec<u8>,
 ) {
+    if form == Form::FencedTogether {
+        return pack_together(form, std::iter::once(request), out);
+    }
     let encode = |out: &mut Vec<u8>| {
         with_local(&BUILDER, |cmd| {
             cmd.clear();
@@ -252,12 +276,51 @@ pub(crate) fn pack(
     }
 }
 
-/// Appends a single command that performs a batch of plain releases to `out`.
+/// Appends a single command that performs a batch of `requests` to `out`. They all have the given
+/// `form`.
 pub(crate) fn pack_together<'a>(
-    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+    form: Form,
+    requests: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     out: &mut Vec<u8>,
 ) {
-    with_local(&LAST_BATCH, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
+    let cache = if form == Form::FencedTogether { &LAST_ACQUIRES } else { &LAST_RELEASES };
+    with_local(cache, |last| out.extend_from_slice(last.bytes_of(form, requests.clone())));
+}
+
+/// Writes a call to `release_together.lua`.
+fn write_releases<'a>(
+    cmd: &mut Cmd,
+    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+) {
+    begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
+    cmd.arg(releases.len());
+    for release in releases.clone() {
+        cmd.arg(release.keys());
+    }
+    for release in releases {
+        cmd.arg(&release.lock_value.bytes()[..]);
+    }
+}
+
+/// Writes a call to `acquire_fenced_together.lua`.
+fn write_fenced_acquires<'a>(
+    cmd: &mut Cmd,
+    acquires: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+) {
+    begin_script_call(cmd, &loaded::ACQUIRE_FENCED_TOGETHER, Form::FencedTogether);
+    cmd.arg(2 * acquires.len());
+    for key in acquires.clone().flat_map(NodeRequest::keys) {
+        cmd.arg(key).arg(fencing_counter_key(key));
+    }
+    let longest_ttl = acquires.clone().map(|acquire| acquire.ttl).max().unwrap_or_default();
+    cmd.arg(millis(retention(longest_ttl)));
+    for acquire in acquires {
+        let proposal = match acquire.fence {
+            Some(Fence::Count(proposal)) => proposal,
+            _ => 0,
+        };
+        cmd.arg(&acquire.lock_value.bytes()[..]).arg(millis(acquire.ttl)).arg(proposal);
+    }
 }
 
 /// Returns the script for `request`, or `None` if it is sent as a plain `SET` or `GET`.
@@ -275,8 +338,10 @@ fn script_for(request: &NodeRequest, expected: Option<&ExpectedRecord>) -> Optio
         Verb::Repair => Some(&loaded::REPAIR),
         Verb::Release | Verb::Undo => Some(&loaded::RELEASE),
         Verb::Expire { .. } => Some(&loaded::EXPIRE),
-        Verb::HoldBack | Verb::LetIn => Some(&loaded::HOLD_BACK),
-        Verb::Enqueue { .. } | Verb::Dequeue => Some(&loaded::QUEUE),
+        Verb::HoldBack { .. } | Verb::LetIn => Some(&loaded::HOLD_BACK),
+        Verb::Enqueue { .. } | Verb::Dequeue { .. } => Some(&loaded::QUEUE),
+        Verb::Assign { .. } => Some(&loaded::ASSIGN),
+        Verb::CheckPriority { .. } | Verb::DropPriority => Some(&loaded::PRIORITY),
     }
 }
 
@@ -319,8 +384,10 @@ fn write(cmd: &mut Cmd, request: &NodeRequest, form: Form, expected: Option<&Exp
 /// | `expire` | | remaining time |
 /// | `read` | writer-intent keys, when acquiring | TTL, operation |
 /// | `leave` | | remaining time, if the release is delayed |
-/// | `hold_back` | writer-intent keys | TTL, or 0 to admit readers again |
-/// | `queue` | | TTL and a description of the waiter, or 0 to remove the entry |
+/// | `hold_back` | writer-intent keys | TTL and whether all keys are needed, or 0 to admit readers again |
+/// | `queue` | | TTL and a description of the waiter, or 0 and the age of its successor |
+/// | `assign` | | indices of the free locks |
+/// | `priority` | | TTL, the age of the waiter and whether it claims priority, or 0 |
 ///
 /// An `expected` record appends its key to `KEYS` and its value to `ARGV`. If the server forbids
 /// `INFO` in scripts, a final argument `behind` indicates that the client sends `INFO` after the
@@ -334,7 +401,7 @@ fn write_arguments(
 ) {
     let keys = request.keys();
     let more_keys: Vec<_> = match request.verb {
-        Verb::HoldBack | Verb::LetIn => keys.iter().map(writer_intent_key).collect(),
+        Verb::HoldBack { .. } | Verb::LetIn => keys.iter().map(writer_intent_key).collect(),
         Verb::Acquire if request.access == Access::Shared => {
             keys.iter().map(writer_intent_key).collect()
         }
@@ -344,12 +411,18 @@ fn write_arguments(
     cmd.arg(keys.len() + more_keys.len() + usize::from(expected.is_some()));
     cmd.arg(keys).arg(more_keys).arg(expected.map(|record| &record.key)).arg(lock_value);
     match request.verb {
-        Verb::Acquire | Verb::Extend | Verb::Repair | Verb::HoldBack => _ = cmd.arg(ttl),
+        Verb::Acquire | Verb::Extend | Verb::Repair => _ = cmd.arg(ttl),
         Verb::Expire { within_ms } => _ = cmd.arg(within_ms),
-        Verb::Enqueue { waited_us, is_reader, was_front } => {
-            cmd.arg(ttl).arg(waited_us).arg(u8::from(is_reader)).arg(u8::from(was_front));
+        Verb::HoldBack { needs_all } => _ = cmd.arg(ttl).arg(needs_all),
+        Verb::Enqueue { waited_us, call } => write_waiter(cmd.arg(ttl).arg(waited_us), call),
+        Verb::Dequeue { successor_waited_us } => _ = cmd.arg(0).arg(successor_waited_us),
+        Verb::Assign { slots } => {
+            for slot in (0..u64::BITS).filter(|slot| slots & 1 << slot != 0) {
+                cmd.arg(slot);
+            }
         }
-        Verb::LetIn | Verb::Dequeue => _ = cmd.arg(0),
+        Verb::CheckPriority { waited_us, claims } => _ = cmd.arg(ttl).arg(waited_us).arg(claims),
+        Verb::LetIn | Verb::DropPriority => _ = cmd.arg(0),
         Verb::Certify | Verb::Release | Verb::Undo | Verb::Look | Verb::Record => {}
     }
     if request.access == Access::Shared && !request.is_release() {
@@ -370,10 +443,22 @@ fn write_arguments(
     cmd.arg(expected.filter(|record| record.info_follows).map(|_| "behind"));
 }
 
+/// Writes the last arguments of `queue.lua`.
+fn write_waiter(cmd: &mut Cmd, call: Waiting) {
+    let report = match call.report {
+        Report::Nothing => "nothing",
+        Report::Held => "held",
+        Report::Unclear => "unclear",
+        Report::AdmitsReaders => "readers",
+    };
+    cmd.arg(call.is_reader).arg(call.spread_ms).arg(report).arg(call.tolerance_ms);
+}
+
 thread_local! {
     /// Each thread reuses one `Cmd`, which saves two allocations per command.
     static BUILDER: RefCell<Cmd> = RefCell::new(Cmd::new());
-    static LAST_BATCH: RefCell<PackedReleases> = RefCell::default();
+    static LAST_RELEASES: RefCell<PackedBatch> = RefCell::default();
+    static LAST_ACQUIRES: RefCell<PackedBatch> = RefCell::default();
 }
 
 /// Runs `work` with the value of a thread-local variable.
@@ -387,25 +472,26 @@ fn with_local<T: Default, R>(
     local.try_with(|it| work(&mut it.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
 }
 
-/// A cache of the most recently encoded batch of releases.
+/// A cache of the most recently encoded batch of one kind.
 ///
 /// The same batch is usually sent to each node in turn. Encoding it only once saves 8% of the
 /// client's instructions with eight concurrent locks.
 #[derive(Default)]
-struct PackedReleases {
+struct PackedBatch {
     /// The lock values of the batch, in order. They identify the batch because each lock has a
     /// unique value.
     lock_values: Vec<Arc<LockValue>>,
     bytes: Vec<u8>,
 }
 
-impl PackedReleases {
+impl PackedBatch {
     fn bytes_of<'a>(
         &mut self,
-        releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+        form: Form,
+        requests: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     ) -> &[u8] {
-        let lock_values = || releases.clone().map(|release| &release.lock_value);
-        let is_same = releases.len() == self.lock_values.len()
+        let lock_values = || requests.clone().map(|request| &request.lock_value);
+        let is_same = requests.len() == self.lock_values.len()
             && self
                 .lock_values
                 .iter()
@@ -417,13 +503,10 @@ impl PackedReleases {
             self.bytes.shrink_to(RETAINED_BYTES);
             with_local(&BUILDER, |cmd| {
                 cmd.clear();
-                begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
-                cmd.arg(releases.len());
-                for release in releases.clone() {
-                    cmd.arg(release.keys());
-                }
-                for lock_value in lock_values() {
-                    cmd.arg(&lock_value.bytes()[..]);
+                if form == Form::FencedTogether {
+                    write_fenced_acquires(cmd, requests.clone());
+                } else {
+                    write_releases(cmd, requests.clone());
                 }
                 cmd.write_packed_command(&mut self.bytes);
             });

@@ -7,6 +7,7 @@ use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
 use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
+use crate::quorum::queue::{Claimant, Order, QueueState, Rank};
 use crate::redis_node::protocol::command::{ExpectedRecord, Form, REPLIES_WITH_INFO, uses_script};
 use crate::redis_node::protocol::values::info_field;
 
@@ -17,7 +18,7 @@ pub(crate) enum Outcome {
     /// in the fallback form.
     TryNextForm,
     /// Like `TryNextForm`, but later requests on this connection must also avoid this form. The
-    /// server lacks or forbids the command or script, or cannot run these releases as a batch.
+    /// server lacks or forbids the command or script, or cannot run these requests as a batch.
     FormRefused,
 }
 
@@ -30,7 +31,7 @@ pub(crate) fn read(
     expected: Option<&ExpectedRecord>,
     response: RedisResult<Value>,
 ) -> Outcome {
-    if form == Form::Together {
+    if matches!(form, Form::Together | Form::FencedTogether) {
         return read_batched(response, request);
     }
     let response = match (response, expected) {
@@ -60,8 +61,9 @@ pub(crate) fn read(
         }
         Err(error) => {
             let failure = request_failure(error, &request.lock_value.secret_text());
-            // A user who lacks a permission for the queue cannot have an entry to remove.
-            if request.verb == Verb::Dequeue
+            // A user who lacks a permission for the queue cannot have anything to remove.
+            if request.verb.is_for_ordering()
+                && request.is_release()
                 && failure.kind() == NodeErrorKind::Misconfigured
                 && !failure.is_redirection()
             {
@@ -90,13 +92,12 @@ fn interpret(
             Reply::Failed(NodeErrorKind::Forgot.into())
         }
         (Verb::Acquire, _) if request.fence.is_some() => {
-            return interpret_fenced(request.fence?, value);
+            return interpret_fenced(value);
         }
-        (Verb::Acquire | Verb::Certify | Verb::Repair | Verb::HoldBack, Value::Int(1))
-            if by_script =>
-        {
+        (Verb::Acquire | Verb::Certify | Verb::Repair, Value::Int(1)) if by_script => {
             Reply::Granted
         }
+        (Verb::HoldBack { .. } | Verb::Assign { .. }, Value::Int(1)) => Reply::Granted,
         (Verb::Acquire | Verb::Certify | Verb::Repair, Value::Int(0)) if by_script => Reply::Denied,
         (Verb::Extend, Value::Array(parts)) => match parts.as_slice() {
             // The remaining TTL is negative if another program has removed the expiry. Such a reply
@@ -109,6 +110,7 @@ fn interpret(
             _ => return None,
         },
         (Verb::Enqueue { .. }, Value::Array(parts)) => return interpret_enqueue(parts),
+        (Verb::CheckPriority { .. }, Value::Array(parts)) => return interpret_priority(parts),
         (verb, Value::Array(parts)) if verb.is_release() && !form.is_native() => {
             let [numbers @ .., Value::BulkString(holder)] = parts.as_slice() else {
                 let [deleted, others, _] = counts(parts)?;
@@ -124,7 +126,9 @@ fn interpret(
         (Verb::Release | Verb::Undo, Value::Int(1)) if request.keys().len() == 1 => {
             Reply::Released { deleted: 1, others: 0 }
         }
-        (Verb::LetIn | Verb::Dequeue, Value::Int(1)) => Reply::Released { deleted: 0, others: 0 },
+        (Verb::LetIn | Verb::Dequeue { .. } | Verb::DropPriority, Value::Int(1)) => {
+            Reply::Released { deleted: 0, others: 0 }
+        }
         (Verb::Look, Value::Nil) => Reply::Found(None),
         (Verb::Look, Value::BulkString(record)) => {
             Reply::Found(Some(Arc::new(String::from_utf8_lossy(record).into_owned())))
@@ -136,15 +140,36 @@ fn interpret(
 
 /// Interprets the reply of `queue.lua` to [`Verb::Enqueue`].
 fn interpret_enqueue(parts: &[Value]) -> Option<Reply> {
-    let [front @ (0 | 1), others @ (0 | 1), left] = counts(parts)? else { return None };
-    let first_left = Duration::from_millis(left as u64);
-    Some(Reply::Queued { is_front: front == 1, has_others: others == 1, first_left })
+    let [rank, order, rivals, near, valid, spread] = counts(parts)?;
+    let orders = [Order::Binding, Order::InDoubt, Order::Suspended, Order::OpenToReaders];
+    Some(Reply::Queued(QueueState {
+        rank: *[Rank::Behind, Rank::Close, Rank::Front].get(rank)?,
+        order: *orders.get(order)?,
+        has_rivals: *[false, true].get(rivals)?,
+        is_near_front: *[false, true].get(near)?,
+        valid_ms: u32::try_from(valid).unwrap_or(u32::MAX),
+        spread_ms: u32::try_from(spread).unwrap_or(u32::MAX),
+    }))
 }
 
-fn counts(parts: &[Value]) -> Option<[usize; 3]> {
-    let [Value::Int(one), Value::Int(two), Value::Int(three)] = parts else { return None };
-    let count = |number: &i64| usize::try_from(*number).ok();
-    Some([count(one)?, count(two)?, count(three)?])
+/// Interprets the reply of `priority.lua` to [`Verb::CheckPriority`].
+fn interpret_priority(parts: &[Value]) -> Option<Reply> {
+    let [claimant, spread] = counts(parts)?;
+    Some(Reply::Priority {
+        claimant: *[Claimant::Nobody, Claimant::NotOlder, Claimant::Older].get(claimant)?,
+        spread_ms: u32::try_from(spread).unwrap_or(u32::MAX),
+    })
+}
+
+/// Returns the numbers in `parts`, if it consists of exactly `N` numbers that are not negative.
+fn counts<const N: usize>(parts: &[Value]) -> Option<[usize; N]> {
+    let parts: &[Value; N] = parts.try_into().ok()?;
+    let mut counts = [0; N];
+    for (count, part) in counts.iter_mut().zip(parts) {
+        let Value::Int(number) = part else { return None };
+        *count = usize::try_from(*number).ok()?;
+    }
+    Some(counts)
 }
 
 /// Interprets the reply of `read.lua`.
@@ -171,40 +196,45 @@ fn interpret_read_lock(verb: Verb, value: &Value) -> Option<Reply> {
     })
 }
 
-/// Interprets the reply to a fenced acquire. A bare 1 means that the counter equals the client's
-/// proposal.
-fn interpret_fenced(fence: Fence, value: &Value) -> Option<Reply> {
-    match (fence, value) {
-        (Fence::Count(proposal @ 1..), Value::Int(1)) => Some(Reply::Counted(proposal)),
-        (_, Value::Int(0)) => Some(Reply::Denied),
-        (_, Value::Array(parts)) => match parts[..] {
-            [Value::Int(1), Value::Int(counter @ 1..)] => {
-                Some(Reply::Counted(counter.unsigned_abs()))
-            }
-            [Value::Int(0), Value::Int(_)] => Some(Reply::Denied),
-            [Value::Int(-2), Value::Int(_)] => Some(Reply::Failed(NodeErrorKind::Forgot.into())),
-            _ => None,
-        },
+/// Interprets the reply of `acquire_fenced.lua`.
+fn interpret_fenced(value: &Value) -> Option<Reply> {
+    let Value::Array(parts) = value else { return None };
+    match parts[..] {
+        [Value::Int(1), Value::Int(counter @ 1..)] => Some(Reply::Counted(counter.unsigned_abs())),
+        [Value::Int(0), Value::Int(_)] => Some(Reply::Denied),
+        [Value::Int(-2), Value::Int(_)] => Some(Reply::Failed(NodeErrorKind::Forgot.into())),
         _ => None,
     }
 }
 
-/// Interprets the response for one release in a batch. This is either the code for that release or
-/// an error that applies to the whole batch.
-fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome {
+/// Interprets the code for one request in a batch, which is a release or a fenced acquire.
+fn interpret_code(code: i64, request: &NodeRequest) -> Outcome {
     let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
+    match (request.fence, code) {
+        (None, 0) => released(0, 0),
+        (None, 1) => released(1, 0),
+        (None, 2) => released(0, 1),
+        (None, 3) => Outcome::TryNextForm,
+        (Some(Fence::Count(_)), -1) => Outcome::TryNextForm,
+        (Some(Fence::Count(_)), 0) => Outcome::Reply(Reply::Denied),
+        (Some(Fence::Count(proposal)), 1) => Outcome::Reply(Reply::Counted(proposal)),
+        (Some(Fence::Count(_)), 2..) => Outcome::Reply(Reply::Counted(code.unsigned_abs())),
+        _ => Outcome::FormRefused,
+    }
+}
+
+/// Interprets the response for one request in a batch. This is either the code for that request or
+/// an error that applies to the whole batch.
+fn read_batched(response: RedisResult<Value>, request: &NodeRequest) -> Outcome {
     let error = match response.and_then(Value::extract_error) {
-        Ok(Value::Int(1)) => return released(1, 0),
-        Ok(Value::Int(0)) => return released(0, 0),
-        Ok(Value::Int(2)) => return released(0, 1),
-        Ok(Value::Int(3)) => return Outcome::TryNextForm,
+        Ok(Value::Int(code)) => return interpret_code(code, request),
         Ok(_) => return Outcome::FormRefused,
         Err(error) => error,
     };
     // `NOSCRIPT` does not count as temporary, because only a new connection loads this script
     // again.
     let is_temporary = is_temporary(&error) && error.code() != Some("NOSCRIPT");
-    let failure = request_failure(error, &release.lock_value.secret_text());
+    let failure = request_failure(error, &request.lock_value.secret_text());
     match failure.kind() {
         NodeErrorKind::Disconnected => Outcome::Reply(Reply::Failed(failure)),
         _ if is_temporary || failure.is_redirection() => Outcome::TryNextForm,

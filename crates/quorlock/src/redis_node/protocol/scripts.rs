@@ -19,11 +19,9 @@ macro_rules! lua {
 /// Acquires a lock by setting either all of its keys or none of them.
 pub const ACQUIRE: &str = lua!("same_process" "acquire");
 /// Acquires a lock like `ACQUIRE`, and also raises the fence counters of its keys.
-///
-/// The fast path comes before the helper functions, which it does not need. Not having to define
-/// them saves the server 5% of the script's run time.
-pub const ACQUIRE_FENCED: &str =
-    lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "acquire_fenced");
+pub const ACQUIRE_FENCED: &str = lua!("same_process" "value_of" "fence_counters" "acquire_fenced");
+/// Acquires a batch of fenced single-resource locks.
+pub const ACQUIRE_FENCED_TOGETHER: &str = lua!("acquire_fenced_together");
 /// Confirms a fencing token.
 pub const CERTIFY: &str = lua!("value_of" "fence_counters" "certify");
 /// Renews a held lock.
@@ -43,7 +41,11 @@ pub const LEAVE: &str = lua!("value_of" "readers" "leave");
 /// Temporarily blocks new readers on behalf of a waiting writer, or lifts that block.
 pub const HOLD_BACK: &str = lua!("value_of" "readers" "hold_back");
 /// Adds, refreshes or removes an entry in the wait queue of a lock.
-pub const QUEUE: &str = lua!("queue");
+pub const QUEUE: &str = lua!("notices" "queue");
+/// Assigns free locks to the `any_of` calls in a wait queue.
+pub const ASSIGN: &str = lua!("notices" "assign");
+/// Reads, claims or gives up the priority of a call that cannot use the wait queue.
+pub const PRIORITY: &str = lua!("priority");
 /// Starts tracking the keys that a client is waiting for.
 pub const WATCH: &str = lua!("watch");
 /// Reports the holders of locks. This script is rarely used, so it is sent with `EVAL` instead of
@@ -81,4 +83,4 @@ macro_rules! loaded {
     };
 }
 
-loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK QUEUE WATCH JOIN);
+loaded!(ACQUIRE ACQUIRE_FENCED ACQUIRE_FENCED_TOGETHER CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK QUEUE ASSIGN PRIORITY WATCH JOIN);

@@ -50,7 +50,11 @@ impl Batchable for InFlight {
     }
 
     fn is_batchable(&self) -> bool {
-        self.form == Form::Together
+        matches!(self.form, Form::Together | Form::FencedTogether)
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.form == Form::FencedTogether
     }
 
     fn unbatch(&mut self) {
@@ -58,7 +62,8 @@ impl Batchable for InFlight {
     }
 
     fn pack_batch(batch: &[Self], out: &mut Vec<u8>) {
-        command::pack_together(batch.iter().map(|release| release.to.request()), out);
+        let Some(first) = batch.first() else { return };
+        command::pack_together(first.form, batch.iter().map(|sent| sent.to.request()), out);
     }
 
     fn shares_key_with(&self, other: &Self) -> bool {
@@ -121,6 +126,11 @@ pub(crate) struct GrantCheck {
 }
 
 impl GrantCheck {
+    /// Returns whether the acquire itself has to compare the node's membership record.
+    pub(crate) fn compares_record(&self) -> bool {
+        self.compared.is_some()
+    }
+
     /// Returns `reply` unchanged, unless it is a grant that does not count, which becomes a
     /// failure.
     pub(crate) fn apply(&self, reply: Reply, invalidations: &Invalidations) -> Reply {

@@ -1,5 +1,6 @@
 //! Subscribes a connection to its handle's notices about wait queues, and delivers them.
 
+use futures::future::join;
 use redis::{ProtocolVersion, PushInfo, PushKind, Value};
 
 use crate::error::{Failure, NodeErrorKind};
@@ -8,8 +9,8 @@ use crate::redis_node::protocol::reply::failure;
 use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::NodePipeline;
 
-/// Subscribes to the handle's channel. Returns `false` if the server rejects that, or if the
-/// connection uses RESP2, where a subscriber cannot send other commands.
+/// Subscribes to the handle's channel. Returns `false` if the user may not subscribe or publish to
+/// it, or if the connection uses RESP2, where a subscriber cannot send other commands.
 ///
 /// # Errors
 ///
@@ -23,8 +24,13 @@ pub(crate) async fn subscribe(
     let Some(subscription) = subscription.filter(|_| protocol != ProtocolVersion::RESP2) else {
         return Ok(false);
     };
-    match pipeline.ask(words(&["SUBSCRIBE", &subscription.channel()])).await.map_err(failure) {
-        Ok(Value::Push { .. }) => Ok(true),
+    let channel = subscription.channel();
+    // The channel has no subscriber yet, so the message only tests the permission.
+    let publish = words(&["PUBLISH", &channel, ""]);
+    let subscribe = words(&["SUBSCRIBE", &channel]);
+    let (published, subscribed) = join(pipeline.ask(publish), pipeline.ask(subscribe)).await;
+    match subscribed.map_err(failure) {
+        Ok(Value::Push { .. }) => Ok(published.is_ok()),
         Ok(_) => {
             let reason = "the server did not confirm `SUBSCRIBE` with a push message";
             Err(Failure::with_source(NodeErrorKind::Disconnected, reason))
@@ -34,13 +40,31 @@ pub(crate) async fn subscribe(
     }
 }
 
-/// Passes `push` to the handle if it is a notice.
-pub(crate) fn deliver_notice(subscription: Option<&Subscription>, push: &PushInfo) {
-    if push.kind == PushKind::Message
-        && let (Some(subscription), [_, Value::BulkString(message)]) =
-            (subscription, &push.data[..])
-        && let Some(notice) = Notice::parse(message)
-    {
-        (subscription.on_notice)(notice);
+/// Passes the notices that arrive on one connection to its handle.
+///
+/// It is dropped when the connection closes, and then tells the handle that notices may be lost.
+pub(crate) struct NoticeReceiver(pub(crate) Option<Subscription>);
+
+impl NoticeReceiver {
+    /// Delivers `push` if it is a notice.
+    pub(crate) fn receive(&self, push: &PushInfo) {
+        if push.kind == PushKind::Message
+            && let [_, Value::BulkString(message)] = &push.data[..]
+            && let Some(notice) = Notice::parse(message)
+        {
+            self.deliver(notice);
+        }
+    }
+
+    fn deliver(&self, notice: Notice) {
+        if let Some(subscription) = &self.0 {
+            (subscription.on_notice)(notice);
+        }
+    }
+}
+
+impl Drop for NoticeReceiver {
+    fn drop(&mut self) {
+        self.deliver(Notice::Disconnected);
     }
 }

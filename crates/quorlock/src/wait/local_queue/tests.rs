@@ -1,7 +1,5 @@
 //! Tests the order of a handle's waiting calls, and how long the handle remembers contention.
 
-use std::time::Duration;
-
 use futures::FutureExt;
 
 use super::*;
@@ -14,18 +12,18 @@ fn locks(name: &str) -> [Keys; 1] {
 }
 
 fn join<'a>(queues: &'a LocalQueues, access: Access, started: Instant) -> LocalEntry<'a> {
-    queues.join(QueueId::new(&locks("a")), access, started, started)
+    queues.join(QueueId::new(&locks("a")), 1, access, started, started)
 }
 
 fn is_woken(entry: &LocalEntry<'_>) -> bool {
-    entry.moved().now_or_never().is_some()
+    entry.changed().now_or_never().is_some()
 }
 
 #[test]
 fn the_call_that_began_first_is_first_and_wakes_only_its_successor() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
     let [two, three] = [2, 3].map(|ms| join(&queues, Access::Exclusive, now + ms * MS));
-    assert_eq!(two.refresh(now), Turn::First);
+    assert_eq!(two.refresh(now), Turn::Oldest);
     let one = join(&queues, Access::Exclusive, now);
     assert_eq!([&one, &two, &three].map(is_woken), [false, true, false], "`two` was displaced");
     assert_eq!(two.refresh(now), Turn::Behind { until: now + ENTRY_TTL });
@@ -42,8 +40,8 @@ fn calls_that_are_not_polled_expire_together_and_regain_their_position() {
     assert_eq!(next.refresh(now + ENTRY_TTL - MS), Turn::Behind { until: now + ENTRY_TTL });
     assert!(matches!(last.refresh(now + ENTRY_TTL), Turn::Behind { .. }));
     assert!(is_woken(&next));
-    assert_eq!(next.refresh(now + ENTRY_TTL), Turn::First);
-    assert_eq!(stuck.refresh(now + ENTRY_TTL), Turn::First);
+    assert_eq!(next.refresh(now + ENTRY_TTL), Turn::Oldest);
+    assert_eq!(stuck.refresh(now + ENTRY_TTL), Turn::Oldest);
 }
 
 #[test]
@@ -62,14 +60,43 @@ fn readers_are_admitted_once_and_only_up_to_the_first_writer() {
 #[test]
 fn contention_is_remembered_until_it_expires_or_a_call_finds_none() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
-    queues.receive(Notice::Wanted(QueueId::new(&locks("a"))), now);
-    assert!(queues.has_waiters(&locks("a"), now + ENTRY_TTL - MS));
-    assert!(!queues.has_waiters(&locks("b"), now));
+    queues.receive(0, Notice::Wanted(QueueId::new(&locks("a"))), now);
+    assert!(queues.has_waiters(&locks("a"), Access::Exclusive, now + CONTENTION_MEMORY - MS));
+    assert!(!queues.has_waiters(&locks("b"), Access::Exclusive, now));
     join(&queues, Access::Exclusive, now).note_contention(false, now);
-    assert!(!queues.has_waiters(&locks("a"), now));
+    assert!(!queues.has_waiters(&locks("a"), Access::Exclusive, now));
 
     join(&queues, Access::Exclusive, now).note_contention(true, now);
-    assert!(queues.has_waiters(&locks("a"), now));
-    assert!(!queues.has_waiters(&locks("b"), now + ENTRY_TTL));
+    assert!(queues.has_waiters(&locks("a"), Access::Exclusive, now));
+    assert!(!queues.has_waiters(&locks("b"), Access::Exclusive, now + CONTENTION_MEMORY));
     assert!(!queues.is_used.load(Ordering::Relaxed), "any call should prune expired queues");
+}
+
+#[test]
+fn after_an_expiry_the_other_calls_must_show_promptly_that_they_are_polled() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let [_stuck, stuck_later, live] = [(); 3].map(|()| join(&queues, Access::Exclusive, now));
+    let expiry = now + ENTRY_TTL;
+    [&stuck_later, &live].map(|entry| entry.refresh(expiry - MS));
+    assert_eq!(live.refresh(expiry), Turn::Behind { until: expiry + 50 * MS });
+    assert_eq!(live.refresh(expiry + 50 * MS), Turn::Oldest);
+}
+
+#[test]
+fn as_many_calls_talk_to_the_nodes_as_there_are_locks_to_choose_from() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let id = QueueId::new(&locks("a"));
+    let [first, second, third] = [(); 3].map(|()| queues.join(id, 2, Access::Exclusive, now, now));
+    assert_eq!([&first, &second].map(|it| it.refresh(now)), [Turn::Oldest, Turn::AmongTheOldest]);
+    assert!(matches!(third.refresh(now), Turn::Behind { .. }));
+
+    queues.receive(
+        0,
+        Notice::Slot { queue: id, call: second.number(), slot: 1, is_spare: true },
+        now,
+    );
+    assert_eq!([&first, &second].map(|it| it.take_mail().slot), [None, Some(1)]);
+    drop(second);
+    assert_eq!([&first, &third].map(is_woken), [false, true]);
+    assert_eq!(third.refresh(now), Turn::AmongTheOldest);
 }

@@ -5,18 +5,23 @@ use crate::runtime::clock::{Clock, SystemClock};
 
 const MS: Duration = Duration::from_millis(1);
 
-#[test]
-fn each_collision_doubles_the_backoff_window_up_to_a_limit() {
+/// Returns the pauses in milliseconds after zero to six collisions, and after the lock was held.
+fn pauses(is_queued: bool) -> [u128; 8] {
     let mut backoff = Backoff::new(false);
-    let pauses = [false, true, true, true, true, true, true, false].map(|seems_free| {
+    [false, true, true, true, true, true, true, false].map(|seems_free| {
         if seems_free {
             backoff.note_attempt()
         } else {
             backoff.reset()
         }
-        backoff.pause(true, MS, 0.5).as_millis()
-    });
-    assert_eq!(pauses, [0, 3, 5, 9, 17, 33, 33, 0]);
+        backoff.pause(is_queued, 2 * MS, 0.5).as_millis()
+    })
+}
+
+#[test]
+fn each_collision_doubles_the_backoff_window_up_to_a_limit() {
+    assert_eq!(pauses(false), [0, 6, 10, 18, 34, 66, 66, 0]);
+    assert_eq!(pauses(true), [0, 0, 2, 3, 5, 9, 9, 0]);
 }
 
 #[test]

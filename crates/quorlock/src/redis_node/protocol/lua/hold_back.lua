@@ -12,6 +12,8 @@
 -- KEYS     the lock keys, then their writer-intent keys
 -- ARGV[1]  a lock value that identifies this writer
 -- ARGV[2]  how long to block new readers, in milliseconds, or 0 to lift this writer's block
+-- ARGV[3]  optional: 1 if the writer needs all of the names. It then lifts its block while another
+--          writer holds one of them, because waiting for the readers would not help.
 --
 -- Reply: always 1. A name is blocked only if it has readers, or if all of the names are free, which
 -- is the case between two reads.
@@ -21,6 +23,13 @@ local writer = string.gsub(string.sub(ARGV[1], -16), '.', function(char)
   return string.byte(char) % 10
 end)
 local is_free = redis.call('EXISTS', unpack(KEYS, 1, locks)) == 0
+local has_readers = {}
+for i = 1, locks do
+  has_readers[i] = span > 0 and redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS
+  if span > 0 and ARGV[3] == '1' and not has_readers[i] and redis.call('EXISTS', KEYS[i]) == 1 then
+    span = 0
+  end
+end
 for i = 1, locks do
   local intent_key = KEYS[locks + i]
   local block_end, owner = string.match(redis.call('GET', intent_key) or '', '^(%d*)%.?(%d*)')
@@ -28,7 +37,7 @@ for i = 1, locks do
     if owner == writer then
       redis.call('DEL', intent_key)
     end
-  elseif now + span >= (tonumber(block_end) or 0) and (is_free or redis.pcall('GETRANGE', KEYS[i], 0, 35) == READERS) then
+  elseif now + span >= (tonumber(block_end) or 0) and (is_free or has_readers[i]) then
     redis.call('SET', intent_key, string.format('%.0f.%s', now + span, writer), 'PX', ARGV[2])
   end
 end

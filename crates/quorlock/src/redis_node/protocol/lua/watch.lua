@@ -11,15 +11,33 @@
 -- ARGV[2]  optional: the ID of the queue that the client waits in. A holder that did not have to
 --          wait knows nothing about that queue, so the script tells it (`Notice` in `notice.rs`).
 --          Its next call then joins the queue instead of taking the lock again.
+-- ARGV[3:] the IDs of the clients that held the keys as writers a moment ago. They are told even if
+--          they have released the keys since, because they may be about to take them again.
 --
 -- Reply: an array with the beginning of each value, or an empty string for a missing key.
 
+local READERS = '00000000-0000-0000-0000-000000000000'
+-- This covers the readers that have a line in the value (see `readers.lua`). Only they can have been
+-- the last writer, so only they could keep the lock forever by downgrading it again and again.
+local READERS_END = 2047
+
+local function tell(client)
+  redis.pcall('PUBLISH', 'quorlock:' .. client, 'wanted ' .. ARGV[2])
+end
+
+for i = 3, #ARGV do
+  tell(ARGV[i])
+end
+
 local values = {}
 for i = 1, #KEYS do
-  local start = redis.call('GETRANGE', KEYS[i], '0', ARGV[1] + 1)
-  values[i] = string.sub(start, 1, ARGV[1] + 1)
-  if ARGV[2] and string.find(start, '^%x+%-%x+%-%x+%-%x+%-%x+:$') then
-    redis.pcall('PUBLISH', 'quorlock:' .. values[i], 'wanted ' .. ARGV[2])
+  values[i] = redis.call('GETRANGE', KEYS[i], '0', ARGV[1])
+  if ARGV[2] and values[i] == READERS then
+    for client in string.gmatch(redis.call('GETRANGE', KEYS[i], '0', READERS_END), '\n%d+ ([%x-]+):') do
+      if client ~= READERS then
+        tell(client)
+      end
+    end
   end
 end
 -- The writes come last because before Redis 7.2, every read in a script tracks all of the script's

@@ -1,0 +1,139 @@
+//! Gives priority to a call that cannot use the wait queue and has waited for a while.
+//!
+//! Without a queue, the nearest client would win every race, and a holder that locks again would
+//! never even start one. So such a call stores a *claim* on every node (`priority.lua`), and the
+//! oldest claim wins. Handles that are near the front, or keep retaking the lock, check for claims in the
+//! background. Once they have seen one, they ask before each attempt, and defer to an older call. The
+//! claimant may be dead, so they defer only briefly.
+//!
+//! The same check tells a handle that another client has spread the queue.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::quorum::Broadcast;
+use crate::quorum::message::{Reply, Verb};
+use crate::quorum::node::WakePolicy;
+use crate::quorum::queue::Claimant;
+use crate::wait::local_queue::LocalEntry;
+use crate::wait::timing::node_timeout;
+use crate::wait::waiter_keys::{Caller, WaiterKey, micros};
+
+/// How long a call waits before it claims priority.
+const CLAIM_AFTER: Duration = Duration::from_secs(1);
+/// How long a call leaves a free lock to a claimant. A distant claimant that polls needs this long.
+const DEFER_FOR: Duration = Duration::from_millis(500);
+
+/// A call's claim to priority, and its deference to the claims of others. Dropping it gives up the
+/// claim in the background.
+pub(super) struct Priority<'a> {
+    caller: &'a Caller<'a>,
+    claim: Option<WaiterKey<'a>>,
+    /// When the call stops deferring, unless it sees the lock held before then.
+    defers_until: Option<Instant>,
+}
+
+impl<'a> Priority<'a> {
+    pub(super) fn new(caller: &'a Caller<'a>) -> Self {
+        Self { caller, claim: None, defers_until: None }
+    }
+
+    /// Stores or refreshes the call's claim, if it has waited for long enough.
+    pub(super) fn claim_if_overdue(&mut self) {
+        let caller = self.caller;
+        if caller.waited() >= CLAIM_AFTER {
+            let keys = caller.queue.priority_keys(&caller.spec.keys);
+            let new = || WaiterKey::new(caller, keys, caller.new_value(), Verb::DropPriority);
+            self.claim.get_or_insert_with(new);
+            remember(caller, self.send(), || ());
+        }
+    }
+
+    /// Checks for claims in the background, unless the handle has done so recently.
+    pub(super) fn check_if_due(&self, local: &LocalEntry<'_>) {
+        if self.claim.is_none() && local.take_due_check(self.caller.now()) {
+            check_for_waiters(self.caller, || ());
+        }
+    }
+
+    /// Records that some call holds the lock, which may be the one that this call deferred to.
+    pub(super) fn note_holder(&mut self) {
+        self.defers_until = None;
+    }
+
+    /// Returns whether this call or another one has recently claimed priority.
+    pub(super) fn has_claimant(&self) -> bool {
+        self.caller.queues.has_claimant(self.caller.queue, self.caller.now())
+    }
+
+    pub(super) fn is_deferring(&self) -> bool {
+        self.defers_until.is_some()
+    }
+
+    /// Asks the nodes whether an older call has priority, and returns whether to leave it the lock.
+    pub(super) async fn must_defer(&mut self) -> bool {
+        let caller = self.caller;
+        let defers_until = *self.defers_until.get_or_insert_with(|| caller.after(DEFER_FOR));
+        let must_defer = caller.now() < defers_until && self.is_outranked().await;
+        if !must_defer {
+            self.defers_until = None;
+        }
+        must_defer
+    }
+
+    async fn is_outranked(&self) -> bool {
+        let caller = self.caller;
+        let mut replies = self.send();
+        let end = Some(caller.after(node_timeout(caller.slot())));
+        let mut answered = 0;
+        while answered < caller.nodes.quorum() {
+            let reply = tokio::select! {
+                biased;
+                reply = replies.next() => reply,
+                () = caller.sleep_until(end) => None,
+            };
+            match reply {
+                Some((_, Reply::Priority { claimant: Claimant::Older, .. })) => return true,
+                Some((_, Reply::Priority { .. })) => answered += 1,
+                Some(_) => {}
+                None => break,
+            }
+        }
+        false
+    }
+
+    /// Reads the claim on every node, and refreshes this call's own if it has one.
+    fn send(&self) -> Broadcast {
+        let caller = self.caller;
+        let Some(claim) = &self.claim else { return read_claims(caller) };
+        let verb = Verb::CheckPriority { waited_us: micros(caller.waited()), claims: true };
+        claim.send(verb, caller.nodes.all())
+    }
+}
+
+/// Checks in the background whether a call has claimed priority or spread the queue. The handle
+/// remembers either, and `on_claim` is called for each node that has a claim.
+pub(crate) fn check_for_waiters(caller: &Caller<'_>, on_claim: impl Fn() + Send + Sync + 'static) {
+    remember(caller, read_claims(caller), on_claim);
+}
+
+fn read_claims(caller: &Caller<'_>) -> Broadcast {
+    let verb = Verb::CheckPriority { waited_us: micros(caller.waited()), claims: false };
+    let keys = caller.queue.priority_keys(&caller.spec.keys);
+    let request = caller.request(verb, &keys, &Arc::new(caller.new_value()));
+    caller.nodes.ask(caller.nodes.all(), request, WakePolicy::Each)
+}
+
+fn remember(caller: &Caller<'_>, replies: Broadcast, on_claim: impl Fn() + Send + Sync + 'static) {
+    let queues = Arc::clone(caller.queues);
+    let clock = Arc::clone(&caller.nodes.clock);
+    let queue = caller.queue;
+    replies.forward_to(Arc::new(move |_, reply| {
+        let Reply::Priority { claimant, spread_ms } = reply else { return };
+        queues.note_spread(queue, spread_ms, clock.now());
+        if claimant != Claimant::Nobody {
+            queues.note_claim(queue, clock.now());
+            on_claim();
+        }
+    }));
+}
