@@ -11,16 +11,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::child::{ChildProcess, Measured};
 use crate::contender::{Name, Settings};
-use crate::load::{Job, Load};
+use crate::load::{Job, Load, ideal};
 use crate::rivals::{Rival, RivalServers};
 use crate::servers::{ServerStats, commandstats};
 use crate::stage::{DONE, READY, one_line};
 use crate::stats::{Figures, note, ratio};
 use crate::workload::{Case, Fault};
-use crate::{Outcome, groups};
+use crate::{Outcome, groups, network};
 
-/// The number of nodes. Five is the customary size of a Redlock deployment.
-const NODES: usize = 5;
 /// The time that a working contender may need in addition to its warm-up and measurement window.
 const TIME_MARGIN: Duration = Duration::from_secs(20);
 /// How long to wait for requests that are still in flight when the measurement ends.
@@ -74,13 +72,13 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
     let before = ServerStats::at(&nodes).await?;
     inject(case.fault, &cluster).await?;
     child.resume().await?;
-    let (done, recovery) = tokio::join!(child.line(DONE), restart_node(case, &cluster));
-    done?;
-    let recovery = recovery?;
+    let (network_figures, recovery) =
+        tokio::try_join!(until_done(&mut child, case), restart_node(case, &cluster))?;
     sleep(DRAIN_TIME).await;
     let after = ServerStats::at(&nodes).await?;
     child.resume().await?;
     let (mut figures, noted) = child.result().await?;
+    figures.extend(network_figures);
     recovery.add_figures(&mut figures, case.max_ttl);
     let renews = matches!(case.load, Load::Held { .. });
     let scripts_run_set = renews || contender.acquires_by_script(case.resources());
@@ -93,8 +91,15 @@ async fn measure_on_redis(case: &Case, program: &Path, contender: Name) -> Measu
 /// Measures a rival. The only fault in its cases is one frozen server.
 async fn measure_rival(case: &Case, program: &Path, contender: Name, rival: Rival) -> Measured {
     let freezes = case.fault != Fault::None;
-    let servers = RivalServers::start(rival, NODES, case.clients()).await?;
-    let job = job(case, contender, vec![servers.url(freezes)]);
+    let servers = RivalServers::start(rival, case.nodes, case.clients()).await?;
+    let port = servers.port(freezes);
+    let proxy = if case.round_trip.is_zero() {
+        None
+    } else {
+        Some(network::delay_port(port, case.round_trip).await?)
+    };
+    let port = proxy.as_ref().map_or(port, |proxy| proxy.addr().port());
+    let job = job(case, contender, vec![rival.url(port)]);
     let mut child = ChildProcess::start(program, &job)?;
     child.line(READY).await?;
     let before = servers.cpu();
@@ -102,19 +107,39 @@ async fn measure_rival(case: &Case, program: &Path, contender: Name, rival: Riva
         servers.freeze().await?;
     }
     child.resume().await?;
-    child.line(DONE).await?;
+    let network_figures = until_done(&mut child, case).await?;
     let cpu = servers.cpu() - before;
     child.resume().await?;
     let (mut figures, noted) = child.result().await?;
+    figures.extend(network_figures);
     note(&mut figures, "server_cpu_s", cpu);
     Ok((figures, noted))
 }
 
+/// Waits for the end of the measurement. If clients contend over a delayed network, this measures
+/// its round trip in the meantime, and returns that figure.
+async fn until_done(child: &mut ChildProcess, case: &Case) -> Outcome<Figures> {
+    let mut figures = Figures::new();
+    if matches!(case.load, Load::Contended(_)) && !case.round_trip.is_zero() {
+        let round_trip = network::measure_round_trip(case.round_trip, case.window).await?;
+        note(&mut figures, "round_trip_us", round_trip.as_secs_f64() * 1e6);
+    }
+    child.line(DONE).await?;
+    Ok(figures)
+}
+
 fn job(case: &Case, contender: Name, urls: Vec<String>) -> Job {
-    let (prefix, has_fault) = (String::new(), case.fault != Fault::None);
+    let settings = Settings {
+        urls,
+        prefix: String::new(),
+        ttl: case.ttl,
+        max_ttl: case.max_ttl,
+        has_fault: case.fault != Fault::None,
+        default_retry: case.default_retry,
+    };
     Job {
         contender,
-        settings: Settings { urls, prefix, ttl: case.ttl, max_ttl: case.max_ttl, has_fault },
+        settings,
         load: case.load.clone(),
         warm_up: case.warm_up,
         window: case.window,
@@ -123,12 +148,12 @@ fn job(case: &Case, contender: Name, urls: Vec<String>) -> Job {
 }
 
 async fn start(case: &Case) -> Outcome<Cluster> {
-    let builder = Cluster::builder(NODES).unpooled();
+    let builder = Cluster::builder(case.nodes).unpooled();
     if case.round_trip.is_zero() {
         return Ok(builder.start().await?);
     }
     let cluster = builder.proxied().start().await?;
-    (0..NODES).for_each(|node| cluster.proxy(node).slow(case.round_trip / 2));
+    network::delay_nodes(&cluster, case.round_trip, case.slow_node);
     Ok(cluster)
 }
 
@@ -142,11 +167,11 @@ fn faulty_nodes(fault: Fault) -> usize {
 }
 
 fn healthy_nodes<'a>(case: &Case, cluster: &'a Cluster) -> Vec<&'a Node> {
-    cluster.nodes().iter().take(NODES - faulty_nodes(case.fault)).collect()
+    cluster.nodes().iter().take(cluster.len() - faulty_nodes(case.fault)).collect()
 }
 
 async fn inject(fault: Fault, cluster: &Cluster) -> Outcome {
-    for node in cluster.nodes().iter().skip(NODES - faulty_nodes(fault)) {
+    for node in cluster.nodes().iter().skip(cluster.len() - faulty_nodes(fault)) {
         match fault {
             Fault::Frozen(_) => node.pause().await?,
             Fault::Dead(_) => node.crash().await?,
@@ -186,7 +211,7 @@ async fn restart_node(case: &Case, cluster: &Cluster) -> Outcome<Recovery> {
     if case.fault != Fault::Restarted {
         return Ok(recovery);
     }
-    let node = cluster.node(NODES - 1);
+    let node = cluster.node(cluster.len() - 1);
     sleep(case.window / 8).await;
     node.crash().await?;
     sleep(case.window / 8).await;
@@ -227,10 +252,11 @@ fn derive(figures: &mut Figures, case: &Case) {
     divide("server_cpu_per_10k_s", "server_cpu_s", "cycles", 1e4);
     divide("commands_per_cycle", "commands", "cycles", 1.0);
     divide("acquire_to_echo", "acquire_p50_us", "echo_p50_us", 1.0);
-    if matches!(case.load, Load::Contended { .. }) {
+    if let Load::Contended(competition) = &case.load {
         divide("commands_per_hand_over", "commands", "cycles", 1.0);
         divide("executed_per_hand_over", "executed", "cycles", 1.0);
         divide("p99_to_fifo", "wait_p99_us", "fifo_wait_us", 1.0);
+        ideal::add_figures(figures, competition);
     }
     // This is infinite if a client had no turn. The child process cannot report it, because JSON
     // has no infinity.

@@ -7,6 +7,7 @@ mod contender;
 mod groups;
 mod host;
 mod load;
+mod network;
 mod options;
 mod plan;
 mod report;
@@ -66,7 +67,7 @@ async fn run() -> Outcome {
 fn list(cases: &[Case]) {
     for case in cases {
         let names: Vec<_> = case.contenders.iter().map(ToString::to_string).collect();
-        println!("{:<11} {:<24} {}", case.workload, case.name, names.join(" "));
+        println!("{:<11} {:<44} {}", case.workload, case.name, names.join(" "));
     }
 }
 

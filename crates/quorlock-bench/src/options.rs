@@ -29,9 +29,13 @@ Contenders:
 Method:
   Each contender runs each load in a separate process, on five fresh nodes. The contenders take
   turns within a round, and ratios only compare results from the same round. Every lock has a unique
-  name, except in the `contended` workload. A contender without built-in waiting retries after 1 to
-  5 ms. A contender that hangs or fails is stopped and reported. The `groups` workload uses a
-  Sentinel group or a cluster as the only node, and is skipped without real servers.
+  name, except in the `contended` and `network` workloads. A contender without built-in waiting
+  retries after 1 to 5 ms. A contender that hangs or fails is stopped and reported. The `groups`
+  workload uses a Sentinel group or a cluster as the only node, and is skipped without real servers.
+
+  The `network` workload uses three nodes or etcd members behind proxies that add a round trip of 1
+  or 20 ms, or of 100 ms for a slow node. It compares each case with an ideal lock that hands over
+  in two measured round trips.
 
 Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
 every round, so an interrupted run still leaves results. See docs/performance.md for current results.";
@@ -40,7 +44,7 @@ every round, so an interrupted run still leaves results. See docs/performance.md
 #[derive(Debug, Parser)]
 #[command(after_help = METHOD)]
 pub(crate) struct Options {
-    /// Run fewer and shorter cases in one round, which takes three minutes instead of an hour
+    /// Run fewer and shorter cases in one round, which takes a few minutes instead of an hour
     #[arg(long)]
     pub(crate) quick: bool,
     /// Run only these workloads (see --list)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distributed_lock_core::traits::{DistributedLock, LockHandle, LockProvider};
 use distributed_lock_redis::{RedisLockHandle, RedisLockProvider};
-use quorlock::{Guard, NodeStatus, Redlock, Retry};
+use quorlock::{Guard, ReadGuard, Redlock, Retry};
 use rslock::{Lock, LockManager};
 
 use super::{Client, Contender, MAX_RETRY_DELAY, MIN_RETRY_DELAY, Settings, only, pause};
@@ -13,13 +13,12 @@ use crate::Outcome;
 
 /// Returns a quorlock builder with the settings that all of the benchmark's handles share.
 pub(crate) fn builder(settings: &Settings) -> quorlock::Builder {
+    let like_others = Retry::between(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     Redlock::builder(settings.urls.clone())
         .prefix(&settings.prefix)
         .ttl(settings.ttl)
         .max_ttl(settings.max_ttl)
-        // Use the same retry delays as the other contenders, so that the delays do not decide the
-        // comparison.
-        .retry(Retry::between(MIN_RETRY_DELAY, MAX_RETRY_DELAY))
+        .retry(if settings.default_retry { Retry::default() } else { like_others })
 }
 
 /// quorlock with automatic renewal and its built-in waiting. `FENCED` adds a fencing token.
@@ -29,6 +28,7 @@ pub(crate) struct Quorlock<const FENCED: bool>(Redlock);
 pub(crate) struct QuorlockClient<const FENCED: bool> {
     redlock: Redlock,
     held: Option<Guard>,
+    reading: Option<ReadGuard>,
 }
 
 impl<const FENCED: bool> Contender for Quorlock<FENCED> {
@@ -39,12 +39,14 @@ impl<const FENCED: bool> Contender for Quorlock<FENCED> {
     }
 
     fn client(&self) -> Self::Client {
-        QuorlockClient { redlock: self.0.clone(), held: None }
+        QuorlockClient { redlock: self.0.clone(), held: None, reading: None }
     }
 
     fn voting(&self) -> Option<usize> {
         let nodes = self.0.nodes();
-        Some(nodes.iter().filter(|(_, status)| matches!(status, NodeStatus::Voting)).count())
+        let voting =
+            nodes.iter().filter(|(_, status)| matches!(status, quorlock::NodeStatus::Voting));
+        Some(voting.count())
     }
 }
 
@@ -55,8 +57,25 @@ impl<const FENCED: bool> Client for QuorlockClient<FENCED> {
         Ok(())
     }
 
+    async fn acquire_to_read(&mut self, resource: &str) -> Outcome {
+        self.reading = Some(self.redlock.read(resource).await?);
+        Ok(())
+    }
+
+    async fn acquire_any_of(&mut self, slots: &[String]) -> Outcome<usize> {
+        let request = self.redlock.any_of(slots);
+        let guard: Guard = if FENCED { request.fenced().await?.into() } else { request.await? };
+        let is_held = |slot: &String| guard.resources().names().any(|name| name == slot);
+        let index = slots.iter().position(is_held).ok_or("`any_of` returned an unknown slot")?;
+        self.held = Some(guard);
+        Ok(index)
+    }
+
     async fn release(&mut self) -> Outcome {
         if let Some(guard) = self.held.take() {
+            guard.release().await?;
+        }
+        if let Some(guard) = self.reading.take() {
             guard.release().await?;
         }
         Ok(())

@@ -110,6 +110,9 @@ pub(crate) struct Settings {
     pub(crate) max_ttl: Duration,
     /// Whether a server fails during the measurement. Only etcd uses this, to retry requests.
     pub(crate) has_fault: bool,
+    /// Whether quorlock keeps its default retry delays. Otherwise, it uses the same ones as the
+    /// contenders that poll, so that the delays do not decide the comparison.
+    pub(crate) default_retry: bool,
 }
 
 impl Settings {
@@ -138,6 +141,16 @@ pub(crate) trait Contender: Clone + Send + Sync + 'static {
 pub(crate) trait Client: Send + 'static {
     /// Waits until it has acquired a lock on `resources`.
     fn acquire(&mut self, resources: &[String]) -> impl Future<Output = Outcome> + Send;
+
+    /// Waits until it has acquired `resource` for reading.
+    fn acquire_to_read(&mut self, _resource: &str) -> impl Future<Output = Outcome> + Send {
+        std::future::ready(Err("this contender has no read-write locks".into()))
+    }
+
+    /// Waits until it has acquired one of `slots`, and returns the index of that slot.
+    fn acquire_any_of(&mut self, _slots: &[String]) -> impl Future<Output = Outcome<usize>> + Send {
+        std::future::ready(Err("this contender has no slots".into()))
+    }
 
     /// Releases the most recently acquired lock. Does nothing if no lock is held.
     fn release(&mut self) -> impl Future<Output = Outcome> + Send;

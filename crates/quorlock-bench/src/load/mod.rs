@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::contended::{Competition, LockKind, ideal};
 use crate::Outcome;
 use crate::contender::by_hand::Raw;
 use crate::contender::libraries::{Distributed, Quorlock, Rslock};
@@ -24,8 +25,8 @@ pub(crate) enum Load {
     /// `tasks` tasks share one set of connections. Each one repeatedly acquires and releases an
     /// uncontended lock on `resources` resources.
     Cycles { tasks: usize, resources: usize },
-    /// `clients` clients with separate connections contend for one lock, and hold it for `hold`.
-    Contended { clients: usize, hold: Duration },
+    /// Clients contend for a lock, or for one of several slots.
+    Contended(Competition),
     /// `locks` locks are held together and renewed automatically.
     Held { locks: usize },
     /// `handles` clients with separate connections acquire and release uncontended locks, with a
@@ -86,7 +87,7 @@ async fn dispatch(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
 async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Figures> {
     match job.load {
         Load::Cycles { tasks, resources } => cycles::run::<C>(job, tasks, resources, stage).await,
-        Load::Contended { clients, hold } => contended::run::<C>(job, clients, hold, stage).await,
+        Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,
         Load::Paced { handles } => paced::run::<C>(job, handles, stage).await,
     }

@@ -35,7 +35,7 @@ pub(crate) fn page(machine: &Machine, rows: &[Summary]) -> String {
     }
     page += "<p>Each dot is the median of the rounds, and its line spans the minimum to the maximum. <b>x</b> is the ratio to <i>raw</i> \
              (a handwritten loop over redis-rs) in the same round, <b>b</b> is the ratio to the baseline, \
-             and <b>h</b> is the ratio to the same contender on healthy nodes. \
+             <b>h</b> is the ratio to the same contender on healthy nodes, and <b>s</b> is the ratio to separate locks. \
              Compare the ratios rather than the absolute values.</p>";
     for workload in rows.chunk_by(|one, other| one.workload == other.workload) {
         section(&mut page, workload);

@@ -1,7 +1,7 @@
 //! Aggregates the rounds into the median, minimum and maximum of each figure.
 //!
-//! It also computes each figure's ratio to `raw`, to the baseline and to healthy nodes, within the
-//! same round.
+//! It also computes each figure's ratio to `raw`, to the baseline, to healthy nodes and to separate
+//! locks, within the same round.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,8 @@ pub(crate) struct Summary {
     pub(crate) to_baseline: BTreeMap<String, Spread>,
     /// The ratios to this contender's value on healthy nodes in the same round.
     pub(crate) to_healthy: BTreeMap<String, Spread>,
+    /// The ratios to this contender's value with a separate lock for each task in the same round.
+    pub(crate) to_separate: BTreeMap<String, Spread>,
     pub(crate) rounds: usize,
     /// The distinct errors that occurred in any round.
     pub(crate) failed: Vec<String>,
@@ -52,10 +54,12 @@ fn one(case: &Case, contender: Name, records: &[Record]) -> Summary {
             ratio(value, *base)
         })
     };
-    let healthy = |other: &Record| {
-        other.workload == case.workload
-            && Some(other.case.as_str()) == case.healthy
-            && other.contender == contender
+    let to_case = |name: Option<&str>| {
+        to(&|other| {
+            other.workload == case.workload
+                && Some(other.case.as_str()) == name
+                && other.contender == contender
+        })
     };
     Summary {
         workload: case.workload,
@@ -65,7 +69,8 @@ fn one(case: &Case, contender: Name, records: &[Record]) -> Summary {
         figures: spreads(&mine, |_, _, value| Some(value)),
         to_raw: to(&|other| is(other, case, Name::Raw)),
         to_baseline: to(&|other| contender.baseline().is_some_and(|name| is(other, case, name))),
-        to_healthy: to(&healthy),
+        to_healthy: to_case(case.healthy.as_deref()),
+        to_separate: to_case(case.separate.as_deref()),
         rounds: mine.len(),
         failed,
     }
@@ -121,5 +126,29 @@ mod tests {
         assert_eq!((row.rounds, &row.failed[..]), (3, &["failed: gone".to_owned()][..]));
         assert_eq!(row.to_baseline["acquire_p50_us"].median, 2.0);
         assert!(row.to_healthy.is_empty());
+    }
+
+    #[test]
+    fn slow_nodes_and_free_slots_are_compared_with_their_own_references() {
+        const SLOW: &str = "20 ms, mutex, hold 5 ms, node 2 slow";
+        const SLOTS: &str = "20 ms, 32 slots, hold 5 ms";
+        let cases = all(Scale { quick: false }, &Contention::default());
+        let record = |name: &str, rate: f64| {
+            let case = cases.iter().find(|case| case.name == name).unwrap();
+            let figures = [("holds_per_s".to_owned(), rate)].into();
+            Record::new(case, Name::Quorlock, 0, Ok((figures, None)))
+        };
+        let records = [
+            record("1 ms, mutex, hold 5 ms", 100.0),
+            record("20 ms, mutex, hold 5 ms", 20.0),
+            record(SLOW, 10.0),
+            record("20 ms, separate locks, hold 200 ms", 60.0),
+            record("20 ms, separate locks, hold 5 ms", 300.0),
+            record(SLOTS, 240.0),
+        ];
+        let rows = of(&cases, &records);
+        let row = |name: &str| rows.iter().find(|row| row.case == name).unwrap();
+        assert_eq!(row(SLOW).to_healthy["holds_per_s"].median, 0.5);
+        assert_eq!(row(SLOTS).to_separate["holds_per_s"].median, 0.8);
     }
 }

@@ -7,7 +7,7 @@ use super::{Machine, by_case};
 
 pub(crate) fn table(machine: &Machine, rows: &[Summary]) -> String {
     let mut text = format!(
-        "{}\nmedian [min..max]; x is the ratio to raw in the same round, b to the baseline, and h to the same contender on healthy nodes\n",
+        "{}\nmedian [min..max]; x is the ratio to raw in the same round, b to the baseline, h to the same contender on healthy nodes, and s to separate locks\n",
         machine.sentence()
     );
     for note in &machine.notes {
@@ -61,14 +61,15 @@ pub(crate) fn cell(row: &Summary, figure: &str) -> String {
     if row.rounds > 1 {
         let _ = write!(text, " [{}..{}]", number(spread.min), number(spread.max));
     }
-    if let Some(ratio) = row.to_raw.get(figure) {
-        let _ = write!(text, " x{:.2}", ratio.median);
-    }
-    if let Some(ratio) = row.to_baseline.get(figure) {
-        let _ = write!(text, " b{:.2}", ratio.median);
-    }
-    if let Some(ratio) = row.to_healthy.get(figure) {
-        let _ = write!(text, " h{:.2}", ratio.median);
+    for (letter, ratios) in [
+        ('x', &row.to_raw),
+        ('b', &row.to_baseline),
+        ('h', &row.to_healthy),
+        ('s', &row.to_separate),
+    ] {
+        if let Some(ratio) = ratios.get(figure) {
+            let _ = write!(text, " {letter}{:.2}", ratio.median);
+        }
     }
     text
 }
@@ -83,6 +84,9 @@ pub(crate) fn label(figure: &str) -> String {
         "witness_bytes_per_s" => "witness bytes/s/handle",
         "witness_cpu_us_per_s" => "witness CPU us/s/handle",
         "holds_per_s" => "holds/s",
+        "writes_per_s" => "writes/s",
+        "holds_to_ideal" => "holds/ideal",
+        "hand_over_p50_round_trips" => "handover p50, round trips",
         "extends_per_s" => "extends/s",
         "commands_per_s" => "commands/s",
         "commands_per_cycle" => "commands/cycle",

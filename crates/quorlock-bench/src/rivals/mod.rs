@@ -27,6 +27,14 @@ impl Rival {
         }
     }
 
+    /// Returns the URL of a server or proxy that listens on `port`.
+    pub(crate) fn url(self, port: u16) -> String {
+        match self {
+            Self::Etcd => etcd::url(port),
+            Self::Postgres => postgres::url(port),
+        }
+    }
+
     /// Returns the server's version and durability settings for the report, or the reason why this
     /// rival cannot run.
     pub(crate) fn describe(self) -> Result<String, String> {
@@ -86,12 +94,12 @@ impl RivalServers {
         Ok(Self { rival, servers })
     }
 
-    /// Returns the URL that serves a client best. For etcd, that is the leader, or a follower if
-    /// the leader is going to be frozen.
-    pub(crate) fn url(&self, will_freeze: bool) -> String {
+    /// Returns the port that serves a client best. For etcd, that is the leader's, or a follower's
+    /// if the leader is going to be frozen.
+    pub(crate) fn port(&self, will_freeze: bool) -> u16 {
         match self.rival {
-            Rival::Etcd => etcd::url(self.servers[usize::from(will_freeze)].1),
-            Rival::Postgres => postgres::url(self.servers[0].1),
+            Rival::Etcd => self.servers[usize::from(will_freeze)].1,
+            Rival::Postgres => self.servers[0].1,
         }
     }
 

@@ -1,6 +1,8 @@
 //! Defines the workloads. Each one is a list of cases, and each case runs a load under certain
 //! conditions.
 
+mod network;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -8,8 +10,10 @@ use clap::value_parser;
 use quorlock_testkit::group::Topology;
 
 use crate::contender::Name;
-use crate::load::Load;
+use crate::load::{Competition, Load, LockKind};
 
+/// The customary size of a Redlock deployment.
+const NODES: usize = 5;
 /// The TTL that most libraries use in their examples.
 const TTL: Duration = Duration::from_secs(10);
 /// The length of the quarantine, which the benchmark skips by bootstrapping its new nodes.
@@ -36,7 +40,8 @@ impl Scale {
     }
 }
 
-/// The options that select the cases of the `contended` workload.
+/// The options that select the cases of the `contended` workload. The window also applies to
+/// `network`.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Contention {
     /// Contend with these numbers of clients [default: 2,8,32,128, or 2,32 with --quick]
@@ -47,7 +52,7 @@ pub(crate) struct Contention {
     #[arg(long, value_delimiter = ',', value_name = "MS,..")]
     #[arg(value_parser = value_parser!(u64).range(..=1_000))]
     hold: Vec<u64>,
-    /// Measure each contended case for this long [default: 6, or 0.8 with --quick]
+    /// Measure each contended or network case for this long [default: 2 to 6, less with --quick]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=50))]
     window: Option<u64>,
 }
@@ -69,10 +74,17 @@ pub(crate) struct Case {
     pub(crate) name: String,
     pub(crate) load: Load,
     pub(crate) fault: Fault,
+    /// The number of independent nodes, or of etcd members.
+    pub(crate) nodes: usize,
     /// The kind of group that is the only node, or `None` for independent nodes.
     pub(crate) group: Option<Topology>,
     /// The round-trip delay that a proxy adds for each node. If it is zero, no proxy is used.
     pub(crate) round_trip: Duration,
+    /// The node that is [much further away](crate::network::SLOW_ROUND_TRIP) than the others, from
+    /// the start of the warm-up.
+    pub(crate) slow_node: Option<usize>,
+    /// Whether quorlock keeps its default retry delays, because no other contender polls.
+    pub(crate) default_retry: bool,
     pub(crate) ttl: Duration,
     pub(crate) max_ttl: Duration,
     pub(crate) warm_up: Duration,
@@ -81,7 +93,9 @@ pub(crate) struct Case {
     /// The figures that tables and plots show, with the most important first.
     pub(crate) shown: &'static [&'static str],
     /// The name of the fault-free case in the same workload that this case is compared with.
-    pub(crate) healthy: Option<&'static str>,
+    pub(crate) healthy: Option<String>,
+    /// The name of the case with a separate lock for each task that this case is compared with.
+    pub(crate) separate: Option<String>,
 }
 
 impl Case {
@@ -91,8 +105,11 @@ impl Case {
             name: name.into(),
             load,
             fault: Fault::None,
+            nodes: NODES,
             group: None,
             round_trip: Duration::ZERO,
+            slow_node: None,
+            default_retry: false,
             ttl: TTL,
             max_ttl: MAX_TTL,
             warm_up: scale.warm_up(),
@@ -100,6 +117,7 @@ impl Case {
             contenders: Name::ON_REDIS.to_vec(),
             shown: &["acquire_p50_us", "acquire_p99_us", "release_p50_us", "cycles_per_s"],
             healthy: None,
+            separate: None,
         }
     }
 
@@ -121,7 +139,8 @@ impl Case {
     /// Returns the number of clients that request locks concurrently.
     pub(crate) fn clients(&self) -> usize {
         match self.load {
-            Load::Cycles { tasks: clients, .. } | Load::Contended { clients, .. } => clients,
+            Load::Cycles { tasks, .. } => tasks,
+            Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
             Load::Held { .. } => 1,
         }
@@ -131,7 +150,7 @@ impl Case {
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
-            Load::Contended { .. } | Load::Held { .. } | Load::Paced { .. } => 1,
+            Load::Contended(_) | Load::Held { .. } | Load::Paced { .. } => 1,
         }
     }
 }
@@ -147,8 +166,19 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 /// Returns the cases of all workloads, in the order in which they run.
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 9] =
-        [&latency, &throughput, &faults, &fenced, &contended, &many, &delay, &held, &groups];
+    let network = |scale| network::cases(scale, contention);
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 10] = [
+        &latency,
+        &throughput,
+        &faults,
+        &fenced,
+        &contended,
+        &many,
+        &delay,
+        &network,
+        &held,
+        &groups,
+    ];
     workloads.into_iter().flat_map(|cases| cases(scale)).collect()
 }
 
@@ -191,7 +221,7 @@ fn faults(scale: Scale) -> Vec<Case> {
     let shown = &["acquire_p50_us", "acquire_p99_us", "acquire_max_us", "cycles_per_s", "failures"];
     let case = |name: &'static str, fault| {
         let case = Case::new("faults", name, ONE, scale).without_floor();
-        let healthy = (fault != Fault::None).then_some(HEALTHY);
+        let healthy = (fault != Fault::None).then(|| HEALTHY.to_owned());
         // Double the window, because it includes the time that it takes to detect the failure.
         Case { shown, fault, healthy, window: 2 * case.window, ..case }
     };
@@ -256,7 +286,9 @@ fn contended(scale: Scale, options: &Contention) -> Vec<Case> {
     for clients in chosen(&options.clients, &[2, 8, 32, 128], &[2, 32]) {
         for hold in chosen(&options.hold, &[0, 5], &[5]) {
             let clients = clients as usize;
-            let load = Load::Contended { clients, hold: Duration::from_millis(hold) };
+            let competition =
+                Competition::new(LockKind::Mutex, clients, Duration::from_millis(hold));
+            let load = Load::Contended(competition);
             let name = format!("{}, hold {hold} ms", counted(clients, "client"));
             let case = Case::new("contended", name, load, scale).without_floor().with_rivals();
             cases.push(Case { shown, window, ..case });
@@ -350,7 +382,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn case_names_are_unique_and_healthy_baselines_exist() {
+    fn case_names_are_unique_and_the_cases_to_compare_with_exist() {
         for quick in [false, true] {
             let all = all(Scale { quick }, &Contention::default());
             let names: Vec<_> = all.iter().map(|case| (case.workload, &case.name)).collect();
@@ -358,11 +390,9 @@ mod tests {
             assert_eq!(names.len(), different.len());
             for case in &all {
                 assert!(!case.contenders.is_empty() && !case.shown.is_empty(), "{case:?}");
-                let Some(healthy) = case.healthy else { continue };
-                assert!(
-                    all.iter()
-                        .any(|other| other.workload == case.workload && other.name == healthy)
-                );
+                for name in case.healthy.iter().chain(&case.separate) {
+                    assert!(names.contains(&(case.workload, name)), "{case:?}");
+                }
             }
         }
     }
