@@ -50,6 +50,9 @@ pub(crate) struct Options {
     /// Run only these workloads (see --list)
     #[arg(long, value_delimiter = ',', value_name = "NAME,..")]
     pub(crate) only: Vec<String>,
+    /// Run only the cases whose name contains TEXT, and those they are compared with (repeatable)
+    #[arg(long = "case", value_name = "TEXT")]
+    pub(crate) cases: Vec<String>,
     /// Run only these contenders
     #[arg(long, value_delimiter = ',', value_name = "NAME,..")]
     pub(crate) contenders: Vec<Name>,

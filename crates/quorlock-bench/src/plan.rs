@@ -57,6 +57,9 @@ fn selected(options: &Options) -> Outcome<Vec<Case>> {
     cases.retain(|case| {
         options.only.is_empty() || options.only.iter().any(|wanted| case.workload == wanted)
     });
+    if !options.cases.is_empty() {
+        cases = named(&cases, &options.cases)?;
+    }
     let is_wanted =
         |name: &Name| options.contenders.is_empty() || options.contenders.contains(name);
     // Each baseline runs next to its counterpart, so that both see the same background load.
@@ -71,6 +74,22 @@ fn selected(options: &Options) -> Outcome<Vec<Case>> {
         return Err("--baseline needs quorlock or quorlock-fenced among the contenders".into());
     }
     Ok(cases)
+}
+
+/// Returns the cases whose name contains one of `texts`, and the cases that those are compared with.
+fn named(cases: &[Case], texts: &[String]) -> Outcome<Vec<Case>> {
+    let mut matches = Vec::new();
+    for text in texts {
+        let found: Vec<_> = cases.iter().filter(|case| case.name.contains(text)).collect();
+        if found.is_empty() {
+            return Err(format!("no selected case has `{text}` in its name; see --list").into());
+        }
+        matches.extend(found);
+    }
+    let is_needed = |case: &&Case| {
+        matches.iter().any(|found| std::ptr::eq(*found, *case) || found.is_compared_with(case))
+    };
+    Ok(cases.iter().filter(is_needed).cloned().collect())
 }
 
 /// Fails unless `program` measures in the same way as this executable.
@@ -118,6 +137,14 @@ mod tests {
         {
             assert!(select(invalid).is_err(), "{invalid}");
         }
+    }
+
+    #[test]
+    fn a_named_case_runs_with_the_case_that_it_is_compared_with() {
+        let cases = select("--quick --only network --case 32").unwrap();
+        let names: Vec<_> = cases.iter().map(|case| case.name.as_str()).collect();
+        assert_eq!(names, ["20 ms, separate locks, hold 5 ms", "20 ms, 32 slots, hold 5 ms"]);
+        assert!(select("--only network --case frozen").is_err());
     }
 
     #[test]

@@ -136,6 +136,12 @@ impl Case {
         self
     }
 
+    /// Returns whether the figures of this case are divided by those of `other`.
+    pub(crate) fn is_compared_with(&self, other: &Self) -> bool {
+        let mut references = self.healthy.iter().chain(&self.separate);
+        self.workload == other.workload && references.any(|name| *name == other.name)
+    }
+
     /// Returns the number of clients that request locks concurrently.
     pub(crate) fn clients(&self) -> usize {
         match self.load {
@@ -390,9 +396,8 @@ mod tests {
             assert_eq!(names.len(), different.len());
             for case in &all {
                 assert!(!case.contenders.is_empty() && !case.shown.is_empty(), "{case:?}");
-                for name in case.healthy.iter().chain(&case.separate) {
-                    assert!(names.contains(&(case.workload, name)), "{case:?}");
-                }
+                let found = all.iter().filter(|other| case.is_compared_with(other)).count();
+                assert_eq!(found, case.healthy.iter().chain(&case.separate).count(), "{case:?}");
             }
         }
     }
