@@ -102,7 +102,7 @@ fn check_baseline(program: &Path) -> Outcome {
     }
     Err(format!(
         "the baseline {path} is not comparable with this executable ({}); build it from the same \
-         benchmark sources and with the same profile",
+         benchmark sources and with the same profile, for example with `build-baseline`",
         method()
     )
     .into())
