@@ -47,6 +47,8 @@ pub(super) struct Contender<'a> {
     pause_end: Option<Instant>,
     /// Whether the call has paused since it last saw the lock held, or made an attempt.
     has_paused: bool,
+    /// When the call first saw a key that it has to wait for, since the lock last seemed free.
+    blocked_since: Option<Instant>,
     /// Whether no node can report changes, so that the call has to poll.
     is_polling: bool,
     /// Whether to make an attempt even if the lock does not seem to be free.
@@ -68,6 +70,7 @@ impl<'a> Contender<'a> {
             refresh_at: caller.started,
             pause_end: None,
             has_paused: false,
+            blocked_since: None,
             is_polling: false,
             is_attempt_due: false,
             first_look: FirstLook::Pending,
@@ -215,6 +218,7 @@ impl<'a> Contender<'a> {
         let mut free = Vec::new();
         match sight {
             Sight::Free(locks) => {
+                self.end_block();
                 let unit = self.caller.entropy.unit();
                 if !self.has_paused {
                     let pause = self.backoff.pause(is_queued, self.caller.slot(), unit);
@@ -259,9 +263,20 @@ impl<'a> Contender<'a> {
         Some(self.attempt(own))
     }
 
+    /// Resets the backoff if the call has been waiting for a holder.
+    ///
+    /// A brief block does not count. The first of several replies can show a key although a quorum
+    /// is free, and so can a rival's failed attempt.
+    fn end_block(&mut self) {
+        let Some(since) = self.blocked_since.take() else { return };
+        if self.caller.now().saturating_duration_since(since) >= self.caller.slot() {
+            self.backoff.reset();
+            self.has_paused = false;
+        }
+    }
+
     fn note_obstacles(&mut self, local: &mut LocalEntry<'_>, obstacles: &Obstacles) {
-        self.backoff.reset();
-        self.has_paused = false;
+        self.blocked_since.get_or_insert_with(|| self.caller.now());
         self.priority.note_holder();
         self.intent.update(obstacles.has_readers, obstacles.has_writer);
         if self.caller.locks.len() > 1 {
@@ -284,7 +299,7 @@ impl<'a> Contender<'a> {
         if self.caller.locks.len() == 1 || free.is_empty() {
             return None;
         }
-        // Without a queue, several clients choose at once, and they should choose differently.
+        // Without a queue, several clients choose concurrently, and they should choose differently.
         let mut index = nth(self.caller.entropy.unit(), free.len());
         if self.last_slot == Some(free[index]) {
             // A client that does not queue keeps taking this one.
