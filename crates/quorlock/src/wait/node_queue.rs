@@ -19,6 +19,7 @@ use crate::quorum::message::{Reply, Verb};
 use crate::quorum::notice::QueueId;
 use crate::quorum::queue::{Order, QueueState, Rank, Report, Waiting};
 use crate::quorum::verdict::NodeSet;
+use crate::runtime::clock::saturating_add;
 use crate::wait::local_queue::{LocalEntry, Mail};
 use crate::wait::position::{Opinion, Position, on_home, on_quorum};
 use crate::wait::timing::{ENTRY_TTL, node_timeout};
@@ -43,8 +44,8 @@ pub(super) struct NodeEntry<'a> {
     key: Arc<WaiterKey<'a>>,
     opinions: Vec<Opinion>,
     request: Request,
-    /// When the entry expires, counted from the last reply.
-    kept_until: Option<Instant>,
+    /// When the entry expires, counted from the last reply or from the start of the call.
+    kept_until: Instant,
     /// When [`update`](Self::update) last checked the deadlines.
     updated_at: Instant,
     /// The time until which other calls have asked to spread the queue.
@@ -96,7 +97,7 @@ impl<'a> NodeEntry<'a> {
             key: new_key(caller, number),
             opinions: vec![Opinion::Unknown; caller.nodes.len()],
             request: Request::new(caller.now()),
-            kept_until: None,
+            kept_until: saturating_add(caller.started, ENTRY_TTL),
             updated_at: caller.started,
             spread_until: caller.queues.spread_until(caller.queue),
             is_refused: false,
@@ -286,7 +287,7 @@ impl<'a> NodeEntry<'a> {
         self.request.asked = self.request.asked.with(node);
         let key = Arc::clone(&self.key);
         // If no other nodes can replace this one, wait for it as long as it may have the entry.
-        let kept_until = self.kept_until.filter(|_| !self.has_quorum_without_home());
+        let kept_until = (!self.has_quorum_without_home()).then_some(self.kept_until);
         let reply = async move {
             let host = caller.nodes.list.get(node)?;
             while !host.connected().await {
@@ -323,7 +324,7 @@ impl<'a> NodeEntry<'a> {
         self.opinions[node] = opinion_of(state);
         self.is_in_doubt |=
             state.rank == Rank::Front && matches!(state.order, Order::InDoubt | Order::Suspended);
-        self.kept_until = Some(caller.after(ENTRY_TTL));
+        self.kept_until = caller.after(ENTRY_TTL);
         self.is_near_front = state.is_near_front;
         self.invites_readers |= state.order == Order::OpenToReaders;
         if caller.locks.len() == 1 {
