@@ -196,9 +196,10 @@ impl<'a> NodeEntry<'a> {
 
     /// Resolves when there is something for [`update`](Self::update) to do.
     pub(super) async fn changed(&mut self) {
-        let has_acted = |deadline: &Instant| *deadline <= self.updated_at;
-        let deadline = self.home_deadline().filter(|deadline| !has_acted(deadline));
-        let timer = deadline.into_iter().chain(self.request.valid_until).min();
+        // When the queue is no longer spread, the home node's opinion alone decides the position.
+        let deadlines = [self.home_deadline(), self.spread_until].into_iter().flatten();
+        let upcoming = deadlines.filter(|deadline| *deadline > self.updated_at);
+        let timer = upcoming.chain(self.request.valid_until).min();
         tokio::select! {
             biased;
             Some(answer) = self.pending.next() => self.arrived = Some(answer),
