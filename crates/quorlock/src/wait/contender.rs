@@ -151,11 +151,13 @@ impl<'a> Contender<'a> {
         // Silent nodes are soon disconnected, and an attempt would only cost the call its position.
         let is_inconclusive = self.watch.is_inconclusive() && !self.entry.is_unanswered();
         self.entry.refresh(report);
-        if self.entry.position() == Position::NoQueue {
+        let has_no_queue = self.entry.position() == Position::NoQueue;
+        // An unclear report suspends the order, after which the queue no longer protects this call.
+        if has_no_queue || report == Report::Unclear {
             self.priority.claim_if_overdue();
-            if report == Report::AdmitsReaders {
-                local.admit_readers(Admit::All);
-            }
+        }
+        if has_no_queue && report == Report::AdmitsReaders {
+            local.admit_readers(Admit::All);
         }
         // Only an attempt can tell whether there is no quorum, or the key is not a lock.
         if self.is_polling || is_inconclusive {

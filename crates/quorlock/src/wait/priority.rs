@@ -1,4 +1,4 @@
-//! Gives priority to a call that cannot use the wait queue and has waited for a while.
+//! Gives priority to a call that the wait queue cannot protect and that has waited for a while.
 //!
 //! Without a queue, the nearest client would win every race, and a holder that locks again would
 //! never even start one. So such a call stores a *claim* on every node (`priority.lua`), and the

@@ -16,6 +16,8 @@ const SECOND: Duration = Duration::from_secs(1);
 pub(super) const TTL: Duration = Duration::from_secs(2);
 /// For how many TTLs a waiting writer may block readers.
 pub(super) const BLOCKING_TTLS: u32 = 10;
+/// How long a leftover key lasts.
+pub(super) const LEFTOVER_TTL: Duration = Duration::from_secs(9);
 /// How long dead waiters may keep others from a free lock, in addition to some round trips.
 pub(super) const AFTER_A_DEATH: Duration = Duration::from_secs(3);
 /// The same for any other fault.
@@ -244,13 +246,14 @@ impl Scenario {
         self.length += first_death;
     }
 
-    /// Returns whether every quorum that `client` reaches includes the node with the leftover key.
-    pub(super) fn cannot_avoid_leftover(&self, client: usize) -> bool {
+    /// Returns whether every quorum that `client` reaches includes a node that has a leftover key at
+    /// the time `now`, or had it so recently that the order may still be suspended.
+    pub(super) fn cannot_avoid_leftover(&self, client: usize, now: Duration) -> bool {
         let mut has_leftover = false;
         let mut useless = BTreeSet::new();
-        for (_, fault) in &self.faults {
+        for (at, fault) in self.faults.iter().filter(|(at, _)| *at <= now) {
             match *fault {
-                Fault::Leftover { node } => {
+                Fault::Leftover { node } if now <= *at + LEFTOVER_TTL + SECOND => {
                     has_leftover = true;
                     useless.insert(node);
                 }

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::call::{Call, NAMES, Request};
 use super::free_lock::{Key, Snapshot};
-use super::scenario::{Fault, Scenario, TTL, Trouble};
+use super::scenario::{Fault, LEFTOVER_TTL, Scenario, TTL, Trouble};
 use super::workload::{Style, Task};
 use crate::embedded::{EmbeddedNode, Reply};
 use crate::proxy::wire::lock;
@@ -23,8 +23,6 @@ use crate::simulation::world::READ_LOCK_PREFIX;
 
 /// The wait timeout that stands for none.
 const UNLIMITED: Duration = Duration::from_secs(3_600);
-/// How long a leftover key lasts, in milliseconds.
-const LEFTOVER_TTL: &str = "9000";
 /// The shortest time for one iteration of a task, so that time advances even without latency.
 const SHORTEST_ITERATION: Duration = Duration::from_millis(1);
 
@@ -126,7 +124,8 @@ impl<'a> Stage<'a> {
                 relay.slow(self.scenario.round_trips[client][node] / 2);
             }
             Fault::Leftover { node } => {
-                self.nodes[node].run(&["SET", NAMES[0], "leftover", "PX", LEFTOVER_TTL]);
+                let ttl = LEFTOVER_TTL.as_millis().to_string();
+                self.nodes[node].run(&["SET", NAMES[0], "leftover", "PX", &ttl]);
             }
             Fault::Stop { client, is_frozen } => {
                 self.clients[client].stop(&self.nodes, is_frozen);

@@ -82,7 +82,7 @@ impl Log<'_> {
             Some(Exemption::AnotherSlotFree)
         } else if self.is_behind_others_without_a_queue(waiter, at) {
             Some(Exemption::NoQueue)
-        } else if self.is_cut_off_from_a_free_quorum(waiter) {
+        } else if self.is_cut_off_from_a_free_quorum(waiter, at) {
             Some(Exemption::PartialView)
         } else {
             None
@@ -154,9 +154,11 @@ impl Log<'_> {
 
     /// Returns whether a leftover key and the cut links of some client leave it without a quorum.
     /// That client cannot win, and the order is suspended while it is first.
-    fn is_cut_off_from_a_free_quorum(&self, waiter: &Call) -> bool {
+    fn is_cut_off_from_a_free_quorum(&self, waiter: &Call, at: Duration) -> bool {
         let is_blocked = |call: &Call| {
-            call.began <= waiter.began && self.scenario.cannot_avoid_leftover(call.client)
+            call.began <= waiter.began
+                && call.waited_until().is_none_or(|until| until > at)
+                && self.scenario.cannot_avoid_leftover(call.client, at)
         };
         self.calls.iter().any(is_blocked)
     }
