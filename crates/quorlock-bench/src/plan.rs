@@ -76,13 +76,13 @@ fn selected(options: &Options) -> Outcome<Vec<Case>> {
     Ok(cases)
 }
 
-/// Returns the cases whose name contains one of `texts`, and the cases that those are compared with.
-fn named(cases: &[Case], texts: &[String]) -> Outcome<Vec<Case>> {
+/// Returns the cases whose name contains any of `patterns`, and the cases they are compared with.
+fn named(cases: &[Case], patterns: &[String]) -> Outcome<Vec<Case>> {
     let mut matches = Vec::new();
-    for text in texts {
-        let found: Vec<_> = cases.iter().filter(|case| case.name.contains(text)).collect();
+    for pattern in patterns {
+        let found: Vec<_> = cases.iter().filter(|case| case.name.contains(pattern)).collect();
         if found.is_empty() {
-            return Err(format!("no selected case has `{text}` in its name; see --list").into());
+            return Err(format!("no selected case has `{pattern}` in its name; see --list").into());
         }
         matches.extend(found);
     }

@@ -8,8 +8,8 @@ use crate::runtime::Entropy;
 /// The backoff policy for retrying a [`lock`](crate::Redlock::lock) call.
 ///
 /// Waiting clients normally do not poll. A node notifies them when the lock is released, and the
-/// call at the front of the queue then tries again. As a fallback, that call also tries again
-/// every 0.5 to 1 seconds. This policy applies only if the servers do not support notifications
+/// call at the front of the queue then tries again. As a fallback, that call also checks the
+/// lock every 0.5 to 1 seconds. This policy applies only if the servers do not support notifications
 /// (which require RESP3), or while no quorum is available.
 ///
 /// The policy is exponential backoff with jitter, so that competing clients do not collide

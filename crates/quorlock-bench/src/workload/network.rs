@@ -110,7 +110,7 @@ struct Network {
 }
 
 impl Network {
-    /// Returns a case with more clients than can hold the lock at once.
+    /// Returns a case with more clients than can hold the lock concurrently.
     fn saturated(self, kind: LockKind, hold: Duration) -> Case {
         let case = self.case(Competition::new(kind, CLIENTS, hold));
         match kind {

@@ -75,7 +75,7 @@ pub enum Verb {
     /// Sets the writer-intent key, which blocks new readers for the request's TTL while a writer is
     /// waiting. The reply is ignored.
     HoldBack {
-        /// Whether the writer needs several keys at once. It then blocks no readers while another
+        /// Whether the writer needs all of several keys. It then blocks no readers while another
         /// writer holds one of them.
         needs_all: bool,
     },

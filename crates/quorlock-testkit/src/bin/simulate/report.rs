@@ -53,7 +53,7 @@ const COMMON: [&str; 55] = [
     "lost: majority gone",
     "lost: maximum hold",
     "outage survived",
-    "progress beside an eternal reader",
+    "progress with a permanent reader",
     "progress in a partial partition",
     "progress of a mutex",
     "progress of readers and writers",

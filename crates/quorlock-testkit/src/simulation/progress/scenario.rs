@@ -147,7 +147,7 @@ impl Scenario {
         };
         let tasks = workload.tasks(clients, hold, dice);
         let length = match workload {
-            Workload::EternalReader => 38 * SECOND,
+            Workload::PermanentReader => 38 * SECOND,
             _ => 8 * SECOND + 5 * hold,
         };
         let mut scenario =

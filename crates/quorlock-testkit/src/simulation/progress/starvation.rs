@@ -105,7 +105,7 @@ impl Log<'_> {
         })
     }
 
-    /// Returns whether `call` succeeded at once, and its handle had not held the lock recently.
+    /// Returns whether `call` succeeded immediately, and its handle had not held the lock recently.
     fn is_newcomer(&self, call: &Call, at: Duration) -> bool {
         let is_recent_hold = |other: &Call| {
             other.client == call.client

@@ -17,7 +17,7 @@ pub(super) enum Workload {
     /// A writer needs two names, which other tasks use separately.
     SeveralNames,
     /// One reader never leaves, so that writers wait indefinitely.
-    EternalReader,
+    PermanentReader,
 }
 
 /// How a task uses its lock.
@@ -88,7 +88,7 @@ impl Workload {
             4..7 => Self::ReadWrite,
             7..10 => Self::Slots,
             10 => Self::SeveralNames,
-            _ => Self::EternalReader,
+            _ => Self::PermanentReader,
         }
     }
 
@@ -99,7 +99,7 @@ impl Workload {
             Self::ReadWrite => "progress of readers and writers",
             Self::Slots => "progress of slots",
             Self::SeveralNames => "progress on several names",
-            Self::EternalReader => "progress beside an eternal reader",
+            Self::PermanentReader => "progress with a permanent reader",
         }
     }
 
@@ -127,7 +127,7 @@ impl Workload {
                 Task::once(0, Request::Write(1), dice.millis(0, 2_000), dice.millis(500, 9_000)),
                 Task::once(1, Request::AllOf(2), soon, brief),
             ],
-            Self::EternalReader => vec![
+            Self::PermanentReader => vec![
                 Task::once(0, Request::Read(0), Duration::ZERO, FOREVER),
                 Task::once(1, Request::Write(0), soon, brief),
                 // This reader arrives when the writer has already waited for a while.
@@ -143,7 +143,7 @@ impl Workload {
             (Self::Mutex, _) | (Self::ReadWrite, 0 | 1) => (Request::Write(0), exclusive),
             (Self::ReadWrite, 2) => (Request::Write(0), Style::Downgrading),
             (Self::ReadWrite, 3) => (Request::Write(0), Style::Alternating),
-            (Self::EternalReader, 0) => (Request::Write(0), Style::Plain),
+            (Self::PermanentReader, 0) => (Request::Write(0), Style::Plain),
             _ => (Request::Read(0), Style::Plain),
         }
     }

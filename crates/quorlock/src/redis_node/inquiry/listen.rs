@@ -64,7 +64,7 @@ pub(crate) async fn listen(
 }
 
 /// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`. The
-/// keys' readers and `writers` are told about the `queue`.
+/// keys' readers and `writers` are notified of the `queue`.
 async fn changed(
     connection: Connection,
     keys: Vec<Name>,

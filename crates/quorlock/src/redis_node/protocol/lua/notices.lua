@@ -12,4 +12,3 @@ local function notify(entry, kind, ...)
   local queue_id = string.match(KEYS[1], '(%x+):%a+$')
   redis.call('PUBLISH', 'quorlock:' .. string.sub(entry, 1, 36), table.concat({ kind, queue_id, ... }, ' '))
 end
-

@@ -11,8 +11,8 @@
 -- ARGV[2]  optional: the ID of the queue that the client waits in. A holder that did not have to
 --          wait knows nothing about that queue, so the script tells it (`Notice` in `notice.rs`).
 --          Its next call then joins the queue instead of taking the lock again.
--- ARGV[3:] the IDs of the clients that held the keys as writers a moment ago. They are told even if
---          they have released the keys since, because they may be about to take them again.
+-- ARGV[3:] the IDs of the clients that held the keys as writers a moment ago. They are notified even
+--          if they have released the keys since, because they may be about to take them again.
 --
 -- Reply: an array with the beginning of each value, or an empty string for a missing key.
 
