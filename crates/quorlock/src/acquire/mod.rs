@@ -105,7 +105,7 @@ impl Client {
             Box::pin(self.connect_and_attempt(asked, started)).await
         };
         if let Some(chosen) = chosen {
-            chosen.attempt.finish(first.as_ref().ok());
+            chosen.attempt.finish(first.as_ref().ok().map(Guard::lease));
         }
         match first {
             Ok(guard) => Ok(guard),

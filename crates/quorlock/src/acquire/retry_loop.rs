@@ -118,7 +118,7 @@ impl Client {
             self.nodes.retakes.note_waiter(&asked.spec.keys, now);
         }
         if let Some(chosen) = chosen {
-            chosen.attempt.finish(outcome.as_ref().ok());
+            chosen.attempt.finish(outcome.as_ref().ok().map(Guard::lease));
         }
         outcome
     }

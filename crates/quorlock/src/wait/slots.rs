@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
-use crate::guard::Guard;
 use crate::hold::HeldLease;
 use crate::resources::{Keys, Name};
 use crate::runtime::{lock, opaque_debug};
@@ -92,9 +91,9 @@ pub(crate) struct SlotAttempt<'a> {
 }
 
 impl SlotAttempt<'_> {
-    /// Ends the attempt, which has acquired the lock if there is a `guard`.
-    pub(crate) fn finish(mut self, guard: Option<&Guard>) {
-        self.lease = guard.map(Guard::lease);
+    /// Ends the attempt, which has acquired the lock if there is a `lease`.
+    pub(crate) fn finish(mut self, lease: Option<Weak<HeldLease>>) {
+        self.lease = lease;
     }
 }
 

@@ -77,7 +77,8 @@ fn after_an_expiry_the_other_calls_must_show_promptly_that_they_are_polled() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
     let [_stuck, stuck_later, live] = [(); 3].map(|()| join(&queues, Access::Exclusive, now));
     let expiry = now + ENTRY_TTL;
-    [&stuck_later, &live].map(|entry| entry.refresh(expiry - MS));
+    stuck_later.refresh(expiry - MS);
+    live.refresh(expiry - MS);
     assert_eq!(live.refresh(expiry), Turn::Behind { until: expiry + 50 * MS });
     assert_eq!(live.refresh(expiry + 50 * MS), Turn::Oldest);
 }

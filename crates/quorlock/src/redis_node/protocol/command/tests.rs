@@ -110,7 +110,7 @@ fn only_plain_releases_are_batched_and_a_single_release_is_not() {
 #[test]
 fn a_release_batch_lists_its_keys_and_then_its_lock_values() {
     let release = |number: u8| NodeRequest {
-        lock_value: Arc::new(LockValue::new(uuid::Uuid::nil(), [number; 16])),
+        lock_value: Arc::new(LockValue::new(Uuid::nil(), [number; 16])),
         ..request_for(Verb::Release, &[["a", "b", "c"][usize::from(number)]])
     };
     let [a, b, c] = [0, 1, 2].map(release);
