@@ -104,7 +104,15 @@ async fn g1_every_attempt_uses_a_new_lock_value() {
     let (nodes, _net, builder) = pipes(5);
     nodes[..3].iter().for_each(|node| drop(node.run(&["SET", "a", "somebody", "EX", "60"])));
     let redlock = builder.build().unwrap();
-    redlock.lock("a").wait_for(4 * TTL).await.unwrap_err();
+    // Each renewal looks like a release to the waiter, which then makes an attempt.
+    let renewals = async {
+        for _ in 0..8 {
+            sleep(TTL / 4).await;
+            nodes[..3].iter().for_each(|node| drop(node.run(&["EXPIRE", "a", "60"])));
+        }
+    };
+    let (outcome, ()) = tokio::join!(redlock.lock("a").wait_for(4 * TTL).into_future(), renewals);
+    outcome.unwrap_err();
     let sets: Vec<_> =
         nodes[4].log().into_iter().filter(|line| line.starts_with("SET a ")).collect();
     let lock_values: BTreeSet<_> = sets.iter().filter_map(|line| line.split(' ').nth(2)).collect();

@@ -266,7 +266,8 @@ impl Pair {
         };
         let reply = |(code, (.., proposal)): (i64, &(usize, &str, u64))| match code {
             -1 => {
-                let is_unusual = *proposal == 0 || *proposal >= TOO_FAR_AHEAD;
+                let latest_plausible = (self.now_us / 1_000_000 + 86_400) * 1_000_000;
+                let is_unusual = *proposal == 0 || *proposal > latest_plausible.unsigned_abs();
                 assert!(is_unusual, "the script should have decided the proposal {proposal}");
                 None
             }
