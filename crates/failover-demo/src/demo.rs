@@ -28,8 +28,6 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(1);
 /// How long keys may remain after the last release. This is much shorter than the TTL, so that
 /// expiry cannot hide a leaked key.
 const KEYS_GONE_WITHIN: Duration = Duration::from_millis(500);
-/// The key that marks a wait queue as spread belongs to no client, so it remains until it expires.
-const SPREAD_MARKER_TTL: Duration = Duration::from_millis(2_500);
 /// How long restarted nodes may take to vote again. This covers reconnecting and a quarantine of
 /// one TTL.
 const VOTE_WITHIN: Duration = TTL.saturating_mul(3);
@@ -187,8 +185,6 @@ impl Demo {
         loop {
             let keys = self.nodes.keys(&self.access.prefix).await?;
             self.residue = keys.into_iter().map(|(node, key)| Residue { node, key }).collect();
-            let are_only_markers = self.residue.iter().all(|it| it.key.ends_with(":spread"));
-            let until = if are_only_markers { until + SPREAD_MARKER_TTL } else { until };
             if self.residue.is_empty() || Instant::now() > until {
                 return Ok(&self.residue);
             }

@@ -107,6 +107,44 @@ async fn g10_one_slow_node_does_not_slow_down_handovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g7_the_commands_of_a_handover_do_not_scale_with_the_number_of_waiting_clients() {
+    for is_spread in [false, true] {
+        let mut costs = Vec::new();
+        for count in [5, 50] {
+            let (nodes, ..) = pipes(5);
+            let home = home(&nodes).await;
+            let all = join_all((0..count).map(|_| client(&nodes, 2 * MS))).await;
+            if is_spread {
+                all.iter().for_each(|(_, net)| net.relay(&nodes[home].name()).slow(20 * MS));
+            }
+            let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
+            let before = commands(&nodes);
+            let turns = take_turns(&handles, 5 * MS, 2 * SECOND).await.len();
+            costs.push((commands(&nodes) - before) / turns as u64);
+        }
+        assert!(costs[1] <= 2 * costs[0], "is_spread: {is_spread}, commands: {costs:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_spread_queue_leaves_no_key_when_its_last_waiter_has_left() {
+    let (nodes, ..) = pipes(3);
+    let home = home(&nodes).await;
+    let (redlock, net) = client(&nodes, Duration::ZERO).await;
+    net.relay(&nodes[home].name()).slow(20 * MS);
+    let keys = || nodes.iter().flat_map(EmbeddedNode::keys).collect::<Vec<_>>();
+    let guard = redlock.lock("r").await.unwrap();
+    let waiter = spawn_waiter(&redlock);
+    sleep(200 * MS).await;
+    assert!(keys().iter().any(|key| key.ends_with(":spread")), "{:?}", keys());
+    waiter.abort();
+    drop(guard);
+    // The keys would not expire for another two seconds.
+    sleep(400 * MS).await;
+    assert_eq!(keys(), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn g10_a_slow_home_node_causes_no_backlog_on_a_mostly_free_lock() {
     let (nodes, ..) = pipes(3);
     let home = home(&nodes).await;
