@@ -15,7 +15,6 @@ use crate::plan::{MAX_TTL, Plan};
 /// The first argument that makes this program act as the measured process.
 pub(crate) const MEASURE: &str = "measure";
 
-const NODES: usize = 5;
 const ALL: [&str; 5] = ["held", "waiters", "frozen", "slope", "crowd"];
 
 /// Runs each scenario in a separate process, on fresh nodes.
@@ -23,7 +22,7 @@ pub(crate) async fn run(plan: &Plan) -> Outcome {
     let all: Vec<_> = ALL.iter().map(ToString::to_string).collect();
     let scenarios = if plan.scenarios.is_empty() { &all } else { &plan.scenarios };
     for scenario in scenarios {
-        let cluster = Cluster::builder(NODES).unpooled().start().await?;
+        let cluster = Cluster::builder(plan.nodes_to_start.try_into()?).unpooled().start().await?;
         cluster.bootstrap("", MAX_TTL).await?;
         match scenario.as_str() {
             "crowd" => crowd::run(plan, &cluster).await?,
@@ -51,7 +50,7 @@ async fn measure(scenario: &str, cluster: &Cluster) -> Outcome {
             println!("{scenario}.{line}");
             continue;
         };
-        let node = cluster.node(NODES - 1);
+        let node = cluster.node(cluster.len() - 1);
         match fault {
             "freeze" => node.pause().await?,
             "thaw" => node.resume().await?,

@@ -60,7 +60,8 @@ Scenarios, with their options and defaults:
   crowd     processes waiting for one lock    --processes 500
 
 --ttl, --hold, --frozen and --slope are in seconds. By default all scenarios run, which takes about
-nine minutes. The program starts its own nodes, of the kind that QUORLOCK_BACKEND selects.
+nine minutes. The program starts five nodes, or as many as --nodes says, of the kind that
+QUORLOCK_BACKEND selects.
 
 Locks are acquired in a child process, whose allocator counts every byte. A reading is taken once no
 operation is in progress and the count has been stable for 150 ms.";

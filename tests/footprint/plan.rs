@@ -40,6 +40,8 @@ pub(crate) struct Plan {
     pub(crate) slope: u64,
     /// The maximum number of processes that wait for one lock.
     pub(crate) processes: u64,
+    /// The number of nodes to start.
+    pub(crate) nodes_to_start: u64,
     urls: Vec<String>,
 }
 
@@ -61,6 +63,7 @@ impl Plan {
             batches: 40,
             slope: 300,
             processes: 500,
+            nodes_to_start: 5,
             urls: Vec::new(),
         };
         while let Some(arg) = args.next() {
@@ -88,6 +91,7 @@ impl Plan {
             "batches" => &mut self.batches,
             "slope" => &mut self.slope,
             "processes" => &mut self.processes,
+            "nodes" => &mut self.nodes_to_start,
             _ => return None,
         })
     }

@@ -127,9 +127,12 @@ fn g7_released_locks_leak_no_memory() {
     figures.assert_at_most("allocations_per_cycle", MAX_ALLOCATIONS);
 }
 
+/// This test uses one node. With several, a busy host can delay the queue's home node during only
+/// one of the measurements, and a spread queue costs more however many processes wait. A test in
+/// `waiting/progress.rs` counts the commands on five nodes, for both kinds of queue.
 #[test]
 fn g7_the_cost_of_a_handover_does_not_scale_with_the_number_of_waiting_processes() {
-    let figures = Figures::run("crowd", &["--processes", "50"]);
+    let figures = Figures::run("crowd", &["--processes", "50", "--nodes", "1"]);
     if figures.0.is_empty() {
         return skip("embedded nodes do not report commands or CPU time");
     }
