@@ -260,7 +260,9 @@ async fn handles_that_cannot_use_the_queue_all_get_turns() {
         let tasks: Vec<_> = tasks.collect();
         sleep(300 * HOLD).await;
         tasks.iter().for_each(JoinHandle::abort);
-        assert!(nodes.iter().all(|node| node.keys().iter().all(|key| key == "r")));
+        let keys: Vec<_> = nodes.iter().flat_map(EmbeddedNode::keys).collect();
+        // A call that has waited for long enough claims priority, which needs no queue.
+        assert!(keys.iter().all(|key| key == "r" || key.ends_with(":priority")), "{keys:?}");
         let turns = turns.all();
         assert!(turns.len() > 240, "the lock should rarely be idle: {} turns", turns.len());
         assert!((0..count).all(|id| turns[150..].contains(&id)), "{turns:?}");
