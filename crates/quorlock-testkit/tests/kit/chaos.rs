@@ -42,6 +42,12 @@ fn the_checker_detects_a_store_that_ignores_fencing_tokens() {
     assert_detected("ignores-tokens", "an old write was accepted");
 }
 
+#[test]
+#[ignore = "takes minutes of real time, so `.ci/periodic` runs it"]
+fn the_progress_check_detects_a_free_lock_that_nobody_takes() {
+    assert_detected("stops-waiting", "while a healthy client was waiting");
+}
+
 #[cfg(target_os = "linux")]
 mod leaves_nothing_behind {
     use std::fs;

@@ -8,6 +8,8 @@
 //! |---|---|
 //! | `run` | Drives a run from start to finish. |
 //! | `report` | Performs the final checks and reports the results. |
+//! | `progress` | Decides whether a lock has stayed free for too long. |
+//! | `sampler` | Reads that lock's key from the nodes during the run. |
 //! | `client` | Implements the client processes. |
 //! | `other_version` | Runs clients built from another version of the library. |
 //! | `store` | Simulates the resource that the locks protect, and detects overlapping holders. |
@@ -18,8 +20,10 @@ mod client;
 mod nemesis;
 mod options;
 mod other_version;
+mod progress;
 mod report;
 mod run;
+mod sampler;
 mod store;
 mod testbed;
 
@@ -49,6 +53,10 @@ pub(crate) const LONGEST_MIN_HOLD: Duration = Duration::from_secs(2);
 pub(crate) const HANDOVER_RESOURCE: &str = "passed";
 /// The resource that is used for leader election.
 pub(crate) const LEADER_RESOURCE: &str = "led";
+/// The resource for which every client waits whenever it does not hold it.
+pub(crate) const TURNS_RESOURCE: &str = "turns";
+/// How long a client holds that resource.
+pub(crate) const TURN_LENGTH: Duration = Duration::from_millis(400);
 /// The number of worker tasks in each client process.
 pub(crate) const TASKS: usize = 3;
 

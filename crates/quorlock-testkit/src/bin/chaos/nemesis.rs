@@ -183,6 +183,25 @@ pub(crate) struct PlannedFault {
     pub(crate) may_break_quorum: bool,
 }
 
+impl PlannedFault {
+    /// Returns the time that a delay fault adds in each direction, which is at most 250 ms. Some
+    /// delays exceed the request timeout of locks with short TTLs, while others only slow the
+    /// clients down.
+    fn delay(self) -> Duration {
+        self.length / 20
+    }
+
+    /// Returns the client and the node that the fault affects. `None` means all of them.
+    fn affected(self) -> (Option<usize>, Option<usize>) {
+        match (self.kind.target(), self.scope) {
+            (Target::AllNodes, _) => (None, None),
+            (Target::Node, _) | (Target::Network, Scope::Node) => (None, Some(self.node)),
+            (Target::Client, _) | (Target::Network, Scope::Client) => (Some(self.client), None),
+            (Target::Network, Scope::Link) => (Some(self.client), Some(self.node)),
+        }
+    }
+}
+
 /// Returns the infinite sequence of faults for `seed`.
 ///
 /// A planned fault is skipped if it conflicts with an active one, so the faults that actually occur
@@ -297,6 +316,12 @@ fn note(testbed: &Testbed, planned: PlannedFault, client: &str) {
     };
     let name = planned.kind.name();
     testbed.note(name, format!("{planned}{client}{length}"));
+    let (client, node) = planned.affected();
+    let until = testbed.clock.now() + planned.length;
+    testbed.progress().note_fault(client, node, until);
+    if planned.kind == FaultKind::Delay {
+        testbed.progress().note_delay(2 * planned.delay(), until);
+    }
 }
 
 /// Performs a rolling restart as an operator would, waiting out each node's quarantine before
@@ -404,15 +429,12 @@ async fn run_network_fault(testbed: &Testbed, planned: PlannedFault) -> Result<(
         Scope::Node => String::new(),
     };
     note(testbed, planned, &client);
-    // This gives delays of up to 250 ms. Some exceed the request timeout of locks with short TTLs,
-    // while others only slow the clients down.
-    let delay = planned.length / 20;
     proxies.iter().for_each(|proxy| match planned.kind {
         FaultKind::Partition => proxy.partition(),
         FaultKind::LostRequests => proxy.partition_oneway(Direction::Requests),
         FaultKind::LostReplies => proxy.partition_oneway(Direction::Replies),
         FaultKind::Hold => proxy.hold(),
-        FaultKind::Delay => proxy.slow(delay),
+        FaultKind::Delay => proxy.slow(planned.delay()),
         _ => proxy.reset(),
     });
     sleep(planned.length).await;

@@ -111,4 +111,6 @@ pub(crate) enum Plant {
     NeverReleases,
     /// The store accepts writes with stale fencing tokens.
     IgnoresTokens,
+    /// Clients stop requesting the lock for which they should always be waiting.
+    StopsWaiting,
 }

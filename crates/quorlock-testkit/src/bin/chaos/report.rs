@@ -14,11 +14,12 @@ use quorlock_testkit::history::{Action, History};
 use quorlock_testkit::picture::{Found, Picture};
 use tokio::time::sleep;
 
+use crate::progress::ProgressSummary;
 use crate::store::{Store, StoreReport};
 use crate::testbed::{Record, Testbed};
 use crate::{
     HANDOVER_RESOURCE, LEADER_RESOURCE, LONGEST_MIN_HOLD, MAX_TTL, MIN_HOLD_RESOURCE, RESOURCES,
-    Result, client,
+    Result, TURNS_RESOURCE, client,
 };
 
 /// Extra time allowed for a key to expire, to account for clock differences and slow nodes.
@@ -168,7 +169,8 @@ async fn lock_everything(testbed: &Testbed) -> Result<()> {
     let urls = testbed.cluster.nodes().iter().map(|node| node.client_url());
     let builder = Redlock::builder(urls).node_names(testbed.node_names());
     let redlock = builder.ttl(MAX_TTL).max_ttl(MAX_TTL).build()?;
-    for name in RESOURCES.iter().chain([&MIN_HOLD_RESOURCE, &HANDOVER_RESOURCE, &LEADER_RESOURCE]) {
+    let others = [MIN_HOLD_RESOURCE, HANDOVER_RESOURCE, LEADER_RESOURCE, TURNS_RESOURCE];
+    for name in RESOURCES.iter().chain(&others) {
         if let Err(error) = redlock.lock(*name).wait_for(HEALTHY_TIMEOUT).await {
             testbed
                 .record_violation(format!("failed to lock {name} after all faults ended: {error}"));
@@ -293,6 +295,7 @@ pub(crate) struct Report<'a> {
     pub(crate) verdict: &'a Verdict,
     pub(crate) exemptions: &'a Exemptions,
     pub(crate) memory: Option<MemoryGrowth>,
+    pub(crate) progress: ProgressSummary,
 }
 
 impl Report<'_> {
@@ -309,8 +312,9 @@ impl Report<'_> {
         let counts = &self.verdict.store.counts;
         counts.iter().for_each(|(name, times)| println!("{name:<38}{times:>10}"));
         self.exemptions.print();
+        println!("\n{}", self.progress);
         if let Some(memory) = self.memory {
-            println!("\n{memory}");
+            println!("{memory}");
         }
         println!("\nviolations: {}", self.verdict.found.len());
         for found in self.verdict.found.iter().take(MAX_PRINTED) {

@@ -17,6 +17,7 @@ use crate::nemesis::inject_faults;
 use crate::options::{Options, Plant};
 use crate::other_version::compete;
 use crate::report::{Exemptions, MemoryGrowth, Report, judge, settle};
+use crate::sampler::watch_progress;
 use crate::store::{Address, Store, StoreConfig};
 use crate::testbed::{self, Testbed};
 
@@ -87,6 +88,7 @@ async fn run_and_report(
         ended = faults => ended?,
         failed = other_version => failed?,
         () = sample_memory(&testbed, &mut memory) => {}
+        () = watch_progress(&testbed) => {}
     }
     let ended = clock.now();
     let mut exemptions = Exemptions::default();
@@ -102,6 +104,7 @@ async fn run_and_report(
         verdict: &verdict,
         exemptions: &exemptions,
         memory,
+        progress: testbed.progress().summary(),
     };
     report.print();
     if options.report.is_some() {

@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 use crate::client::{ClientConfig, ExitReport, tasks_of};
 use crate::options::{Options, Plant};
+use crate::progress::ProgressCheck;
 use crate::store::Address;
 use crate::{MAX_TTL, Result};
 
@@ -43,6 +44,7 @@ pub(crate) struct Testbed {
     plant: Option<Plant>,
     next_client: AtomicUsize,
     record: Mutex<Record>,
+    progress: Mutex<ProgressCheck>,
 }
 
 /// A slot for a client process. When the process is killed, its replacement reuses the slot's
@@ -99,6 +101,7 @@ impl Testbed {
         let (plant, busy) = (options.plant, (0..NODES).map(|_| tokio::sync::Mutex::default()));
         let (busy, next_client, record) = (busy.collect(), AtomicUsize::new(0), Mutex::default());
         let (slots, rolling) = Default::default();
+        let progress = Mutex::new(ProgressCheck::new(options.clients.into(), NODES, clock.now()));
         let mut testbed = Self {
             cluster,
             clock,
@@ -112,6 +115,7 @@ impl Testbed {
             plant,
             next_client,
             record,
+            progress,
         };
         for _ in 0..options.clients {
             let proxies = testbed.cluster.nodes().iter().map(|node| Proxy::start(node.addr()));
@@ -155,9 +159,14 @@ impl Testbed {
         self.cluster.nodes().iter().map(|node| node.name()).collect()
     }
 
-    /// Returns the number of nodes that have a fault or are still in quarantine after one.
+    /// Returns `true` if `node` has a fault or is still in quarantine after one.
+    pub(crate) fn is_faulty(&self, node: usize) -> bool {
+        self.busy[node].try_lock().is_err()
+    }
+
+    /// Returns the number of nodes that are faulty.
     pub(crate) fn unavailable_nodes(&self) -> usize {
-        self.busy.iter().filter(|node| node.try_lock().is_err()).count()
+        (0..NODES).filter(|node| self.is_faulty(*node)).count()
     }
 
     /// Kills the client in `slot` and starts a replacement.
@@ -190,6 +199,10 @@ impl Testbed {
 
     pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
         lock(&self.record)
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, ProgressCheck> {
+        lock(&self.progress)
     }
 }
 

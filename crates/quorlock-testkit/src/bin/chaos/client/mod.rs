@@ -3,6 +3,7 @@
 //! Each client is a separate process so that it can be paused and killed.
 
 mod operations;
+mod turns;
 mod worker;
 
 use std::fs::{self, File};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch as signal};
 use tokio::time::sleep;
 
+use self::turns::take_turns;
 use self::worker::Worker;
 use crate::options::Plant;
 use crate::store::{Address, Store};
@@ -82,11 +84,14 @@ pub(crate) async fn work() -> Result<()> {
         .build()?;
     let (stop_sender, stop_receiver) = signal::channel(());
     let mut tasks = Vec::new();
-    for worker in workers(&config, &redlock).await? {
+    let store = Store::connect(config.store).await?;
+    for worker in workers(&config, &redlock, &store)? {
         tasks.push(tokio::spawn(worker.run(stop_receiver.clone())));
     }
-    while let Some(line) = stdin_lines.recv().await {
-        exhaust_file_descriptors(Duration::from_millis(line.parse()?)).await;
+    tokio::select! {
+        biased;
+        ended = follow_commands(&mut stdin_lines) => ended?,
+        () = take_turns(&redlock, &store, config.plant) => {}
     }
     drop(stop_sender);
     for task in tasks {
@@ -98,9 +103,15 @@ pub(crate) async fn work() -> Result<()> {
     Ok(())
 }
 
-async fn workers(config: &ClientConfig, redlock: &Redlock) -> Result<Vec<Worker>> {
-    let ClientConfig { name, store, journal, begin, seed, plant, .. } = config;
-    let store = Store::connect(*store).await?;
+async fn follow_commands(stdin_lines: &mut mpsc::UnboundedReceiver<String>) -> Result<()> {
+    while let Some(line) = stdin_lines.recv().await {
+        exhaust_file_descriptors(Duration::from_millis(line.parse()?)).await;
+    }
+    Ok(())
+}
+
+fn workers(config: &ClientConfig, redlock: &Redlock, store: &Store) -> Result<Vec<Worker>> {
+    let ClientConfig { name, journal, begin, seed, plant, .. } = config;
     let journal = Journal::create(journal)?;
     let clock = HostClock::new()?.since(*begin);
     let worker = |name: String| Worker {
