@@ -390,6 +390,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_key_that_expired_while_its_server_was_inactive_is_never_revived() {
+        let node = EmbeddedNode::pipe("n");
+        send(&node, "SET a t NX PX 1000").await;
+        node.with(|server| server.change_server());
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        node.with(|server| server.change_server());
+        node.jump_clock(Duration::from_secs(5), ClockJump::Backward);
+        assert!(node.texts().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_rollback_does_not_restore_wiped_keys() {
         let node = EmbeddedNode::pipe("n");
         node.remember_changes();

@@ -158,6 +158,9 @@ impl Server {
             std::mem::replace(&mut self.info, info),
             std::mem::replace(&mut self.keyspace, keyspace),
         ));
+        // A real server would have removed these keys in the meantime. If they remained, setting the
+        // clock back would revive them.
+        self.keyspace.purge(self.now_ms());
         self.state = State::Running;
         if is_new {
             self.boot();
