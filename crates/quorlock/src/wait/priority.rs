@@ -2,9 +2,9 @@
 //!
 //! Without a queue, the nearest client would win every race, and a holder that locks again would
 //! never even start one. So such a call stores a *claim* on every node (`priority.lua`), and the
-//! oldest claim wins. Handles that are near the front, or keep retaking the lock, check for claims in the
-//! background. Once they have seen one, they ask before each attempt, and defer to an older call. The
-//! claimant may be dead, so they defer only briefly.
+//! oldest claim wins. Handles that are near the front, or keep retaking the lock, check for claims
+//! in the background. Once they have seen one, they ask before each attempt, and defer to an older
+//! call. The claimant may be dead or unable to win, so they defer only briefly.
 //!
 //! The same check tells a handle that another client has spread the queue.
 
@@ -21,7 +21,8 @@ use crate::wait::waiter_keys::{Caller, WaiterKey, micros};
 
 /// How long a call waits before it claims priority.
 const CLAIM_AFTER: Duration = Duration::from_secs(1);
-/// How long a call leaves a free lock to a claimant. A distant claimant that polls needs this long.
+/// For how long in total a call leaves a free lock to claimants before it makes an attempt. A
+/// distant claimant that polls needs this long.
 const DEFER_FOR: Duration = Duration::from_millis(500);
 
 /// A call's claim to priority, and its deference to the claims of others. Dropping it gives up the
@@ -29,13 +30,15 @@ const DEFER_FOR: Duration = Duration::from_millis(500);
 pub(super) struct Priority<'a> {
     caller: &'a Caller<'a>,
     claim: Option<WaiterKey<'a>>,
-    /// When the call stops deferring, unless it sees the lock held before then.
-    defers_until: Option<Instant>,
+    /// When the call began to defer, if it has not seen the lock held since.
+    defers_since: Option<Instant>,
+    /// For how long the call had already deferred before that.
+    deferred: Duration,
 }
 
 impl<'a> Priority<'a> {
     pub(super) fn new(caller: &'a Caller<'a>) -> Self {
-        Self { caller, claim: None, defers_until: None }
+        Self { caller, claim: None, defers_since: None, deferred: Duration::ZERO }
     }
 
     /// Stores or refreshes the call's claim, if it has waited for long enough.
@@ -56,9 +59,19 @@ impl<'a> Priority<'a> {
         }
     }
 
-    /// Records that some call holds the lock, which may be the one that this call deferred to.
+    /// Records that the lock seems to be held, during which the call is not deferring.
+    ///
+    /// The time for which it has deferred still counts. A failed attempt looks just like a holder,
+    /// so a claimant that cannot win would otherwise keep all other calls from the lock.
     pub(super) fn note_holder(&mut self) {
-        self.defers_until = None;
+        self.deferred = self.total_deferral();
+        self.defers_since = None;
+    }
+
+    fn total_deferral(&self) -> Duration {
+        let now = self.caller.now();
+        let current = now.saturating_duration_since(self.defers_since.unwrap_or(now));
+        self.deferred.saturating_add(current)
     }
 
     /// Returns whether this call or another one has recently claimed priority.
@@ -67,16 +80,16 @@ impl<'a> Priority<'a> {
     }
 
     pub(super) fn is_deferring(&self) -> bool {
-        self.defers_until.is_some()
+        self.defers_since.is_some()
     }
 
     /// Asks the nodes whether an older call has priority, and returns whether to leave it the lock.
     pub(super) async fn must_defer(&mut self) -> bool {
-        let caller = self.caller;
-        let defers_until = *self.defers_until.get_or_insert_with(|| caller.after(DEFER_FOR));
-        let must_defer = caller.now() < defers_until && self.is_outranked().await;
+        self.defers_since.get_or_insert_with(|| self.caller.now());
+        let must_defer = self.total_deferral() < DEFER_FOR && self.is_outranked().await;
         if !must_defer {
-            self.defers_until = None;
+            self.defers_since = None;
+            self.deferred = Duration::ZERO;
         }
         must_defer
     }
