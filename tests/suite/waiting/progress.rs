@@ -107,6 +107,24 @@ async fn g10_one_slow_node_does_not_slow_down_handovers() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn g10_no_handover_waits_for_a_slow_home_node_if_the_other_nodes_differ_in_latency() {
+    let (nodes, ..) = pipes(3);
+    let home = home(&nodes).await;
+    let all = join_all((0..4).map(|_| client(&nodes, 2 * MS))).await;
+    for (_, net) in &all {
+        net.relay(&nodes[home].name()).slow(20 * MS);
+        net.relay(&nodes[(home + 1) % 3].name()).slow(2 * MS);
+    }
+    let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
+    let hold = 30 * MS;
+    let turns = take_turns(&handles, hold, 2 * SECOND).await;
+    for pair in turns[8..].windows(2) {
+        let handover = pair[1].acquired - pair[0].acquired - hold;
+        assert!(handover <= 12 * MS, "{handover:?} is more than three round trips");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn g7_the_commands_of_a_handover_do_not_scale_with_the_number_of_waiting_clients() {
     for is_spread in [false, true] {
         let mut costs = Vec::new();
@@ -358,6 +376,21 @@ async fn g10_a_first_waiter_that_cannot_win_does_not_block_those_that_can() {
     nodes[(home + 2) % 3].run(&["SET", "r", "leftover", "PX", "60000"]);
     drop(guard);
     assert!(timeout(3 * SECOND, second).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_the_failed_attempts_of_older_waiters_do_not_keep_a_lock_free() {
+    let (nodes, ..) = pipes(3);
+    let home = home(&nodes).await;
+    nodes[home].run(&["SET", "r", "leftover", "PX", "60000"]);
+    let cut_off = join_all((0..6).map(|_| client(&nodes, 40 * MS))).await;
+    cut_off.iter().for_each(|(_, net)| cut(net, &nodes[(home + 1) % 3]));
+    let _older: Vec<_> = cut_off.iter().map(|(redlock, _)| spawn_waiter(redlock)).collect();
+    sleep(3 * SECOND).await;
+    let handles = clients(2, &nodes, 40 * MS).await;
+    let turns = take_turns(&handles, 100 * MS, 20 * SECOND).await;
+    let longest = turns.windows(2).map(|pair| pair[1].acquired - pair[0].acquired).max();
+    assert!(turns.len() >= 10 && longest < Some(4 * SECOND), "{}, {longest:?}", turns.len());
 }
 
 #[tokio::test(start_paused = true)]

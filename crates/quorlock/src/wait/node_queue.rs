@@ -44,6 +44,8 @@ pub(super) struct NodeEntry<'a> {
     key: Arc<WaiterKey<'a>>,
     opinions: Vec<Opinion>,
     request: Request,
+    /// The node that most recently was the first to reply, or the home node until then.
+    nearest: usize,
     /// When the entry expires, counted from the last reply or from the start of the call.
     kept_until: Instant,
     /// When [`update`](Self::update) last checked the deadlines.
@@ -64,8 +66,6 @@ struct Request {
     asked: NodeSet,
     /// The nodes that have replied with a position.
     answered: NodeSet,
-    /// The first of those nodes.
-    nearest: Option<usize>,
     /// Whether the home node has replied within its timeout.
     is_home_prompt: bool,
     /// When the replies become outdated.
@@ -78,7 +78,6 @@ impl Request {
             sent_at: now,
             asked: NodeSet::EMPTY,
             answered: NodeSet::EMPTY,
-            nearest: None,
             is_home_prompt: false,
             valid_until: None,
         }
@@ -88,15 +87,17 @@ impl Request {
 impl<'a> NodeEntry<'a> {
     /// Creates the entry without sending anything.
     pub(super) fn new(caller: &'a Caller<'a>, number: u64) -> Self {
+        let home = home_of(caller.queue, &caller.nodes.names);
         Self {
             caller,
             number,
-            home: home_of(caller.queue, &caller.nodes.names),
+            home,
             pending: FuturesUnordered::new(),
             arrived: None,
             key: new_key(caller, number),
             opinions: vec![Opinion::Unknown; caller.nodes.len()],
             request: Request::new(caller.now()),
+            nearest: home,
             kept_until: saturating_add(caller.started, ENTRY_TTL),
             updated_at: caller.started,
             spread_until: caller.queues.spread_until(caller.queue),
@@ -115,9 +116,8 @@ impl<'a> NodeEntry<'a> {
         }
     }
 
-    /// Returns the node that was the first to reply, or otherwise the home node.
     pub(super) fn nearest_node(&self) -> usize {
-        self.request.nearest.unwrap_or(self.home)
+        self.nearest
     }
 
     /// Returns whether no node has replied to the latest refresh yet.
@@ -211,7 +211,7 @@ impl<'a> NodeEntry<'a> {
     pub(super) fn assign(&self, free: &[usize]) {
         let bit = |slot: &usize| 1u64.checked_shl(u32::try_from(*slot).ok()?);
         let slots = free.iter().filter_map(bit).fold(0, |all, bit| all | bit);
-        drop(self.key.send(Verb::Assign { slots }, NodeSet::EMPTY.with(self.nearest_node())));
+        drop(self.key.send(Verb::Assign { slots }, NodeSet::EMPTY.with(self.nearest)));
     }
 
     /// Makes the removal say that the handle's next call has waited this long.
@@ -336,7 +336,9 @@ impl<'a> NodeEntry<'a> {
         let request = &mut self.request;
         request.valid_until =
             Some(request.valid_until.map_or(valid_until, |it| it.min(valid_until)));
-        request.nearest.get_or_insert(node);
+        if request.answered.is_empty() {
+            self.nearest = node;
+        }
         request.answered = request.answered.with(node);
         let took = caller.now().saturating_duration_since(request.sent_at);
         if node == self.home && took < node_timeout(caller.slot()) {
