@@ -246,7 +246,7 @@ fn verb_of(script: &str) -> Option<Verb> {
         text::RELEASE => Some(Verb::Release),
         text::JOIN | text::RELEASE_TOGETHER | text::EXPIRE | text::WATCH => None,
         text::READ | text::LEAVE | text::HOLD_BACK | text::QUEUE => None,
-        text::ASSIGN | text::PRIORITY | text::ACQUIRE_FENCED_TOGETHER => None,
+        text::ASSIGN | text::PRIORITY => None,
         other => panic!("unknown script: {other}"),
     }
 }

@@ -51,15 +51,13 @@ impl Ledger {
     pub(super) fn record(&mut self, on: ConnectionId, args: &Args, reply: &Reply, now: Instant) {
         let is_error = matches!(reply, Reply::Error(_));
         match LockCommand::parse(args) {
-            Some(LockCommand::Set(locks)) if !is_error => {
-                for (lock_value, ttl) in locks {
-                    let account = self.0.entry(lock_value.to_vec()).or_default();
-                    account.due = account.due.max(Some(now + ttl));
-                    account.release = match account.released_on {
-                        Some(newer) if newer > on => Release::Overtook,
-                        _ => Release::Missing,
-                    };
-                }
+            Some(LockCommand::Set { lock_value, ttl }) if !is_error => {
+                let account = self.0.entry(lock_value.to_vec()).or_default();
+                account.due = account.due.max(Some(now + ttl));
+                account.release = match account.released_on {
+                    Some(newer) if newer > on => Release::Overtook,
+                    _ => Release::Missing,
+                };
             }
             Some(LockCommand::Release { lock_values }) => {
                 for lock_value in lock_values {
@@ -74,15 +72,15 @@ impl Ledger {
                     }
                 }
             }
-            Some(LockCommand::Set(_)) | None => {}
+            Some(LockCommand::Set { .. }) | None => {}
         }
     }
 }
 
 /// A command of the library that changes lock keys.
 enum LockCommand<'a> {
-    /// Acquisitions, a renewal or a repair, each with its lock value and TTL.
-    Set(Vec<(&'a [u8], Duration)>),
+    /// An acquisition, a renewal or a repair.
+    Set { lock_value: &'a [u8], ttl: Duration },
     /// A release, which is delayed if the lock uses `hold_at_least`.
     Release { lock_values: &'a Args },
 }
@@ -91,7 +89,7 @@ impl<'a> LockCommand<'a> {
     fn parse(args: &'a Args) -> Option<Self> {
         let (name, rest) = args.split_first()?;
         match (name.as_slice(), rest) {
-            (b"SET", [_key, lock_value, _nx, _px, ttl]) => Self::set([(lock_value, ttl)]),
+            (b"SET", [_key, lock_value, _nx, _px, ttl]) => Self::set(lock_value, ttl),
             (b"DELEX" | b"DELIFEQ", [.., lock_value]) => {
                 Some(Self::Release { lock_values: std::slice::from_ref(lock_value) })
             }
@@ -105,21 +103,14 @@ impl<'a> LockCommand<'a> {
 
     fn script_call(script: Script, arguments: &'a Args) -> Option<Self> {
         match script {
-            Script::Set => Self::set([(arguments.first()?, arguments.get(1)?)]),
-            Script::AcquireBatch => {
-                let locks = arguments.get(1..)?.as_chunks().0.iter();
-                Self::set(locks.map(|[lock_value, ttl, _proposal]| (lock_value, ttl)))
-            }
+            Script::Set => Self::set(arguments.first()?, arguments.get(1)?),
             Script::Release => Some(Self::Release { lock_values: arguments.get(..1)? }),
             Script::ReleaseBatch => Some(Self::Release { lock_values: arguments }),
         }
     }
 
-    fn set(locks: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>) -> Option<Self> {
-        let parse = |(lock_value, ttl): (&'a Vec<u8>, &Vec<u8>)| {
-            Some((&lock_value[..], Duration::from_millis(number(ttl)?)))
-        };
-        locks.into_iter().map(parse).collect::<Option<_>>().map(Self::Set)
+    fn set(lock_value: &'a [u8], ttl: &[u8]) -> Option<Self> {
+        Some(Self::Set { lock_value, ttl: Duration::from_millis(number(ttl)?) })
     }
 }
 
@@ -131,15 +122,13 @@ fn number<T: std::str::FromStr>(word: &[u8]) -> Option<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Script {
     Set,
-    AcquireBatch,
     Release,
     ReleaseBatch,
 }
 
-const SCRIPTS: [(&str, Script); 10] = [
+const SCRIPTS: [(&str, Script); 9] = [
     (text::ACQUIRE, Script::Set),
     (text::ACQUIRE_FENCED, Script::Set),
-    (text::ACQUIRE_FENCED_TOGETHER, Script::AcquireBatch),
     (text::EXTEND, Script::Set),
     (text::REPAIR, Script::Set),
     (text::READ, Script::Set),

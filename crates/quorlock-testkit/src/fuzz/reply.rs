@@ -33,7 +33,6 @@ pub(super) fn check(bytes: &[u8]) -> Result<(), String> {
         let Read { verb, fenced, shared, way, reply } = read;
         let expected = match way {
             Way::Natively => expected_native(bytes),
-            Way::Together if fenced => expected_fenced_batch(bytes),
             Way::Together => expected_batched(bytes),
             Way::Alone if fenced && verb == Verb::Acquire => expected_fenced(bytes),
             Way::Alone if shared => expected_shared(verb, bytes),
@@ -138,19 +137,12 @@ fn expected_shared(verb: Verb, bytes: &[u8]) -> Meaning {
     }
 }
 
-/// Like [`expected`], but for one lock in a batch of fenced acquisitions. A grant is 1 if the node
-/// accepted the proposed fencing token, and otherwise the token that the node chose.
-fn expected_fenced_batch(bytes: &[u8]) -> Meaning {
-    match first_line(bytes) {
-        Some((b':', line, _)) if number(line) >= Some(1) => Meaning::Counted,
-        Some((b':', line, _)) if number(line) == Some(0) => Meaning::Denied,
-        _ => Meaning::Failed,
-    }
-}
-
-/// Like [`expected`], but for a fenced acquisition. A grant is an array of 1 and the fencing token.
+/// Like [`expected`], but for a fenced acquisition. A grant is either 1, if the node accepted the
+/// proposed fencing token, or an array of 1 and the token that the node chose.
 fn expected_fenced(bytes: &[u8]) -> Meaning {
     match first_line(bytes) {
+        Some((b':', line, _)) if number(line) == Some(1) => Meaning::Counted,
+        Some((b':', line, _)) if number(line) == Some(0) => Meaning::Denied,
         Some((b'*', line, rest)) if number(line) == Some(2) => match numbers::<2>(rest) {
             Some([1, counter]) if counter > 0 => Meaning::Counted,
             Some([0, _]) => Meaning::Denied,

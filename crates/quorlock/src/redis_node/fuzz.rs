@@ -56,7 +56,7 @@ impl From<Form> for Way {
     fn from(form: Form) -> Self {
         match form {
             Form::Native(_) => Self::Natively,
-            Form::Together | Form::FencedTogether => Self::Together,
+            Form::Together => Self::Together,
             Form::SetOrEvalsha | Form::Eval => Self::Alone,
         }
     }
@@ -83,8 +83,7 @@ pub fn replies(bytes: &[u8]) -> Result<Vec<Read>, InvalidInput> {
     let requests = both_forms(plain.chain(fenced));
     let releases = [Form::Native(NativeDelete::Delifeq), Form::Together];
     let releases = releases.map(|form| ((Verb::Release, None, Access::Exclusive), form));
-    let batched = (fenced[0], Form::FencedTogether);
-    read(bytes, requests.chain(releases).chain([batched]))
+    read(bytes, requests.chain(releases))
 }
 
 /// Like [`replies`], but for the requests that readers and waiting clients send.

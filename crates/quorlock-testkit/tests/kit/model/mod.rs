@@ -19,8 +19,6 @@ use self::keyspace::{Keyspace, Readers, Request};
 const KEYS: [&str; 3] = ["a", "b", "c"];
 const LOCK_VALUES: [&str; 3] = ["one", "two", "three"];
 const MS: i64 = 1000;
-/// The TTL of each lock in a batch of acquisitions, in milliseconds.
-const BATCH_TTL: i64 = 20;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -34,8 +32,6 @@ enum Step {
     },
     /// A batch of releases, each given as a key index and a lock value.
     ReleaseBatch(Vec<(usize, &'static str)>),
-    /// A batch of fenced acquisitions, each given as a key index, a lock value and a proposal.
-    AcquireBatch(Vec<(usize, &'static str, u64)>),
     /// Moves the clock by this many microseconds.
     MoveClock(i64),
     /// Moves the clock to `after` microseconds past the key's expiry time.
@@ -69,7 +65,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => Just(A_MINUTE_BEYOND),
         1 => Just(MORE_THAN_A_MINUTE_BEYOND),
     ];
-    let fenced = (0..KEYS.len(), prop::sample::select(&LOCK_VALUES), number.clone());
     let fence = prop::option::of((number.clone(), number));
     let access = prop_oneof![Just(Access::Exclusive), Just(Access::Shared)];
     let request = (verb, keys, prop::sample::select(&LOCK_VALUES), 1..=50i64, access, fence)
@@ -87,7 +82,6 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let together = prop::collection::vec((0..KEYS.len(), prop::sample::select(&LOCK_VALUES)), 2..6);
     let step = prop_oneof![
         12 => request,
-        4 => prop::collection::vec(fenced, 1..5).prop_map(Step::AcquireBatch),
         2 => together.prop_map(Step::ReleaseBatch),
         2 => (0..30i64).prop_map(|ms| Step::MoveClock(ms * MS)),
         1 => (-20 * MS..20 * MS).prop_map(Step::MoveClock),
@@ -248,36 +242,6 @@ impl Pair {
         }
     }
 
-    /// Runs a batch of fenced acquisitions, and returns the reply for each lock that it decided.
-    fn acquire_together(&self, locks: &[(usize, &str, u64)]) -> Vec<Option<seam::Reply>> {
-        let mut words = vec!["EVAL".to_owned(), text::ACQUIRE_FENCED_TOGETHER.to_owned()];
-        words.push((2 * locks.len()).to_string());
-        for (key, ..) in locks {
-            words.extend([KEYS[*key].to_owned(), format!("quorlock:fence:{}", KEYS[*key])]);
-        }
-        words.push("86400000".to_owned());
-        for (_, lock_value, proposal) in locks {
-            words.extend([(*lock_value).to_owned(), BATCH_TTL.to_string(), proposal.to_string()]);
-        }
-        let codes = match self.run(&words.iter().map(String::as_str).collect::<Vec<_>>()) {
-            Reply::Int(code) if code == 1 || locks.len() == 1 => vec![code; locks.len()],
-            Reply::Array(parts) => parts.iter().filter_map(Reply::int).collect(),
-            other => panic!("unexpected reply to a batched acquisition: {other:?}"),
-        };
-        let reply = |(code, (.., proposal)): (i64, &(usize, &str, u64))| match code {
-            -1 => {
-                let latest_plausible = (self.now_us / 1_000_000 + 86_400) * 1_000_000;
-                let is_unusual = *proposal == 0 || *proposal > latest_plausible.unsigned_abs();
-                assert!(is_unusual, "the script should have decided the proposal {proposal}");
-                None
-            }
-            0 => Some(seam::Reply::Denied),
-            1 => Some(seam::Reply::Counted(*proposal)),
-            counter => Some(seam::Reply::Counted(counter.unsigned_abs())),
-        };
-        codes.into_iter().zip(locks).map(reply).collect()
-    }
-
     /// Returns the name, value and remaining TTL of each key on the node.
     fn node_keys(&self) -> Vec<(String, String, i64)> {
         let keys = self.node.keys().into_iter();
@@ -315,23 +279,6 @@ impl Pair {
                 let request = Request { verb: *verb, keys, lock_value, ttl: *ttl, access, fence };
                 let scripts = self.run_scripts(&request);
                 let model = self.model.handle(&request, self.now());
-                return Some([format!("{scripts:?}"), format!("{model:?}")]);
-            }
-            Step::AcquireBatch(locks) => {
-                let scripts = self.acquire_together(locks);
-                let mut model = Vec::new();
-                for (reply, (key, lock_value, proposal)) in scripts.iter().zip(locks) {
-                    let request = Request {
-                        verb: Verb::Acquire,
-                        keys: &[name(KEYS[*key])],
-                        lock_value,
-                        ttl: BATCH_TTL,
-                        access: Access::Exclusive,
-                        fence: Some(Fence::Count(*proposal)),
-                    };
-                    // A lock that the script has not decided must have changed nothing.
-                    model.push(reply.is_some().then(|| self.model.handle(&request, self.now())));
-                }
                 return Some([format!("{scripts:?}"), format!("{model:?}")]);
             }
             Step::ReleaseBatch(locks) => {
@@ -385,6 +332,11 @@ fn interpret_reply(request: &Request<'_>, reply: &Reply) -> seam::Reply {
         }
         (Verb::HoldBack { .. }, [1]) => seam::Reply::Granted,
         (Verb::LetIn, [1]) => seam::Reply::Released { deleted: 0, others: 0 },
+        // The node accepted the proposed fencing token.
+        (Verb::Acquire, [1]) if request.fence.is_some() => match request.fence {
+            Some(Fence::Count(proposal)) => seam::Reply::Counted(proposal),
+            other => panic!("unexpected fence for an acquire: {other:?}"),
+        },
         (Verb::Acquire, [1, counter]) => seam::Reply::Counted(counter.unsigned_abs()),
         (Verb::Acquire, [0, 0]) => seam::Reply::Denied,
         (Verb::Acquire | Verb::Certify | Verb::Repair, [1]) => seam::Reply::Granted,

@@ -57,7 +57,7 @@ use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::redis_node::group::tenure::Pause;
 use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::reply::{Outcome, is_invalid_fence_counter};
-use crate::redis_node::wire::in_flight::{GrantCheck, InFlight};
+use crate::redis_node::wire::in_flight::InFlight;
 use crate::redis_node::wire::tracking::Invalidations;
 use crate::retry::jittered;
 use crate::runtime::clock::{Clock, saturating_add};
@@ -148,7 +148,7 @@ impl NodeCore {
             // driver is polled.
             drop(self.send(session, ReplyTo::nobody(release), None, Some(number)));
         }
-        session.connection.pipeline.close_batches();
+        session.connection.pipeline.close_batch();
         count
     }
 
@@ -349,12 +349,12 @@ impl NodeState {
         }
     }
 
-    /// Switches later requests to another form, because the server does not support `form`.
+    /// Switches later plain releases (those of an exclusive lock on a single resource) to another
+    /// form, because the server does not support `form`.
     fn note_refused_form(&mut self, origin: &Origin, form: Form) {
-        let Some(session) = self.link.session(origin) else { return };
-        if form == Form::FencedTogether {
-            session.batches_fenced_acquires = false;
-        } else if session.plain_release == form {
+        if let Some(session) = self.link.session(origin)
+            && session.plain_release == form
+        {
             session.plain_release = form.after_refusal();
         }
     }
@@ -411,8 +411,6 @@ pub(super) struct Session {
     overlap_since: Option<Instant>,
     /// The form used for plain releases, which release an exclusive lock on a single resource.
     plain_release: Form,
-    /// Whether the server has yet to reject [`Form::FencedTogether`].
-    batches_fenced_acquires: bool,
     pub(super) own_record: OwnRecord,
     /// The number of requests queued on this connection.
     sent: u64,
@@ -445,7 +443,6 @@ impl Session {
             is_newcomer,
             overlap_since,
             plain_release: Form::plain_release(native),
-            batches_fenced_acquires: true,
             own_record,
             sent: 0,
             received: 0,
@@ -529,21 +526,13 @@ impl Session {
         debug_assert!(!verb.needs_confirmation() || release.is_some(), "invariant 3: {verb:?}");
         debug_assert!(verb.needs_confirmation() || !self.is_full(), "invariant 4: {verb:?}");
         debug_assert!(verb != Verb::Acquire || is_eligible, "invariant 5");
+        let form = form.unwrap_or_else(|| Form::first(request, self.plain_release));
         self.time_limit = self.time_limit.max(request.time_limit);
         self.sent += 1;
         let invalidations = &self.connection.invalidations;
         let check =
             (request.verb == Verb::Acquire).then(|| self.check.view.grant_check(invalidations));
-        let form = form.unwrap_or_else(|| self.first_form(request, check.as_ref()));
         self.connection.pipeline.push(InFlight { to, form, release, check })
-    }
-
-    /// Returns the cheapest form of `request` that the server supports.
-    fn first_form(&self, request: &NodeRequest, check: Option<&GrantCheck>) -> Form {
-        let is_batchable = Form::suits_fenced_batch(request)
-            && self.batches_fenced_acquires
-            && check.is_some_and(|check| !check.compares_record());
-        if is_batchable { Form::FencedTogether } else { Form::first(request, self.plain_release) }
     }
 
     /// Renames the connection to show other clients that this client may hold locks from here on.

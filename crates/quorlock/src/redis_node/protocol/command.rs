@@ -32,7 +32,7 @@ const INFO: &[u8] =
 /// The number of replies to an acquire that is followed by [`INFO`].
 pub(crate) const REPLIES_WITH_INFO: usize = 3;
 
-/// The maximum buffer capacity that [`PackedBatch`] retains for the next command.
+/// The maximum buffer capacity that [`PackedReleases`] retains for the next command.
 const RETAINED_BYTES: usize = 16 << 10;
 
 /// The kind of command that is used to send a request.
@@ -45,9 +45,6 @@ pub(crate) enum Form {
     Native(NativeDelete),
     /// A single `EVALSHA` for all plain releases that are sent at the same time.
     Together,
-    /// A single `EVALSHA` for all fenced acquires of a single resource that are sent at the same
-    /// time, even if there is only one.
-    FencedTogether,
     /// The default form. Most requests use `EVALSHA`. An exclusive, unfenced acquire of a single
     /// resource uses `SET NX` unless the node has to check its membership record, and completion
     /// records use `GET` and `SET`.
@@ -74,16 +71,10 @@ impl Form {
         if is_plain_release { plain_release } else { Self::SetOrEvalsha }
     }
 
-    /// Returns whether `request` can use [`Self::FencedTogether`], provided that the node does not
-    /// have to check its membership record.
-    pub(crate) fn suits_fenced_batch(request: &NodeRequest) -> bool {
-        matches!(request.fence, Some(Fence::Count(1..))) && request.keys().len() == 1
-    }
-
     /// Returns the form in which to resend a request after this form had no effect.
     pub(crate) fn fallback(self) -> Self {
         match self {
-            Self::Native(_) | Self::Together | Self::FencedTogether => Self::SetOrEvalsha,
+            Self::Native(_) | Self::Together => Self::SetOrEvalsha,
             Self::SetOrEvalsha | Self::Eval => Self::Eval,
         }
     }
@@ -245,9 +236,6 @@ pub(crate) fn pack(
     expected: Option<&ExpectedRecord>,
     out: &mut Vec<u8>,
 ) {
-    if form == Form::FencedTogether {
-        return pack_together(form, std::iter::once(request), out);
-    }
     let encode = |out: &mut Vec<u8>| {
         with_local(&BUILDER, |cmd| {
             cmd.clear();
@@ -276,51 +264,12 @@ pub(crate) fn pack(
     }
 }
 
-/// Appends a single command that performs a batch of `requests` to `out`. They all have the given
-/// `form`.
+/// Appends a single command that performs a batch of plain releases to `out`.
 pub(crate) fn pack_together<'a>(
-    form: Form,
-    requests: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     out: &mut Vec<u8>,
 ) {
-    let cache = if form == Form::FencedTogether { &LAST_ACQUIRES } else { &LAST_RELEASES };
-    with_local(cache, |last| out.extend_from_slice(last.bytes_of(form, requests.clone())));
-}
-
-/// Writes a call to `release_together.lua`.
-fn write_releases<'a>(
-    cmd: &mut Cmd,
-    releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
-) {
-    begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
-    cmd.arg(releases.len());
-    for release in releases.clone() {
-        cmd.arg(release.keys());
-    }
-    for release in releases {
-        cmd.arg(&release.lock_value.bytes()[..]);
-    }
-}
-
-/// Writes a call to `acquire_fenced_together.lua`.
-fn write_fenced_acquires<'a>(
-    cmd: &mut Cmd,
-    acquires: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
-) {
-    begin_script_call(cmd, &loaded::ACQUIRE_FENCED_TOGETHER, Form::FencedTogether);
-    cmd.arg(2 * acquires.len());
-    for key in acquires.clone().flat_map(NodeRequest::keys) {
-        cmd.arg(key).arg(fencing_counter_key(key));
-    }
-    let longest_ttl = acquires.clone().map(|acquire| acquire.ttl).max().unwrap_or_default();
-    cmd.arg(millis(retention(longest_ttl)));
-    for acquire in acquires {
-        let proposal = match acquire.fence {
-            Some(Fence::Count(proposal)) => proposal,
-            _ => 0,
-        };
-        cmd.arg(&acquire.lock_value.bytes()[..]).arg(millis(acquire.ttl)).arg(proposal);
-    }
+    with_local(&LAST_BATCH, |last| out.extend_from_slice(last.bytes_of(releases.clone())));
 }
 
 /// Returns the script for `request`, or `None` if it is sent as a plain `SET` or `GET`.
@@ -457,8 +406,7 @@ fn write_waiter(cmd: &mut Cmd, call: Waiting) {
 thread_local! {
     /// Each thread reuses one `Cmd`, which saves two allocations per command.
     static BUILDER: RefCell<Cmd> = RefCell::new(Cmd::new());
-    static LAST_RELEASES: RefCell<PackedBatch> = RefCell::default();
-    static LAST_ACQUIRES: RefCell<PackedBatch> = RefCell::default();
+    static LAST_BATCH: RefCell<PackedReleases> = RefCell::default();
 }
 
 /// Runs `work` with the value of a thread-local variable.
@@ -472,26 +420,25 @@ fn with_local<T: Default, R>(
     local.try_with(|it| work(&mut it.borrow_mut())).unwrap_or_else(|_| work(&mut T::default()))
 }
 
-/// A cache of the most recently encoded batch of one kind.
+/// A cache of the most recently encoded batch of releases.
 ///
 /// The same batch is usually sent to each node in turn. Encoding it only once saves 8% of the
 /// client's instructions with eight concurrent locks.
 #[derive(Default)]
-struct PackedBatch {
+struct PackedReleases {
     /// The lock values of the batch, in order. They identify the batch because each lock has a
     /// unique value.
     lock_values: Vec<Arc<LockValue>>,
     bytes: Vec<u8>,
 }
 
-impl PackedBatch {
+impl PackedReleases {
     fn bytes_of<'a>(
         &mut self,
-        form: Form,
-        requests: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
+        releases: impl ExactSizeIterator<Item = &'a NodeRequest> + Clone,
     ) -> &[u8] {
-        let lock_values = || requests.clone().map(|request| &request.lock_value);
-        let is_same = requests.len() == self.lock_values.len()
+        let lock_values = || releases.clone().map(|release| &release.lock_value);
+        let is_same = releases.len() == self.lock_values.len()
             && self
                 .lock_values
                 .iter()
@@ -503,10 +450,13 @@ impl PackedBatch {
             self.bytes.shrink_to(RETAINED_BYTES);
             with_local(&BUILDER, |cmd| {
                 cmd.clear();
-                if form == Form::FencedTogether {
-                    write_fenced_acquires(cmd, requests.clone());
-                } else {
-                    write_releases(cmd, requests.clone());
+                begin_script_call(cmd, &loaded::RELEASE_TOGETHER, Form::Together);
+                cmd.arg(releases.len());
+                for release in releases.clone() {
+                    cmd.arg(release.keys());
+                }
+                for lock_value in lock_values() {
+                    cmd.arg(&lock_value.bytes()[..]);
                 }
                 cmd.write_packed_command(&mut self.bytes);
             });

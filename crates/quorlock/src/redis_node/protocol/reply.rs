@@ -18,7 +18,7 @@ pub(crate) enum Outcome {
     /// in the fallback form.
     TryNextForm,
     /// Like `TryNextForm`, but later requests on this connection must also avoid this form. The
-    /// server lacks or forbids the command or script, or cannot run these requests as a batch.
+    /// server lacks or forbids the command or script, or cannot run these releases as a batch.
     FormRefused,
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn read(
     expected: Option<&ExpectedRecord>,
     response: RedisResult<Value>,
 ) -> Outcome {
-    if matches!(form, Form::Together | Form::FencedTogether) {
+    if form == Form::Together {
         return read_batched(response, request);
     }
     let response = match (response, expected) {
@@ -92,7 +92,7 @@ fn interpret(
             Reply::Failed(NodeErrorKind::Forgot.into())
         }
         (Verb::Acquire, _) if request.fence.is_some() => {
-            return interpret_fenced(value);
+            return interpret_fenced(request.fence?, value);
         }
         (Verb::Acquire | Verb::Certify | Verb::Repair, Value::Int(1)) if by_script => {
             Reply::Granted
@@ -196,45 +196,40 @@ fn interpret_read_lock(verb: Verb, value: &Value) -> Option<Reply> {
     })
 }
 
-/// Interprets the reply of `acquire_fenced.lua`.
-fn interpret_fenced(value: &Value) -> Option<Reply> {
-    let Value::Array(parts) = value else { return None };
-    match parts[..] {
-        [Value::Int(1), Value::Int(counter @ 1..)] => Some(Reply::Counted(counter.unsigned_abs())),
-        [Value::Int(0), Value::Int(_)] => Some(Reply::Denied),
-        [Value::Int(-2), Value::Int(_)] => Some(Reply::Failed(NodeErrorKind::Forgot.into())),
+/// Interprets the reply to a fenced acquire. A bare 1 means that the counter equals the client's
+/// proposal.
+fn interpret_fenced(fence: Fence, value: &Value) -> Option<Reply> {
+    match (fence, value) {
+        (Fence::Count(proposal @ 1..), Value::Int(1)) => Some(Reply::Counted(proposal)),
+        (_, Value::Int(0)) => Some(Reply::Denied),
+        (_, Value::Array(parts)) => match parts[..] {
+            [Value::Int(1), Value::Int(counter @ 1..)] => {
+                Some(Reply::Counted(counter.unsigned_abs()))
+            }
+            [Value::Int(0), Value::Int(_)] => Some(Reply::Denied),
+            [Value::Int(-2), Value::Int(_)] => Some(Reply::Failed(NodeErrorKind::Forgot.into())),
+            _ => None,
+        },
         _ => None,
     }
 }
 
-/// Interprets the code for one request in a batch, which is a release or a fenced acquire.
-fn interpret_code(code: i64, request: &NodeRequest) -> Outcome {
-    let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
-    match (request.fence, code) {
-        (None, 0) => released(0, 0),
-        (None, 1) => released(1, 0),
-        (None, 2) => released(0, 1),
-        (None, 3) => Outcome::TryNextForm,
-        (Some(Fence::Count(_)), -1) => Outcome::TryNextForm,
-        (Some(Fence::Count(_)), 0) => Outcome::Reply(Reply::Denied),
-        (Some(Fence::Count(proposal)), 1) => Outcome::Reply(Reply::Counted(proposal)),
-        (Some(Fence::Count(_)), 2..) => Outcome::Reply(Reply::Counted(code.unsigned_abs())),
-        _ => Outcome::FormRefused,
-    }
-}
-
-/// Interprets the response for one request in a batch. This is either the code for that request or
+/// Interprets the response for one release in a batch. This is either the code for that release or
 /// an error that applies to the whole batch.
-fn read_batched(response: RedisResult<Value>, request: &NodeRequest) -> Outcome {
+fn read_batched(response: RedisResult<Value>, release: &NodeRequest) -> Outcome {
+    let released = |deleted, others| Outcome::Reply(Reply::Released { deleted, others });
     let error = match response.and_then(Value::extract_error) {
-        Ok(Value::Int(code)) => return interpret_code(code, request),
+        Ok(Value::Int(1)) => return released(1, 0),
+        Ok(Value::Int(0)) => return released(0, 0),
+        Ok(Value::Int(2)) => return released(0, 1),
+        Ok(Value::Int(3)) => return Outcome::TryNextForm,
         Ok(_) => return Outcome::FormRefused,
         Err(error) => error,
     };
     // `NOSCRIPT` does not count as temporary, because only a new connection loads this script
     // again.
     let is_temporary = is_temporary(&error) && error.code() != Some("NOSCRIPT");
-    let failure = request_failure(error, &request.lock_value.secret_text());
+    let failure = request_failure(error, &release.lock_value.secret_text());
     match failure.kind() {
         NodeErrorKind::Disconnected => Outcome::Reply(Reply::Failed(failure)),
         _ if is_temporary || failure.is_redirection() => Outcome::TryNextForm,

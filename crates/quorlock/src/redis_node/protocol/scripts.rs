@@ -19,9 +19,11 @@ macro_rules! lua {
 /// Acquires a lock by setting either all of its keys or none of them.
 pub const ACQUIRE: &str = lua!("same_process" "acquire");
 /// Acquires a lock like `ACQUIRE`, and also raises the fence counters of its keys.
-pub const ACQUIRE_FENCED: &str = lua!("same_process" "value_of" "fence_counters" "acquire_fenced");
-/// Acquires a batch of fenced single-resource locks.
-pub const ACQUIRE_FENCED_TOGETHER: &str = lua!("acquire_fenced_together");
+///
+/// The fast path comes before the helper functions, which it does not need. Not having to define
+/// them saves the server 5% of the script's run time.
+pub const ACQUIRE_FENCED: &str =
+    lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "acquire_fenced");
 /// Confirms a fencing token.
 pub const CERTIFY: &str = lua!("value_of" "fence_counters" "certify");
 /// Renews a held lock.
@@ -83,4 +85,4 @@ macro_rules! loaded {
     };
 }
 
-loaded!(ACQUIRE ACQUIRE_FENCED ACQUIRE_FENCED_TOGETHER CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK QUEUE ASSIGN PRIORITY WATCH JOIN);
+loaded!(ACQUIRE ACQUIRE_FENCED CERTIFY EXTEND REPAIR RELEASE EXPIRE RELEASE_TOGETHER READ LEAVE HOLD_BACK QUEUE ASSIGN PRIORITY WATCH JOIN);

@@ -50,11 +50,7 @@ impl Batchable for InFlight {
     }
 
     fn is_batchable(&self) -> bool {
-        matches!(self.form, Form::Together | Form::FencedTogether)
-    }
-
-    fn is_urgent(&self) -> bool {
-        self.form == Form::FencedTogether
+        self.form == Form::Together
     }
 
     fn unbatch(&mut self) {
@@ -62,8 +58,7 @@ impl Batchable for InFlight {
     }
 
     fn pack_batch(batch: &[Self], out: &mut Vec<u8>) {
-        let Some(first) = batch.first() else { return };
-        command::pack_together(first.form, batch.iter().map(|sent| sent.to.request()), out);
+        command::pack_together(batch.iter().map(|release| release.to.request()), out);
     }
 
     fn shares_key_with(&self, other: &Self) -> bool {
@@ -126,11 +121,6 @@ pub(crate) struct GrantCheck {
 }
 
 impl GrantCheck {
-    /// Returns whether the acquire itself has to compare the node's membership record.
-    pub(crate) fn compares_record(&self) -> bool {
-        self.compared.is_some()
-    }
-
     /// Returns `reply` unchanged, unless it is a grant that does not count, which becomes a
     /// failure.
     pub(crate) fn apply(&self, reply: Reply, invalidations: &Invalidations) -> Reply {

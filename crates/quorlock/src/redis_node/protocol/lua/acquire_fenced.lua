@@ -1,6 +1,6 @@
 -- Acquires a fenced lock by setting either all of its keys or none of them. Each key has a fence
 -- counter, and all of these counters are raised to the same number, which is higher than any of
--- them was before. Most locks on a single resource use `acquire_fenced_together.lua` instead.
+-- them was before.
 --
 -- `SET NX` followed by `ZADD GT` would be cheaper for the server, but `ZADD` would also run after a
 -- denial. Every denied client would then raise the counter, which would cost the next holder a
@@ -16,7 +16,7 @@
 -- ARGV[5]  optional: the membership record that the client expects
 -- ARGV[6]  optional: `behind` (see `same_process.lua`)
 --
--- Reply:
+-- Reply, unless `acquire_fenced_fast_path.lua` has already returned:
 --   { 1, counter }  Granted. Every key holds the lock value, and every counter is `counter`.
 --   { 0, 0 }        Denied, because at least one key exists. Nothing was changed.
 --   { -2, 0 }       The membership record or the server process has changed. Nothing was written.

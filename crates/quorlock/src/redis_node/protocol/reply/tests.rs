@@ -15,20 +15,15 @@ fn a_fence_counter_is_the_proposal_or_what_the_node_returns() {
         Outcome::TryNextForm | Outcome::FormRefused => panic!("expected a reply, not a fallback"),
     };
     let pair = |first, second| reply_to(Value::Array(vec![Value::Int(first), Value::Int(second)]));
+    assert!(matches!(reply_to(Value::Int(1)), Reply::Counted(1_764_000_000_000_000)));
     assert!(matches!(pair(1, 7), Reply::Counted(7)));
+    assert!(matches!(reply_to(Value::Int(0)), Reply::Denied));
     assert!(matches!(pair(0, 0), Reply::Denied));
-    for value in [Value::Int(1), Value::Int(-2), Value::Okay, Value::Nil] {
+    for value in [Value::Int(2), Value::Int(-2), Value::Okay, Value::Nil] {
         assert!(matches!(reply_to(value.clone()), Reply::Failed(_)), "{value:?}");
     }
     assert!(matches!(pair(1, 0), Reply::Failed(_)), "counters start at 1");
     assert!(matches!(pair(2, 7), Reply::Failed(_)));
-
-    let batched = |code| read(&acquire, Form::FencedTogether, None, Ok(Value::Int(code)));
-    assert!(matches!(batched(1), Outcome::Reply(Reply::Counted(1_764_000_000_000_000))));
-    assert!(matches!(batched(7), Outcome::Reply(Reply::Counted(7))));
-    assert!(matches!(batched(0), Outcome::Reply(Reply::Denied)));
-    assert!(matches!(batched(-1), Outcome::TryNextForm));
-    assert!(matches!(batched(-2), Outcome::FormRefused));
 }
 
 const VERBS: [Verb; 5] = [Verb::Acquire, Verb::Extend, Verb::Repair, Verb::Release, Verb::Undo];

@@ -1,12 +1,15 @@
-//! The queue of commands that are waiting to be sent, in which requests are combined into batches.
+//! The queue of commands that are waiting to be sent, in which releases are combined into batches.
 //!
-//! Releases that are sent at the same time share one script call, and so do fenced acquires, because
-//! starting and finishing a script accounts for much of what they cost the server. A request never
-//! waits for others to join it: the batches are sent as soon as the driver drains the queue.
+//! Releases that are sent at the same time share one script call, because starting and finishing a
+//! script accounts for half of what a release costs the server. A release never waits for others to
+//! join it: the batch is sent as soon as the driver drains the queue.
 //!
-//! The batches go after all other queued requests, and the releases go last, because acquires are
-//! more urgent: their callers cannot start working until the reply arrives. A batch is closed early
-//! if it is full, or if a later request outside it uses one of its keys and must not overtake it.
+//! The batch goes after all other queued requests, because acquires are more urgent: their callers
+//! cannot start working until the reply arrives. A batch is closed early if it is full, or if a
+//! later request uses one of its keys and must not overtake it.
+//!
+//! Acquires are not batched. Nearly all of the server's cost for a fenced acquire comes from the
+//! commands inside the script, so there would be little to gain.
 
 use std::collections::VecDeque;
 
@@ -37,9 +40,6 @@ pub(crate) trait Batchable: Sized {
     /// Returns `true` if the request may share a command with others.
     fn is_batchable(&self) -> bool;
 
-    /// Returns which of the two batches a batchable request joins. The urgent one is sent first.
-    fn is_urgent(&self) -> bool;
-
     /// Prepares a batchable request to be sent alone. This is called before `pack`.
     fn unbatch(&mut self);
 
@@ -62,31 +62,16 @@ pub(crate) struct SendQueue<R> {
     out: Vec<u8>,
     /// The recipients of the replies, in the same order as the commands.
     awaited: VecDeque<Awaited<R>>,
-    /// The open batches, whose commands will be sent after `out`. The urgent one comes first.
-    batches: [Batch<R>; 2],
+    /// The open batch, whose command will be sent after `out`.
+    batch: Vec<R>,
+    /// The combined key masks of the open batch. Most requests do not overlap it and need not be
+    /// compared with each release. With 64 tasks, this saves a tenth of the instructions per lock.
+    key_mask: u64,
     /// Whether a burst has enlarged the buffers.
     is_large: bool,
     /// Whether the next drain should shrink the buffers.
     should_shrink: bool,
     is_closed: bool,
-}
-
-/// Requests that will share one command.
-struct Batch<R> {
-    requests: Vec<R>,
-    /// The combined key masks of the requests. Most other requests do not overlap it and need not
-    /// be compared with each of them. With 64 tasks, this saves a tenth of the instructions per lock.
-    key_mask: u64,
-}
-
-impl<R: Batchable> Batch<R> {
-    const EMPTY: Self = Self { requests: Vec::new(), key_mask: 0 };
-
-    #[inline]
-    fn shares_key_with(&self, request: &R) -> bool {
-        self.key_mask & request.key_mask() != 0
-            && self.requests.iter().any(|earlier| request.shares_key_with(earlier))
-    }
 }
 
 /// The recipient of an upcoming reply.
@@ -104,7 +89,8 @@ impl<R: Batchable> SendQueue<R> {
         Self {
             out: Vec::new(),
             awaited: VecDeque::new(),
-            batches: [Batch::EMPTY, Batch::EMPTY],
+            batch: Vec::new(),
+            key_mask: 0,
             is_large: false,
             should_shrink: false,
             is_closed: false,
@@ -113,7 +99,7 @@ impl<R: Batchable> SendQueue<R> {
 
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
-        self.out.is_empty() && self.batches.iter().all(|batch| batch.requests.is_empty())
+        self.out.is_empty() && self.batch.is_empty()
     }
 
     /// Returns `true` if the connection is closed, in which case nothing may be pushed.
@@ -123,19 +109,20 @@ impl<R: Batchable> SendQueue<R> {
 
     #[inline]
     pub(crate) fn push(&mut self, request: R) {
-        let own = request.is_batchable().then(|| usize::from(!request.is_urgent()));
-        for index in 0..self.batches.len() {
-            if own != Some(index) && self.batches[index].shares_key_with(&request) {
-                self.close_one(index);
+        if request.is_batchable() {
+            self.key_mask |= request.key_mask();
+            self.batch.push(request);
+            if self.batch.len() == MAX_BATCH {
+                self.close_batch();
             }
+            return;
         }
-        let Some(own) = own else { return self.push_alone(request) };
-        let batch = &mut self.batches[own];
-        batch.key_mask |= request.key_mask();
-        batch.requests.push(request);
-        if batch.requests.len() == MAX_BATCH {
-            self.close_one(own);
+        if self.key_mask & request.key_mask() != 0
+            && self.batch.iter().any(|earlier| request.shares_key_with(earlier))
+        {
+            self.close_batch();
         }
+        self.push_alone(request);
     }
 
     fn push_alone(&mut self, request: R) {
@@ -153,29 +140,19 @@ impl<R: Batchable> SendQueue<R> {
         command: &Cmd,
         sender: oneshot::Sender<RedisResult<Value>>,
     ) {
-        self.close_batches();
+        self.close_batch();
         command.write_packed_command(&mut self.out);
         self.awaited.push_back(Awaited::Command(sender));
     }
 
-    /// Moves the open batches into the queue, so that later requests are sent after them.
-    #[inline]
-    pub(crate) fn close_batches(&mut self) {
-        for index in 0..self.batches.len() {
-            if !self.batches[index].requests.is_empty() {
-                self.close_one(index);
-            }
-        }
-    }
-
-    fn close_one(&mut self, index: usize) {
-        let Batch { requests, key_mask } = &mut self.batches[index];
-        *key_mask = 0;
-        if requests.len() > 1 {
-            R::pack_batch(requests, &mut self.out);
-            self.awaited.push_back(Awaited::Batch(requests.len()));
-            self.awaited.extend(requests.drain(..).map(Awaited::Request));
-        } else if let Some(mut request) = requests.pop() {
+    /// Moves the open batch into the queue, so that later requests are sent after it.
+    pub(crate) fn close_batch(&mut self) {
+        self.key_mask = 0;
+        if self.batch.len() > 1 {
+            R::pack_batch(&self.batch, &mut self.out);
+            self.awaited.push_back(Awaited::Batch(self.batch.len()));
+            self.awaited.extend(self.batch.drain(..).map(Awaited::Request));
+        } else if let Some(mut request) = self.batch.pop() {
             request.unbatch();
             self.push_alone(request);
         }
@@ -199,7 +176,7 @@ impl<R: Batchable> SendQueue<R> {
         if self.is_empty() {
             return false;
         }
-        self.close_batches();
+        self.close_batch();
         std::mem::swap(sending, &mut self.out);
         if awaited.is_empty() {
             std::mem::swap(awaited, &mut self.awaited);
@@ -221,8 +198,7 @@ impl<R: Batchable> SendQueue<R> {
     pub(crate) fn close(&mut self) -> impl Iterator<Item = Awaited<R>> + use<R> {
         self.is_closed = true;
         self.out = Vec::new();
-        let batches = std::mem::replace(&mut self.batches, [Batch::EMPTY, Batch::EMPTY]);
-        let batched = batches.into_iter().flat_map(|batch| batch.requests).map(Awaited::Request);
-        std::mem::take(&mut self.awaited).into_iter().chain(batched)
+        let batch = std::mem::take(&mut self.batch).into_iter().map(Awaited::Request);
+        std::mem::take(&mut self.awaited).into_iter().chain(batch)
     }
 }

@@ -89,10 +89,10 @@ impl<R: Batchable> Pipeline<R> {
         replies
     }
 
-    /// Closes the open batches, so that everything queued so far is sent before
+    /// Closes the current batch of releases, so that everything queued so far is sent before
     /// anything that is queued later.
-    pub(crate) fn close_batches(&self) {
-        lock(&self.queue).close_batches();
+    pub(crate) fn close_batch(&self) {
+        lock(&self.queue).close_batch();
     }
 
     /// Frees the extra memory that a burst of requests allocated. Call this only on an idle

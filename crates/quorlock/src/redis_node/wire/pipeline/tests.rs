@@ -17,28 +17,13 @@ use super::*;
 #[derive(Debug, PartialEq)]
 struct Numbered(u8, Vec<u8>);
 
-impl Numbered {
-    /// The urgent requests `1` and `2` have the same keys as `a` and `b`.
-    fn key(&self) -> u8 {
-        match self.1[0] {
-            b'1' => b'a',
-            b'2' => b'b',
-            letter => letter.to_ascii_lowercase(),
-        }
-    }
-}
-
 impl Batchable for Numbered {
     fn pack(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.1);
     }
 
     fn is_batchable(&self) -> bool {
-        self.1[0].is_ascii_uppercase() || self.is_urgent()
-    }
-
-    fn is_urgent(&self) -> bool {
-        b"12".contains(&self.1[0])
+        self.1[0].is_ascii_uppercase()
     }
 
     fn unbatch(&mut self) {
@@ -52,12 +37,12 @@ impl Batchable for Numbered {
     }
 
     fn shares_key_with(&self, other: &Self) -> bool {
-        self.key() == other.key()
+        self.1.eq_ignore_ascii_case(&other.1)
     }
 
     /// Several letters map to the same bit, so that masks can overlap without a shared key.
     fn key_mask(&self) -> u64 {
-        1 << (self.key() % 4)
+        1 << (self.1[0].to_ascii_lowercase() % 4)
     }
 }
 
@@ -249,9 +234,7 @@ async fn a_batch_is_one_command_sent_after_all_other_requests() {
 
 #[tokio::test]
 async fn plain_commands_and_requests_for_a_batched_key_do_not_overtake_the_batch() {
-    let one_batch = [("ABxa", "x<AB>a"), ("ABbC", "<AB>bc"), ("AaAa", "aaaa")];
-    let two_batches = [("CD12x", "x<12><CD>"), ("AC12", "<AC><12>"), ("12CA12", "<12><CA><12>")];
-    for (letters, expected) in one_batch.into_iter().chain(two_batches) {
+    for (letters, expected) in [("ABxa", "x<AB>a"), ("ABbC", "<AB>bc"), ("AaAa", "aaaa")] {
         let server_replies = ":1\r\n".repeat(letters.len());
         let expected_order = expected.replace(['<', '>'], "");
         let (sent, received) =
@@ -262,7 +245,7 @@ async fn plain_commands_and_requests_for_a_batched_key_do_not_overtake_the_batch
     }
     let (pipeline, mut driver, mut server, _) = connection(1024);
     push_all(&pipeline, b"AB");
-    pipeline.close_batches();
+    pipeline.close_batch();
     push_all(&pipeline, b"xD");
     let mut reply = Box::pin(pipeline.ask(cmd("PING")));
     assert!((&mut reply).now_or_never().is_none());
