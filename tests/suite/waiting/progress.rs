@@ -394,6 +394,26 @@ async fn g10_the_failed_attempts_of_older_waiters_do_not_keep_a_lock_free() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reader_behind_one_that_cannot_see_the_holder_does_not_flood_the_node() {
+    let (nodes, ..) = pipes(3);
+    let home = home(&nodes).await;
+    let hidden = (home + 1) % 3;
+    for node in [home, hidden] {
+        nodes[node].run(&["SET", "r", "somebody", "PX", "60000"]);
+    }
+    let readers = join_all((0..2).map(|_| client(&nodes, 2 * MS))).await;
+    cut(&readers[0].1, &nodes[hidden]);
+    for (redlock, _) in &readers {
+        drop(tokio::spawn(redlock.read("r").into_future()));
+        sleep(SECOND).await;
+    }
+    let before = commands(&nodes);
+    sleep(5 * SECOND).await;
+    let sent = commands(&nodes) - before;
+    assert!(sent < 1_000, "{sent} commands");
+}
+
+#[tokio::test(start_paused = true)]
 async fn g10_a_writer_that_waits_for_another_writer_does_not_block_readers() {
     for has_notifications in [true, false] {
         let (nodes, ..) = pipes(1);

@@ -286,8 +286,8 @@ impl<'a> Contender<'a> {
         } else if obstacles.holder != HolderId::of_client(self.caller.client) {
             local.note_contention(true, self.caller.now());
         }
-        if obstacles.is_decisive && self.entry.is_in_doubt() {
-            self.entry.ask_again(self.report());
+        if obstacles.is_decisive {
+            self.entry.settle_doubt(self.report());
         }
     }
 

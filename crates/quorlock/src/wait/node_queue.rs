@@ -63,6 +63,7 @@ pub(super) struct NodeEntry<'a> {
 /// The state of the latest refresh.
 struct Request {
     sent_at: Instant,
+    report: Report,
     asked: NodeSet,
     /// The nodes that have replied with a position.
     answered: NodeSet,
@@ -73,9 +74,10 @@ struct Request {
 }
 
 impl Request {
-    fn new(now: Instant) -> Self {
+    fn new(report: Report, now: Instant) -> Self {
         Self {
             sent_at: now,
+            report,
             asked: NodeSet::EMPTY,
             answered: NodeSet::EMPTY,
             is_home_prompt: false,
@@ -96,7 +98,7 @@ impl<'a> NodeEntry<'a> {
             arrived: None,
             key: new_key(caller, number),
             opinions: vec![Opinion::Unknown; caller.nodes.len()],
-            request: Request::new(caller.now()),
+            request: Request::new(Report::Nothing, caller.now()),
             nearest: home,
             kept_until: saturating_add(caller.started, ENTRY_TTL),
             updated_at: caller.started,
@@ -130,9 +132,12 @@ impl<'a> NodeEntry<'a> {
         self.is_near_front || matches!(self.position(), Position::Front | Position::NoQueue)
     }
 
-    /// Returns whether a node is waiting for this call to report that the lock is held.
-    pub(super) fn is_in_doubt(&self) -> bool {
-        self.is_in_doubt
+    /// Sends `report` now if a node doubts the order, unless the latest request has already said the
+    /// same. Only the first call can settle the doubt, and several readers can be at the front.
+    pub(super) fn settle_doubt(&mut self, report: Report) {
+        if self.is_in_doubt && self.request.report != report {
+            self.ask_again(report);
+        }
     }
 
     /// Returns whether a node has let readers make attempts out of turn since the last call.
@@ -151,14 +156,14 @@ impl<'a> NodeEntry<'a> {
         let home = self.opinions[self.home];
         self.opinions.fill(Opinion::Unknown);
         self.opinions[self.home] = home;
-        self.begin_request();
+        self.begin_request(report);
         self.ask(self.home, report, Some(replaced));
     }
 
     /// Extends the entry on the nodes that have it, and on all nodes if the queue is spread.
-    pub(super) fn ask_again(&mut self, report: Report) {
+    fn ask_again(&mut self, report: Report) {
         let asks_all = self.is_spread() || self.is_on_all_nodes();
-        self.begin_request();
+        self.begin_request(report);
         self.ask(self.home, report, None);
         if asks_all {
             self.ask_others(report);
@@ -259,10 +264,10 @@ impl<'a> NodeEntry<'a> {
     }
 
     /// Forgets the previous request. Its replies would be outdated.
-    fn begin_request(&mut self) {
+    fn begin_request(&mut self, report: Report) {
         self.pending.clear();
         self.arrived = None;
-        self.request = Request::new(self.caller.now());
+        self.request = Request::new(report, self.caller.now());
         self.is_in_doubt = false;
     }
 
