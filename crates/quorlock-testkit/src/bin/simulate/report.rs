@@ -79,7 +79,8 @@ const COMMON: [&str; 55] = [
     "write accepted",
 ];
 /// The outcomes that may take thousands of seeds to occur.
-const RARE: [&str; 14] = [
+const RARE: [&str; 15] = [
+    "progress with a downgrading holder",
     "40 concurrent readers",
     "acquire too late",
     "grant discarded",

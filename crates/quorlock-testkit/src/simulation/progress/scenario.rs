@@ -148,6 +148,7 @@ impl Scenario {
         let tasks = workload.tasks(clients, hold, dice);
         let length = match workload {
             Workload::PermanentReader => 38 * SECOND,
+            Workload::DowngradingHolder => 20 * SECOND,
             _ => 8 * SECOND + 5 * hold,
         };
         let mut scenario =
@@ -231,6 +232,11 @@ impl Scenario {
         }
         let gap = dice.millis(100, 2_500);
         let are_unpolled = dice.chance(0.3);
+        if are_unpolled {
+            // Unpolled calls delay only their own handle, which other handles would hide by taking
+            // the lock.
+            self.tasks.retain(|task| task.client == 1 || task.calls == 1);
+        }
         for number in 0..victims as u32 {
             let client = if are_unpolled { 1 } else { self.round_trips.len() };
             let fault = if are_unpolled {

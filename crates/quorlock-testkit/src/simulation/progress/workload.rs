@@ -18,6 +18,8 @@ pub(super) enum Workload {
     SeveralNames,
     /// One reader never leaves, so that writers wait indefinitely.
     PermanentReader,
+    /// One task keeps downgrading and retaking the lock, and only one writer ever waits for it.
+    DowngradingHolder,
 }
 
 /// How a task uses its lock.
@@ -85,7 +87,9 @@ impl Workload {
     pub(super) fn draw(dice: &mut Dice) -> Self {
         match dice.below(12) {
             0..4 => Self::Mutex,
-            4..7 => Self::ReadWrite,
+            4..6 => Self::ReadWrite,
+            6 if dice.chance(0.3) => Self::DowngradingHolder,
+            6 => Self::ReadWrite,
             7..10 => Self::Slots,
             10 => Self::SeveralNames,
             _ => Self::PermanentReader,
@@ -100,12 +104,16 @@ impl Workload {
             Self::Slots => "progress of slots",
             Self::SeveralNames => "progress on several names",
             Self::PermanentReader => "progress with a permanent reader",
+            Self::DowngradingHolder => "progress with a downgrading holder",
         }
     }
 
     /// Draws the tasks of `clients` clients, which usually hold the lock for `hold`.
     pub(super) fn tasks(self, clients: usize, hold: Duration, dice: &mut Dice) -> Vec<Task> {
         let mut tasks = self.special_tasks(dice);
+        if self == Self::DowngradingHolder {
+            return tasks;
+        }
         let slots = 2 + dice.below(NAMES.len() - 1);
         for client in 0..clients {
             let most = if self == Self::Slots { 5 } else { 2 };
@@ -133,6 +141,12 @@ impl Workload {
                 // This reader arrives when the writer has already waited for a while.
                 Task::once(0, Request::Read(0), soon + dice.millis(2_000, 9_000), brief),
             ],
+            Self::DowngradingHolder => {
+                let hold = dice.millis(1_000, 4_000);
+                let once = Task::once(0, Request::Write(0), Duration::ZERO, hold);
+                let holder = Task { style: Style::Downgrading, calls: usize::MAX, ..once };
+                vec![holder, Task::once(1, Request::Write(0), soon, brief)]
+            }
         }
     }
 
