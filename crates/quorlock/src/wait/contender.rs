@@ -54,8 +54,9 @@ pub(super) struct Contender<'a> {
     /// Whether to make an attempt even if the lock does not seem to be free.
     is_attempt_due: bool,
     first_look: FirstLook,
-    /// The lock that the previous attempt of an `any_of` call requested.
-    last_slot: Option<usize>,
+    /// The locks of an `any_of` call that were free before each of its recent attempts, and that it
+    /// has not requested.
+    untried_slots: Vec<usize>,
 }
 
 impl<'a> Contender<'a> {
@@ -74,7 +75,7 @@ impl<'a> Contender<'a> {
             is_polling: false,
             is_attempt_due: false,
             first_look: FirstLook::Pending,
-            last_slot: None,
+            untried_slots: Vec::new(),
         }
     }
 
@@ -301,13 +302,15 @@ impl<'a> Contender<'a> {
         if self.caller.locks.len() == 1 || free.is_empty() {
             return None;
         }
-        // Without a queue, several clients choose concurrently, and they should choose differently.
-        let mut index = nth(self.caller.entropy.unit(), free.len());
-        if self.last_slot == Some(free[index]) {
-            // A client that does not queue keeps taking this one.
-            index = (index + 1) % free.len();
+        // Clients that do not queue keep retaking their own locks, so prefer those that stay free.
+        self.untried_slots.retain(|slot| free.contains(slot));
+        if self.untried_slots.is_empty() {
+            self.untried_slots.clone_from(&free);
         }
-        let own = free.swap_remove(index);
+        // Without a queue, several clients choose concurrently, and they should choose differently.
+        let index = nth(self.caller.entropy.unit(), self.untried_slots.len());
+        let own = self.untried_slots.swap_remove(index);
+        free.retain(|slot| *slot != own);
         if is_queued {
             self.entry.assign(&free);
         } else {
@@ -326,7 +329,6 @@ impl<'a> Contender<'a> {
     fn attempt(&mut self, free: Option<usize>) -> Wake {
         self.has_paused = false;
         self.is_attempt_due = false;
-        self.last_slot = free;
         self.watch.stop();
         Wake::Attempt(free)
     }
