@@ -260,7 +260,10 @@ impl Node {
         reply.map_err(|source| self.command_error(name, source))
     }
 
-    /// Returns the keys in database 0 in sorted order, excluding quorlock's membership records.
+    /// Returns the keys in database 0 in sorted order.
+    ///
+    /// This omits the two kinds of key that quorlock's clients share and never delete: membership
+    /// records, and the short-lived markers of wait queues that are spread over all nodes.
     ///
     /// # Errors
     ///
@@ -268,7 +271,8 @@ impl Node {
     /// rejects the command.
     pub async fn keys(&self) -> Result<Vec<String>, Error> {
         let mut keys: Vec<String> = self.query(&["KEYS", "*"]).await?;
-        keys.retain(|key| !is_membership_key(key));
+        let is_spread_marker = |key: &str| key.starts_with("quorlock:") && key.ends_with(":spread");
+        keys.retain(|key| !is_membership_key(key) && !is_spread_marker(key));
         keys.sort();
         Ok(keys)
     }

@@ -145,7 +145,7 @@ async fn g7_the_commands_of_a_handover_do_not_scale_with_the_number_of_waiting_c
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spread_queue_leaves_no_key_when_its_last_waiter_has_left() {
+async fn only_the_marker_of_a_spread_queue_briefly_outlasts_its_last_waiter() {
     let (nodes, ..) = pipes(3);
     let home = home(&nodes).await;
     let (redlock, net) = client(&nodes, Duration::ZERO).await;
@@ -154,11 +154,11 @@ async fn a_spread_queue_leaves_no_key_when_its_last_waiter_has_left() {
     let guard = redlock.lock("r").await.unwrap();
     let waiter = spawn_waiter(&redlock);
     sleep(200 * MS).await;
-    assert!(keys().iter().any(|key| key.ends_with(":spread")), "{:?}", keys());
     waiter.abort();
     drop(guard);
-    // The keys would not expire for another two seconds.
     sleep(400 * MS).await;
+    assert!(keys().len() == 3 && keys().iter().all(|key| key.ends_with(":spread")), "{:?}", keys());
+    sleep(2_100 * MS).await;
     assert_eq!(keys(), [""; 0]);
 }
 

@@ -13,8 +13,9 @@
 -- KEYS[3]  a sorted set of all entries, scored by when they expire, in milliseconds
 -- KEYS[4]  missing while the order applies. Otherwise, it contains the time in milliseconds from
 --          which the order is suspended, or `readers` if only readers may ignore it.
--- KEYS[5]  exists while the queue is spread, which means that waiters use it on every node. It is
---          deleted with the last entry.
+-- KEYS[5]  exists while the queue is spread, which means that waiters use it on every node. It
+--          outlasts the entries. A client that cannot reach the home node is alone in the spread
+--          queue until the others see this key, and it has no entry while it holds the lock.
 -- ARGV[1]  the entry, a lock value whose label is the number of the call
 -- ARGV[2]  the TTL of the entry in milliseconds, or 0 to remove it
 -- ARGV[3]  how long the call has waited, in microseconds. For a removal, this is the last argument,
@@ -91,17 +92,13 @@ else
 end
 
 local first, writer = at(waiters, 0), at(writers, 0)
-if not first then
-  redis.call('DEL', order_key, spread_key)
-  return 1
-end
 
 -- Decide whether the order applies.
 
 local old_order = redis.call('GET', order_key)
 local order = old_order
 local is_reporting = entry == first
-if (ttl == 0 and entry == old_first) or (is_reporting and report == 'held') then
+if not first or (ttl == 0 and entry == old_first) or (is_reporting and report == 'held') then
   order = false
 elseif is_reporting and report == 'readers' then
   order = 'readers'
@@ -132,13 +129,13 @@ end
 if first == entry and old_first and old_first ~= entry then
   notify(old_first, 'moved')
 end
-if old_writer and writer ~= old_writer and first ~= writer then
+if old_writer and writer ~= old_writer and first and first ~= writer then
   -- Consecutive readers reach the front together.
   local readers = writer and redis.call('ZRANK', waiters, writer) or 0
   for _, reader in ipairs(redis.call('ZRANGE', waiters, 0, readers - 1)) do
     tell_turn(reader)
   end
-elseif first ~= old_first then
+elseif first and first ~= old_first then
   tell_turn(first)
 end
 if ttl == 0 then
