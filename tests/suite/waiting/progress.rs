@@ -116,7 +116,8 @@ async fn g10_no_handover_waits_for_a_slow_home_node_if_the_other_nodes_differ_in
         net.relay(&nodes[(home + 1) % 3].name()).slow(2 * MS);
     }
     let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
-    let hold = 30 * MS;
+    // Each call watches the lock, and is done before it would start to watch the other nodes.
+    let hold = 12 * MS;
     let turns = take_turns(&handles, hold, 2 * SECOND).await;
     for pair in turns[8..].windows(2) {
         let handover = pair[1].acquired - pair[0].acquired - hold;
