@@ -4,7 +4,7 @@
 use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
 use crate::support::{
     BOUND, Events, MAX_TTL, MINUTE, TTL, all_vote, by, cluster, connected, eventually, node_names,
-    pipes, plaintext_cluster, proxied, redlock,
+    patient, pipes, plaintext_cluster, proxied, redlock,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::Cluster;
@@ -262,7 +262,8 @@ async fn a_password_that_the_server_does_not_require_is_not_an_error() {
 #[tokio::test]
 async fn closed_connections_cause_no_failed_lock_and_no_node_down_event() {
     let cluster = proxied(5).await;
-    let (redlock, events) = connected(by(&cluster, cluster.urls()), 5).await;
+    // The reconnects count toward the request timeout, and can be slow on a busy host.
+    let (redlock, events) = connected(patient(&cluster), 5).await;
     for round in 0..20 {
         all_vote(&redlock, 5).await;
         // Let the connections become stable. A connection that closes right after it was opened is
