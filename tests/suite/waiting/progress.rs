@@ -110,10 +110,11 @@ async fn g10_one_slow_node_does_not_slow_down_handovers() {
 async fn g10_no_handover_waits_for_a_slow_home_node_if_the_other_nodes_differ_in_latency() {
     let (nodes, ..) = pipes(3);
     let home = home(&nodes).await;
-    let all = join_all((0..4).map(|_| client(&nodes, 2 * MS))).await;
+    let all = join_all((0..4).map(|_| client(&nodes, 4 * MS))).await;
     for (_, net) in &all {
         net.relay(&nodes[home].name()).slow(20 * MS);
-        net.relay(&nodes[(home + 1) % 3].name()).slow(2 * MS);
+        // This node's notice arrives later than the nearest one's, but by less than a round trip.
+        net.relay(&nodes[(home + 1) % 3].name()).slow(3 * MS);
     }
     let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
     // Each call watches the lock, and is done before it would start to watch the other nodes.
@@ -121,7 +122,7 @@ async fn g10_no_handover_waits_for_a_slow_home_node_if_the_other_nodes_differ_in
     let turns = take_turns(&handles, hold, 2 * SECOND).await;
     for pair in turns[8..].windows(2) {
         let handover = pair[1].acquired - pair[0].acquired - hold;
-        assert!(handover <= 12 * MS, "{handover:?} is more than three round trips");
+        assert!(handover <= 18 * MS, "{handover:?} is more than three round trips");
     }
 }
 
