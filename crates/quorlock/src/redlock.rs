@@ -105,7 +105,7 @@ impl Redlock {
     ///
     /// Calls that wait for the same names are served in the order in which they began, across all
     /// handles and hosts. If you poll a request and then stop polling it without dropping it, it
-    /// delays the calls behind it by up to three seconds.
+    /// delays the calls behind it by about three seconds.
     ///
     /// # Errors
     ///
