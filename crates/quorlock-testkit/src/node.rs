@@ -271,7 +271,8 @@ impl Node {
     /// rejects the command.
     pub async fn keys(&self) -> Result<Vec<String>, Error> {
         let mut keys: Vec<String> = self.query(&["KEYS", "*"]).await?;
-        let is_spread_marker = |key: &str| key.starts_with("quorlock:") && key.ends_with(":spread");
+        let is_spread_marker =
+            |key: &str| key.starts_with("quorlock:bar:") && key.ends_with(":spread");
         keys.retain(|key| !is_membership_key(key) && !is_spread_marker(key));
         keys.sort();
         Ok(keys)
