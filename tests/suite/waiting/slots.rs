@@ -83,3 +83,32 @@ async fn with_a_slot_always_free_calls_settle_on_one_round_trip() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn g10_a_call_prefers_a_slot_that_stays_free_to_those_that_others_keep_retaking() {
+    let names = slots(32);
+    // The call picks its slots at random, so it may be lucky once.
+    for _ in 0..10 {
+        let (nodes, ..) = pipes(1);
+        let handles = clients(1, &nodes, ROUND_TRIP).await;
+        let set = |name: &str| drop(nodes[0].run(&["SET", name, "somebody", "PX", "60000"]));
+        names.iter().for_each(|name| set(name));
+        let call = tokio::spawn(handles[0].any_of(names.clone()).into_future());
+        sleep(10 * ROUND_TRIP + 5 * MS).await;
+
+        // The first slot stays free. The others take turns in four groups, each of which is free for
+        // less than a round trip, so an attempt at one of them always fails.
+        nodes[0].run(&["DEL", &names[0]]);
+        for step in 0..25 {
+            for (index, name) in names.iter().enumerate().skip(1) {
+                if index % 4 == step % 4 {
+                    nodes[0].run(&["DEL", name]);
+                } else {
+                    set(name);
+                }
+            }
+            sleep(8 * MS).await;
+        }
+        assert!(call.is_finished(), "the call should have taken the free slot");
+    }
+}
