@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use quorlock::{Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::support::{MS, pipes};
 use crate::waiting::notifications::{handle, handle_with_retry, spawn_waiter};
+use crate::waiting::progress::clients;
 use crate::waiting::queues::{queue_entries, queue_keys};
 
 /// The documented limit on how long dead waiters keep others from a free lock.
@@ -97,6 +98,30 @@ async fn g10_any_number_of_unpolled_calls_on_the_same_handle_cause_the_same_dela
         drop(guard);
         let (acquired_at, _guard) = timeout(3 * LONGEST_DELAY, waiter).await.unwrap().unwrap();
         assert!(acquired_at - stopped <= LONGEST_DELAY, "{stuck}: {:?}", acquired_at - stopped);
+    }
+}
+
+/// The second call stops being polled at any point of its wait, including just after it has taken
+/// over from the first.
+#[tokio::test(start_paused = true)]
+async fn g10_an_unpolled_call_behind_another_dead_waiter_does_not_add_to_the_delay() {
+    let round_trip = 20 * MS;
+    let lifetimes = (0..2_400).step_by(400).chain((2_400..2_600).step_by(10));
+    for (lifetime, share_a_handle) in lifetimes.flat_map(|ms| [(ms * MS, false), (ms * MS, true)]) {
+        let (nodes, ..) = pipes(1);
+        let handles = clients(3, &nodes, round_trip).await;
+        let guard = handles[0].lock("r").await.unwrap();
+        let mut first = handles[if share_a_handle { 1 } else { 2 }].lock("r").into_future();
+        assert!(timeout(5 * round_trip, &mut first).await.is_err());
+        let first_death = Instant::now();
+        let mut second = handles[1].lock("r").ttl(100 * MS).into_future();
+        assert!(timeout(2 * round_trip, &mut second).await.is_err());
+        let waiter = spawn_waiter(&handles[1]);
+        drop(guard);
+        drop(timeout_at(first_death + lifetime, &mut second).await);
+        let (acquired_at, _guard) = timeout(3 * LONGEST_DELAY, waiter).await.unwrap().unwrap();
+        let took = acquired_at - first_death;
+        assert!(took <= LONGEST_DELAY + 8 * round_trip, "{lifetime:?}, {share_a_handle}: {took:?}");
     }
 }
 

@@ -443,6 +443,28 @@ async fn g10_a_reader_that_arrives_later_is_admitted_when_the_writer_lifts_its_b
     assert!(reading.is_ok());
 }
 
+/// The writers lift their blocks at different times. The reader is either alone on its handle, or
+/// behind the second writer.
+#[tokio::test(start_paused = true)]
+async fn g10_several_writers_without_a_queue_do_not_block_a_reader_for_longer_than_one() {
+    for command in ["subscribe", "publish", "zadd", "tracking"] {
+        for reader in [2, 3] {
+            let (nodes, ..) = pipes(1);
+            forbid(&nodes, command);
+            let handles = clients(4, &nodes, Duration::ZERO).await;
+            let _forever = handles[0].read("r").await.unwrap();
+            let _first = spawn_waiter(&handles[1]);
+            sleep(3 * TTL).await;
+            let _second = spawn_waiter(&handles[2]);
+            sleep(TTL).await;
+            let reading = handles[reader].read("r").into_future();
+            let began = Instant::now();
+            assert!(timeout(6 * TTL + 4 * SECOND, reading).await.is_ok(), "{command}, {reader}");
+            assert!(began.elapsed() >= 5 * TTL, "without {command}, the reader was not blocked");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn g10_a_brief_stall_of_the_only_node_does_not_disturb_the_order() {
     let (nodes, ..) = pipes(1);

@@ -89,6 +89,14 @@ pub enum Claimant {
     Nobody,
     /// The call itself, or one that began later.
     NotOlder,
-    /// A call that began earlier.
+    /// A call that began at most half a second earlier. Other nodes may see the opposite order.
     Older,
+    /// A call that began more than half a second earlier.
+    MuchOlder,
+}
+
+impl Claimant {
+    pub(crate) fn is_older(self) -> bool {
+        matches!(self, Self::Older | Self::MuchOlder)
+    }
 }

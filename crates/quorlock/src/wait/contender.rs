@@ -8,7 +8,7 @@ use crate::wait::local_queue::{Admit, LocalEntry};
 use crate::wait::node_queue::NodeEntry;
 use crate::wait::position::Position;
 use crate::wait::priority::Priority;
-use crate::wait::timing::{Backoff, Timing, node_timeout, nth};
+use crate::wait::timing::{Backoff, ENTRY_TTL, Timing, node_timeout, nth};
 use crate::wait::view::{Obstacles, Sight};
 use crate::wait::waiter_keys::Caller;
 use crate::wait::watch::Watch;
@@ -87,6 +87,7 @@ impl<'a> Contender<'a> {
         }
         self.first_look = FirstLook::Done;
         self.watch.prefer(node);
+        local.note_reason_to_wait(self.caller.after(ENTRY_TTL));
     }
 
     /// Tells the nodes, when this call leaves, that the handle's next call has waited this long.
@@ -203,6 +204,7 @@ impl<'a> Contender<'a> {
         if self.pause_end.is_some_and(|end| self.caller.now() < end) {
             return None;
         }
+        self.intent.set_outranked(!is_queued && self.priority.has_much_older_claimant());
         let is_single = self.caller.locks.len() == 1;
         let has_first_look = self.first_look == FirstLook::Pending && is_queued && is_single;
         if has_first_look && local.has_short_holds() && !self.priority.has_claimant() {
@@ -280,6 +282,7 @@ impl<'a> Contender<'a> {
 
     fn note_obstacles(&mut self, local: &mut LocalEntry<'_>, obstacles: &Obstacles) {
         self.blocked_since.get_or_insert_with(|| self.caller.now());
+        local.note_reason_to_wait(self.caller.after(ENTRY_TTL));
         self.priority.note_holder();
         self.intent.update(obstacles.has_readers, obstacles.has_writer);
         if self.caller.locks.len() > 1 {

@@ -89,6 +89,16 @@ impl LocalQueues {
         });
     }
 
+    /// Records whether the claimant is much older than a call that began at `started`.
+    pub(crate) fn note_outranked(&self, id: QueueId, started: Instant, is_outranked: bool) {
+        self.with(id, None, |queue| queue.note_outranked(started, is_outranked));
+    }
+
+    /// Returns whether a recent claimant is much older than a call that began at `started`.
+    pub(crate) fn is_outranked(&self, id: QueueId, started: Instant, now: Instant) -> bool {
+        self.with(id, None, |queue| queue.is_outranked(started, now))
+    }
+
     /// Returns whether a call has recently claimed priority.
     pub(crate) fn has_claimant(&self, id: QueueId, now: Instant) -> bool {
         self.with(id, None, |queue| queue.claimed_until > Some(now))
@@ -220,6 +230,11 @@ impl LocalEntry<'_> {
     pub(crate) fn note_contention(&mut self, has_others: bool, now: Instant) {
         self.has_met_others |= has_others;
         self.checked_at = Some(now);
+    }
+
+    /// Records that the call has a reason to wait until `until`, so that the queue is not stalled.
+    pub(crate) fn note_reason_to_wait(&self, until: Instant) {
+        self.with(|queue| queue.note_reason_to_wait(until));
     }
 
     /// Records that none of the locks of an `any_of` call is free, so that new calls must queue.

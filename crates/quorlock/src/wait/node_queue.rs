@@ -338,6 +338,10 @@ impl<'a> NodeEntry<'a> {
         }
         caller.queues.note_spread(caller.queue, state.spread_ms, caller.now());
         let valid_until = caller.after(Duration::from_millis(state.valid_ms.into()).min(ENTRY_TTL));
+        if state.rank != Rank::Front && matches!(state.order, Order::Binding | Order::OpenToReaders)
+        {
+            local.note_reason_to_wait(valid_until);
+        }
         let request = &mut self.request;
         request.valid_until =
             Some(request.valid_until.map_or(valid_until, |it| it.min(valid_until)));

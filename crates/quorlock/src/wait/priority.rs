@@ -79,6 +79,12 @@ impl<'a> Priority<'a> {
         self.caller.queues.has_claimant(self.caller.queue, self.caller.now())
     }
 
+    /// Returns whether a call that began long before this one has recently claimed priority.
+    pub(super) fn has_much_older_claimant(&self) -> bool {
+        let caller = self.caller;
+        caller.queues.is_outranked(caller.queue, caller.started, caller.now())
+    }
+
     pub(super) fn is_deferring(&self) -> bool {
         self.defers_since.is_some()
     }
@@ -106,7 +112,7 @@ impl<'a> Priority<'a> {
                 () = caller.sleep_until(end) => None,
             };
             match reply {
-                Some((_, Reply::Priority { claimant: Claimant::Older, .. })) => return true,
+                Some((_, Reply::Priority { claimant, .. })) if claimant.is_older() => return true,
                 Some((_, Reply::Priority { .. })) => answered += 1,
                 Some(_) => {}
                 None => break,
@@ -140,7 +146,7 @@ fn read_claims(caller: &Caller<'_>) -> Broadcast {
 fn remember(caller: &Caller<'_>, replies: Broadcast, on_claim: impl Fn() + Send + Sync + 'static) {
     let queues = Arc::clone(caller.queues);
     let clock = Arc::clone(&caller.nodes.clock);
-    let queue = caller.queue;
+    let Caller { queue, started, .. } = *caller;
     replies.forward_to(Arc::new(move |_, reply| {
         let Reply::Priority { claimant, spread_ms } = reply else { return };
         queues.note_spread(queue, spread_ms, clock.now());
@@ -148,5 +154,6 @@ fn remember(caller: &Caller<'_>, replies: Broadcast, on_claim: impl Fn() + Send 
             queues.note_claim(queue, clock.now());
             on_claim();
         }
+        queues.note_outranked(queue, started, claimant == Claimant::MuchOlder);
     }));
 }

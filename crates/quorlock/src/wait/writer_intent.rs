@@ -8,6 +8,9 @@
 //! lock requested it again. So after ten *periods* (the lock's TTL, or two seconds if that is
 //! longer), the writer lifts the block for one period. It reports that to the queue, whose readers
 //! then make attempts out of turn.
+//!
+//! Without a queue, each handle has a writer at the front, and their periods need not overlap. A
+//! writer therefore leaves the decision to a much older call that has claimed priority.
 
 use std::time::{Duration, Instant};
 
@@ -25,11 +28,17 @@ pub(crate) struct WriterIntent<'a> {
     caller: &'a Caller<'a>,
     key: Option<WaiterKey<'a>>,
     next_refresh: Instant,
+    /// Whether another call decides when readers are blocked.
+    is_outranked: bool,
 }
 
 impl<'a> WriterIntent<'a> {
     pub(crate) fn new(caller: &'a Caller<'a>) -> Self {
-        Self { caller, key: None, next_refresh: caller.started }
+        Self { caller, key: None, next_refresh: caller.started, is_outranked: false }
+    }
+
+    pub(crate) fn set_outranked(&mut self, is_outranked: bool) {
+        self.is_outranked = is_outranked;
     }
 
     /// Blocks new readers for a while, unless it is time to let them in. Does nothing if the call
@@ -62,11 +71,12 @@ impl<'a> WriterIntent<'a> {
         self.key = None;
     }
 
-    /// Returns whether the call is a writer that lets readers in during the current period.
+    /// Returns whether the call is a writer that currently lets readers in.
     pub(crate) fn is_lifted(&self) -> bool {
         let period = self.caller.spec.validity.ttl().max(MIN_PERIOD);
         let periods = self.caller.waited().as_millis() / period.as_millis();
-        !self.caller.is_reader() && periods % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS
+        let is_open_period = periods % (BLOCKING_PERIODS + 1) == BLOCKING_PERIODS;
+        !self.caller.is_reader() && (is_open_period || self.is_outranked)
     }
 
     fn needs_several_keys(&self) -> bool {

@@ -155,8 +155,9 @@ fn interpret_enqueue(parts: &[Value]) -> Option<Reply> {
 /// Interprets the reply of `priority.lua` to [`Verb::CheckPriority`].
 fn interpret_priority(parts: &[Value]) -> Option<Reply> {
     let [claimant, spread] = counts(parts)?;
+    let claimants = [Claimant::Nobody, Claimant::NotOlder, Claimant::Older, Claimant::MuchOlder];
     Some(Reply::Priority {
-        claimant: *[Claimant::Nobody, Claimant::NotOlder, Claimant::Older].get(claimant)?,
+        claimant: *claimants.get(claimant)?,
         spread_ms: u32::try_from(spread).unwrap_or(u32::MAX),
     })
 }

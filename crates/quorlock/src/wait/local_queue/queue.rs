@@ -1,4 +1,9 @@
 //! The state of one local queue. It does no locking, and never reads a clock.
+//!
+//! An entry expires if its call is not polled. Expiry alone would let the delays add up: the next
+//! call may stop being polled too, or may have been waiting for a dead client. So the queue is
+//! *stalled* once its calls have had no reason to wait for a while, and the calls behind the oldest
+//! then make occasional attempts out of turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +16,9 @@ use crate::quorum::verdict::NodeSet;
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::{CONTENTION_MEMORY, ENTRY_TTL, REFRESH_INTERVAL};
 
-/// How soon the remaining calls must refresh their entries after the oldest one has expired. Calls
-/// that stop being polled one after another would otherwise each add their own delay.
-const ROLL_CALL: Duration = Duration::from_millis(50);
+/// How long after the last reason to wait has ended the queue is stalled, and the interval between
+/// the attempts that follow. This gives the next call in line time to take over first.
+const STALL_GRACE: Duration = Duration::from_millis(250);
 
 /// When a call began, and its number.
 pub(super) type Order = (Instant, u64);
@@ -24,9 +29,10 @@ pub(crate) enum Turn {
     Oldest,
     /// The call is not the oldest, but it is an `any_of` call that talks to the nodes too.
     AmongTheOldest,
-    /// The call is a reader that may make an attempt along with the oldest call.
+    /// The call may make one attempt, because it is a reader that can share the lock with the oldest
+    /// call, or because the queue is stalled.
     Admitted,
-    /// The call has to wait. The oldest call's entry expires at `until` unless it is refreshed.
+    /// The call has to wait. At `until`, the oldest call's entry may expire or the queue may stall.
     Behind {
         until: Instant,
     },
@@ -80,10 +86,14 @@ pub(super) struct Queue {
     calls: BTreeMap<Order, Call>,
     /// How many calls talk to the nodes.
     width: usize,
+    /// The time from which the queue is stalled, unless a call finds a new reason to wait.
+    stalls_at: Option<Instant>,
     /// The time until which other calls are assumed to want the lock.
     contended_until: Option<Instant>,
     /// The time until which some call is assumed to claim priority.
     pub(super) claimed_until: Option<Instant>,
+    /// The calls that began at this time or later are much younger than the claimant.
+    outranked_from: Option<Instant>,
     pub(super) spread_until: Option<Instant>,
     /// When to next check for claims.
     pub(super) check_at: Option<Instant>,
@@ -107,6 +117,17 @@ impl Queue {
 
     pub(super) fn set_contended(&mut self, is_contended: bool, now: Instant) {
         self.contended_until = is_contended.then(|| saturating_add(now, CONTENTION_MEMORY));
+    }
+
+    pub(super) fn note_outranked(&mut self, started: Instant, is_outranked: bool) {
+        let was_outranked = self.outranked_from.is_some_and(|from| from <= started);
+        if is_outranked != was_outranked {
+            self.outranked_from = is_outranked.then_some(started);
+        }
+    }
+
+    pub(super) fn is_outranked(&self, started: Instant, now: Instant) -> bool {
+        self.claimed_until > Some(now) && self.outranked_from.is_some_and(|from| from <= started)
     }
 
     /// Returns whether the oldest call cannot share the lock with a call that has this `access`.
@@ -133,6 +154,11 @@ impl Queue {
     ) -> Turn {
         self.width = width;
         let expires = saturating_add(now, ENTRY_TTL);
+        if self.calls.is_empty() {
+            self.note_reason_to_wait(expires);
+        }
+        // After a pause of the whole process, the older calls have not had their chance yet.
+        let has_kept_running = self.calls.get(&order).is_some_and(|call| call.expires > now);
         let call = self.calls.entry(order).or_insert_with(|| Call {
             access,
             expires,
@@ -142,21 +168,41 @@ impl Queue {
             changed: Arc::clone(changed),
         });
         call.expires = expires;
-        self.remove_expired(order, now);
+        self.remove_expired(now);
         self.update_places(Some(order));
-        let until = self.calls.values().next().map_or(expires, |oldest| oldest.expires);
-        let Some(call) = self.calls.get_mut(&order) else { return Turn::Behind { until } };
+        let Some(call) = self.calls.get_mut(&order) else { return Turn::Behind { until: expires } };
         call.mail.has_moved = false;
         match call.place {
             _ if std::mem::take(&mut call.is_admitted) => Turn::Admitted,
             Place::Oldest => Turn::Oldest,
             Place::AmongTheOldest => Turn::AmongTheOldest,
-            Place::Behind => Turn::Behind { until },
+            Place::Behind => self.turn_behind_others(has_kept_running, now),
         }
     }
 
+    /// Admits a call if the queue is stalled and `may_overtake` is set, and otherwise makes it wait.
+    fn turn_behind_others(&mut self, may_overtake: bool, now: Instant) -> Turn {
+        if self.stalls_at <= Some(now) {
+            self.note_reason_to_wait(now);
+            if may_overtake {
+                return Turn::Admitted;
+            }
+        }
+        let oldest_expires = self.calls.values().next().map(|oldest| oldest.expires);
+        Turn::Behind { until: oldest_expires.min(self.stalls_at).unwrap_or(now) }
+    }
+
+    /// Records that the calls have a reason to wait, which holds until `until`.
+    pub(super) fn note_reason_to_wait(&mut self, until: Instant) {
+        self.stalls_at = self.stalls_at.max(Some(saturating_add(until, STALL_GRACE)));
+    }
+
     pub(super) fn remove(&mut self, order: Order) {
-        self.calls.remove(&order);
+        let removed = self.calls.remove(&order);
+        if let Some(call) = removed.filter(|call| call.place != Place::Behind) {
+            // The call has had its turn, and its successor needs time to take over.
+            self.note_reason_to_wait(call.expires);
+        }
         self.update_places(None);
     }
 
@@ -229,19 +275,10 @@ impl Queue {
         }
     }
 
-    /// Removes the oldest calls if they have expired, and then makes all calls except `own` prove
-    /// that they are still being polled.
-    fn remove_expired(&mut self, own: Order, now: Instant) {
-        let before = self.calls.len();
+    /// Removes the oldest calls if they have expired.
+    fn remove_expired(&mut self, now: Instant) {
         while let Some(oldest) = self.calls.first_entry().filter(|it| it.get().expires <= now) {
             oldest.remove();
-        }
-        if self.calls.len() == before {
-            return;
-        }
-        for (_, call) in self.calls.iter_mut().filter(|(order, _)| **order != own) {
-            call.expires = call.expires.min(saturating_add(now, ROLL_CALL));
-            call.wake(&mut self.to_wake);
         }
     }
 

@@ -73,14 +73,40 @@ fn contention_is_remembered_until_it_expires_or_a_call_finds_none() {
 }
 
 #[test]
-fn after_an_expiry_the_other_calls_must_show_promptly_that_they_are_polled() {
+fn a_stalled_queue_admits_one_call_at_a_time_until_there_is_a_reason_to_wait() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
-    let [_stuck, stuck_later, live] = [(); 3].map(|()| join(&queues, Access::Exclusive, now));
-    let expiry = now + ENTRY_TTL;
-    stuck_later.refresh(expiry - MS);
-    live.refresh(expiry - MS);
-    assert_eq!(live.refresh(expiry), Turn::Behind { until: expiry + 50 * MS });
-    assert_eq!(live.refresh(expiry + 50 * MS), Turn::Oldest);
+    let [oldest, second, third] = [(); 3].map(|()| join(&queues, Access::Exclusive, now));
+    let stall = now + ENTRY_TTL + 250 * MS;
+    oldest.refresh(now + ENTRY_TTL - MS);
+    second.refresh(now + ENTRY_TTL - MS);
+    assert_eq!(third.refresh(now + ENTRY_TTL - MS), Turn::Behind { until: stall });
+    assert_eq!(third.refresh(stall), Turn::Admitted);
+    assert_eq!(second.refresh(stall), Turn::Behind { until: stall + 250 * MS });
+    oldest.note_reason_to_wait(stall + 1_000 * MS);
+    assert_eq!(second.refresh(stall + 250 * MS), Turn::Behind { until: stall + 1_250 * MS });
+}
+
+#[test]
+fn a_call_does_not_overtake_others_when_its_process_resumes_after_a_pause() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let [oldest, second] = [(); 2].map(|()| join(&queues, Access::Exclusive, now));
+    let resumed = now + 10 * ENTRY_TTL;
+    assert_eq!(oldest.refresh(resumed), Turn::Oldest);
+    assert!(matches!(second.refresh(resumed), Turn::Behind { .. }));
+}
+
+#[test]
+fn a_claimant_that_outranks_one_call_outranks_only_the_later_ones_too() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let id = QueueId::new(&locks("a"));
+    let outranked = |at| [0, 1, 2].map(|ms| queues.is_outranked(id, now + ms * MS, at));
+    queues.note_claim(id, now);
+    queues.note_outranked(id, now + MS, true);
+    queues.note_outranked(id, now, false);
+    assert_eq!(outranked(now), [false, true, true]);
+    assert_eq!(outranked(now + ENTRY_TTL), [false; 3]);
+    queues.note_outranked(id, now + 2 * MS, false);
+    assert_eq!(outranked(now), [false; 3]);
 }
 
 #[test]

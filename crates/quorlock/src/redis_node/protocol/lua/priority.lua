@@ -11,8 +11,11 @@
 -- ARGV[4]  1 to claim the priority, 0 to only read it
 --
 -- Reply: 1 after giving up, otherwise { claimant, spread }
---   claimant  0 if there is no claim, 2 if it belongs to an older call, otherwise 1
+--   claimant  a variant of `Claimant` in `queue.rs`, numbered from 0
 --   spread    for how many more milliseconds the queue is spread
+
+local NOBODY, NOT_OLDER, OLDER, MUCH_OLDER = 0, 1, 2, 3
+local MUCH_OLDER_MICROS = 500000
 
 local claimed_since, owner = string.match(redis.call('GET', KEYS[1]) or '', '^(%d+) (.*)$')
 if ARGV[2] == '0' then
@@ -22,12 +25,13 @@ if ARGV[2] == '0' then
   return 1
 end
 
-local claimant = 0
+local claimant = NOBODY
 if owner or ARGV[4] == '1' then
   local time = redis.call('TIME')
   local began = time[1] * 1000000 + time[2] - ARGV[3]
-  claimant = owner and owner ~= ARGV[1] and tonumber(claimed_since) < began and 2 or 1
-  if claimant == 1 and ARGV[4] == '1' then
+  local lead = owner and owner ~= ARGV[1] and began - claimed_since or 0
+  claimant = lead > MUCH_OLDER_MICROS and MUCH_OLDER or lead > 0 and OLDER or NOT_OLDER
+  if claimant == NOT_OLDER and ARGV[4] == '1' then
     redis.call('SET', KEYS[1], string.format('%.0f %s', math.max(began, 0), ARGV[1]), 'PX', ARGV[2])
   end
 end
