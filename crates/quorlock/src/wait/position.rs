@@ -39,15 +39,19 @@ pub(super) fn on_home(opinion: Opinion) -> Position {
 /// Any two quorums share a node, so a call that a quorum puts at the front has no older rival. Each
 /// node estimates by itself when a call began, so the nodes may disagree about calls that began
 /// close together. Both of them are then at the front, instead of neither.
+///
+/// A call that a quorum has not put at the front is behind until another reply changes that. The
+/// remaining nodes may be silent, and a writer must not keep blocking readers in the meantime.
 pub(super) fn on_quorum(opinions: &[Opinion], quorum: usize) -> Position {
     let count = |opinion| opinions.iter().filter(|it| **it == opinion).count();
     let available = opinions.len() - count(Opinion::Unavailable);
+    let answered = available - count(Opinion::Unknown);
     let front = count(Opinion::Front);
     if available < quorum {
         Position::NoQueue
     } else if front > 0 && front + count(Opinion::Close) >= quorum {
         Position::Front
-    } else if available - count(Opinion::Behind) < quorum || count(Opinion::Unknown) == 0 {
+    } else if available - count(Opinion::Behind) < quorum || answered >= quorum {
         Position::Behind
     } else {
         Position::Unknown
@@ -73,6 +77,12 @@ mod tests {
         assert_eq!(on_quorum(&[Front, Close, Unavailable], 2), Position::Front);
         assert_eq!(on_quorum(&[Close, Close, Close], 2), Position::Behind);
         assert_eq!(on_quorum(&[Front, Behind, Unavailable], 2), Position::Behind);
-        assert_eq!(on_quorum(&[Front, Behind, Unknown], 2), Position::Unknown);
+    }
+
+    #[test]
+    fn a_silent_node_does_not_leave_the_position_open() {
+        assert_eq!(on_quorum(&[Close, Close, Unknown], 2), Position::Behind);
+        assert_eq!(on_quorum(&[Front, Behind, Unknown], 2), Position::Behind);
+        assert_eq!(on_quorum(&[Close, Unknown, Unknown], 2), Position::Unknown);
     }
 }
