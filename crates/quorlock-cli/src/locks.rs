@@ -42,7 +42,7 @@ pub(crate) struct LocksArgs {
 }
 
 pub(crate) fn locks(cluster: &ClusterArgs, args: &LocksArgs) -> Result<(), Failure> {
-    let cluster = cluster.resolve()?;
+    let cluster = cluster.resolve()?.for_reading();
     with_handle(&cluster, async |redlock| {
         let nodes = redlock.connect().await?;
         let prefix = cluster.key("");

@@ -129,7 +129,7 @@ pub(crate) async fn with_progress<T>(
 async fn wait_reason(redlock: &Redlock, names: &[String]) -> Option<String> {
     if !redlock.has_quorum() {
         let mut nodes = redlock.nodes();
-        nodes.retain(|(_, status)| !matches!(status, NodeStatus::Voting));
+        nodes.retain(|(_, status)| !status.may_grant());
         let missing: Vec<_> = nodes
             .iter()
             .map(|(node, status)| format!("{node}: {}", describe_status(status)))

@@ -11,6 +11,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryFutureExt;
+
 use crate::error::invalid_input::InvalidInput;
 use crate::observe::{EventSink, Observer};
 use crate::quorum::membership::{Durability, Eviction};
@@ -44,6 +46,10 @@ impl Redlock {
     /// The last two forms are *groups*, and use TLS if the scheme starts with `rediss+`. A group
     /// counts as one node and can be the only one. Locks stay exclusive when its primary changes,
     /// but it then grants no new locks for [`max_ttl`](Builder::max_ttl) plus 1.2 seconds.
+    ///
+    /// With `?quarantine=off` in every URL, the handle does not wait for the
+    /// [quarantine](Builder::max_ttl) of a new, restarted or promoted server. **After such an
+    /// event, it can acquire a lock that any other client still holds.**
     ///
     /// A single string can contain several URLs separated by commas, whitespace or newlines, so you
     /// can pass an environment variable directly:
@@ -126,6 +132,8 @@ pub struct Builder {
     settings: Settings,
     events: EventSink,
     credentials: Option<AskCredentials>,
+    sentinel_credentials: Option<AskCredentials>,
+    adopts_max_ttl: bool,
     #[cfg(feature = "tls")]
     certificates: Certificates,
     // The test kit replaces the remaining fields to run without the operating system.
@@ -145,6 +153,8 @@ impl Builder {
             settings: Settings::default(),
             events: EventSink::default(),
             credentials: None,
+            sentinel_credentials: None,
+            adopts_max_ttl: false,
             #[cfg(feature = "tls")]
             certificates: Certificates::default(),
             clock: Arc::new(SystemClock),
@@ -362,7 +372,8 @@ impl Builder {
     /// hold the same lock.** Use it only in tests, or with nodes that cannot lose data. All clients
     /// of the nodes must use the same setting.
     ///
-    /// It also disables the checks that run when the handle connects. quorlock will not detect a
+    /// The URL parameter `quarantine=off` is usually the better choice, because this setting also
+    /// disables the checks that run when the handle connects. quorlock will not detect a
     /// node that is a replica or part of a cluster, two URLs that point to the same server, or
     /// other clients that use a different set of nodes.
     /// [`refuse_evicting_nodes`](Self::refuse_evicting_nodes),
@@ -473,6 +484,27 @@ impl Builder {
     #[doc(hidden)]
     pub fn tls_file_contents(mut self, file: PathBuf, contents: Vec<u8>) -> Self {
         self.certificates.preloaded.0.insert(file, contents);
+        self
+    }
+
+    /// Sets a callback that provides the password for sentinels. This is for the `quorlock` CLI, and
+    /// is not part of the stable API.
+    #[doc(hidden)]
+    pub fn sentinel_password<A, F>(mut self, ask: A) -> Self
+    where
+        A: Fn() -> F + Send + Sync + 'static,
+        F: Future<Output = Result<String, Box<dyn StdError + Send + Sync>>> + Send + 'static,
+    {
+        let with_user = |password: String| (String::new(), password);
+        self.sentinel_credentials = Some(Arc::new(move |_| Box::pin(ask().map_ok(with_user))));
+        self
+    }
+
+    /// Makes the handle go by the `max_ttl` that each node has recorded. Such a handle must not
+    /// acquire locks. This is for the `quorlock` CLI, and is not part of the stable API.
+    #[doc(hidden)]
+    pub fn adopt_max_ttl(mut self) -> Self {
+        self.adopts_max_ttl = true;
         self
     }
 

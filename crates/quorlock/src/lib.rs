@@ -396,8 +396,8 @@ pub mod seam {
     pub use crate::quorum::queue::{Claimant, Order, QueueState, Rank, Report, Waiting};
     pub use crate::redis_node::protocol::scripts as text;
     pub use crate::redis_node::{
-        Abort, BuilderMethod, Connector, GroupSurvey, Server, Wire, WitnessSurvey, WitnessView,
-        connections, suggested_method,
+        Abort, BuilderMethod, Connector, GroupSurvey, MIN_WITNESSES, Server, Wire, WitnessSurvey,
+        WitnessView, connections, suggested_method,
     };
     pub use crate::resources::{MEMBERSHIP_KEY_PREFIX, Name};
     pub use crate::runtime::clock::{Clock, Spawner};

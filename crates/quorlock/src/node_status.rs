@@ -31,8 +31,11 @@ pub enum NodeStatus {
     /// [`Builder::max_ttl`](crate::Builder::max_ttl).
     #[non_exhaustive]
     Quarantined {
-        /// The time until the node grants new locks again.
+        /// The time until the quarantine ends.
         ends_in: Duration,
+        /// Whether this handle acquires locks on the node anyway, because its URL has
+        /// `quarantine=off`. It can then acquire a lock that another client holds.
+        is_waived: bool,
     },
     /// The node cannot be used for new locks, for the given reason.
     ///
@@ -47,18 +50,29 @@ impl fmt::Display for NodeStatus {
         match self {
             Self::Connecting => f.write_str("connecting"),
             Self::Voting => f.write_str("voting"),
-            Self::Quarantined { ends_in } => write!(f, "in quarantine for another {ends_in:.1?}"),
+            Self::Quarantined { ends_in, is_waived: false } => {
+                write!(f, "in quarantine for another {ends_in:.1?}")
+            }
+            Self::Quarantined { ends_in, is_waived: true } => {
+                write!(f, "voting, but in quarantine for other clients for another {ends_in:.1?}")
+            }
             Self::Down(error) | Self::Refused(error) => error.failure().fmt(f),
         }
     }
 }
 
 impl NodeStatus {
+    /// Returns `true` if the node grants new locks to this handle, because it is
+    /// [voting](Self::Voting) or because the handle waives its [quarantine](Self::Quarantined).
+    pub fn may_grant(&self) -> bool {
+        matches!(self, Self::Voting | Self::Quarantined { is_waived: true, .. })
+    }
+
     /// Returns the time until the node grants new locks, or `None` if that cannot be predicted.
     fn votes_in(&self) -> Option<Duration> {
         match self {
-            Self::Voting => Some(Duration::ZERO),
-            Self::Quarantined { ends_in } => Some(*ends_in),
+            Self::Voting | Self::Quarantined { is_waived: true, .. } => Some(Duration::ZERO),
+            Self::Quarantined { ends_in, .. } => Some(*ends_in),
             Self::Connecting | Self::Down(_) | Self::Refused(_) => None,
         }
     }
@@ -81,7 +95,7 @@ pub(crate) fn may_vote_sooner(nodes: &[NodeStatus], needed: usize) -> bool {
     let may_be_available = |node: &&NodeStatus| match node {
         NodeStatus::Voting | NodeStatus::Connecting => true,
         NodeStatus::Down(error) | NodeStatus::Refused(error) => !error.failure().is_final(),
-        NodeStatus::Quarantined { .. } => false,
+        NodeStatus::Quarantined { is_waived, .. } => *is_waived,
     };
     nodes.iter().filter(may_be_available).count() >= needed
 }
@@ -103,7 +117,7 @@ mod tests {
     use crate::error::NodeErrorKind;
 
     fn for_secs(secs: u64) -> NodeStatus {
-        NodeStatus::Quarantined { ends_in: Duration::from_secs(secs) }
+        NodeStatus::Quarantined { ends_in: Duration::from_secs(secs), is_waived: false }
     }
 
     #[test]
@@ -113,6 +127,8 @@ mod tests {
         assert_eq!(left(&[for_secs(9), for_secs(5), for_secs(7)]), Some(7));
         assert_eq!(left(&[for_secs(9), Voting, for_secs(7)]), Some(7));
         assert_eq!(left(&[for_secs(9), Voting, Voting]), None, "enough nodes grant locks");
+        let waived = NodeStatus::Quarantined { ends_in: Duration::MAX, is_waived: true };
+        assert_eq!(left(&[for_secs(9), waived, for_secs(7)]), Some(7));
         let too_few = [for_secs(9), Connecting, Connecting];
         assert_eq!(left(&too_few), None, "ending the quarantine would not give a quorum");
         assert_eq!(quarantine_left(&[], 0), None);
@@ -124,7 +140,8 @@ mod tests {
         let shown = [
             NodeStatus::Connecting,
             NodeStatus::Voting,
-            NodeStatus::Quarantined { ends_in: Duration::from_millis(4_960) },
+            NodeStatus::Quarantined { ends_in: Duration::from_millis(4_960), is_waived: false },
+            NodeStatus::Quarantined { ends_in: Duration::from_millis(4_960), is_waived: true },
             NodeStatus::Down(of(NodeErrorKind::Down)),
             NodeStatus::Refused(of(NodeErrorKind::Replica)),
         ];
@@ -133,6 +150,7 @@ mod tests {
             "connecting",
             "voting",
             "in quarantine for another 5.0s",
+            "voting, but in quarantine for other clients for another 5.0s",
             "not connected",
             "a replica: each node must be an independent server",
         ];

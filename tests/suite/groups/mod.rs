@@ -6,6 +6,8 @@
 #![expect(clippy::unwrap_used, reason = "the helpers in this directory are test code too")]
 
 mod failover;
+mod maintenance;
+mod objections;
 mod real;
 mod scripted;
 mod setup;

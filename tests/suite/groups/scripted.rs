@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,6 +38,8 @@ pub(super) struct Witness {
     pub(super) epoch: u64,
     /// The ID that it lists for a replica at the host `p1`.
     replica: String,
+    /// The role that it lists for that replica.
+    pub(super) replica_role: &'static str,
     /// The time from reading its state to sending the answer.
     pub(super) delay: Duration,
     pub(super) is_down: bool,
@@ -80,6 +83,7 @@ impl World {
             run_id: self.servers[0].run_id(),
             epoch: 0,
             replica: self.servers[1].run_id(),
+            replica_role: "slave",
             delay: Duration::ZERO,
             is_down: false,
             password: None,
@@ -198,8 +202,8 @@ impl Witness {
             ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"] => list(&format!("{host} 6379")),
             ["SENTINEL", "REPLICAS", "main"] if host == "p1" => array(Vec::new()),
             ["SENTINEL", "REPLICAS", "main"] => array(vec![list(&format!(
-                "ip p1 port 6379 runid {} role-reported slave",
-                self.replica
+                "ip p1 port 6379 runid {} role-reported {}",
+                self.replica, self.replica_role
             ))]),
             ["SENTINEL", "SENTINELS", "main"] => {
                 let others = self.knows.clone().filter(|other| other != id);
@@ -236,5 +240,11 @@ impl Connector for World {
             }
         };
         Box::pin(std::future::ready(result))
+    }
+
+    /// Gives the name `w0` the addresses `10.0.0.1` to `10.0.0.3`, at which a test can put witnesses.
+    fn resolve(&self, host: &str) -> BoxFuture<'static, Vec<IpAddr>> {
+        let addresses = (1..=3).map(|last| IpAddr::from([10, 0, 0, last])).filter(|_| host == "w0");
+        Box::pin(std::future::ready(addresses.collect()))
     }
 }

@@ -7,7 +7,7 @@ use super::scripted::{IDLE, World, ready};
 use crate::support::{MINUTE, MS};
 
 /// Asserts that the handle gets no lock, and returns the kind and message of the node's error.
-async fn refusal(redlock: &Redlock) -> (NodeErrorKind, String) {
+pub(super) async fn refusal(redlock: &Redlock) -> (NodeErrorKind, String) {
     let error = redlock.try_lock("a").await.expect_err("no lock should be granted");
     assert!(matches!(error, Error::NoQuorum { .. }), "{error}");
     sleep(100 * MS).await;
@@ -41,6 +41,7 @@ async fn a_witness_that_is_reached_at_two_addresses_counts_once() {
     assert_eq!(kind, NodeErrorKind::Unconfirmed);
     assert!(message.contains("2 of its 3 sentinels must name the same primary"), "{message}");
     assert!(message.contains("w1:26379, w2:26379: connection refused"), "{message}");
+    assert!(message.contains("until `SENTINEL RESET` removes them"), "{message}");
     assert_eq!(world.servers[0].accepted(), 0);
 }
 
@@ -56,7 +57,12 @@ async fn a_witness_that_knows_no_others_is_not_a_majority() {
 #[tokio::test(start_paused = true)]
 async fn a_group_needs_3_to_64_witnesses() {
     for count in [1, 2, 65] {
-        let (kind, message) = refusal(&World::new(count).builder().build().unwrap()).await;
+        let (redlock, started) = (World::new(count).builder().build().unwrap(), Instant::now());
+        assert!(!redlock.lock("a").await.unwrap_err().is_worth_retrying());
+        // Too few witnesses may still be finding each other.
+        let expected = if count == 65 { 0..100 } else { 6_000..8_000 };
+        assert!(expected.contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+        let (kind, message) = refusal(&redlock).await;
         assert_eq!(kind, NodeErrorKind::Misconfigured);
         let expected = format!("needs 3 to 64 sentinels, but this one has {count}");
         assert!(message.contains(&expected), "{message}");

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorlock::seam::MEMBERSHIP_KEY_PREFIX;
-use quorlock::{Error, NodeErrorKind, NodeStatus, Redlock};
+use quorlock::{Builder, Error, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::sleep;
@@ -33,10 +33,13 @@ impl Rollout {
         Self { nodes, net }
     }
 
-    async fn client(&self, max_ttl: Duration) -> Redlock {
+    fn builder(&self, max_ttl: Duration) -> Builder {
         let builder = Redlock::builder(self.nodes.iter().map(EmbeddedNode::url));
-        let builder = builder.ttl(TTL).max_ttl(max_ttl).connector(Arc::new(self.net.clone()));
-        let redlock = builder.build().expect("the settings should be valid");
+        builder.ttl(TTL).max_ttl(max_ttl).connector(Arc::new(self.net.clone()))
+    }
+
+    async fn client(&self, max_ttl: Duration) -> Redlock {
+        let redlock = self.builder(max_ttl).build().expect("the settings should be valid");
         redlock.connect().await.expect("the handle should be open");
         redlock
     }
@@ -164,4 +167,23 @@ async fn a_new_client_backs_off_if_an_earlier_release_restores_the_record() {
     drop(earlier);
     sleep(OLD + 2 * SECOND).await;
     assert!(matches!(new.nodes()[0].1, NodeStatus::Voting), "{:?}", new.nodes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_only_reads_neither_starts_nor_cancels_a_change_of_max_ttl() {
+    let rollout = Rollout::new();
+    let record = || rollout.nodes[0].run(&["GET", MEMBERSHIP_KEY_PREFIX]);
+    let read_with = async |max_ttl| {
+        let before = record();
+        let reader = rollout.builder(max_ttl).adopt_max_ttl().build().unwrap();
+        let status = reader.connect().await.unwrap().remove(0).1;
+        reader.holders("a").await.unwrap();
+        assert_eq!(record(), before);
+        status
+    };
+    assert!(matches!(read_with(MINUTE).await, NodeStatus::Voting));
+    let _new = rollout.client(NEW).await;
+    for max_ttl in [OLD, MINUTE] {
+        assert!(matches!(read_with(max_ttl).await, NodeStatus::Quarantined { .. }));
+    }
 }

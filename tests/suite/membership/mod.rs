@@ -8,3 +8,4 @@ mod other_databases;
 mod quarantine;
 mod replaced_servers;
 mod unusual_servers;
+mod waivers;

@@ -1,24 +1,21 @@
 //! Parses and validates the merged settings, and configures a handle from them.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use quorlock::seam::DEFAULT_TTL;
 use quorlock::tools::{Address, parse_addresses};
 use quorlock::{Builder, Error, InvalidInput, Redlock};
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::config::lint::{LoginHint, credential_mistake, url_mistake};
+use crate::config::login::{Login, Password};
 use crate::config::settings::{
-    NODES, PASSWORD_FILE, PASSWORDS, SETTINGS, SettingError, Settings, TLS_FILES,
+    NODES, SENTINEL_PASSWORD, SERVER_PASSWORD, SETTINGS, SettingError, Settings, TLS_FILES,
 };
 #[cfg(unix)]
 use crate::config::{Withheld, environment};
 use crate::failure::{describe, describe_urls};
-use crate::one_shot::is_stream;
-use crate::text_file::read;
 
 /// The address of a node and the user that clients log in as. It contains no secrets.
 #[derive(Clone, Debug)]
@@ -34,6 +31,9 @@ pub(crate) struct Access {
 pub(crate) struct Cluster {
     urls: Vec<String>,
     login: Option<Login>,
+    sentinel_password: Option<Password>,
+    /// Whether the command acquires no locks, so that its `max_ttl` does not matter.
+    only_reads: bool,
     /// The hint to print if a node rejects the credentials.
     login_hint: Option<String>,
     pub(crate) node_names: Option<Vec<String>>,
@@ -79,10 +79,13 @@ impl Cluster {
         };
         settings.read_one_shot_files(addresses.iter().any(Address::has_tls))?;
         let contents = |name| Some((settings.path(name).ok()??, settings.contents(name)?.into()));
-        let login = Login::find(&settings, &addresses, variable)?;
+        let login = Login::find(&settings, &addresses, &variable)?;
+        let sentinel_password = Password::for_sentinels(&settings, &addresses, &variable)?;
         let cluster = Self {
-            login_hint: login_hint(login.as_ref(), &settings),
+            login_hint: login_hint(login.as_ref(), sentinel_password.as_ref(), &settings),
             login,
+            sentinel_password,
+            only_reads: false,
             urls,
             node_names: settings.list("node_names"),
             prefix: settings.text("prefix")?,
@@ -121,6 +124,24 @@ impl Cluster {
         SETTINGS.into_iter().filter_map(|(name, _)| source(name)).collect()
     }
 
+    /// Returns the settings for a command that acquires no locks, and therefore accepts whichever
+    /// `max_ttl` the nodes have recorded.
+    pub(crate) fn for_reading(self) -> Self {
+        Self { only_reads: true, ..self }
+    }
+
+    /// Returns whether the URLs have `quarantine=off`.
+    pub(crate) fn waives_quarantine(&self) -> bool {
+        self.access().iter().any(|access| access.address.waives_quarantine())
+    }
+
+    /// Returns the indices of the nodes that are groups.
+    #[cfg(unix)]
+    pub(crate) fn groups(&self) -> Vec<usize> {
+        let nodes = self.access().into_iter().enumerate();
+        nodes.filter(|(_, access)| access.address.is_group()).map(|(index, _)| index).collect()
+    }
+
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl.unwrap_or(DEFAULT_TTL)
     }
@@ -132,7 +153,7 @@ impl Cluster {
 
     /// Returns the address and user of each node, in the order of the URLs.
     pub(crate) fn access(&self) -> Vec<Access> {
-        let user = self.login.as_ref().map(Login::user);
+        let user = self.login.as_ref().map(|login| login.user.as_str());
         let access = |address: Address| {
             let user = address.user().or(user);
             Access {
@@ -158,6 +179,9 @@ impl Cluster {
         if self.has_durable_nodes {
             builder = builder.durable_nodes();
         }
+        if self.only_reads {
+            builder = builder.adopt_max_ttl();
+        }
         builder = set_some(builder, self.node_names.clone(), Builder::node_names);
         builder = set_some(builder, self.prefix.clone(), Builder::prefix);
         builder = set_some(builder, self.ttl, Builder::ttl);
@@ -172,16 +196,13 @@ impl Cluster {
             builder = builder.tls_file_contents(file, contents.into());
         }
         builder = set_some(builder, self.label.clone(), Builder::label);
+        builder = set_some(builder, self.sentinel_password.clone(), |builder, password| {
+            builder.sentinel_password(move || password.clone().fetch())
+        });
         set_some(builder, self.login.clone(), |builder, login| {
             builder.credentials(move |_| {
-                let login = login.clone();
-                async move {
-                    Ok(match login.password {
-                        Password::Text(password) => (login.user, password),
-                        // A stalled file system must not block signal handling or renewal.
-                        Password::File(_) => spawn_blocking(move || login.read()).await??,
-                    })
-                }
+                let Login { user, password } = login.clone();
+                async move { Ok((user, password.fetch().await?)) }
             })
         })
     }
@@ -196,15 +217,23 @@ pub(crate) fn set_some<B, T>(builder: B, value: Option<T>, set: impl FnOnce(B, T
 }
 
 /// Describes what looks wrong with the credentials, and where they come from.
-fn login_hint(login: Option<&Login>, settings: &Settings) -> Option<String> {
+fn login_hint(
+    login: Option<&Login>,
+    sentinel_password: Option<&Password>,
+    settings: &Settings,
+) -> Option<String> {
     let describe = |what: &str, names: &[&str], mistake: Option<&str>| {
         let raw = names.iter().find_map(|name| settings.get(name))?;
         Some(format!("{what} from {} {}", raw.source, mistake?))
     };
-    let (user, password) = login.and_then(|login| login.read().ok()).unwrap_or_default();
+    let mistake_in = |password: Option<&Password>| credential_mistake(&password?.read().ok()?);
+    let password = mistake_in(login.map(|login| &login.password));
+    let sentinel_password = mistake_in(sentinel_password);
+    let user = login.and_then(|login| credential_mistake(&login.user));
     let urls = settings.get(NODES)?.values.join(",");
-    describe("the password", &PASSWORDS, credential_mistake(&password))
-        .or_else(|| describe("the user name", &["username"], credential_mistake(&user)))
+    describe("the password", &SERVER_PASSWORD.names(), password)
+        .or_else(|| describe("the password", &SENTINEL_PASSWORD.names(), sentinel_password))
+        .or_else(|| describe("the user name", &["username"], user))
         .or_else(|| describe("a user name or password in a URL", &[NODES], url_mistake(&urls)))
 }
 
@@ -242,113 +271,6 @@ fn flag(text: &str) -> Result<bool, String> {
 
 fn number(text: &str) -> Result<f64, String> {
     text.trim().parse().map_err(|_| "expected a number such as 0.01".to_owned())
-}
-
-/// The credentials for all nodes. This type does not implement `Debug`, which would reveal the
-/// password.
-#[derive(Clone, Deserialize, Serialize)]
-pub(crate) struct Login {
-    /// The user name, which is empty for the default user.
-    user: String,
-    password: Password,
-}
-
-#[derive(Clone, Deserialize, Serialize)]
-enum Password {
-    Text(String),
-    /// A file that is reread for each connection, because the password may be rotated while a lock
-    /// is held.
-    File(PathBuf),
-}
-
-impl Login {
-    /// Returns the credentials in `settings`. Returns `None` if no password setting is defined,
-    /// because the URLs contain the credentials or the nodes need none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the password is defined twice or cannot be read, if `username` has no password, or
-    /// if there are several user names.
-    pub(crate) fn find(
-        settings: &Settings,
-        nodes: &[Address],
-        variable: impl Fn(&str) -> Result<Option<String>, String>,
-    ) -> Result<Option<Self>, SettingError> {
-        let from_variable = |name: &str| match variable(name)? {
-            Some(password) => Ok(Password::Text(password)),
-            // Do not print the variable's name, in case the user put the password there by mistake.
-            None => Err("the named environment variable is not set".to_owned()),
-        };
-        let from_file = |path: PathBuf| match settings.contents(PASSWORD_FILE) {
-            Some(text) => password_in(text, &path).map(Password::Text),
-            None => Ok(Password::File(path)),
-        };
-        let source = |name| settings.get(name).map(|it| it.source.as_str()).unwrap_or_default();
-        let file = settings.path(PASSWORD_FILE)?.map(from_file).transpose();
-        let given = [
-            ("password", settings.text("password")?.map(Password::Text)),
-            (PASSWORD_FILE, file.map_err(|why| SettingError::at(source(PASSWORD_FILE), why))?),
-            ("password_env", settings.one("password_env", from_variable)?),
-        ];
-        let mut given = given.into_iter().filter_map(|(name, password)| Some((name, password?)));
-        let user = settings.text("username")?;
-        let Some((name, password)) = given.next() else {
-            return match user {
-                Some(_) => {
-                    let why = "a user name requires a password; set `password_file`";
-                    Err(SettingError::at(source("username"), why))
-                }
-                None => Ok(None),
-            };
-        };
-        if let Some((second, _)) = given.next() {
-            let why = format!("`{second}` is also set; remove one");
-            return Err(SettingError::at(source(name), why));
-        }
-        if nodes.iter().any(Address::has_server_password) {
-            let why = "a node's URL also contains a password; remove one";
-            return Err(SettingError::at(source(name), why));
-        }
-        let users = nodes.iter().filter_map(Address::user).chain(user.as_deref());
-        let mut users: BTreeSet<_> = users.collect();
-        let user = users.pop_first().unwrap_or_default().to_owned();
-        if !users.is_empty() {
-            let why = "one password cannot be used with several user names; put each node's \
-                 credentials in its URL";
-            return Err(SettingError::at(source(name), why));
-        }
-        let login = Self { user, password };
-        login.read().map(|_| Some(login)).map_err(|why| SettingError::at(source(name), why))
-    }
-
-    /// Returns the user name, which is empty for the default user.
-    pub(crate) fn user(&self) -> &str {
-        &self.user
-    }
-
-    /// Returns the user name and the current password.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the password file is unreadable, empty or no longer a regular file.
-    pub(crate) fn read(&self) -> Result<(String, String), String> {
-        let password = match &self.password {
-            Password::Text(password) => password.clone(),
-            Password::File(path) if is_stream(path) => {
-                return Err(format!("{} is no longer a regular file", path.display()));
-            }
-            Password::File(path) => password_in(&read(path)?, path)?,
-        };
-        Ok((self.user.clone(), password))
-    }
-}
-
-/// Extracts the password from the contents of a password file.
-fn password_in(contents: &str, path: &Path) -> Result<String, String> {
-    match contents.trim_end_matches('\n') {
-        "" => Err(format!("{} is empty; it must contain the password", path.display())),
-        password => Ok(password.to_owned()),
-    }
 }
 
 /// Parses a case-insensitive duration such as `30s`, `30 s`, `500ms`, `2m`, `1h 30m` or `0.5s`. A

@@ -10,7 +10,7 @@ use std::sync::Once;
 use quorlock::seam::Cause;
 use quorlock::{Event, Observer};
 
-use crate::config::settings::{NODES, SettingError, Settings};
+use crate::config::settings::{NODES, PASSWORDS, SettingError, Settings};
 use crate::failure::cause_of;
 use crate::print::say;
 
@@ -54,7 +54,7 @@ pub(crate) fn warn_about_names(names: &[String]) {
 pub(super) fn explain(error: SettingError, settings: &Settings) -> String {
     let SettingError { source: Some(source), why } = &error else { return error.into() };
     for (name, raw) in &settings.0 {
-        let may_be_secret = name == "password" || name == NODES;
+        let may_be_secret = name == NODES || PASSWORDS.iter().any(|it| name == it.text);
         if raw.source == *source
             && !may_be_secret
             && raw.values.iter().any(|value| has_placeholder(value))

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod lint;
+mod login;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -159,7 +160,11 @@ fn variables(environment: &Environment) -> Result<Settings, String> {
         let Some(name) = variable.strip_prefix(PREFIX) else { continue };
         // Kubernetes sets variables like these for every service, which may be named `quorlock`.
         let is_from_kubernetes = ["_SERVICE_", "_PORT"].iter().any(|part| variable.contains(part));
-        let suggestion = nearest(&name.to_lowercase(), names()).map(variable_name);
+        let name = name.to_lowercase();
+        // A script may have its own variables, such as `QUORLOCK_SENTINELS`.
+        let may_be_meant =
+            |known: &&str| !known.starts_with("sentinel") || name.starts_with("sentinel_pas");
+        let suggestion = nearest(&name, names().filter(may_be_meant)).map(variable_name);
         if let Some(suggestion) =
             suggestion.filter(|suggestion| suggestion != variable && !is_from_kubernetes)
         {

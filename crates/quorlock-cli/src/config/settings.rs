@@ -14,7 +14,7 @@ use crate::one_shot::is_one_shot;
 use crate::text_file::{read, read_pem};
 
 /// The name and help text of every setting. Each setting also has an environment variable.
-pub(crate) const SETTINGS: [(&str, &str); 16] = [
+pub(crate) const SETTINGS: [(&str, &str); 19] = [
     (NODES, "The URLs of all nodes, as a list or a comma-separated string"),
     ("node_names", "Names for the nodes, needed if clients reach them at different addresses"),
     ("prefix", "A string to prepend to each lock name to form its key"),
@@ -34,6 +34,9 @@ pub(crate) const SETTINGS: [(&str, &str); 16] = [
         "A file that contains the password. It is reread for each connection, unless it is a pipe",
     ),
     ("password_env", "The name of an environment variable that contains the password"),
+    ("sentinel_password", "The password for sentinels, if it differs from that of the servers"),
+    ("sentinel_password_file", "A file that contains the password for sentinels"),
+    ("sentinel_password_env", "The name of a variable that contains the password for sentinels"),
     ("tls_roots", "A PEM file with the CA certificates to trust for rediss:// nodes"),
     ("tls_certificate", "A PEM file with the client certificate"),
     ("tls_key", "A PEM file with the client certificate's private key"),
@@ -44,13 +47,33 @@ pub(crate) const NODES: &str = "nodes";
 /// The prefix of the CLI's environment variables.
 pub(crate) const PREFIX: &str = "QUORLOCK_";
 
-/// The settings that provide a password. A source that defines any of them overrides all three in
-/// lower-priority sources.
-pub(crate) const PASSWORDS: [&str; 3] = ["password", "password_file", "password_env"];
+/// The three settings that can provide one password. A source that defines any of them overrides all
+/// three in lower-priority sources.
+#[derive(Clone, Copy)]
+pub(crate) struct PasswordSettings {
+    pub(crate) text: &'static str,
+    pub(crate) file: &'static str,
+    pub(crate) variable: &'static str,
+}
+
+impl PasswordSettings {
+    pub(crate) fn names(self) -> [&'static str; 3] {
+        [self.text, self.file, self.variable]
+    }
+}
+
+pub(crate) const SERVER_PASSWORD: PasswordSettings =
+    PasswordSettings { text: "password", file: "password_file", variable: "password_env" };
+pub(crate) const SENTINEL_PASSWORD: PasswordSettings = PasswordSettings {
+    text: "sentinel_password",
+    file: "sentinel_password_file",
+    variable: "sentinel_password_env",
+};
+pub(crate) const PASSWORDS: [PasswordSettings; 2] = [SERVER_PASSWORD, SENTINEL_PASSWORD];
+const PASSWORD_FILES: [&str; 2] = [SERVER_PASSWORD.file, SENTINEL_PASSWORD.file];
 
 /// The settings that name PEM files.
 pub(crate) const TLS_FILES: [&str; 3] = ["tls_roots", "tls_certificate", "tls_key"];
-pub(crate) const PASSWORD_FILE: &str = "password_file";
 
 /// The unparsed value of a setting, and where it was defined. This type does not implement `Debug`,
 /// because the value may be a password.
@@ -139,13 +162,17 @@ impl Settings {
     }
 
     /// Adds the settings from `others` that are not defined yet.
-    pub(crate) fn fill(&mut self, others: Self) {
-        let has_password = PASSWORDS.iter().any(|&name| self.0.contains_key(name));
-        for (name, raw) in others.0 {
-            if !(has_password && PASSWORDS.contains(&&*name)) {
-                self.0.entry(name).or_insert(raw);
-            }
+    pub(crate) fn fill(&mut self, mut others: Self) {
+        for password in PASSWORDS.into_iter().filter(|password| self.defines(*password)) {
+            others.0.retain(|name, _| !password.names().contains(&&**name));
         }
+        for (name, raw) in others.0 {
+            self.0.entry(name).or_insert(raw);
+        }
+    }
+
+    fn defines(&self, password: PasswordSettings) -> bool {
+        password.names().iter().any(|name| self.get(name).is_some())
     }
 
     /// Parses a single-valued setting with `parse`. Returns `None` if it is not defined.
@@ -203,7 +230,7 @@ impl Settings {
     pub(crate) fn read_one_shot_files(&mut self, uses_tls: bool) -> Result<(), SettingError> {
         // The certificate and its key may be in the same file.
         let mut pem_files = BTreeMap::new();
-        for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
+        for name in PASSWORD_FILES.into_iter().chain(TLS_FILES.into_iter().filter(|_| uses_tls)) {
             let (Some(path), Some(raw)) = (self.path(name)?, self.0.get_mut(name)) else {
                 continue;
             };
@@ -213,7 +240,7 @@ impl Settings {
                     Err("was read from a pipe, and is not shared with other users".to_owned())
                 }
                 None if !is_one_shot(&path) => continue,
-                None if name == PASSWORD_FILE => read(&path),
+                None if PASSWORD_FILES.contains(&name) => read(&path),
                 None => pem_files.entry(path.clone()).or_insert_with(|| read_pem(&path)).clone(),
             };
             let text = text.map_err(|why| SettingError::at(&raw.source, why))?;
@@ -299,9 +326,10 @@ impl MergedSettings {
             self.check_prefix(&others, kind)?;
             // Never combine a password with a user name from a lower-priority source.
             let has_password = has_password(&own.values).unwrap_or_default()
-                || PASSWORDS.iter().any(|name| self.settings.get(name).is_some());
+                || self.settings.defines(SERVER_PASSWORD);
             if has_password {
-                others.0.retain(|name, _| name != "username" && !PASSWORDS.contains(&&**name));
+                let passwords = SERVER_PASSWORD.names();
+                others.0.retain(|name, _| name != "username" && !passwords.contains(&&**name));
             }
             self.settings.fill(others);
             return Ok(());
@@ -426,21 +454,24 @@ impl Withheld {
         let own = environment.keys().filter(|name| name.starts_with(PREFIX));
         let own = own.filter_map(|name| Some((name.clone(), Some(text(name)?))));
         let mut variables: BTreeMap<_, _> = own.collect();
-        variables.insert(variable_name("password"), None);
         if let Some(urls) = variables.get_mut(&variable_name(NODES)) {
             *urls = urls.take().and_then(|urls| without_passwords(&urls));
         }
-        if let Some(named) = settings.0.remove("password_env") {
-            let name = named.values.concat();
-            let values = text(&name).into_iter().collect();
-            settings.0.insert("password".to_owned(), RawSetting { values, ..named });
-            variables.insert(name, None);
+        variables.insert(variable_name(SERVER_PASSWORD.text), None);
+        variables.entry(variable_name(SENTINEL_PASSWORD.text)).and_modify(|value| *value = None);
+        for password in PASSWORDS {
+            if let Some(named) = settings.0.remove(password.variable) {
+                let name = named.values.concat();
+                let values = text(&name).into_iter().collect();
+                settings.0.insert(password.text.to_owned(), RawSetting { values, ..named });
+                variables.insert(name, None);
+            }
         }
         // A nested command must not wait for a pipe that has already been read.
         if text(CONFIG_VARIABLE).is_some_and(|path| is_one_shot(path.as_ref())) {
             variables.insert(CONFIG_VARIABLE.to_owned(), None);
         }
-        for name in [PASSWORD_FILE].into_iter().chain(TLS_FILES) {
+        for name in PASSWORD_FILES.into_iter().chain(TLS_FILES) {
             let variable = variable_name(name);
             if settings.contents(name).is_some()
                 && settings.get(name).is_some_and(|raw| raw.source == variable)
@@ -473,7 +504,8 @@ impl Withheld {
             user.source = "the enclosing quorlock run does not share its password with other users"
                 .to_owned();
         }
-        for name in [PASSWORD_FILE, "tls_key"] {
+        self.settings.0.remove(SENTINEL_PASSWORD.text);
+        for name in PASSWORD_FILES.into_iter().chain(["tls_key"]) {
             if let Some(secret) = self.settings.0.get_mut(name).and_then(|it| it.contents.as_mut())
             {
                 *secret = Contents::Withheld;

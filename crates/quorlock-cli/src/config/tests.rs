@@ -173,8 +173,8 @@ fn a_password_is_read_from_a_variable_or_file_and_withheld_from_commands() {
     let file = format!("nodes = '{THREE}'\npassword_file = '../secret'");
     let host = Host::new().with_default_file(file);
     host.write("secret", "hunter2\r\n");
-    let login = serde_json::from_value::<cluster::Login>(host.read()["login"].clone()).unwrap();
-    assert_eq!(login.read(), Ok((String::new(), "hunter2".to_owned())));
+    let login = serde_json::from_value::<login::Login>(host.read()["login"].clone()).unwrap();
+    assert_eq!((&*login.user, login.password.read()), ("", Ok("hunter2".to_owned())));
     let host = Host::new()
         .with_default_file(format!("nodes = '{THREE}'\npassword_env = 'REDIS_PW'"))
         .with("REDIS_PW", "hunter2");
@@ -184,6 +184,32 @@ fn a_password_is_read_from_a_variable_or_file_and_withheld_from_commands() {
     let host = Host::new().with("QUORLOCK_NODES", "redis://:hunter2@a");
     let inherited = &withheld(&host).variables["QUORLOCK_NODES"];
     assert_eq!(inherited.as_deref(), Some("redis://a"));
+}
+
+#[cfg(unix)]
+#[test]
+fn the_password_for_sentinels_has_its_own_settings_and_is_withheld_too() {
+    let host = || Host::new().with("QUORLOCK_NODES", "redis+sentinel://:servers@a/g");
+    let from_file = host().with_default_file("sentinel_password_file = 'secret'");
+    from_file.write(".config/secret", "hunter2\n");
+    let from_variable =
+        host().with_default_file("sentinel_password_env = 'PW'").with("PW", "hunter2");
+    let direct = host().with("QUORLOCK_SENTINEL_PASSWORD", "hunter2");
+    for host in [&from_file, &from_variable, &direct] {
+        let password: login::Password =
+            serde_json::from_value(host.read()["sentinel_password"].clone()).unwrap();
+        assert_eq!(password.read().as_deref(), Ok("hunter2"));
+        let shared = serde_json::to_string(&withheld(host).without_logins()).unwrap();
+        assert!(!shared.contains("hunter2"), "{shared}");
+    }
+    assert!(removed_variables(&from_variable).contains(&"PW".to_owned()));
+    assert!(removed_variables(&direct).contains(&"QUORLOCK_SENTINEL_PASSWORD".to_owned()));
+
+    let error = |host: Host| host.resolve(&nodes(&[])).err().unwrap_or_default();
+    let twice = direct.with("QUORLOCK_NODES", "redis+sentinel://a/g?sentinel_password=x");
+    assert!(error(twice).contains("also contains a password"));
+    assert!(error(host().with("QUORLOCK_SENTINEL_PASSWD", "x")).contains("did you mean"));
+    assert_eq!(error(host().with("QUORLOCK_SENTINELS", "a")), "");
 }
 
 #[cfg(unix)]

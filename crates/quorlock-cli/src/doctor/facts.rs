@@ -127,7 +127,7 @@ impl Status {
 impl From<&NodeStatus> for Status {
     fn from(status: &NodeStatus) -> Self {
         match status {
-            NodeStatus::Voting => Self::Grants,
+            _ if status.may_grant() => Self::Grants,
             NodeStatus::Quarantined { ends_in, .. } => Self::Quarantined { ends_in: *ends_in },
             NodeStatus::Down(error) | NodeStatus::Refused(error) => Self::Unusable(error.into()),
             _ => Self::Unusable(Fault::no_answer(status.to_string())),
@@ -152,6 +152,8 @@ pub(crate) struct Server {
     /// The error with which the server rejects writes, if it does.
     pub(crate) write_error: Option<Fault>,
     pub(crate) sample: KeySample,
+    /// Whether the server stores records of jobs that have succeeded.
+    pub(crate) has_completion_records: bool,
     /// The commands that are disabled, or that a proxy or managed service did not forward.
     pub(crate) unavailable_commands: Vec<&'static str>,
 }
@@ -219,13 +221,14 @@ const MAX_ROUND_TRIPS: usize = 5;
 const MAX_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 
 /// The settings that must be read with `CONFIG GET`, because `INFO` does not report them.
-const SETTINGS: [&str; 6] = [
+const SETTINGS: [&str; 7] = [
     "timeout",
     "save",
     "appendonly",
     "appendfsync",
     "no-appendfsync-on-rewrite",
     "cluster-node-timeout",
+    "cluster-require-full-coverage",
 ];
 
 /// Connects to the nodes and queries each server.
@@ -360,7 +363,20 @@ async fn probe_with_keys(probe: Probe<'_>, prefix: &str) -> Result<Server, NodeE
         let count = |text: &str| text.parse().unwrap_or_default();
         server.sample = KeySample { own: count(own), foreign: count(foreign) };
     }
+    server.has_completion_records = has_completion_records(probe, prefix).await;
     Ok(server)
+}
+
+/// Returns whether the server has a completion record. If it has too many keys to search, a list of
+/// jobs counts as evidence instead.
+async fn has_completion_records(probe: Probe<'_>, prefix: &str) -> bool {
+    let found = probe.script(include_str!("find_records.lua")).await.unwrap_or_default();
+    if found == ["unknown"] {
+        let index = format!("{JOB_INDEX_PREFIX}{prefix}");
+        let exists = probe.redlock.raw_command(probe.node, &["EXISTS", &index]).await;
+        return exists.is_ok_and(|reply| reply == ["1"]);
+    }
+    found == ["yes"]
 }
 
 /// Returns the ACL permissions that the user lacks for wait queues, the history and

@@ -5,25 +5,29 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorlock::NodeErrorKind;
-use quorlock::seam::{GroupSurvey, WitnessSurvey, WitnessView};
+use quorlock::seam::{GroupSurvey, MIN_WITNESSES, WitnessSurvey, WitnessView};
 
 use crate::doctor::facts::{Facts, Node};
 use crate::doctor::findings::{Problem, Severity};
 
 /// The number of witnesses above which asking them all is a noticeable load.
 const MANY_WITNESSES: usize = 16;
-/// The time that a failover needs after the failure has been detected, including reconnecting and
-/// the pause before the new primary is used.
-const FAILOVER_TIME: Duration = Duration::from_secs(5);
+/// The TTL that outlasts the synchronization of a replica, or a reset of the sentinels.
+pub(crate) const MAINTENANCE_TTL: Duration = Duration::from_secs(30);
 
 /// Returns the answers that the node's witnesses gave, with the address of each.
-fn views(survey: &GroupSurvey) -> impl Iterator<Item = (&str, &WitnessView)> + Clone {
+pub(crate) fn views(survey: &GroupSurvey) -> impl Iterator<Item = (&str, &WitnessView)> + Clone {
     survey.witnesses.iter().filter_map(|it| Some((&*it.address, it.answer.as_ref().ok()?)))
 }
 
 /// Returns whether the witness that is listed at this address has answered, at any address.
 fn has_answered(survey: &GroupSurvey, witness: &WitnessSurvey) -> bool {
     views(survey).any(|(_, view)| witness.listed_as.as_ref() == Some(&view.id))
+}
+
+/// Returns the number of witnesses that have answered, at any address.
+fn running(survey: &GroupSurvey) -> usize {
+    views(survey).map(|(_, view)| &view.id).collect::<BTreeSet<_>>().len()
 }
 
 fn is_misconfigured(witness: &WitnessSurvey) -> bool {
@@ -89,28 +93,77 @@ pub(crate) fn wrong_announcements(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "They answer at an address in the URL, but not at the one that they announce.";
     let fix = "set `sentinel announce-ip` or `cluster-announce-ip` to an address\n\
                that clients can reach, and that the TLS certificate covers";
-    let is_wrong = |it: &&WitnessSurvey| it.answer.is_err() && has_answered(survey, it);
+    // A member with both a host name and an IP address needs to be reachable at only one.
+    let has_working_announcement = |witness: &WitnessSurvey| {
+        let mut announced = survey.witnesses.iter().filter(|it| it.is_announced);
+        announced.any(|it| it.listed_as == witness.listed_as && it.answer.is_ok())
+    };
+    let is_wrong = |it: &&WitnessSurvey| {
+        it.answer.is_err() && has_answered(survey, it) && !has_working_announcement(it)
+    };
     let problem = Problem::new("announced", Severity::Error, what, why, fix);
     listing(problem, survey.witnesses.iter().filter(is_wrong))
 }
 
 pub(crate) fn dead_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
-    let survey = node.survey.as_ref().filter(|survey| survey.primary.is_some())?;
-    let what = "has sentinels or members that do not answer";
-    let why = "They still count toward the total, so the group tolerates fewer failures.";
-    let fix = "start them, or remove them once they are stopped for good\n\
-               (docs/deployment.md, \"Rules for operators\")";
-    let problem = Problem::new("witness-down", Severity::Warning, what, why, fix);
+    // If no witness answers, the node's own error already says so.
+    let survey = node.survey.as_ref().filter(|survey| running(survey) > 0)?;
     let is_dead = |it: &&WitnessSurvey| {
         let is_expected = it.answer.is_err() || it.listed_as.is_some();
         is_expected && !has_answered(survey, it) && !is_misconfigured(it)
     };
+    let dead: Vec<_> = survey.witnesses.iter().filter(is_dead).collect();
+    let what = "has sentinels or members that do not answer";
+    let mut why =
+        "They still count toward the total, so the group tolerates fewer failures.".to_owned();
+    let group = node.access.address.sentinel_group();
+    if group.is_some() {
+        why += &format!(" A reset can end held locks whose TTL is below {MAINTENANCE_TTL:?}.");
+    }
+    let fix = removal_advice(group, running(survey), &dead);
+    let severity = if survey.primary.is_some() { Severity::Warning } else { Severity::Error };
+    let problem = Problem::new("witness-down", severity, what, why, fix);
     let with_address: BTreeSet<_> = survey.witnesses.iter().flat_map(|it| &it.listed_as).collect();
     let without_address = survey.count.saturating_sub(with_address.len());
-    listing(problem.clone(), survey.witnesses.iter().filter(is_dead)).or_else(|| {
+    listing(problem.clone(), dead.into_iter()).or_else(|| {
         (without_address > 0)
             .then(|| problem.with_detail(format!("{without_address} without an address")))
     })
+}
+
+/// Explains how to get rid of the `dead` witnesses. `group` is the name of a Sentinel group, or `None`
+/// for a cluster.
+fn removal_advice(group: Option<&str>, running: usize, dead: &[&WitnessSurvey]) -> String {
+    let command = if group.is_some() { "SENTINEL RESET" } else { "CLUSTER FORGET" };
+    if running < MIN_WITNESSES {
+        return format!(
+            "start them again, or add new ones until {MIN_WITNESSES} are running\n\
+             do not use `{command}` before then, because too few would remain"
+        );
+    }
+    let condition = "start them again, or, only if they are stopped for good and the others\n\
+                     can all reach each other,";
+    if let Some(group) = group {
+        return format!("{condition} run this on each of those, 30s apart:\n{command} {group}");
+    }
+    let ids: BTreeSet<_> = dead.iter().filter_map(|witness| witness.listed_as.as_ref()).collect();
+    let commands: Vec<_> = ids.into_iter().map(|id| format!("\n{command} {id}")).collect();
+    format!(
+        "{condition} remove them on each of those. First read\n\
+         \"Rules for operators\" in docs/deployment.md if they own or import slots{}",
+        commands.concat()
+    )
+}
+
+pub(crate) fn old_members(node: &Node, _: &Facts) -> Option<Problem> {
+    let versions = views(node.survey.as_ref()?)
+        .filter_map(|(address, view)| Some(format!("{address}: {}", view.old_version.as_ref()?)));
+    let versions: Vec<_> = versions.collect();
+    let what = "has members that can return to an earlier primary";
+    let why = "In these versions, two failovers during a partition can give a lock to two clients.";
+    let fix = "upgrade every member to Redis 7.2.11, Valkey 8 or later";
+    let problem = Problem::new("old-members", Severity::Error, what, why, fix);
+    (!versions.is_empty()).then(|| problem.with_detail(versions.join("; ")))
 }
 
 pub(crate) fn disagreement(node: &Node, _: &Facts) -> Option<Problem> {
@@ -140,7 +193,8 @@ pub(crate) fn many_witnesses(node: &Node, _: &Facts) -> Option<Problem> {
 }
 
 pub(crate) fn low_quorum(node: &Node, _: &Facts) -> Option<Problem> {
-    let survey = node.survey.as_ref()?;
+    // A majority that counts dead sentinels could be more than the others can ever reach.
+    let survey = node.survey.as_ref().filter(|survey| running(survey) >= survey.count)?;
     let majority = survey.count / 2 + 1;
     let quorum =
         views(survey).map(|(_, view)| view.quorum).find(|it| (1..majority).contains(it))?;
@@ -148,6 +202,21 @@ pub(crate) fn low_quorum(node: &Node, _: &Facts) -> Option<Problem> {
     let why = "Sentinels that are reset during a partition could then confirm an old primary.";
     let fix = format!("set the `quorum` of the group to {majority} on every sentinel");
     let problem = Problem::new("sentinel-quorum", Severity::Warning, what, why, fix);
+    Some(problem.with_detail(format!("{quorum} of {}", survey.count)))
+}
+
+pub(crate) fn high_quorum(node: &Node, _: &Facts) -> Option<Problem> {
+    let survey = node.survey.as_ref().filter(|survey| survey.count >= MIN_WITNESSES)?;
+    let quorum = views(survey).map(|(_, view)| view.quorum).find(|it| *it > survey.count)?;
+    let what = "has a Sentinel `quorum` above the number of sentinels";
+    let why = "No primary can be confirmed, and Sentinel cannot fail over for any application.";
+    let majority = survey.count / 2 + 1;
+    let fix = if majority <= running(survey) {
+        format!("set the `quorum` of the group to {majority} on every sentinel")
+    } else {
+        "first start or remove the sentinels that do not answer".to_owned()
+    };
+    let problem = Problem::new("sentinel-quorum", Severity::Error, what, why, fix);
     Some(problem.with_detail(format!("{quorum} of {}", survey.count)))
 }
 
@@ -172,34 +241,11 @@ pub(crate) fn slow_witnesses(node: &Node, facts: &Facts) -> Option<Problem> {
 }
 
 pub(crate) fn migration(node: &Node, _: &Facts) -> Option<Problem> {
-    let why = "No new lock is granted until the migration has finished. If it is abandoned, a lock \
-               whose key has already moved can be granted a second time.";
+    let why = "No new lock is granted until the migration has finished. If it is abandoned, or \
+               its target is removed with CLUSTER FORGET, a lock whose key has already moved can \
+               be granted a second time.";
     let fix = "finish the migration (docs/deployment.md, \"Rules for operators\")";
     let what = "is migrating the slot of the locks";
     let is_migrating = views(node.survey.as_ref()?).any(|(_, view)| view.is_migrating);
     is_migrating.then(|| Problem::new("migration", Severity::Warning, what, why, fix))
-}
-
-/// Reports a TTL that a failover outlasts, unless the other nodes can renew the lock meanwhile.
-pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
-    let survey = node.survey.as_ref().filter(|_| facts.quorum() == facts.nodes.len())?;
-    let node_timeout = || {
-        let server = node.server.as_ref().filter(|server| server.is_cluster_member())?;
-        server.setting("cluster-node-timeout")?.parse().ok().map(Duration::from_millis)
-    };
-    let detection = views(survey).filter_map(|(_, it)| it.detection).max().or_else(node_timeout)?;
-    let needed = detection.saturating_add(FAILOVER_TIME).saturating_mul(3);
-    (facts.ttl < needed).then(|| {
-        let what = "takes too long to fail over for held locks to survive";
-        let why = "If the primary crashes, commands that hold a lock may be terminated. Locks \
-                   remain exclusive.";
-        let fix = format!(
-            "shorten `down-after-milliseconds` or `cluster-node-timeout`,\n\
-             or set `ttl` and `max_ttl` to {needed:?}, which lengthens the quarantine"
-        );
-        Problem::new("failover-ttl", Severity::Warning, what, why, fix).with_detail(format!(
-            "a crash is detected after {detection:?}, and `ttl` is {:?}",
-            facts.ttl
-        ))
-    })
 }

@@ -1,6 +1,7 @@
 //! Implements `quorlock doctor`, which checks the nodes for problems and suggests fixes.
 
 mod facts;
+mod failovers;
 mod findings;
 mod groups;
 mod refusals;

@@ -1,11 +1,9 @@
 //! Defines the rules about access to a node: why it cannot grant locks, which ACL permissions are
 //! missing, and whether the connection is secure.
 
-use std::net::IpAddr;
-
 use quorlock::NodeErrorKind;
 use quorlock::seam::{Cause, EXAMPLE_PREFIX};
-use quorlock::tools::{Address, MEMBERSHIP_KEY_PREFIX, key_patterns};
+use quorlock::tools::{MEMBERSHIP_KEY_PREFIX, key_patterns};
 
 use crate::doctor::facts::{Facts, Fault, Node, Server, Status};
 use crate::doctor::findings::{Problem, Severity};
@@ -200,7 +198,9 @@ fn from_cause(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
              every application and replica that does not have it yet.",
             REQUIRE_PASSWORD,
         ),
-        _ if matches!(fault.kind, Down | NoAnswer | Disconnected) => unreachable(fault, facts),
+        _ if matches!(fault.kind, Down | NoAnswer | Disconnected) => {
+            unreachable(fault, node, facts)
+        }
         _ => {
             let why = "No client can acquire a lock on this node.";
             let fix = "look up this message in docs/errors.md";
@@ -225,7 +225,7 @@ fn command_denied() -> Problem {
     problem("rights", "denies a command that locks require", NO_LOCKS, fix)
 }
 
-fn unreachable(fault: &Fault, facts: &Facts) -> Problem {
+fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
     let why = if facts.has_quorum() {
         "Locks still work, but the remaining nodes can tolerate fewer failures."
     } else {
@@ -247,6 +247,14 @@ fn unreachable(fault: &Fault, facts: &Facts) -> Problem {
         }
         Some(Cause::CertificateUntrusted | Cause::NoTrustedRoots) => {
             "set `tls_roots` to the CA certificate that signed the node's certificate"
+        }
+        _ if node.access.address.is_cluster() => {
+            "start the primary, or make it announce an address that clients can reach\n\
+             (`cluster-announce-ip` and `cluster-announce-port`)"
+        }
+        _ if node.access.address.is_group() => {
+            "start the primary, or let the sentinels use an address that clients can\n\
+             reach (`sentinel monitor` and `replica-announce-ip`)"
         }
         _ => "start the server, or correct its URL in the `nodes` setting",
     };
@@ -349,7 +357,7 @@ pub(crate) fn missing_optional_permissions(node: &Node, _: &Facts) -> Option<Pro
 
 pub(crate) fn without_password(node: &Node, _: &Facts) -> Option<Problem> {
     let is_open = node.server.is_some() && !node.access.has_password;
-    (is_open && is_remote(&node.access.address)).then(|| {
+    (is_open && !node.access.address.is_local()).then(|| {
         let why = "Any program that can reach the server can delete locks. Setting a password \
                    locks out every application and replica that does not have it yet.";
         Problem::new("open", Severity::Note, "has no password", why, REQUIRE_PASSWORD)
@@ -357,20 +365,11 @@ pub(crate) fn without_password(node: &Node, _: &Facts) -> Option<Problem> {
 }
 
 pub(crate) fn unencrypted_password(node: &Node, _: &Facts) -> Option<Problem> {
-    (!node.access.address.has_tls() && node.access.has_password && is_remote(&node.access.address))
+    (!node.access.address.has_tls() && node.access.has_password && !node.access.address.is_local())
         .then(|| {
             let what = "receives the password unencrypted";
             let why = "Anyone who can intercept the traffic can log in and delete locks.";
             let fix = "follow \"From plain connections to TLS\" in docs/servers.md";
             Problem::new("plain", Severity::Note, what, why, fix)
         })
-}
-
-/// Returns `true` if the address is neither a loopback address nor a Unix socket.
-fn is_remote(address: &Address) -> bool {
-    address.host().is_some_and(|host| !is_loopback(host))
-}
-
-pub(crate) fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
 }

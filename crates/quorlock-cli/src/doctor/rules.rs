@@ -4,27 +4,34 @@ use std::time::Duration;
 
 use crate::doctor::facts::{Facts, Node, Server};
 use crate::doctor::findings::{Finding, Problem, Severity, findings};
-use crate::doctor::groups;
-use crate::doctor::refusals::{self, is_loopback, with_memory_fix};
+use crate::doctor::refusals::{self, with_memory_fix};
 use crate::doctor::usage::{MOVE_LOCKS, Usage, persistent_data};
+use crate::doctor::{failovers, groups};
 
 /// Checks one node for one problem. A rule can use the [`Facts`] to compare the node with others.
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 29] = [
+const RULES: [Rule; 36] = [
     refusals::cannot_grant_locks,
     refusals::missing_permissions,
     groups::mixed_seeds,
     groups::misconfigured_witnesses,
     groups::wrong_announcements,
+    groups::old_members,
     groups::migration,
     groups::dead_witnesses,
     groups::disagreement,
     groups::low_quorum,
+    groups::high_quorum,
     groups::slow_witnesses,
     groups::many_witnesses,
-    groups::short_ttl,
+    failovers::short_ttl,
+    failovers::waits_for_replicas,
+    failovers::unreachable_replicas,
+    failovers::depends_on_other_shards,
+    waives_quarantine,
+    forgets_jobs,
     evicts,
     not_durable,
     nearly_full,
@@ -60,7 +67,8 @@ fn on_one_host(node: &Node, facts: &Facts) -> Option<Problem> {
     let loses_quorum = facts.nodes.len() - nodes_on_host < facts.quorum();
     (nodes_on_host > 1 && loses_quorum).then(|| {
         // Several nodes on localhost are normal during development.
-        let severity = if is_loopback(own) { Severity::Note } else { Severity::Warning };
+        let severity =
+            if node.access.address.is_local() { Severity::Note } else { Severity::Warning };
         let why = "A failure of the shared host would leave too few nodes for a quorum.";
         let fix = "in production, run each node on a separate host";
         Problem::new("one-host", severity, "is on the same host as another node", why, fix)
@@ -79,7 +87,7 @@ fn node_count(node: &Node, facts: &Facts) -> Option<Problem> {
         1 if node.access.address.is_group() => (
             Severity::Note,
             "is the only node",
-            "After every failover, no client can acquire a lock for `max_ttl` plus 1.2 seconds.",
+            "After every failover, the node is in quarantine for `max_ttl` plus 1.2 seconds.",
         ),
         1 => (
             Severity::Note,
@@ -125,6 +133,30 @@ fn evicts(node: &Node, _: &Facts) -> Option<Problem> {
             .if_dedicated(Usage::of(node), risk, MOVE_LOCKS)
             .with_detail(policy.to_owned())
     })
+}
+
+fn waives_quarantine(node: &Node, _: &Facts) -> Option<Problem> {
+    let why = "After a restart, a flush or a failover, this client can acquire a lock that any \
+               other client still holds. Fencing tokens then depend on the clients' clocks.";
+    let fix = "if a second holder would do harm, remove `quarantine=off` from the URLs";
+    let problem = Problem::new("quarantine-off", Severity::Note, "has `quarantine=off`", why, fix);
+    node.access.address.waives_quarantine().then_some(problem)
+}
+
+/// Reports completion records that a restart would lose. With other nodes, that is only a note,
+/// because a record is found as long as one node has it.
+fn forgets_jobs(node: &Node, facts: &Facts) -> Option<Problem> {
+    let server = node.server.as_ref().filter(|server| server.has_completion_records)?;
+    let severity = if facts.nodes.len() == 1 { Severity::Warning } else { Severity::Note };
+    let what = "stores completion records without an append-only file";
+    let mut why = "After a restart, a job that has succeeded can run again.".to_owned();
+    let mut fix = "follow \"A server that already holds data\" in docs/servers.md".to_owned();
+    if node.access.address.is_group() {
+        why += " Replicas do not prevent this, because they copy a primary that restarts empty.";
+        fix += "\non every server that could become the primary";
+    }
+    (server.text("aof_enabled") == "0")
+        .then(|| Problem::new("persistence", severity, what, why, fix))
 }
 
 fn nearly_full(node: &Node, _: &Facts) -> Option<Problem> {

@@ -90,7 +90,7 @@ impl ViewArgs {
 }
 
 pub(crate) fn jobs(cluster: &ClusterArgs, args: &JobsArgs) -> Result<(), Failure> {
-    with_handle(&cluster.resolve()?, async |redlock| {
+    with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
         redlock.connect().await?;
         let names = redlock.history().names().await;
         let mut problems = Vec::from_iter(incomplete("the list of jobs", &names));
@@ -145,7 +145,7 @@ fn print_jobs(jobs: &[(&str, Summary)], args: &JobsArgs) -> std::io::Result<()> 
 
 pub(crate) fn history(cluster: &ClusterArgs, args: &HistoryArgs) -> Result<(), Failure> {
     let HistoryArgs { view, name, .. } = args;
-    with_handle(&cluster.resolve()?, async |redlock| {
+    with_handle(&cluster.resolve()?.for_reading(), async |redlock| {
         // A damaged list of jobs can contain any name, so `--forget` accepts invalid ones.
         if args.forget {
             redlock.connect().await?;

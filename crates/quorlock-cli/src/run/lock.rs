@@ -11,6 +11,7 @@ use crate::failure::{Code, Failure, with_login_advice};
 use crate::run::RunArgs;
 use crate::run::program::program_of;
 use crate::run::shutdown::MIN_VALIDITY;
+use crate::run::warnings::Warnings;
 use crate::unix::lock_info::DeadlinePublisher;
 use crate::unix::signals::boot_time;
 
@@ -177,7 +178,26 @@ fn done(args: &RunArgs, success: &Success) -> Failure {
     args.once.done(success, &args.quoted_names(), &args.command, args.verbose)
 }
 
+/// Acquires the lock, and by default waits for a group's quarantine in addition to `wait_for`.
 async fn acquire(
+    redlock: &Redlock,
+    args: &RunArgs,
+    wait_for: Option<Duration>,
+) -> Result<(Guard, Option<u64>), Error> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let acquired = request_lock(redlock, args, wait_for).await;
+        let Err(Error::Quarantined { ends_in, .. }) = acquired else { return acquired };
+        let statuses: Vec<_> = redlock.nodes().into_iter().map(|(_, status)| status).collect();
+        if !args.awaits_quarantine(&statuses, waited) {
+            return acquired;
+        }
+        sleep(ends_in).await;
+        waited += ends_in;
+    }
+}
+
+async fn request_lock(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
@@ -260,7 +280,7 @@ pub(crate) fn handle(
     args: &RunArgs,
     events: EventWatcher,
 ) -> Result<Redlock, Error> {
-    let builder =
-        cluster.builder().program(program_of(&args.command)).observer((cluster.observer(), events));
+    let observers = (cluster.observer(), (Warnings::default(), events));
+    let builder = cluster.builder().program(program_of(&args.command)).observer(observers);
     set_some(builder, args.ttl, Builder::ttl).build()
 }

@@ -35,6 +35,8 @@ mod shutdown;
 #[cfg(unix)]
 mod supervisor;
 #[cfg(unix)]
+mod warnings;
+#[cfg(unix)]
 mod watch;
 
 use std::ffi::OsString;
@@ -42,7 +44,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, value_parser};
-use quorlock::Resources;
+use quorlock::{NodeStatus, Resources};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::once::{OnceArgs, time_of, when_and_where};
@@ -55,6 +57,9 @@ use crate::print::say;
 /// The default `--wait-for-nodes` of a run-once job. It is long because such a job can safely start
 /// late.
 const ONCE_NODE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The default `--wait-for-nodes` with a group, apart from its quarantine. It covers a planned
+/// failover, and the ten seconds for which sentinels may then lack the ID of the new primary.
+const GROUP_NODE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Run a command while holding a lock
 ///
@@ -88,7 +93,8 @@ pub(crate) struct RunArgs {
     /// --schedule]
     ///
     /// A restarted node refuses to grant locks for a minute (the max_ttl setting). By default, a
-    /// job fails if it starts while too many nodes are in this quarantine.
+    /// job fails if it starts while too many independent servers are in this quarantine. It waits
+    /// for the quarantine of a Sentinel group or a cluster, which follows every failover.
     ///
     /// If this host connects after another host has finished and released the lock, the job runs a
     /// second time. Use --once to prevent this.
@@ -138,6 +144,10 @@ pub(crate) struct RunArgs {
     #[arg(required = true, last = true, value_name = "COMMAND")]
     #[serde(skip)]
     pub(crate) command: Vec<OsString>,
+    /// The indices of the nodes that are groups. The supervisor sets this.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) groups: Vec<usize>,
 }
 
 /// Parses one item of `--success-codes`.
@@ -183,7 +193,21 @@ impl RunArgs {
 
     /// Returns how long to wait for a quorum of nodes, or `None` if no separate timeout applies.
     pub(crate) fn wait_for_nodes(&self) -> Option<Duration> {
-        self.wait_for_nodes.or_else(|| self.once.is_set().then_some(ONCE_NODE_TIMEOUT))
+        let has_own_timeout = self.wait.limit().is_some() && !self.wait.no_wait;
+        let for_group = (!self.groups.is_empty() && !has_own_timeout).then_some(GROUP_NODE_TIMEOUT);
+        self.wait_for_nodes.or(self.once.is_set().then_some(ONCE_NODE_TIMEOUT)).or(for_group)
+    }
+
+    /// Returns whether to wait for a quarantine of the nodes with these `statuses`, after having
+    /// waited for earlier quarantines for `waited`.
+    ///
+    /// The quarantine of a group begins only when the first client connects to the new primary, so a
+    /// failover at noon would otherwise make that night's job fail.
+    pub(crate) fn awaits_quarantine(&self, statuses: &[NodeStatus], waited: Duration) -> bool {
+        let mut groups = self.groups.iter().filter_map(|index| statuses.get(*index));
+        self.wait_for_nodes.is_none()
+            && waited < ONCE_NODE_TIMEOUT
+            && groups.any(|status| matches!(status, NodeStatus::Quarantined { .. }))
     }
 
     /// Formats the lock names and the run ID as the start of a message.

@@ -60,8 +60,8 @@ fn try_run(command: Vec<OsString>) -> io::Result<()> {
     let done = runtime.block_on(async {
         let mut launcher = Link::new(launcher)?;
         let settings = launcher.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let (cluster, args, log_format, callers, withheld): (_, RunArgs, _, _, _) = settings;
-        let args = RunArgs { command, ..args };
+        let (cluster, args, log_format, callers, withheld): (Cluster, RunArgs, _, _, _) = settings;
+        let args = RunArgs { command, groups: cluster.groups(), ..args };
         set_format(log_format);
         #[cfg(linux)]
         if let Some(warning) = valid_until.command.warning() {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::{join_all, try_join_all};
 use quorlock::seam::Cause;
-use quorlock::{Error, Holder, Holders, NodeErrorKind, NodeStatus, Redlock, Resources};
+use quorlock::{Error, Holder, Holders, NodeErrorKind, Redlock, Resources};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -58,13 +58,20 @@ pub(crate) struct StatusArgs {
 
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
     args.once.check()?;
-    let cluster = cluster.resolve()?;
+    let cluster = cluster.resolve()?.for_reading();
+    // The first line of the standard output is a verdict, and `show_nodes` has its own notice.
+    if cluster.waives_quarantine() && !args.names.is_empty() {
+        say(WAIVER_NOTICE);
+    }
     with_handle(&cluster, async |redlock| match args.names.as_slice() {
         [] => show_nodes(&cluster, redlock, args.json).await,
         names if args.watch => watch(redlock, names, args).await,
         names => show(redlock, names, args).await,
     })
 }
+
+const WAIVER_NOTICE: &str = "`quarantine=off` is set: after a restart or a failover, this client can \
+     acquire a lock that another client holds";
 
 const ONCE_HELP: &str = "Exit with status 1 unless the run with this run ID has succeeded";
 const SCHEDULE_HELP: &str = "Check the most recent scheduled run, given as for `quorlock run`";
@@ -87,10 +94,11 @@ pub(crate) async fn show_nodes(
     let refusals = statuses
         .iter()
         .map(|(node, _)| timeout(redlock.time_limit(), refusal(redlock, node, cluster)));
+    let quarantine = if cluster.waives_quarantine() { "off" } else { "on" };
     let mut granting = 0;
     for ((node, node_status), refusal) in statuses.iter().zip(join_all(refusals).await) {
         let why = match node_status {
-            NodeStatus::Voting => {
+            _ if node_status.may_grant() => {
                 refusal.unwrap_or_else(|_| Some(NodeErrorKind::NoAnswer.to_string()))
             }
             other => Some(describe_status(other)),
@@ -98,10 +106,13 @@ pub(crate) async fn show_nodes(
         granting += usize::from(why.is_none());
         let status = why.unwrap_or_else(|| node_status.to_string());
         if is_json {
-            print_json(&json!({ "node": node, "status": status }))?;
+            print_json(&json!({ "node": node, "status": status, "quarantine": quarantine }))?;
         } else {
             print(&format!("{node}: {status}"))?;
         }
+    }
+    if cluster.waives_quarantine() && !is_json {
+        print(WAIVER_NOTICE)?;
     }
     if granting > statuses.len() / 2 {
         return Ok(());

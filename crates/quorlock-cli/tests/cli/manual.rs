@@ -156,9 +156,11 @@ fn the_example_configuration_has_every_setting_in_the_help() {
 #[test]
 fn the_example_configuration_is_valid_with_each_password_setting() {
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("quorlock.password"), "secret").unwrap();
+    for file in ["quorlock.password", "sentinel.password"] {
+        std::fs::write(directory.path().join(file), "secret").unwrap();
+    }
     let (passwords, others): (Vec<_>, Vec<_>) =
-        example_settings().into_iter().partition(|(name, _)| name.starts_with("password"));
+        example_settings().into_iter().partition(|(name, _)| name.contains("password"));
     assert!(!passwords.is_empty(), "expected a password setting");
     for password in &passwords {
         let lines: Vec<_> = others.iter().chain([password]).map(|(_, line)| *line).collect();
@@ -169,7 +171,7 @@ fn the_example_configuration_is_valid_with_each_password_setting() {
             .args(["--config", "example.toml", "release", "--lease", "missing.lease"])
             .current_dir(&directory)
             .env_clear()
-            .env("REDIS_PASSWORD", "secret")
+            .envs([("REDIS_PASSWORD", "secret"), ("SENTINEL_PASSWORD", "secret")])
             .output()
             .unwrap();
         let error = String::from_utf8(output.stderr).unwrap();

@@ -162,6 +162,23 @@ impl Nodes {
         }
     }
 
+    /// Deletes all keys on every node.
+    pub(crate) fn flush(&self) {
+        self.query(&["FLUSHALL"]);
+    }
+
+    /// Gives every node a memory limit and the policy `allkeys-lru`.
+    pub(crate) fn enable_eviction(&self) {
+        if !self.are_embedded() {
+            self.query(&["CONFIG", "SET", "maxmemory", "1gb"]);
+            self.query(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
+        }
+        for node in self.cluster.nodes().iter().filter_map(quorlock_testkit::Node::embedded) {
+            node.set_max_memory(1 << 30);
+            node.set_eviction_policy("allkeys-lru");
+        }
+    }
+
     /// Returns the value of a numeric `INFO` field on each node.
     pub(crate) fn info(&self, field: &str) -> Vec<u64> {
         let read = |node: &quorlock_testkit::Node| {

@@ -62,6 +62,9 @@ impl Client {
     pub(crate) async fn connect_eligible(&self, count: usize) {
         let last = saturating_add(self.nodes.clock.now(), INITIAL_CONNECT_TIMEOUT);
         self.nodes.connect(count).await;
+        if self.waives_a_quarantine() {
+            return self.shorten_waived_quarantines().await;
+        }
         let end = saturating_add(self.nodes.clock.now(), QUARANTINE_DECISION_TIME).min(last);
         self.shorten_quarantines(count.min(self.nodes.quorum()), end).await;
     }

@@ -22,6 +22,8 @@ use crate::runtime::clock::saturating_add;
 /// start of the server. If that client does so at all, it does so within this time, so other
 /// clients need not wait any longer.
 pub(crate) const QUARANTINE_DECISION_TIME: Duration = Duration::from_millis(500);
+/// How long a handle that waives the quarantine delays its first lock to shorten it for others.
+const WAIVED_DECISION_TIME: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Makes quarantines count from the start of each server, if no client could acquire a lock
@@ -53,7 +55,7 @@ impl Client {
         loop {
             let statuses = self.statuses();
             let now = clock.now();
-            let voting = statuses.iter().filter(|node| matches!(node, NodeStatus::Voting)).count();
+            let voting = statuses.iter().filter(|node| node.may_grant()).count();
             let mut undecided =
                 statuses.iter().zip(&is_decided).filter(|(_, is_decided)| !**is_decided);
             if voting >= needed
@@ -67,11 +69,25 @@ impl Client {
         }
     }
 
+    /// Shortens the quarantines that this handle waives. Its own attempts succeed anyway, but only
+    /// the client that wrote a membership record can do this for the other clients.
+    pub(crate) async fn shorten_waived_quarantines(&self) {
+        let clock = &self.nodes.clock;
+        let end = saturating_add(clock.now(), WAIVED_DECISION_TIME);
+        self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
+        self.shorten_quarantines(self.nodes.quorum(), end).await;
+    }
+
+    pub(crate) fn waives_a_quarantine(&self) -> bool {
+        let mut statuses = self.nodes.list.iter().map(|node| node.status());
+        statuses.any(|status| matches!(status, NodeStatus::Quarantined { is_waived: true, .. }))
+    }
+
     /// Returns `true` if this quarantine is so new that the client that wrote the membership record
     /// may still be about to shorten it.
     fn may_end_early(&self, node: &NodeStatus) -> bool {
         let decided = self.settings.max_ttl.saturating_sub(QUARANTINE_DECISION_TIME);
-        matches!(node, NodeStatus::Quarantined { ends_in } if *ends_in > decided)
+        matches!(node, NodeStatus::Quarantined { ends_in, .. } if *ends_in > decided)
     }
 
     pub(crate) fn statuses(&self) -> Vec<NodeStatus> {

@@ -11,7 +11,6 @@ use crate::acquire::{LockParams, round};
 use crate::client::Client;
 use crate::error::NodeErrorKind;
 use crate::hold::Acquired;
-use crate::node_status::NodeStatus;
 use crate::quorum::node::Node;
 use crate::quorum::verdict::NodeSet;
 
@@ -132,5 +131,5 @@ impl Client {
 }
 
 fn is_voting(node: &dyn Node) -> bool {
-    matches!(node.status(), NodeStatus::Voting)
+    node.status().may_grant()
 }

@@ -57,6 +57,7 @@ impl Builder {
             ..Sockets::default()
         };
         let Self { nodes: addresses, settings, events, credentials, .. } = self;
+        let Self { sentinel_credentials, adopts_max_ttl, .. } = self;
         let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
         check_groups(&addresses, &settings)?;
@@ -81,6 +82,7 @@ impl Builder {
                 servers: Arc::clone(&servers),
                 index,
                 address: address.clone(),
+                adopts_max_ttl,
             });
             let node = RedisNode::new(Parts {
                 name,
@@ -88,6 +90,7 @@ impl Builder {
                 checker,
                 client_name: client_name(client),
                 credentials: credentials.clone(),
+                sentinel_credentials: sentinel_credentials.clone(),
                 connector: Arc::clone(&connector),
                 clock: Arc::clone(&clock),
                 entropy: Arc::clone(&entropy),

@@ -80,6 +80,10 @@ pub enum Cause {
     NotACluster,
     /// A sentinel does not monitor the group.
     UnknownGroup,
+    /// A group's witnesses know fewer witnesses than a group needs.
+    TooFewWitnesses,
+    /// The node is in quarantine, and runs on this host.
+    LocalQuarantine,
     /// The URL of a single server leads to a sentinel.
     Sentinel {
         /// Says which URL to use instead.

@@ -94,11 +94,12 @@ pub enum Error {
 
     /// The lock was not acquired because too many nodes are in quarantine.
     ///
-    /// A node that is new, or was restarted or flushed, may have lost locks that clients still
-    /// hold. It is kept from granting new locks until those have expired, which is called
-    /// quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
+    /// A node that is new, was restarted or flushed, or has failed over may have lost locks that
+    /// clients still hold. It is kept from granting new locks until those have expired, which is
+    /// called quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
     #[error(
-        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine because they were recently started or flushed. Try again after that time{}",
+        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine because they were recently started, flushed or promoted in a failover. Try again after that time{}{}",
+        waiver_hint(failures),
         failures_suffix(failures)
     )]
     #[non_exhaustive]
@@ -311,6 +312,18 @@ pub(crate) fn rules_out_quorum(failures: &[NodeError], needed: usize, total: usi
 /// Returns `true` if at least one of the nodes failed because it is in quarantine.
 pub(crate) fn any_quarantined(failures: &[NodeError]) -> bool {
     failures.iter().any(|error| error.kind() == NodeErrorKind::Quarantined)
+}
+
+/// Mentions `quarantine=off` if every node in quarantine is local, as it is during development.
+fn waiver_hint(failures: &[NodeError]) -> &'static str {
+    let mut quarantined = failures.iter().filter(|it| it.kind() == NodeErrorKind::Quarantined);
+    let is_local = |error: &NodeError| error.failure().is_caused_by(&Cause::LocalQuarantine);
+    if any_quarantined(failures) && quarantined.all(is_local) {
+        ", or add `?quarantine=off` to each URL if it is acceptable that a restart can give a lock \
+         to two clients"
+    } else {
+        ""
+    }
 }
 
 /// Describes the holder of a lock for an error message. If this handle is among the holders, it is

@@ -199,7 +199,7 @@ pub enum NodeErrorKind {
     /// the node's clock.
     ClockRanAhead,
     /// The node is a group, and no majority of its sentinels or cluster members names the same
-    /// running primary. Nothing was sent.
+    /// running primary, or one sentinel names a newer primary than the majority.
     ///
     /// This is normal for a moment during a failover. Otherwise, too many of them are unreachable.
     Unconfirmed,

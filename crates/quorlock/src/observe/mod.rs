@@ -310,6 +310,20 @@ pub enum Event {
         /// The name of the node.
         node: Arc<str>,
     },
+    /// A member of a cluster runs a version in which the members can return to an earlier owner of
+    /// a slot. Two failovers during a partition can then give a lock to two clients.
+    ///
+    /// The node is still used. Upgrade every member to Redis 7.2.11, Valkey 8 or later. A handle
+    /// emits this event once for each old version.
+    #[non_exhaustive]
+    OldClusterMember {
+        /// The name of the node.
+        node: Arc<str>,
+        /// The address of one member that runs this version, as `host:port`.
+        member: String,
+        /// The server's name and version, such as `Redis 7.0.15`.
+        version: String,
+    },
     /// After reconnecting, the client could not close its previous connection on the server side,
     /// because the Redis user lacks permission for `CLIENT ID`, `CLIENT KILL` or `INFO`.
     ///

@@ -15,7 +15,7 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
@@ -91,6 +91,9 @@ impl Observer for TracingObserver {
             }
             Event::NodeKeepsLocks { node } => {
                 info!(target: "quorlock", %node, "node can no longer evict locks");
+            }
+            Event::OldClusterMember { node, member, version } => {
+                warn!(target: "quorlock", %node, member, version, "cluster member is too old to be safe");
             }
             Event::OldConnectionLeft { node } => {
                 warn!(target: "quorlock", %node, "old connection could not be closed on the node");
@@ -296,6 +299,7 @@ mod tests {
             Event::NodeRefused { error: error() },
             Event::NodeMayEvict { node: node(), policy: "allkeys-lru".into() },
             Event::NodeKeepsLocks { node: node() },
+            Event::OldClusterMember { node: node(), member: "m:1".into(), version: "v".into() },
             Event::OldConnectionLeft { node: node() },
             Event::OwedReleaseDropped { node: node() },
         ];
@@ -308,6 +312,7 @@ mod tests {
             "WARN quorlock: node is unusable error=n: the key is gone",
             r#"WARN quorlock: node may evict locks node=n policy="allkeys-lru""#,
             "INFO quorlock: node can no longer evict locks node=n",
+            r#"WARN quorlock: cluster member is too old to be safe node=n member="m:1" version="v""#,
             "WARN quorlock: old connection could not be closed on the node node=n",
             "WARN quorlock: pending release dropped node=n",
         ];

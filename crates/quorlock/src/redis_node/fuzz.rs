@@ -155,7 +155,7 @@ pub fn witness_answers(bytes: &[u8]) -> Vec<String> {
     let known = Roster::new();
     let answers = [
         sentinel::answer(&replies, &seed, &mut sentinel::Memory::default(), SystemClock.now()),
-        cluster::answer(&replies, &seed, 0),
+        cluster::answer(&replies, &seed, 0, &cluster::Traits::default()),
     ];
     let message = |answer| {
         let mut roll_call = RollCall::new(std::slice::from_ref(&seed), &known);

@@ -43,24 +43,24 @@
 //!    `connect/handshake.rs`, and `mark_up` in `core/link.rs`.
 //! 4. The pipeline is unbounded, so its users enforce the limits. While `MAX_IN_FLIGHT` requests
 //!    are in flight, only releases and writes of completion records are accepted. The same number
-//!    of inquiries may be in flight. See `refusal` in `core/exchange.rs`, and `ask` in
+//!    of inquiries may be in flight. See `refusal` in `core/session.rs`, and `ask` in
 //!    `inquiry/mod.rs`.
 //!
 //!    Watching keys is not counted toward either limit. Instead, only the first of the calls that
 //!    wait for a lock does it. Each read costs two commands per key, and a few to subscribe to
 //!    changes. See `wait/local_queue.rs` and `inquiry/listen.rs`.
-//! 5. An acquire is sent only to an eligible node. See `refusal` in `core/exchange.rs` and in
-//!    `core/eligibility.rs`.
+//! 5. An acquire is sent only to an eligible node, unless the URL waives the node's quarantine. See
+//!    `refusal` in `core/session.rs` and in `core/eligibility.rs`.
 //!
 //!    Unless the quarantine is disabled, a grant counts only if the node's membership record had
 //!    not changed when the acquire ran (G1, exclusion). Either the server has reported no change
 //!    before its reply (`wire/tracking.rs`), or the acquire's script has compared the record. See
-//!    `push` and `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
+//!    `push` in `core/session.rs`, `respond` in `core/exchange.rs`, and `wire/in_flight.rs`.
 //! 6. A connection is closed if a request is in flight, no reply arrives for half of the *silence
 //!    timeout*, and a `PING` gets no reply during the other half. All requests on the connection
 //!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is
 //!    twice the longest timeout of any request on that connection so far, and at least 100 ms. See
-//!    `detect_silence` and `serve` in `connect/task.rs`, and `progress` in `core/exchange.rs`.
+//!    `detect_silence` and `serve` in `connect/task.rs`, and `progress` in `core/session.rs`.
 //! 7. While the connection is open, every reply is read and processed, whether or not a caller is
 //!    still waiting for it. See `drive` in `connect/task.rs`, and `receive` in `core/exchange.rs`.
 
@@ -91,6 +91,7 @@ use self::core::exchange::Submission;
 use self::core::{NodeCore, peers};
 use self::group::Group;
 pub(crate) use self::group::cluster::hash_tag;
+pub use self::group::roll_call::MIN_WITNESSES;
 use self::group::survey::survey;
 pub use self::group::survey::{GroupSurvey, WitnessSurvey, WitnessView};
 use self::group::witnesses::with_roll_calls;
@@ -126,6 +127,7 @@ pub(crate) struct Parts {
     pub(crate) checker: Option<Checker>,
     pub(crate) client_name: String,
     pub(crate) credentials: Option<AskCredentials>,
+    pub(crate) sentinel_credentials: Option<AskCredentials>,
     pub(crate) connector: Arc<dyn Connector>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) entropy: Arc<Entropy>,
@@ -159,13 +161,16 @@ impl RedisNode {
             callback: parts.credentials,
             spawner: Arc::clone(&parts.spawner),
         };
-        let group = parts.address.group.clone().map(|address| {
-            // The builder rejects a group without a checker.
-            let record_key = parts.checker.as_ref().map_or("", |it| &it.expected.record_key);
-            let connector = Arc::clone(&parts.connector);
-            let clock = Arc::clone(&parts.clock);
-            Arc::new(Group::new(address, record_key, connector, credentials.clone(), clock))
-        });
+        let services = group::Services {
+            connector: Arc::clone(&parts.connector),
+            credentials: credentials.clone(),
+            sentinel_credentials: parts.sentinel_credentials,
+            clock: Arc::clone(&parts.clock),
+            events: parts.events.clone(),
+        };
+        // The builder rejects a group without a checker.
+        let record_key = parts.checker.as_ref().map_or("", |it| &it.expected.record_key);
+        let group = Group::new(&parts.address, record_key, services).map(Arc::new);
         let core = NodeCore::new(name, client_name, parts.clock, parts.entropy, parts.events);
         let core = Arc::new(core);
         let monitor = Arc::new(Monitor::new(Arc::clone(&core), parts.checker, group.clone()));

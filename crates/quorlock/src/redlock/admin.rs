@@ -76,7 +76,7 @@ impl Redlock {
             return false;
         }
         let nodes = &self.client.nodes;
-        let voting = nodes.list.iter().filter(|node| matches!(node.status(), NodeStatus::Voting));
+        let voting = nodes.list.iter().filter(|node| node.status().may_grant());
         voting.count() >= nodes.quorum()
     }
 

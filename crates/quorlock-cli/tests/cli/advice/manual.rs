@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorlock_testkit::skip;
 
-use super::server::{APP_KEYS, Server, installed, query, quorlock, text};
+use super::server::{APP_KEYS, Server, finding, installed, query, quorlock, report, text};
 
 const MANUAL: &str = include_str!("../../../../../docs/servers.md");
 const TLS_NODES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls-nodes");
@@ -53,6 +53,23 @@ fn the_first_settings_in_the_manual_keep_existing_data() {
     server.assert_unharmed(&replica);
     assert!(server.has_info("aof_enabled:1"));
     assert_eq!(limits(&server), before);
+}
+
+#[test]
+fn a_job_is_not_repeated_after_a_restart_once_the_advice_on_persistence_is_followed() {
+    let Some(mut server) = Server::start("save \"\"") else { return };
+    let url = server.url() + "?quarantine=off";
+    let advice = || finding(&report(&mut quorlock(&url, &[])), "persistence").cloned();
+    let args = ["run", "--once", "today", "job", "--", "/bin/sh", "-c", "echo ran"];
+    let run = || text(&quorlock(&url, &args).output().unwrap());
+    assert_eq!(advice(), None, "there are no completion records yet");
+    assert_eq!(run(), "ran\n");
+
+    let section = "A server that already holds data";
+    assert!(advice().unwrap()["fix"].as_str().unwrap().contains(section));
+    let Some(()) = follow(&format!("### {section}"), &server) else { return };
+    server.restart();
+    assert_eq!((advice(), run()), (None, String::new()));
 }
 
 #[test]

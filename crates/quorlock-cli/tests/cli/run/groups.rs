@@ -28,6 +28,8 @@ async fn doctor(url: String) -> (Vec<String>, Value) {
     let report: Value =
         serde_json::from_slice(&quorlock(url, "doctor --json").await.stdout).unwrap();
     let errors = report["findings"].as_array().unwrap().iter().filter(|it| it["weight"] == "error");
+    // `advice/groups.rs` checks this rule, which depends on the server's version.
+    let errors = errors.filter(|it| it["rule"] != "old-members");
     let errors = errors.map(|it| format!("{}: {}", it["rule"], it["fix"])).collect();
     (errors, report["nodes"][0]["primary"].clone())
 }
@@ -55,6 +57,32 @@ async fn a_job_succeeds_once_across_a_sentinel_failover() {
 #[tokio::test]
 async fn a_job_succeeds_once_across_a_cluster_failover() {
     a_job_succeeds_once_across_a_failover(Group::cluster()).await;
+}
+
+#[tokio::test]
+async fn a_plain_job_waits_for_the_quarantine_of_a_group_unless_told_otherwise() {
+    let Some(group) = Group::sentinel().least_rights().start_or_skip().await.unwrap() else {
+        return;
+    };
+    let (url, password) = group
+        .url()
+        .split_once("&sentinel_password=")
+        .map(|(url, password)| (url.to_owned(), password.to_owned()))
+        .unwrap();
+    let run = async |args: &str| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_quorlock"));
+        command.args(args.split(' ')).env("QUORLOCK_NODES", &url);
+        // This quarantine outlasts the default timeout for the nodes.
+        command.env("QUORLOCK_SENTINEL_PASSWORD", &password).env("QUORLOCK_MAX_TTL", "22s");
+        spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    };
+    let impatient = run("run --wait-for-nodes 5s a -- true").await;
+    assert_eq!(impatient.status.code(), Some(69), "{impatient:?}");
+    assert!(String::from_utf8_lossy(&impatient.stderr).contains("promoted in a failover"));
+    let jobs = ["run a -- true", "run --no-wait b -- true", "run --wait 3s c -- true"];
+    for output in futures::future::join_all(jobs.map(run)).await {
+        assert!(output.status.success(), "{output:?}");
+    }
 }
 
 #[tokio::test]

@@ -16,6 +16,8 @@ mod loss;
 mod messages;
 mod namespaces;
 mod once;
+mod planned_failovers;
+mod quarantine;
 mod schedules;
 mod screen;
 mod signals;

@@ -6,8 +6,9 @@ pub(crate) use redis::Client as RedisClient;
 use redis::{Client, ConnectionAddr};
 
 use crate::error::invalid_input::InvalidInput;
+use crate::redis_node::address::host::host_and_port;
 use crate::redis_node::address::url::Parameters;
-use crate::redis_node::address::{Address, Reason, Server, host_and_port, read_each};
+use crate::redis_node::address::{Address, Reason, Server, read_each};
 
 const TLS: &str = "its TLS settings are not supported; quorlock always verifies certificates, so \
     do not set `insecure`, and pass custom certificates to `tls_roots` and `tls_identity` instead \
@@ -49,7 +50,12 @@ fn read(client: &Client) -> Result<Address, Reason> {
     let login = info.redis_settings();
     let mut parameters = Parameters::default();
     parameters.db = Some(login.db());
-    Ok(Address { server, login: parameters.into_login(login)?, group: None })
+    Ok(Address {
+        server,
+        login: parameters.into_login(login)?,
+        group: None,
+        waives_quarantine: false,
+    })
 }
 
 /// Formats a host and port as they appear in a URL.

@@ -6,13 +6,14 @@ use std::sync::Arc;
 
 use redis::RedisConnectionInfo;
 
+use crate::redis_node::address::host::{
+    DEFAULT_PORT, host_and_port, host_and_port_or, is_same_host,
+};
 use crate::redis_node::address::url::{
     CLUSTER_FORM, GroupParameters, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
-    check_single, read_parts, split_parts,
+    check_single, read_parts, set, split_parts,
 };
-use crate::redis_node::address::{
-    Address, DEFAULT_PORT, Reason, Server, host_and_port, host_and_port_or, is_same_host,
-};
+use crate::redis_node::address::{Address, Reason, Server};
 
 /// The maximum number of witnesses in a group. Every handle connects to each of them.
 pub(crate) const MAX_WITNESSES: usize = 64;
@@ -25,12 +26,15 @@ struct Syntax {
     /// The form to show in errors.
     form: &'static str,
     default_port: u16,
-    /// Interprets the parameters, and removes anything but the database from the path.
-    read_kind: fn(&mut Parts) -> Result<GroupKind, Reason>,
+    /// Interprets the parameters, and removes anything but the database from the path. Returns `None`
+    /// if the name of the group is missing.
+    read_kind: fn(&mut Parts) -> Result<Option<GroupKind>, Reason>,
 }
 
 const SENTINEL: Syntax =
     Syntax { form: SENTINEL_FORM, default_port: 26379, read_kind: read_sentinel };
+/// The syntax of the scheme `sentinel://`, in which a number in the path is the database.
+const CELERY: Syntax = Syntax { read_kind: read_celery, ..SENTINEL };
 const CLUSTER: Syntax =
     Syntax { form: CLUSTER_FORM, default_port: DEFAULT_PORT, read_kind: read_cluster };
 
@@ -62,6 +66,14 @@ impl fmt::Display for Endpoint {
     }
 }
 
+/// Formats `endpoints` with `separator` between them.
+pub(crate) fn join<'a>(
+    endpoints: impl IntoIterator<Item = &'a Endpoint>,
+    separator: &str,
+) -> String {
+    endpoints.into_iter().map(Endpoint::to_string).collect::<Vec<_>>().join(separator)
+}
+
 /// The system that chooses a group's primary. It has no `Debug`, which would show the password.
 #[derive(Clone)]
 pub(crate) enum GroupKind {
@@ -83,7 +95,7 @@ impl GroupKind {
         }
     }
 
-    fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         match self {
             Self::Sentinel { name, .. } => Some(name),
             Self::Cluster => None,
@@ -108,13 +120,14 @@ impl GroupAddress {
         self.is_tls
     }
 
-    /// Returns how to connect to a witness or a primary of this group.
-    pub(crate) fn server(&self, endpoint: &Endpoint) -> Server {
+    /// Returns how to connect to a witness or a primary of this group. Its certificate must match
+    /// `name`, unless the URL sets `tls_server_name`.
+    pub(crate) fn server(&self, endpoint: &Endpoint, name: &str) -> Server {
         let Endpoint { host, port } = endpoint.clone();
         if !self.is_tls {
             return Server::Tcp { host, port };
         }
-        let name = self.tls_server_name.clone().unwrap_or_else(|| host.clone());
+        let name = self.tls_server_name.clone().unwrap_or_else(|| name.to_owned());
         Server::Tls { host, port, name }
     }
 
@@ -125,8 +138,7 @@ impl GroupAddress {
     /// lists).
     pub(crate) fn name(&self, db: i64) -> String {
         let name = self.short_name(db);
-        let seeds: Vec<_> = self.seeds.iter().map(Endpoint::to_string).collect();
-        if self.is_alone { name } else { format!("{name}/{}", seeds.join("+")) }
+        if self.is_alone { name } else { format!("{name}/{}", join(&self.seeds, "+")) }
     }
 
     /// Returns the node's name without the seeds.
@@ -150,6 +162,9 @@ impl GroupAddress {
 pub(crate) fn read(text: &str) -> Option<Result<Address, Reason>> {
     let (scheme, rest) = text.split_once(':')?;
     let scheme = scheme.to_ascii_lowercase();
+    if scheme == "sentinel" {
+        return Some(merge_celery_urls(rest).and_then(|rest| read_group(&rest, false, &CELERY)));
+    }
     let (transport, system) = scheme.split_once(['+', '-'])?;
     let is_tls = match transport {
         "redis" | "valkey" => false,
@@ -163,7 +178,21 @@ pub(crate) fn read(text: &str) -> Option<Result<Address, Reason>> {
     }
 }
 
-/// Parses `//[user:password@]host[:port][,host...][/path][?parameters]`.
+/// Turns `//a/0;sentinel://b/0`, which has one URL for each sentinel, into `//a,b/0`.
+fn merge_celery_urls(text: &str) -> Result<String, Reason> {
+    let urls = text.strip_prefix("//").unwrap_or(text).trim_end_matches(';').split(";sentinel://");
+    let mut hosts = Vec::new();
+    let mut shared = None;
+    for url in urls {
+        let (login, host, tail) = split_parts(url)?;
+        set(&mut shared, (login, tail), "login, path or query of the sentinels")?;
+        hosts.push(host);
+    }
+    let (login, tail) = shared.unwrap_or_default();
+    Ok(format!("//{login}@{}{tail}", hosts.join(",")))
+}
+
+/// Parses `//[user:password@]host[:port][,host...][/path][?parameters][#group]`.
 fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reason> {
     let expected = |what: &str| Reason::from(format!("{what}; expected `{}`", syntax.form));
     check_single(&text.to_ascii_lowercase())?;
@@ -172,25 +201,46 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     }
     let text = text.strip_prefix("//").ok_or_else(|| expected("the scheme must end with `://`"))?;
     let (login, hosts, tail) = split_parts(text)?;
-    if tail.split_once('#').is_some_and(|(_, fragment)| !fragment.is_empty()) {
-        return Err(expected("a fragment (after `#`) is not supported; encode `#` as `%23`"));
-    }
+    let (tail, fragment) = tail.split_once('#').unwrap_or((tail, ""));
     let mut parts = read_parts(login, tail, is_tls)?;
+    if !fragment.is_empty() {
+        // A password in a parameter may have been cut off at the `#`.
+        if tail.to_ascii_lowercase().contains("pass") || !is_plain_group_name(fragment) {
+            return Err(expected("the text after `#` is not a group's name; encode `#` as `%23`"));
+        }
+        set(&mut parts.parameters.group.name, fragment.to_owned(), "group's name")?;
+    }
     let seeds = read_seeds(hosts, &parts.parameters.group.seeds, syntax.default_port);
     let seeds = seeds.map_err(expected)?;
+    let first = seeds.first().cloned().ok_or_else(|| expected("the host is missing"))?;
     let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why.text))?;
     let tls_server_name = parts.parameters.tls_server_name.take();
+    let waives_quarantine = parts.parameters.waives_quarantine();
+    let has_name = kind.is_some();
+    let kind = kind.unwrap_or(GroupKind::Sentinel { name: String::new(), login: None });
     let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
-    let first = group.seeds.first().ok_or_else(|| expected("the host is missing"))?;
-    let server = group.server(first);
+    let server = group.server(&first, &first.host);
     let login = parts.into_login()?;
-    Ok(Address { server, login, group: Some(Arc::new(group)) })
+    let address = Address { server, login, group: Some(Arc::new(group)), waives_quarantine };
+    if has_name { Ok(address) } else { Err(missing_name(&address)) }
 }
 
-fn read_sentinel(parts: &mut Parts) -> Result<GroupKind, Reason> {
+/// Shows the URL to use instead of that of `address`, which lacks the name of the group.
+fn missing_name(address: &Address) -> Reason {
+    let url = address.group_url("sentinel");
+    let db = if address.db() == 0 { String::new() } else { format!("/{}", address.db()) };
+    let reason = format!(
+        "the name of the group is missing; use the URL `{url}/GROUP{db}`, where GROUP is the name \
+         that `SENTINEL MASTERS` shows"
+    );
+    reason.into()
+}
+
+fn read_sentinel(parts: &mut Parts) -> Result<Option<GroupKind>, Reason> {
     let GroupParameters { name, user, password, .. } = std::mem::take(&mut parts.parameters.group);
     let name = match name {
         Some(name) => name,
+        None if parts.path.is_empty() => return Ok(None),
         None => take_name(&mut parts.path)?,
     };
     if !is_group_name(&name) {
@@ -199,18 +249,26 @@ fn read_sentinel(parts: &mut Parts) -> Result<GroupKind, Reason> {
     let has_login = [&user, &password].into_iter().flatten().any(|given| !given.is_empty());
     let login =
         Parameters::with_login(user, password).into_login(&RedisConnectionInfo::default())?;
-    Ok(GroupKind::Sentinel { name, login: has_login.then_some(login) })
+    Ok(Some(GroupKind::Sentinel { name, login: has_login.then_some(login) }))
 }
 
-fn read_cluster(parts: &mut Parts) -> Result<GroupKind, Reason> {
+fn read_celery(parts: &mut Parts) -> Result<Option<GroupKind>, Reason> {
+    let is_database = parts.path.bytes().all(|byte| byte.is_ascii_digit());
+    if is_database && parts.parameters.group.name.is_none() {
+        return Ok(None);
+    }
+    read_sentinel(parts)
+}
+
+fn read_cluster(parts: &mut Parts) -> Result<Option<GroupKind>, Reason> {
     let GroupParameters { name: None, user: None, password: None, .. } = parts.parameters.group
     else {
-        return Err("it has a parameter that applies only to Sentinel".into());
+        return Err("it has a parameter or a group's name, which apply only to Sentinel".into());
     };
     if !parts.path.bytes().all(|digit| digit == b'0') || parts.parameters.db.unwrap_or(0) != 0 {
         return Err("only database 0 can be used in a cluster".into());
     }
-    Ok(GroupKind::Cluster)
+    Ok(Some(GroupKind::Cluster))
 }
 
 /// Parses the comma-separated `hosts`, and the additional seeds from the URL's parameters.
@@ -235,9 +293,6 @@ fn read_seeds(hosts: &str, more: &[String], port: u16) -> Result<Vec<Endpoint>, 
 /// Removes the group's name from `GROUP[/db]`, and returns it.
 fn take_name(path: &mut String) -> Result<String, &'static str> {
     let (name, db) = path.split_once('/').unwrap_or((path, ""));
-    if name.is_empty() {
-        return Err("the name of the group, as in `sentinel monitor NAME`, is missing");
-    }
     if !is_plain_group_name(name) {
         return Err(
             "a group's name in the path must be at most 200 letters, digits, `-`, `_`, `.` \

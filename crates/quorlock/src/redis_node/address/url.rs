@@ -7,10 +7,10 @@ use std::path::Path;
 
 use redis::{ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo};
 
-use crate::redis_node::address::{
-    Address, BuilderMethod, MULTIPLE_NODES, Reason, Server, has_separator, host_and_port,
-    read_certificate_name,
+use crate::redis_node::address::host::{
+    MULTIPLE_NODES, has_separator, host_and_port, read_certificate_name,
 };
+use crate::redis_node::address::{Address, BuilderMethod, Reason, Server};
 
 const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after percent-decoding; \
     encode a literal `%` as `%25`, or use `credentials`";
@@ -59,8 +59,9 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
     let ConnectionAddr::Unix(path) = info.addr().clone() else { return Err(SOCKET.into()) };
     check_decoded(&path)?;
     parameters.group.refuse()?;
+    let waives_quarantine = parameters.waives_quarantine();
     let login = parameters.into_login(&RedisConnectionInfo::default())?;
-    Ok(Address { server: Server::Unix { path }, login, group: None })
+    Ok(Address { server: Server::Unix { path }, login, group: None, waives_quarantine })
 }
 
 pub(crate) const FRAGMENT: &str = "a fragment (after `#`) is not supported; select a database \
@@ -75,6 +76,7 @@ pub(crate) struct Parameters {
     user: Option<String>,
     password: Option<String>,
     pub(crate) tls_server_name: Option<String>,
+    has_quarantine: Option<bool>,
     pub(crate) group: GroupParameters,
 }
 
@@ -112,14 +114,18 @@ const IGNORED: &str = "abortconnect backoff clientname connectionname connmax de
 
 /// The maximum length of a parameter name that is quoted in an error message.
 const MAX_QUOTED_BYTES: usize = 32;
+/// The maximum number of hosts that are quoted in an error message.
+const MAX_QUOTED_HOSTS: usize = 16;
 
 impl Scheme {
     /// Parses a lowercase scheme.
     fn parse(word: &str) -> Option<Self> {
         match word {
-            "redis" | "valkey" => Some(Self::Tcp),
+            "redis" | "valkey" | "tcp" => Some(Self::Tcp),
             "rediss" | "valkeys" => Some(Self::Tls),
-            "unix" | "redis+unix" | "valkey+unix" => Some(Self::Unix),
+            "unix" | "redis+unix" | "valkey+unix" | "redis+socket" | "redis-socket" => {
+                Some(Self::Unix)
+            }
             _ => None,
         }
     }
@@ -145,8 +151,17 @@ pub(crate) fn read(text: &str) -> Result<Address, Reason> {
 /// Rejects a URL that contains a second URL. The password of the second URL could otherwise be
 /// displayed as part of a path or parameter.
 pub(crate) fn check_single(rest: &str) -> Result<(), &'static str> {
-    let urls =
-        ["redis:/", "rediss:/", "valkey:/", "valkeys:/", "unix:/", "sentinel://", "cluster://"];
+    let urls = [
+        "redis:/",
+        "rediss:/",
+        "valkey:/",
+        "valkeys:/",
+        "unix:/",
+        "sentinel://",
+        "cluster://",
+        "tcp://",
+        "socket://",
+    ];
     if urls.iter().any(|url| rest.contains(url)) {
         return Err(
             "it contains a second URL; separate nodes with commas, spaces or newlines only",
@@ -159,6 +174,9 @@ pub(crate) fn check_single(rest: &str) -> Result<(), &'static str> {
 fn bad_scheme(word: &str, text: &str) -> Reason {
     const LEADING_SYMBOL: &str =
         "a quotation mark, bracket or other symbol precedes the scheme; remove it";
+    if let Some(reason) = explain_host_list(text) {
+        return reason;
+    }
     let has_scheme = text.contains("://");
     let bare = word.trim_start_matches(|char: char| !char.is_ascii_alphanumeric());
     let reason = match word {
@@ -169,7 +187,7 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
         "tls" | "ssl" | "https" | "redis+tls" | "redis+ssl" | "valkey+tls" | "valkey+ssl" => {
             "unsupported scheme; use `rediss://` for TLS"
         }
-        "file" | "redis-socket" | "redis+socket" | "valkey-socket" => SOCKET,
+        "file" | "valkey-socket" => SOCKET,
         _ if has_scheme && Scheme::parse(bare).is_some() => LEADING_SYMBOL,
         _ if word.starts_with(['$', '{', '<', '%']) => "it is an unexpanded placeholder",
         _ if word.contains('=') => "a variable name precedes the scheme; remove it",
@@ -186,6 +204,26 @@ fn bad_scheme(word: &str, text: &str) -> Reason {
     reason.into()
 }
 
+/// Shows the URLs that `text` could stand for, if it is a list such as `a:7000,b:7001`. Every item
+/// needs a port, so that a password with a comma is not quoted by mistake.
+fn explain_host_list(text: &str) -> Option<Reason> {
+    let hosts: Vec<_> = text.split(',').map(str::trim).collect();
+    let is_host = |host: &&str| {
+        host_and_port(host).is_ok_and(|(_, port)| host.ends_with(&format!(":{port}")))
+    };
+    if !(2..=MAX_QUOTED_HOSTS).contains(&hosts.len()) || !hosts.iter().all(is_host) {
+        return None;
+    }
+    let list = hosts.join(",");
+    let independent = hosts.join(",redis://");
+    let reason = format!(
+        "the scheme is missing; use `redis+cluster://{list}` for a cluster, \
+         `redis+sentinel://{list}/GROUP` for sentinels, or `redis://{independent}` for independent \
+         servers"
+    );
+    Some(reason.into())
+}
+
 /// Parses `[user:password@]host[:port][/db][?parameters]`.
 fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
     let (login, host, tail) = split_parts(text)?;
@@ -198,7 +236,8 @@ fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
     } else {
         Server::Tcp { host, port }
     };
-    Ok(Address { server, login: parts.into_login()?, group: None })
+    let waives_quarantine = parts.parameters.waives_quarantine();
+    Ok(Address { server, login: parts.into_login()?, group: None, waives_quarantine })
 }
 
 /// Splits the text after `://` into the credentials, the host and port, and the rest.
@@ -370,6 +409,10 @@ impl Parameters {
         Self { user, password, ..Self::default() }
     }
 
+    pub(crate) fn waives_quarantine(&self) -> bool {
+        self.has_quarantine == Some(false)
+    }
+
     /// Combines these parameters with the user name and password that precede the host, and returns
     /// the connection settings.
     pub(crate) fn into_login(
@@ -408,14 +451,17 @@ pub(crate) fn read_parameters<'a>(
     for (name, value) in pairs {
         let normalized = name.to_ascii_lowercase().replace(['_', '-'], "");
         match &*normalized {
-            "db" | "database" | "dbindex" => set(&mut all.db, database(&value)?, "database")?,
+            "db" | "database" | "dbindex" | "virtualhost" => {
+                set(&mut all.db, database(&value)?, "database")?
+            }
             "protocol" => set(&mut all.protocol, protocol(&value)?, "protocol")?,
             "user" | "username" => set(&mut all.user, value.into_owned(), "user")?,
             "pass" | "password" => set(&mut all.password, value.into_owned(), "password")?,
+            "quarantine" => set(&mut all.has_quarantine, quarantine(&value)?, "quarantine")?,
             "tlsservername" => {
                 set(&mut all.tls_server_name, server_name(&value, is_tls)?, "tls_server_name")?;
             }
-            "mastername" | "sentinelmasterid" | "sentinelservicename" => {
+            "mastername" | "sentinelmastername" | "sentinelmasterid" | "sentinelservicename" => {
                 set(&mut all.group.name, value.into_owned(), "group's name")?;
             }
             "node" | "addr" => all.group.seeds.push(value.into_owned()),
@@ -462,6 +508,14 @@ fn protocol(text: &str) -> Result<ProtocolVersion, Reason> {
         "2" | "resp2" => Ok(ProtocolVersion::RESP2),
         "3" | "resp3" => Ok(ProtocolVersion::RESP3),
         _ => Err("the parameter `protocol` must be `resp2` or `resp3`".into()),
+    }
+}
+
+fn quarantine(text: &str) -> Result<bool, Reason> {
+    match &*text.trim().to_ascii_lowercase() {
+        "on" | "true" | "yes" | "1" => Ok(true),
+        "off" | "false" | "no" | "0" => Ok(false),
+        _ => Err("the parameter `quarantine` must be `on` or `off`".into()),
     }
 }
 

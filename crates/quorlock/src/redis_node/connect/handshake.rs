@@ -5,7 +5,7 @@
 
 use std::future::poll_fn;
 use std::iter::repeat;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use futures::future::try_join3;
 use redis::{RedisConnectionInfo, RedisResult, Value};
@@ -32,6 +32,7 @@ use crate::redis_node::wire::pipeline::Driver;
 use crate::redis_node::wire::tracking::{Invalidations, Receiver};
 use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
 use crate::runtime::event_loop::WriteCoalescer;
+use crate::runtime::lock;
 
 const NO_TLS_REPLY: &str =
     "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
@@ -57,25 +58,39 @@ impl Dialer {
     ///
     /// Fails if any step of the attempt fails, or if it takes longer than [`CONNECT_TIMEOUT`].
     pub(super) async fn open(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
+        let route = Mutex::new(None);
         tokio::select! {
             biased;
-            opened = Box::pin(self.open_without_timeout(abort.clone())) => return opened,
+            opened = Box::pin(self.open_without_timeout(abort.clone(), &route)) => return opened,
             () = self.node.sleep(CONNECT_TIMEOUT) => {}
         }
         abort.set();
-        if abort.awaits_tls() {
+        let failure = if abort.awaits_tls() {
             let detail = Cause::WrongScheme.described_as(NO_TLS_REPLY);
-            return Err(Failure::with_source(NodeErrorKind::NoAnswer, detail));
+            Failure::with_source(NodeErrorKind::NoAnswer, detail)
+        } else {
+            NodeErrorKind::NoAnswer.into()
+        };
+        let route = lock(&route).take();
+        match route {
+            Some(route) => route.conclude(Err(failure)),
+            None => Err(failure),
         }
-        Err(NodeErrorKind::NoAnswer.into())
     }
 
-    async fn open_without_timeout(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
+    async fn open_without_timeout(
+        &self,
+        abort: Abort,
+        route: &LatestRoute,
+    ) -> Result<(Opened, NodeDriver), Failure> {
         let previous = self.node.previous_identity();
         let login = self.credentials.get().await?;
-        Attempt { dialer: self, previous, login, abort }.try_handshakes().await
+        Attempt { dialer: self, previous, login, abort, route }.try_handshakes().await
     }
 }
+
+/// The route that an attempt is using, so that a timeout can name the server.
+type LatestRoute = Mutex<Option<Arc<Route>>>;
 
 /// One connection attempt.
 struct Attempt<'a> {
@@ -84,6 +99,7 @@ struct Attempt<'a> {
     previous: Option<Identity>,
     login: RedisConnectionInfo,
     abort: Abort,
+    route: &'a LatestRoute,
 }
 
 /// What [`Attempt::identify`] has found out.
@@ -128,6 +144,8 @@ impl Attempt<'_> {
             Some(group) => Route::to_primary(group).await?,
             None => Route::direct(self.dialer.address.server.clone()),
         };
+        let route = Arc::new(route);
+        *lock(self.route) = Some(Arc::clone(&route));
         let result = self.connect_via(&route, handshake).await;
         route.conclude(result)
     }

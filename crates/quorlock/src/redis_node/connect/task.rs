@@ -18,7 +18,7 @@ use crate::observe::Event;
 use crate::redis_node::connect::attempts::first_of_attempts;
 use crate::redis_node::connect::handshake::Dialer;
 use crate::redis_node::core::NodeCore;
-use crate::redis_node::core::exchange::Origin;
+use crate::redis_node::core::session::Origin;
 use crate::redis_node::group::gate::Gate;
 use crate::redis_node::protocol::values::words;
 use crate::redis_node::wire::in_flight::{InFlight, NodeDriver, NodePipeline};

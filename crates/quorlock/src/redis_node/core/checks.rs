@@ -7,9 +7,9 @@ use crate::error::NodeError;
 use crate::observe::Event;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Step};
-use crate::redis_node::core::exchange::OwnRecord;
 use crate::redis_node::core::last_server::{LastServer, names_other_data};
 use crate::redis_node::core::peers::Takeover;
+use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::runtime::lock;
 

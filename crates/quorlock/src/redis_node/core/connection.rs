@@ -42,6 +42,11 @@ impl Connection {
         }
     }
 
+    /// Returns why no new lock may be acquired on this connection now, if a sentinel objects.
+    pub(super) fn objection(&self) -> Option<Failure> {
+        self.gate.as_ref()?.objection()
+    }
+
     /// Returns whether both values describe the same connection.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.pipeline, &other.pipeline)

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Detail, Failure, NodeErrorKind};
 use crate::quorum::message::Verb;
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::group::tenure::Pause;
@@ -50,9 +50,19 @@ pub(crate) enum Eligibility {
         until: Instant,
         /// The explanation of the quarantine, for error messages.
         reason: Arc<str>,
+        waiver: Waiver,
     },
     /// The server's configuration makes it unsuitable as a node, or the check failed.
     Refused(Failure),
+}
+
+/// Whether a client uses a node during its quarantine, because its URL has `quarantine=off`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Waiver {
+    None,
+    /// The node is local, so the error mentions the parameter.
+    Suggested,
+    Given,
 }
 
 impl Eligibility {
@@ -68,10 +78,10 @@ impl Eligibility {
             {
                 Some(failure.clone())
             }
-            Self::Quarantined { until, reason } if verb == Verb::Acquire => {
-                let left = until.saturating_duration_since(now());
-                let why = format!("for another {left:.1?}: {reason}");
-                Some(Failure::with_source(NodeErrorKind::Quarantined, why))
+            Self::Quarantined { waiver: Waiver::Given, .. } => None,
+            Self::Quarantined { until, reason, waiver } if verb == Verb::Acquire => {
+                let cause = (*waiver == Waiver::Suggested).then_some(Cause::LocalQuarantine);
+                Some(in_quarantine(until.saturating_duration_since(now()), reason, cause))
             }
             Self::Quarantined { .. } | Self::Refused(_) => None,
         }
@@ -86,6 +96,12 @@ impl Eligibility {
         }
     }
 
+    /// Returns whether this client may acquire locks on the node. Unlike
+    /// [`is_eligible`](Self::is_eligible), this does not mean that the node has kept its data.
+    pub(crate) fn may_grant(&self) -> bool {
+        matches!(self, Self::Eligible | Self::Quarantined { waiver: Waiver::Given, .. })
+    }
+
     pub(crate) fn is_eligible(&self) -> bool {
         matches!(self, Self::Eligible)
     }
@@ -97,6 +113,12 @@ impl Eligibility {
     pub(crate) fn is_replica(&self) -> bool {
         matches!(self, Self::Refused(failure) if failure.kind() == NodeErrorKind::Replica)
     }
+}
+
+/// Returns the failure of an acquire on a node that is in quarantine for another `left`.
+pub(crate) fn in_quarantine(left: Duration, reason: &str, cause: Option<Cause>) -> Failure {
+    let text = format!("for another {left:.1?}: {reason}");
+    Failure::with_source(NodeErrorKind::Quarantined, Detail { text, cause })
 }
 
 /// The steps that a handle goes through on a node, in order.
@@ -158,7 +180,11 @@ mod tests {
         let until = now + Duration::from_secs(5);
         assert_eq!(refusal(&Eligibility::Eligible, Verb::Acquire), None);
         assert_eq!(Eligibility::Eligible.next_check(now), None);
-        let quarantined = Eligibility::Quarantined { until, reason: "restarted".into() };
+        let with = |waiver| Eligibility::Quarantined { until, reason: "restarted".into(), waiver };
+        let waived = with(Waiver::Given);
+        assert_eq!((refusal(&waived, Verb::Acquire), waived.next_check(now)), (None, Some(until)));
+        assert!(waived.may_grant() && !waived.is_eligible());
+        let quarantined = with(Waiver::None);
         assert_eq!(refusal(&quarantined, Verb::Acquire), Some(NodeErrorKind::Quarantined));
         assert_eq!(refusal(&quarantined, Verb::Extend), None);
         assert_eq!(quarantined.next_check(now), Some(until));

@@ -16,7 +16,8 @@ use crate::quorum::message::Reply;
 use crate::quorum::node::Urgency;
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
 use crate::redis_node::core::eligibility::{Eligibility, Step};
-use crate::redis_node::core::exchange::{Origin, Progress, Session, Submission};
+use crate::redis_node::core::exchange::Submission;
+use crate::redis_node::core::session::{Origin, Progress, Session};
 use crate::redis_node::core::{Link, NodeCore, NodeState};
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
@@ -170,14 +171,7 @@ impl NodeCore {
                 NodeStatus::Refused(error(failure))
             }
             Link::Down(failure) => NodeStatus::Down(error(failure)),
-            Link::Up(session) => match &session.check.eligibility {
-                Eligibility::Eligible => NodeStatus::Voting,
-                Eligibility::Quarantined { until, .. } => {
-                    let ends_in = until.saturating_duration_since(self.clock.now());
-                    NodeStatus::Quarantined { ends_in }
-                }
-                Eligibility::Refused(failure) => NodeStatus::Refused(error(failure)),
-            },
+            Link::Up(session) => session.status(&self.name, || self.clock.now()),
         }
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod last_server;
 mod link;
 pub(crate) mod outbox;
 pub(crate) mod peers;
+pub(crate) mod session;
 
 use std::future::pending;
 use std::sync::atomic::AtomicBool;
@@ -27,10 +28,10 @@ use tokio::sync::Notify;
 
 use self::connection::Identity;
 use self::eligibility::Step;
-use self::exchange::Session;
 use self::last_server::LastServer;
 use self::outbox::Outbox;
 use self::peers::Takeover;
+use self::session::Session;
 use crate::error::Failure;
 use crate::observe::{Event, EventSink};
 use crate::quorum::message::NodeRequest;

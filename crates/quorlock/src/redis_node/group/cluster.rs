@@ -1,13 +1,22 @@
 //! The question that a cluster member is asked, and the parser for its answer.
 
-use redis::{Cmd, FromRedisValue, Value};
+use std::collections::BTreeSet;
+
+use redis::{Cmd, FromRedisValue, RedisResult, Value};
 
 use crate::redis_node::address::group::Endpoint;
 use crate::redis_node::group::roll_call::{Answer, Remarks, Roster, read_id};
 use crate::redis_node::group::tenure::{Primary, Tenure};
+use crate::redis_node::protocol::values::{info_field, read, words};
 
 /// The number of hash slots in a cluster.
 const SLOTS: u16 = 16384;
+
+/// The oldest versions that are known to have the fix in redis/redis#13055, with the field of `INFO`
+/// that reports each. Without it, members can return to an earlier owner of a slot by themselves.
+/// Valkey comes first, because it also reports a `redis_version`.
+const FIXED_VERSIONS: [(&str, &str, [u32; 3]); 2] =
+    [("Valkey", "valkey_version", [8, 0, 0]), ("Redis", "redis_version", [7, 2, 11])];
 
 /// Returns the hash tag of `key`, which alone determines its slot. The first tag counts, so a tag
 /// in the prefix applies to all keys, whatever braces a lock name contains.
@@ -27,18 +36,62 @@ pub(crate) fn question() -> Vec<Cmd> {
     vec![redis::cmd("CLUSTER").arg("NODES").take()]
 }
 
+/// The facts about a member that are read once per connection.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Traits {
+    /// See [`Remarks::old_version`].
+    old_version: Option<String>,
+    /// Whether the member tells clients to reach the others at the host that they used for it, as
+    /// it does with `cluster-preferred-endpoint-type unknown-endpoint`.
+    shares_its_host: bool,
+}
+
+impl Traits {
+    /// Returns the commands that reveal the traits. A member that does not own the slot of `key`
+    /// replies to the second one with a redirection.
+    pub(crate) fn question(key: &str) -> [Cmd; 2] {
+        [words(&["INFO", "server"]), words(&["EXISTS", key])]
+    }
+
+    /// Interprets the replies to [`question`](Self::question), any of which may be an error.
+    pub(crate) fn read(replies: &[RedisResult<Value>]) -> Self {
+        let [info, exists] = replies else { return Self::default() };
+        let moved = exists.as_ref().err().filter(|error| error.code() == Some("MOVED"));
+        let target = moved.and_then(|error| Some(error.detail()?.split_once(' ')?.1));
+        let port = target.and_then(|target| target.strip_prefix(':')?.parse::<u16>().ok());
+        let old_version = read::<String>(info).and_then(|info| old_version(&info));
+        Self { old_version, shares_its_host: port.is_some() }
+    }
+}
+
+/// Returns the server's name and version, if that is older than the one in [`FIXED_VERSIONS`].
+fn old_version(info: &str) -> Option<String> {
+    let reported = |(name, field, fixed)| Some((name, info_field(info, field)?, fixed));
+    let (name, version, fixed) = FIXED_VERSIONS.into_iter().find_map(reported)?;
+    let numbers: Vec<u32> = version.split('.').map(|it| it.parse().ok()).collect::<Option<_>>()?;
+    let [major, minor, patch] = numbers[..] else { return None };
+    ([major, minor, patch] < fixed).then(|| format!("{name} {major}.{minor}.{patch}"))
+}
+
 /// Parses the reply to [`question`] from the member at `asked`. The primary is the owner of `slot`.
 /// Returns `None` if the reply is malformed.
-pub(crate) fn answer(replies: &[Value], asked: &Endpoint, slot: u16) -> Option<Answer> {
+pub(crate) fn answer(
+    replies: &[Value],
+    asked: &Endpoint,
+    slot: u16,
+    traits: &Traits,
+) -> Option<Answer> {
     let text = String::from_redis_value_ref(replies.first()?).ok()?;
     let mut roster = Roster::new();
-    let mut remarks = Remarks::default();
+    let mut remarks = Remarks { old_version: traits.old_version.clone(), ..Remarks::default() };
     let mut own_ids = Vec::new();
     let mut owners = Vec::new();
+    let mut other_shards = BTreeSet::new();
+    let mut replicated = BTreeSet::new();
     let migration = format!("[{slot}-");
     for line in text.lines() {
         let fields: Vec<_> = line.split(' ').collect();
-        let [id, address, flags, _, _, _, epoch, _, ref slots @ ..] = fields[..] else {
+        let [id, address, flags, replicates, _, _, epoch, _, ref slots @ ..] = fields[..] else {
             return None;
         };
         let has_flag = |flag| flags.split(',').any(|it| it == flag);
@@ -47,31 +100,43 @@ pub(crate) fn answer(replies: &[Value], asked: &Endpoint, slot: u16) -> Option<A
             continue;
         }
         let id = read_id(id)?;
-        let mut endpoint = endpoint(address);
+        let mut endpoints = endpoints(address, traits.shares_its_host.then_some(&asked.host));
         if has_flag("myself") {
             own_ids.push(id.clone());
             roster.entry(id.clone()).or_default().insert(asked.clone());
             // A member does not know its own address until another member has contacted it.
-            endpoint = endpoint.or_else(|| Some(asked.clone()));
+            endpoints.push(asked.clone());
         } else {
-            roster.entry(id.clone()).or_default().extend(endpoint.clone());
+            roster.entry(id.clone()).or_default().extend(endpoints.clone());
+        }
+        if !has_flag("fail") {
+            replicated.insert(replicates.to_owned());
         }
         remarks.is_migrating |= slots.iter().any(|range| range.starts_with(&migration));
         if includes(slots, slot)? {
-            let tenure = Tenure { id, epoch: epoch.parse().ok()? };
-            owners.push(endpoint.map(|endpoint| Primary { tenure, endpoint }));
+            owners.push(primary(Tenure { id, epoch: epoch.parse().ok()? }, endpoints));
+        } else if !slots.is_empty() {
+            other_shards.insert(id);
         }
     }
+    remarks.unreplicated_shards = other_shards.difference(&replicated).count();
     let id = own_ids.pop().filter(|_| own_ids.is_empty() && owners.len() <= 1)?;
-    Some(Answer { id, roster, quorum: 0, primary: owners.pop().flatten(), remarks })
+    Some(Answer { id, roster, quorum: 0, primary: owners.pop().flatten(), nominee: None, remarks })
 }
 
-/// Parses `ip:port@bus-port[,hostname[,...]]`, and prefers the host name. Returns `None` if the
-/// member's address is unknown.
-fn endpoint(address: &str) -> Option<Endpoint> {
+fn primary(tenure: Tenure, endpoints: Vec<Endpoint>) -> Option<Primary> {
+    let mut endpoints = endpoints.into_iter();
+    Some(Primary { tenure, endpoint: endpoints.next()?, alternatives: endpoints.collect() })
+}
+
+/// Parses `ip:port@bus-port[,hostname[,...]]`, and returns every address that the cluster might
+/// redirect a client to. The host name comes first, because certificates usually cover only that.
+fn endpoints(address: &str, shared_host: Option<&str>) -> Vec<Endpoint> {
     let mut parts = address.split(',');
-    let (ip, port) = parts.next()?.split('@').next()?.rsplit_once(':')?;
-    Endpoint::announced(parts.next().filter(|name| !name.is_empty()).unwrap_or(ip), port)
+    let ip_and_port = parts.next().and_then(|it| it.split('@').next()?.rsplit_once(':'));
+    let Some((ip, port)) = ip_and_port else { return Vec::new() };
+    let hosts = [parts.next(), Some(ip), shared_host].into_iter().flatten();
+    hosts.filter_map(|host| Endpoint::announced(host, port)).collect()
 }
 
 /// Returns whether ranges such as `0-5460` and `7000` include `slot`, or `None` if one is
@@ -96,7 +161,46 @@ mod tests {
         f 10.0.0.6:6379@16379 handshake - 0 0 0 disconnected\n";
 
     fn read(text: &str, slot: u16) -> Option<Answer> {
-        answer(&[Value::BulkString(text.into())], &Endpoint { host: "seed".into(), port: 1 }, slot)
+        read_with(text, slot, &Traits::default())
+    }
+
+    fn read_with(text: &str, slot: u16, traits: &Traits) -> Option<Answer> {
+        let asked = Endpoint { host: "seed".into(), port: 1 };
+        answer(&[Value::BulkString(text.into())], &asked, slot, traits)
+    }
+
+    #[test]
+    fn a_member_has_every_address_that_a_redirection_could_name() {
+        let addresses = |moved: &str| {
+            let reply = redis::parse_redis_value(format!("-MOVED 400 {moved}\r\n").as_bytes());
+            let traits = Traits::read(&[Ok(Value::Nil), reply.and_then(Value::extract_error)]);
+            let primary = read_with(NODES, 400, &traits).unwrap().primary.unwrap();
+            primary.endpoints().map(Endpoint::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(addresses("::1:6379"), ["redis-3.example:6379", "10.0.0.3:6379"]);
+        assert_eq!(addresses(":6379"), ["redis-3.example:6379", "10.0.0.3:6379", "seed:6379"]);
+    }
+
+    #[test]
+    fn a_version_is_old_if_it_may_lack_the_fix_for_returning_owners() {
+        for (info, expected) in [
+            ("redis_version:7.0.15", Some("Redis 7.0.15")),
+            ("redis_version:7.2.10", Some("Redis 7.2.10")),
+            ("redis_version:7.2.11", None),
+            ("redis_version:7.4.0", None),
+            ("redis_version:7.2.4\r\nvalkey_version:7.2.7", Some("Valkey 7.2.7")),
+            ("redis_version:7.2.4\r\nvalkey_version:8.0.0", None),
+            ("redis_version:unknown", None),
+        ] {
+            assert_eq!(old_version(info).as_deref(), expected, "{info}");
+        }
+    }
+
+    #[test]
+    fn the_other_shards_without_a_working_replica_are_counted() {
+        let count = |text: &str, slot| read(text, slot).unwrap().remarks.unreplicated_shards;
+        assert_eq!([count(NODES, 0), count(NODES, 100)], [2, 3]);
+        assert_eq!(count(&NODES.replace("slave", "slave,fail"), 0), 3);
     }
 
     /// The expected values are from `CLUSTER KEYSLOT`.
@@ -113,7 +217,7 @@ mod tests {
     #[test]
     fn the_primary_is_the_owner_of_the_slot_even_during_a_migration() {
         let owner = |slot| {
-            let Primary { tenure, endpoint } = read(NODES, slot).unwrap().primary?;
+            let Primary { tenure, endpoint, .. } = read(NODES, slot).unwrap().primary?;
             Some(format!("{endpoint} {} {}", tenure.id, tenure.epoch))
         };
         for (slots, expected) in [
@@ -134,7 +238,7 @@ mod tests {
         let addresses: Vec<_> = roster.iter().map(|(id, at)| (&**id, at.len())).collect();
         assert_eq!(
             (&*id, addresses),
-            ("a", vec![("a", 1), ("b", 1), ("c", 1), ("d", 1), ("e", 0)])
+            ("a", vec![("a", 1), ("b", 1), ("c", 2), ("d", 1), ("e", 0)])
         );
     }
 

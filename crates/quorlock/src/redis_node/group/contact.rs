@@ -28,6 +28,8 @@ pub(crate) struct Contact {
     pipeline: Arc<NodePipeline>,
     driver: NodeDriver,
     memory: sentinel::Memory,
+    /// `None` for a sentinel, and until a cluster member has answered.
+    traits: Option<cluster::Traits>,
 }
 
 /// Asks the witness at `endpoint`, on the connection `contact` if there is one. Returns the answer
@@ -54,9 +56,32 @@ pub(crate) async fn ask(
         let answer = contact.log_in_and_ask(group, endpoint).await?;
         Ok((contact, answer))
     };
+    in_time(group, answered).await
+}
+
+/// Checks that something at `endpoint` replies to a command. An error counts as a reply.
+///
+/// # Errors
+///
+/// Fails if there is no reply within [`CONNECT_TIMEOUT`].
+pub(crate) async fn reach(group: &Group, endpoint: &Endpoint) -> Result<(), Failure> {
+    let replied = async {
+        let mut contact = Contact::open(group, endpoint).await?;
+        match drive(&mut contact.driver, contact.pipeline.ask(words(&["PING"]))).await {
+            Err(error) if error.is_io_error() => Err(question_failure(error, group, "")),
+            _ => Ok(()),
+        }
+    };
+    in_time(group, replied).await
+}
+
+async fn in_time<T>(
+    group: &Group,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
     tokio::select! {
         biased;
-        answered = answered => answered,
+        result = work => result,
         () = sleep(&*group.clock, CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
     }
 }
@@ -64,11 +89,11 @@ pub(crate) async fn ask(
 impl Contact {
     async fn open(group: &Group, endpoint: &Endpoint) -> Result<Self, Failure> {
         // Questions change nothing, so it does not matter if one is delivered after the close.
-        let wire = group.connector.connect(group.address.server(endpoint), Abort::default()).await;
+        let wire = group.connector.connect(group.server(endpoint), Abort::default()).await;
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         let (pipeline, driver) =
             Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
-        Ok(Self { pipeline, driver, memory: sentinel::Memory::default() })
+        Ok(Self { pipeline, driver, memory: sentinel::Memory::default(), traits: None })
     }
 
     /// Asks the first question on a new connection.
@@ -89,10 +114,7 @@ impl Contact {
         // Many sentinels have no password, and those need not see the password of the servers.
         let mut result = self.ask(group, endpoint, None).await;
         if result.as_ref().is_err_and(is_denied) {
-            let login = match login {
-                Some(login) => login.clone(),
-                None => group.credentials.get().await?,
-            };
+            let login = sentinel_login(group, login.as_ref()).await?;
             result = self.ask(group, endpoint, Some(login)).await;
         }
         let Err(failure) = result else { return result };
@@ -105,7 +127,7 @@ impl Contact {
         } else if failure.is_caused_by(&Cause::UnknownGroup) {
             let info =
                 drive(&mut self.driver, self.pipeline.ask(words(&["INFO", "sentinel"]))).await;
-            sentinel::unknown_group(name, &read::<String>(&info).unwrap_or_default())
+            sentinel::unknown_group(name, &read::<String>(&info).unwrap_or_default(), &group.url)
         } else {
             return Err(failure);
         };
@@ -124,14 +146,19 @@ impl Contact {
             let Some(login) = &login else { return Ok(()) };
             log_in(&self.pipeline, false, login, Handshake::Minimal).await.map(drop)
         };
-        let question = match &group.address.kind {
+        let mut question = match &group.address.kind {
             GroupKind::Sentinel { name, .. } => sentinel::question(name),
             GroupKind::Cluster => cluster::question(),
         };
+        let essential = question.len();
+        if matches!(group.address.kind, GroupKind::Cluster) && self.traits.is_none() {
+            question.extend(cluster::Traits::question(&group.record_key));
+        }
         self.driver.allow_only(MAX_ANSWER_BYTES);
-        let (logged_in, replies) =
+        let (logged_in, mut replies) =
             drive(&mut self.driver, join(logged_in, self.pipeline.ask_all(&question))).await;
         logged_in?;
+        let optional = replies.split_off(essential.min(replies.len()));
         let password = login.as_ref().and_then(RedisConnectionInfo::password).unwrap_or_default();
         let replies: RedisResult<Vec<Value>> = replies.into_iter().collect();
         let replies = replies.map_err(|error| question_failure(error, group, password))?;
@@ -139,12 +166,31 @@ impl Contact {
             GroupKind::Sentinel { .. } => {
                 sentinel::answer(&replies, endpoint, &mut self.memory, group.clock.now())
             }
-            GroupKind::Cluster => cluster::answer(&replies, endpoint, group.slot),
+            GroupKind::Cluster => {
+                let traits = self.traits.get_or_insert_with(|| cluster::Traits::read(&optional));
+                cluster::answer(&replies, endpoint, cluster::slot(&group.record_key), traits)
+            }
         };
         answer.ok_or_else(|| {
             Failure::with_source(NodeErrorKind::Misconfigured, "its answer is malformed")
         })
     }
+}
+
+/// Returns the login for a sentinel that requires one. `from_url` is the sentinels' own login in the
+/// URL, if there is one.
+async fn sentinel_login(
+    group: &Group,
+    from_url: Option<&RedisConnectionInfo>,
+) -> Result<RedisConnectionInfo, Failure> {
+    let Some(callback) = &group.sentinel_credentials else {
+        return match from_url {
+            Some(login) => Ok(login.clone()),
+            None => group.credentials.get().await,
+        };
+    };
+    let (_, password) = group.credentials.call(Arc::clone(callback)).await?;
+    Ok(from_url.cloned().unwrap_or_default().set_password(password))
 }
 
 /// Performs a connection's I/O until `work` has finished.

@@ -47,6 +47,12 @@ impl Gate {
         previous.is_some_and(|previous| previous != *tenure)
     }
 
+    /// Returns why no new lock may be acquired from this primary now, if a sentinel objects to it.
+    pub(crate) fn objection(&self) -> Option<Failure> {
+        let state = lock(&self.group.state);
+        state.objection.as_ref()?.against(&self.primary.tenure, self.group.clock.now())
+    }
+
     /// Checks with a new roll call that the connection's tenure is still the current one.
     ///
     /// # Errors

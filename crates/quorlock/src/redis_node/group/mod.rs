@@ -26,6 +26,8 @@
 //! like a node that has restarted with older data, apart from one rule for renewals
 //! (`hold/audit.rs`).
 //!
+//! If a witness does go back, `objection.rs` and the report of old cluster members narrow the gap.
+//!
 //! `roll_call.rs` counts the witnesses' answers, `witnesses.rs` runs the roll calls, and
 //! `contact.rs` talks to one witness. Only the question differs between `sentinel.rs` and
 //! `cluster.rs`.
@@ -33,14 +35,17 @@
 pub(crate) mod cluster;
 mod contact;
 pub(crate) mod gate;
+mod objection;
 pub(crate) mod roll_call;
 pub(crate) mod route;
+mod seeds;
 pub(crate) mod sentinel;
 pub(crate) mod survey;
 pub(crate) mod tenure;
 pub(crate) mod witnesses;
 pub(crate) mod wrong_url;
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
@@ -48,10 +53,13 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
+use self::objection::Objection;
 use self::tenure::{Confirmations, Primary, Tenure};
 use crate::error::Failure;
-use crate::redis_node::address::group::GroupAddress;
-use crate::redis_node::wire::credentials::Credentials;
+use crate::observe::EventSink;
+use crate::redis_node::address::group::{Endpoint, GroupAddress};
+use crate::redis_node::address::{Address, Server};
+use crate::redis_node::wire::credentials::{AskCredentials, Credentials};
 use crate::redis_node::wire::transport::Connector;
 use crate::runtime::clock::Clock;
 use crate::runtime::lock;
@@ -60,11 +68,16 @@ use crate::runtime::lock;
 /// `witnesses.rs` runs them one at a time.
 pub(crate) struct Group {
     address: Arc<GroupAddress>,
-    /// The hash slot of the handle's keys, which matters only in a cluster.
-    slot: u16,
+    /// The node's whole address, for messages that suggest another URL.
+    url: Address,
+    /// The key of the membership record. In a cluster, its slot is that of all the handle's keys.
+    record_key: String,
     connector: Arc<dyn Connector>,
     credentials: Credentials,
+    /// The source of the sentinels' password, if it is not in the URL.
+    sentinel_credentials: Option<AskCredentials>,
     clock: Arc<dyn Clock>,
+    events: EventSink,
     state: Mutex<State>,
     roll_call_requested: Notify,
 }
@@ -76,28 +89,49 @@ struct State {
     is_roll_call_due: bool,
     /// The tenure of the most recent connection that completed its handshake.
     connected_tenure: Option<Tenure>,
+    objection: Option<Objection>,
+    /// The host name in the URL that each further seed was found under (`seeds.rs`).
+    seed_names: BTreeMap<Endpoint, String>,
+    /// The primary's address at which a connection most recently opened but could not be used.
+    unusable_address: Option<Endpoint>,
     /// The tasks to wake when a roll call finishes.
     waiting: Vec<Waker>,
 }
 
+/// What a group needs in addition to its address.
+pub(crate) struct Services {
+    pub(crate) connector: Arc<dyn Connector>,
+    pub(crate) credentials: Credentials,
+    pub(crate) sentinel_credentials: Option<AskCredentials>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) events: EventSink,
+}
+
 impl Group {
-    /// Creates the group for a handle whose membership record is at `record_key`.
-    pub(crate) fn new(
-        address: Arc<GroupAddress>,
-        record_key: &str,
-        connector: Arc<dyn Connector>,
-        credentials: Credentials,
-        clock: Arc<dyn Clock>,
-    ) -> Self {
-        Self {
-            address,
-            slot: cluster::slot(record_key),
+    /// Creates the group for a handle whose membership record is at `record_key`. Returns `None` if
+    /// `url` is the address of an independent server.
+    pub(crate) fn new(url: &Address, record_key: &str, services: Services) -> Option<Self> {
+        let Services { connector, credentials, sentinel_credentials, clock, events } = services;
+        Some(Self {
+            address: Arc::clone(url.group.as_ref()?),
+            url: url.clone(),
+            record_key: record_key.to_owned(),
             connector,
             credentials,
+            sentinel_credentials,
             clock,
+            events,
             state: Mutex::default(),
             roll_call_requested: Notify::new(),
-        }
+        })
+    }
+
+    /// Returns how to connect to a witness or a primary. The certificate at one of the addresses of
+    /// a seed must match the seed's name.
+    fn server(&self, endpoint: &Endpoint) -> Server {
+        let state = lock(&self.state);
+        let name = state.seed_names.get(endpoint).unwrap_or(&endpoint.host);
+        self.address.server(endpoint, name)
     }
 
     /// Returns the primary, as confirmed by a roll call that began at most `max_age` ago.

@@ -2,25 +2,27 @@
 //!
 //! The hosts in the URL are only *seeds*. Each answer lists all witnesses, and the majority is
 //! taken of every ID that the roll call's answers list. Answers are counted by the witness's ID, so
-//! a witness with two addresses has one vote.
+//! a witness with two addresses has one vote. Votes are counted by tenure, however they spell the
+//! primary's address, because every connection checks the server's ID.
 //!
 //! A witness's old address may now belong to another group. Once a roll call has succeeded, an
 //! answer therefore counts only if its ID was listed in that roll call, or by another answer that
 //! counts.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::error::{Detail, Failure, NodeErrorKind};
+use crate::error::{Cause, Detail, Failure, NodeErrorKind};
 use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
-use crate::redis_node::group::tenure::Primary;
+use crate::redis_node::group::tenure::{Primary, Tenure};
 
 /// The minimum number of witnesses. With two, the survivor of a crash is not a majority.
-const MIN_WITNESSES: usize = 3;
+pub const MIN_WITNESSES: usize = 3;
 /// The maximum length of an ID. Redis and Valkey use 40 characters.
 const MAX_ID_BYTES: usize = 64;
-/// The maximum number of addresses at which one witness is asked. This bounds the connections that
-/// answers can cause.
+/// The maximum number of addresses at which one witness or primary is tried. This bounds the
+/// connections that answers can cause.
 const MAX_ADDRESSES: usize = 4;
 /// How many different answers an error describes, and how many addresses it lists for each.
 const MAX_SHOWN: usize = 4;
@@ -39,16 +41,32 @@ pub(crate) struct Answer {
     pub(crate) quorum: usize,
     /// The primary, or `None` if the witness cannot identify one.
     pub(crate) primary: Option<Primary>,
+    /// What a sentinel names, even if it lacks the primary's ID.
+    pub(crate) nominee: Option<Nominee>,
     pub(crate) remarks: Remarks,
 }
 
+/// The server that a sentinel names as the primary.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Nominee {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) id: Option<String>,
+    pub(crate) epoch: u64,
+}
+
 /// The parts of an answer that only matter for diagnosis.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remarks {
     /// How long a sentinel waits before it considers the primary to be down.
     pub(crate) detection: Option<Duration>,
+    /// The replicas that a sentinel can reach, and so might promote.
+    pub(crate) replicas: Vec<Endpoint>,
     /// Whether a cluster member is moving the keys of the slot to or from another member.
     pub(crate) is_migrating: bool,
+    /// The number of a cluster's other shards that have no working replica.
+    pub(crate) unreplicated_shards: usize,
+    /// A cluster member's version, if that version can return to an earlier owner of a slot.
+    pub(crate) old_version: Option<String>,
 }
 
 /// Returns `text` if it is a plausible ID, which is safe to store and to show in messages.
@@ -61,6 +79,8 @@ pub(crate) fn read_id(text: &str) -> Option<String> {
 /// One roll call in progress.
 pub(crate) struct RollCall<'a> {
     seeds: &'a [Endpoint],
+    /// The addresses behind the seeds' names, once they have been looked up.
+    further_seeds: BTreeSet<Endpoint>,
     /// The witnesses according to the last successful roll call. It is empty if there has been
     /// none.
     known: &'a Roster,
@@ -79,6 +99,7 @@ impl<'a> RollCall<'a> {
     pub(crate) fn new(seeds: &'a [Endpoint], known: &'a Roster) -> Self {
         Self {
             seeds,
+            further_seeds: BTreeSet::new(),
             known,
             listed: Roster::new(),
             quorum: 0,
@@ -88,13 +109,44 @@ impl<'a> RollCall<'a> {
         }
     }
 
-    /// Returns the addresses to ask, as far as they are known yet. `at_seeds` has the ID that last
-    /// answered at each seed. Those witnesses need not be asked at their other addresses too.
-    pub(crate) fn addresses(&self, at_seeds: &BTreeMap<Endpoint, String>) -> BTreeSet<Endpoint> {
+    /// Returns the addresses to ask, as far as they are known yet. `answered_at` has the ID that
+    /// last answered at each address. One working address per witness is enough.
+    pub(crate) fn addresses(&self, answered_at: &BTreeMap<Endpoint, String>) -> BTreeSet<Endpoint> {
+        let mut addresses: BTreeSet<_> =
+            self.seeds.iter().chain(&self.further_seeds).cloned().collect();
+        let mut reached: BTreeSet<_> =
+            addresses.iter().filter_map(|seed| answered_at.get(seed)).collect();
         let listed = self.listed.iter().filter(|_| self.listed.len() <= MAX_WITNESSES);
-        let others = self.known.iter().chain(listed);
-        let others = others.filter(|(id, _)| !at_seeds.values().any(|seed| seed == *id));
-        others.flat_map(|(_, endpoints)| endpoints).chain(self.seeds).cloned().collect()
+        let witnesses = self.known.iter().chain(listed);
+        for (id, endpoints) in witnesses.clone() {
+            let working = endpoints.iter().find(|at| answered_at.get(at) == Some(id));
+            if let Some(endpoint) = working
+                && reached.insert(id)
+            {
+                addresses.insert(endpoint.clone());
+            }
+        }
+        let others = witnesses.filter(|(id, _)| !reached.contains(id));
+        addresses.extend(others.flat_map(|(_, endpoints)| endpoints).cloned());
+        addresses
+    }
+
+    /// Adds the addresses behind the names of the seeds.
+    pub(crate) fn add_seeds(&mut self, addresses: Vec<Endpoint>) {
+        self.further_seeds.extend(addresses);
+    }
+
+    pub(crate) fn is_seed(&self, endpoint: &Endpoint) -> bool {
+        self.seeds.contains(endpoint) || self.further_seeds.contains(endpoint)
+    }
+
+    /// Returns whether the result at `endpoint` is worth reporting. A name often has addresses at
+    /// which nothing listens, such as its IPv6 address.
+    pub(crate) fn is_relevant(&self, endpoint: &Endpoint) -> bool {
+        !self.further_seeds.contains(endpoint)
+            || self.seeds.contains(endpoint)
+            || self.heard.get(endpoint).is_some_and(Result::is_ok)
+            || self.known.values().chain(self.listed.values()).any(|it| it.contains(endpoint))
     }
 
     pub(crate) fn listed(&self) -> &Roster {
@@ -127,7 +179,7 @@ impl<'a> RollCall<'a> {
     fn counts(&self, endpoint: &Endpoint, id: &str) -> bool {
         self.known.contains_key(id)
             || self.listed.contains_key(id)
-            || (self.known.is_empty() && self.seeds.contains(endpoint))
+            || (self.known.is_empty() && self.is_seed(endpoint))
     }
 
     /// Returns the number of witnesses that must name the same tenure.
@@ -135,13 +187,39 @@ impl<'a> RollCall<'a> {
         self.quorum.max(self.listed.len() / 2 + 1)
     }
 
-    /// Returns the primary if enough witnesses have named its tenure and its address.
-    pub(crate) fn confirmed(&self) -> Option<&Primary> {
+    /// Returns the tenure that enough witnesses have named, if there is one.
+    pub(crate) fn confirmed_tenure(&self) -> Option<&Tenure> {
         if !(MIN_WITNESSES..=MAX_WITNESSES).contains(&self.listed.len()) {
             return None;
         }
-        let named = || self.votes.values().flatten();
+        let named = || self.votes.values().flatten().map(|primary| &primary.tenure);
         named().find(|one| named().filter(|other| other == one).count() >= self.needed())
+    }
+
+    /// Returns the primary of the confirmed tenure. The most common address comes first.
+    pub(crate) fn confirmed(&self) -> Option<Primary> {
+        let tenure = self.confirmed_tenure()?;
+        let votes = || self.votes.values().flatten().filter(|vote| vote.tenure == *tenure);
+        let mut preferred: Vec<_> = votes().map(|vote| &vote.endpoint).collect();
+        preferred.sort_by_key(|it| Reverse(votes().filter(|vote| vote.endpoint == **it).count()));
+        let all = preferred.into_iter().chain(votes().flat_map(|vote| &vote.alternatives));
+        let mut seen = BTreeSet::new();
+        let mut distinct = all.filter(|it| seen.insert(*it)).take(MAX_ADDRESSES).cloned();
+        let endpoint = distinct.next()?;
+        Some(Primary { tenure: tenure.clone(), endpoint, alternatives: distinct.collect() })
+    }
+
+    /// Returns whether no answer identifies a primary.
+    pub(crate) fn names_no_primary(&self) -> bool {
+        self.votes.values().all(Option::is_none)
+    }
+
+    /// Returns whether all answers that identify a primary agree, and some witnesses have not
+    /// answered. Those witnesses may have been stopped for good.
+    pub(crate) fn lacks_only_absent_witnesses(&self) -> bool {
+        let tenures: BTreeSet<_> = self.votes.values().flatten().map(|it| &it.tenure).collect();
+        let has_valid_size = (MIN_WITNESSES..=MAX_WITNESSES).contains(&self.listed.len());
+        tenures.len() == 1 && self.votes.len() < self.listed.len() && has_valid_size
     }
 
     /// Returns the roster for the next roll call, or `None` if it is unchanged.
@@ -149,16 +227,18 @@ impl<'a> RollCall<'a> {
     /// If only strangers answer at the seeds, all witnesses may have been replaced. The next roll
     /// call then starts from the seeds, as it would for a new handle.
     pub(crate) fn into_roster(self) -> Option<Roster> {
-        if self.confirmed().is_some() {
+        if self.confirmed_tenure().is_some() {
             return Some(self.listed);
         }
-        let has_new_seed = self.strangers.iter().any(|(at, _)| self.seeds.contains(at));
+        let has_new_seed = self.strangers.iter().any(|(at, _)| self.is_seed(at));
         (self.votes.is_empty() && has_new_seed).then(Roster::new)
     }
 
     /// Explains why the roll call has not confirmed a tenure. `asked` are the addresses that it has
     /// asked, `noun` is the plural for the witnesses, and `silence` describes a missing reply.
     pub(crate) fn failure(&self, asked: &BTreeSet<Endpoint>, noun: &str, silence: &str) -> Failure {
+        let asked =
+            &asked.iter().filter(|at| self.is_relevant(at)).cloned().collect::<BTreeSet<_>>();
         let results = || asked.iter().map(|endpoint| self.heard.get(endpoint));
         let count = self.listed.len();
         let have_all_answered = results().all(|result| matches!(result, Some(Ok(_))));
@@ -166,7 +246,8 @@ impl<'a> RollCall<'a> {
             let why = format!(
                 "a group needs {MIN_WITNESSES} to {MAX_WITNESSES} {noun}, but this one has {count}"
             );
-            return Failure::with_source(NodeErrorKind::Misconfigured, why);
+            let cause = (count < MIN_WITNESSES).then_some(Cause::TooFewWitnesses);
+            return Failure::with_source(NodeErrorKind::Misconfigured, Detail { text: why, cause });
         }
         let failures: Vec<&Failure> =
             results().flatten().filter_map(|result| result.as_ref().err()).collect();
@@ -196,7 +277,7 @@ impl<'a> RollCall<'a> {
                 Some(Ok(id)) => match self.votes.get(id) {
                     None => "belongs to another group".to_owned(),
                     Some(None) => "cannot identify the primary".to_owned(),
-                    Some(Some(Primary { tenure, endpoint })) => {
+                    Some(Some(Primary { tenure, endpoint, .. })) => {
                         format!("names {endpoint} (ID {:.8}, epoch {})", tenure.id, tenure.epoch)
                     }
                 },

@@ -1,17 +1,21 @@
 //! Resolves a node to the server that one connection attempt should reach.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use futures::TryFutureExt;
 
 use crate::error::{Failure, NodeErrorKind};
 use crate::redis_node::address::Server;
-use crate::redis_node::address::group::GroupKind;
+use crate::redis_node::address::group::{Endpoint, GroupKind, join};
 use crate::redis_node::group::Group;
 use crate::redis_node::group::gate::Gate;
 use crate::redis_node::protocol::reply::failure;
 use crate::redis_node::protocol::values::{read, run_id, words};
 use crate::redis_node::wire::in_flight::NodePipeline;
-use crate::redis_node::wire::transport::{Abort, Connector, Wire};
+use crate::redis_node::wire::transport::{Abort, Connector, Wire, first_success};
+use crate::runtime::lock;
 
 /// How long connection attempts share the outcome of a roll call. Attempts are frequent while a
 /// primary is down, which is just when its witnesses have other work to do.
@@ -22,12 +26,14 @@ pub(crate) struct Route {
     pub(crate) server: Server,
     /// `None` for an independent node.
     pub(crate) gate: Option<Arc<Gate>>,
+    /// The address of a group's primary at which a stream was opened.
+    reached: OnceLock<Endpoint>,
 }
 
 impl Route {
     /// Returns the route to an independent server.
     pub(crate) fn direct(server: Server) -> Self {
-        Self { server, gate: None }
+        Self { server, gate: None, reached: OnceLock::new() }
     }
 
     /// Asks a group's witnesses for its primary.
@@ -37,8 +43,9 @@ impl Route {
     /// Fails if the witnesses do not confirm a primary.
     pub(crate) async fn to_primary(group: &Arc<Group>) -> Result<Self, Failure> {
         let primary = group.confirm(ROLL_CALL_REUSE).await?;
-        let server = group.address.server(&primary.endpoint);
-        Ok(Self { server, gate: Some(Arc::new(Gate::new(Arc::clone(group), primary))) })
+        let server = group.server(&primary.endpoint);
+        let gate = Some(Arc::new(Gate::new(Arc::clone(group), primary)));
+        Ok(Self { server, gate, reached: OnceLock::new() })
     }
 
     /// Opens a stream to the server.
@@ -47,12 +54,36 @@ impl Route {
         connector: &dyn Connector,
         abort: Abort,
     ) -> Result<Box<dyn Wire>, Failure> {
-        let wire = connector.connect(self.server.clone(), abort).await;
-        let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
-        Ok(match &self.gate {
-            Some(gate) => gate.guard(wire),
-            None => wire,
-        })
+        let wire = match &self.gate {
+            Some(gate) => self.open_primary(gate, connector, abort).await,
+            None => connector.connect(self.server.clone(), abort).await,
+        };
+        wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))
+    }
+
+    /// Opens a stream to the first of the primary's addresses that accepts one.
+    async fn open_primary(
+        &self,
+        gate: &Arc<Gate>,
+        connector: &dyn Connector,
+        abort: Abort,
+    ) -> io::Result<Box<dyn Wire>> {
+        let group = &gate.group;
+        let unusable = lock(&group.state).unusable_address.clone();
+        let mut endpoints: Vec<Endpoint> = gate.primary.endpoints().cloned().collect();
+        endpoints.sort_by_key(|endpoint| Some(endpoint) == unusable.as_ref());
+        let connect = move |endpoint: Endpoint| {
+            connector
+                .connect(group.server(&endpoint), abort.clone())
+                .map_ok(|wire| (endpoint, wire))
+        };
+        match first_success(&*group.clock, endpoints.into_iter().map(connect)).await {
+            Ok((endpoint, wire)) => {
+                drop(self.reached.set(endpoint));
+                Ok(gate.guard(wire))
+            }
+            Err(errors) => Err(errors.into_iter().next().unwrap_or(io::ErrorKind::NotFound.into())),
+        }
     }
 
     /// Checks that a group's server is the one that the witnesses mean. One address can lead to two
@@ -83,9 +114,24 @@ impl Route {
         if let Some(failure) = gate.closed() {
             return Err(failure);
         }
-        result.map_err(|failure| {
-            let details = format!("primary {}: {}", gate.primary.endpoint, failure.reason());
-            failure.with_details(details)
-        })
+        result.map_err(|failure| self.blame_primary(gate, failure))
+    }
+
+    fn blame_primary(&self, gate: &Gate, failure: Failure) -> Failure {
+        let reason = failure.reason();
+        if let Some(endpoint) = self.reached.get() {
+            // The next attempt prefers another address, in case this one leads to another server.
+            lock(&gate.group.state).unusable_address = Some(endpoint.clone());
+            return failure.with_details(format!("primary {endpoint}: {reason}"));
+        }
+        let mut details = format!("primary {}: {reason}", join(gate.primary.endpoints(), " or "));
+        if failure.kind() == NodeErrorKind::NoAnswer {
+            let setting = match gate.group.address.kind {
+                GroupKind::Sentinel { .. } => "replica-announce-ip",
+                GroupKind::Cluster => "cluster-announce-ip",
+            };
+            details += &format!("; if clients cannot reach the announced address, see `{setting}`");
+        }
+        failure.with_details(details)
     }
 }

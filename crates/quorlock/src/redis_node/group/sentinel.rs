@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use redis::{Cmd, FromRedisValue, Value};
 
+use crate::redis_node::address::Address;
 use crate::redis_node::address::group::{Endpoint, is_plain_group_name};
-use crate::redis_node::group::roll_call::{Answer, Remarks, Roster, abridged, read_id};
+use crate::redis_node::group::roll_call::{Answer, Nominee, Remarks, Roster, abridged, read_id};
 use crate::redis_node::group::tenure::{Primary, Tenure};
 use crate::redis_node::protocol::values::words;
 
@@ -30,12 +31,22 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    fn new(now: Instant, epoch: u64, replicas: &[Fields]) -> Self {
-        // A replaced primary is listed as a replica too, even while it still acts as a primary.
-        let is_replica = |it: &&Fields| it.get("role-reported").is_some_and(|role| role == "slave");
-        let entry = |it: &Fields| Some((endpoint(it)?, read_id(it.get("runid")?)?));
-        let replicas = replicas.iter().filter(is_replica).filter_map(entry).collect();
-        Self { answered: Some((now, epoch)), replicas }
+    /// Replaces the memory with the `replicas` of an answer in `epoch`.
+    ///
+    /// A replaced primary is listed as a replica too, even while it still acts as a primary, so the
+    /// role matters. But a sentinel may see the promotion of a replica before it hears of the
+    /// failover. A server that was a replica in this epoch is therefore kept.
+    fn update(&mut self, now: Instant, epoch: u64, replicas: &[Fields]) {
+        let is_same_epoch = self.answered.is_some_and(|(_, earlier)| earlier == epoch);
+        let entry = |fields: &Fields| {
+            let address = endpoint(fields)?;
+            let id = read_id(fields.get("runid")?)?;
+            let is_replica = fields.get("role-reported").is_some_and(|role| role == "slave");
+            let was_replica = is_same_epoch && self.replicas.get(&address) == Some(&id);
+            (is_replica || was_replica).then_some((address, id))
+        };
+        self.replicas = replicas.iter().filter_map(entry).collect();
+        self.answered = Some((now, epoch));
     }
 
     /// Returns the ID of the replica at `address`, which has become the primary in `epoch`.
@@ -87,13 +98,23 @@ pub(crate) fn answer(
     // The `run_id` is empty until the sentinel has reached the server.
     let run_id = server.and_then(|server| read_id(server.get("runid")?));
     if run_id.is_some() && endpoint(&group).as_ref() == Some(&address) {
-        *memory = Memory::new(now, epoch, &replicas);
+        memory.update(now, epoch, &replicas);
     }
     let run_id = run_id.or_else(|| memory.promoted(&address, epoch, now));
-    let primary = run_id.map(|id| Primary { tenure: Tenure { id, epoch }, endpoint: address });
+    let primary = run_id.clone().map(|id| Primary::new(Tenure { id, epoch }, address.clone()));
+    let nominee = Some(Nominee { endpoint: address, id: run_id, epoch });
+    Some(Answer { id, roster, quorum, primary, nominee, remarks: remarks(&group, &replicas) })
+}
+
+fn remarks(group: &Fields, replicas: &[Fields]) -> Remarks {
     let detection = group.get("down-after-milliseconds").and_then(|millis| millis.parse().ok());
-    let remarks = Remarks { detection: detection.map(Duration::from_millis), is_migrating: false };
-    Some(Answer { id, roster, quorum, primary, remarks })
+    // Other flags mean that the replica is down or disconnected.
+    let is_up = |replica: &&Fields| replica.get("flags").is_some_and(|flags| flags == "slave");
+    Remarks {
+        detection: detection.map(Duration::from_millis),
+        replicas: replicas.iter().filter(is_up).filter_map(endpoint).collect(),
+        ..Remarks::default()
+    }
 }
 
 fn parse<T: FromRedisValue>(value: &Value) -> Option<T> {
@@ -111,17 +132,40 @@ pub(crate) fn group_names(info: &str) -> Vec<String> {
 }
 
 /// Explains that a sentinel does not monitor the group `name`, given its `INFO sentinel`.
-pub(crate) fn unknown_group(name: &str, info: &str) -> String {
-    let names: Vec<_> = group_names(info).iter().map(|name| format!("`{name}`")).collect();
-    match names.is_empty() {
-        true => format!("it does not monitor a group named `{name}`"),
-        false => format!("it monitors {}, but not `{name}`", abridged(names, ", ")),
+pub(crate) fn unknown_group(name: &str, info: &str, address: &Address) -> String {
+    let names = group_names(info);
+    let quoted: Vec<_> = names.iter().map(|name| format!("`{name}`")).collect();
+    if names.is_empty() {
+        return format!("it does not monitor a group named `{name}`");
     }
+    let problem = format!("it monitors {}, but not `{name}`", abridged(quoted, ", "));
+    match intended_url(name, &names, address) {
+        Some(url) => format!("{problem}; use the URL `{url}`"),
+        None => problem,
+    }
+}
+
+/// Returns the URL that the user probably meant, if the URL has the syntax of another client. Some
+/// clients put the database first in the path, and some put the group's name before an `@`.
+fn intended_url(name: &str, names: &[String], address: &Address) -> Option<String> {
+    let db: u32 = name.parse().ok()?;
+    let as_user = names.iter().find(|name| address.user() == Some(name));
+    let group = match (as_user, names) {
+        (Some(group), _) | (None, [group]) => group,
+        (None, _) => "GROUP",
+    };
+    let mut url = address.group_url("sentinel");
+    if as_user.is_some() {
+        let login = if address.has_server_password() { ":PASSWORD@" } else { "" };
+        url = url.replace("USER:PASSWORD@", login);
+    }
+    Some(format!("{url}/{group}/{db}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::redis_node::address::parse_addresses;
     use crate::runtime::clock::{Clock, SystemClock};
 
     fn list(text: &str) -> Value {
@@ -174,9 +218,43 @@ mod tests {
     }
 
     #[test]
+    fn a_replica_is_remembered_if_its_promotion_is_seen_before_the_failover() {
+        let id_after = |promoted: &str, epoch: u64| {
+            let (mut memory, now, mut replies) =
+                (Memory::default(), SystemClock.now(), replies("10.0.0.1 6379"));
+            replies[3] = Value::Array(vec![list("ip b port 1 runid new role-reported slave")]);
+            read_with(&replies, &mut memory, now).unwrap();
+            replies[1] =
+                list(&format!("ip 10.0.0.1 port 6379 runid a config-epoch {epoch} quorum 2"));
+            replies[3] = Value::Array(vec![list(&format!("{promoted} role-reported master"))]);
+            read_with(&replies, &mut memory, now).unwrap();
+            replies[1] = list("ip b port 1 runid '' config-epoch 9 quorum 2");
+            (replies[2], replies[3]) = (list("b 1"), Value::Array(Vec::new()));
+            read_with(&replies, &mut memory, now).unwrap().primary.map(|it| it.tenure.id)
+        };
+        assert_eq!(id_after("ip b port 1 runid new", 7).as_deref(), Some("new"));
+        assert_eq!(id_after("ip b port 1 runid other", 7), None, "another server");
+        assert_eq!(id_after("ip b port 1 runid new", 8), None, "another epoch");
+    }
+
+    #[test]
+    fn a_url_in_the_syntax_of_another_client_is_answered_with_the_right_one() {
+        let hint = |url: &str, name, info| {
+            let address = parse_addresses(&[url.to_owned()]).unwrap().remove(0);
+            unknown_group(name, info, &address).split_once("; ").map(|(_, hint)| hint.to_owned())
+        };
+        let (one, two) = ("m0:name=main,", "m0:name=main,\nm1:name=other,");
+        let url = |url: &str| Some(format!("use the URL `redis+sentinel://{url}`"));
+        assert_eq!(hint("redis-sentinel://a,b/2", "2", one), url("a:26379,b:26379/main/2"));
+        assert_eq!(hint("redis-sentinel://:pw@a/2", "2", two), url(":PASSWORD@a:26379/GROUP/2"));
+        assert_eq!(hint("redis+sentinel://other@a/0", "0", two), url("a:26379/other/0"));
+        assert_eq!(hint("redis+sentinel://a/mian", "mian", one), None);
+    }
+
+    #[test]
     fn the_run_id_is_that_of_the_server_at_the_named_address() {
         let named = |address| {
-            let Primary { tenure, endpoint } = read(&replies(address)).unwrap().primary?;
+            let Primary { tenure, endpoint, .. } = read(&replies(address)).unwrap().primary?;
             Some(format!("{endpoint} {} {}", tenure.id, tenure.epoch))
         };
         assert_eq!(named("10.0.0.1 6379").unwrap(), "10.0.0.1:6379 old 7");

@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::error::Failure;
-use crate::redis_node::address::group::Endpoint;
-use crate::redis_node::group::Group;
-use crate::redis_node::group::contact::ask;
+use crate::redis_node::address::group::{Endpoint, MAX_WITNESSES};
+use crate::redis_node::group::contact::{ask, reach};
 use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
+use crate::redis_node::group::{Group, seeds};
 
 /// What the witnesses of a group say.
 #[derive(Clone, Debug, Default)]
@@ -24,6 +24,8 @@ pub struct GroupSurvey {
     pub primary: Option<String>,
     /// The result for each address that was asked.
     pub witnesses: Vec<WitnessSurvey>,
+    /// The replicas that the sentinels can reach but this client cannot, with the reason.
+    pub unreachable_replicas: Vec<(String, Failure)>,
 }
 
 /// The result of asking at one address.
@@ -31,8 +33,10 @@ pub struct GroupSurvey {
 pub struct WitnessSurvey {
     /// The address, as `host:port`.
     pub address: String,
-    /// Whether the address is in the URL.
+    /// Whether the address, or a name for it, is in the URL.
     pub is_seed: bool,
+    /// Whether another witness lists the address.
+    pub is_announced: bool,
     /// The ID of the witness that the answers list at this address.
     pub listed_as: Option<String>,
     /// The answer, or the reason why there is none.
@@ -56,14 +60,18 @@ pub struct WitnessView {
     pub detection: Option<Duration>,
     /// Whether a cluster member is migrating the slot of the locks.
     pub is_migrating: bool,
+    /// The number of a cluster's other shards that have no working replica.
+    pub unreplicated_shards: usize,
+    /// A cluster member's version, if that version can return to an earlier owner of a slot.
+    pub old_version: Option<String>,
     /// The time that an answer takes on an open connection.
     pub latency: Duration,
 }
 
 pub(crate) async fn survey(group: &Group) -> GroupSurvey {
-    let seeds = &group.address.seeds;
     let known = Roster::new();
-    let mut roll_call = RollCall::new(seeds, &known);
+    let mut roll_call = RollCall::new(&group.address.seeds, &known);
+    roll_call.add_seeds(seeds::look_up(group).await);
     let mut results = Vec::new();
     loop {
         let mut unheard = roll_call.addresses(&BTreeMap::new());
@@ -77,12 +85,18 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
             results.push((endpoint, result));
         }
     }
+    results.retain(|(endpoint, _)| roll_call.is_relevant(endpoint));
+    let answers = || results.iter().filter_map(|(_, result)| Some(&result.as_ref().ok()?.0));
+    let announced: BTreeSet<Endpoint> = answers().flat_map(announced_by).cloned().collect();
+    let replicas = answers().flat_map(|answer| &answer.remarks.replicas).cloned().collect();
+    let unreachable_replicas = unreachable(group, replicas).await;
     let mut witnesses = Vec::new();
     for (endpoint, result) in results {
         let listed = roll_call.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
         witnesses.push(WitnessSurvey {
             address: endpoint.to_string(),
-            is_seed: seeds.contains(&endpoint),
+            is_seed: roll_call.is_seed(&endpoint),
+            is_announced: announced.contains(&endpoint),
             listed_as: listed.map(|(id, _)| id.clone()),
             answer: result.map(|(answer, latency)| view(answer, latency)),
         });
@@ -92,7 +106,22 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
         needed: roll_call.needed(),
         primary: roll_call.confirmed().map(|primary| primary.endpoint.to_string()),
         witnesses,
+        unreachable_replicas,
     }
+}
+
+/// Returns the addresses that `answer` lists for other witnesses.
+fn announced_by(answer: &Answer) -> impl Iterator<Item = &Endpoint> {
+    let others = answer.roster.iter().filter(|(id, _)| **id != answer.id);
+    others.flat_map(|(_, endpoints)| endpoints)
+}
+
+/// Returns those of `servers` that do not reply, with the reason.
+async fn unreachable(group: &Group, servers: BTreeSet<Endpoint>) -> Vec<(String, Failure)> {
+    let servers: Vec<Endpoint> = servers.into_iter().take(MAX_WITNESSES).collect();
+    let results = join_all(servers.iter().map(|server| reach(group, server))).await;
+    let results = servers.iter().zip(results);
+    results.filter_map(|(server, result)| Some((server.to_string(), result.err()?))).collect()
 }
 
 /// Returns a witness's second answer and how long it took, which excludes connecting.
@@ -112,6 +141,8 @@ fn view(answer: Answer, latency: Duration) -> WitnessView {
         quorum: answer.quorum,
         detection: answer.remarks.detection,
         is_migrating: answer.remarks.is_migrating,
+        unreplicated_shards: answer.remarks.unreplicated_shards,
+        old_version: answer.remarks.old_version,
         latency,
     }
 }

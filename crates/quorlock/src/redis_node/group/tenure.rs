@@ -12,7 +12,7 @@ use crate::runtime::clock::saturating_add;
 const COVERAGE: Duration = Duration::from_secs(1);
 /// The age of the latest roll call at which a request starts another one. The replies of a busy
 /// client are then never held back.
-const REFRESH: Duration = Duration::from_millis(500);
+pub(crate) const REFRESH: Duration = Duration::from_millis(500);
 /// The age that a tenure's membership record must reach before its primary is used. It exceeds
 /// [`COVERAGE`] by an allowance for clock drift, because the server's clock measures it.
 pub(crate) const PAUSE: Duration = Duration::from_millis(1200);
@@ -28,11 +28,25 @@ pub(crate) struct Tenure {
     pub(crate) epoch: u64,
 }
 
-/// A tenure and the address of its server.
+/// A tenure and the addresses of its server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Primary {
     pub(crate) tenure: Tenure,
+    /// The address to try first.
     pub(crate) endpoint: Endpoint,
+    /// Other addresses that the witnesses give for the same server.
+    pub(crate) alternatives: Vec<Endpoint>,
+}
+
+impl Primary {
+    pub(crate) fn new(tenure: Tenure, endpoint: Endpoint) -> Self {
+        Self { tenure, endpoint, alternatives: Vec::new() }
+    }
+
+    /// Returns all addresses, in order of preference.
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = &Endpoint> {
+        [&self.endpoint].into_iter().chain(&self.alternatives)
+    }
 }
 
 /// The outcomes of the most recent roll calls.
@@ -85,6 +99,11 @@ impl Confirmations {
             Some((began, primary)) if *began >= asked => Some(Ok(primary.clone())),
             _ => self.failure_since(asked).map(Err),
         }
+    }
+
+    /// Returns what the most recent successful roll call confirmed.
+    pub(crate) fn primary(&self) -> Option<&Primary> {
+        self.confirmed.as_ref().map(|(_, primary)| primary)
     }
 
     /// Returns the address of the confirmed primary if its tenure is not `tenure`.
@@ -157,7 +176,7 @@ mod tests {
 
     fn primary(id: &str, epoch: u64) -> Primary {
         let endpoint = Endpoint { host: id.to_owned(), port: 1 };
-        Primary { tenure: Tenure { id: id.to_owned(), epoch }, endpoint }
+        Primary::new(Tenure { id: id.to_owned(), epoch }, endpoint)
     }
 
     fn failed() -> Result<Primary, Failure> {

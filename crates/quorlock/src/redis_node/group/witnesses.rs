@@ -5,24 +5,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 
-use crate::error::Failure;
-use crate::redis_node::address::group::Endpoint;
-use crate::redis_node::group::Group;
+use crate::error::{Cause, Failure, NodeErrorKind};
+use crate::observe::Event;
+use crate::redis_node::address::group::{Endpoint, GroupKind};
 use crate::redis_node::group::contact::{Contact, ask};
+use crate::redis_node::group::objection::Nominations;
 use crate::redis_node::group::roll_call::{Answer, RollCall, Roster};
-use crate::redis_node::group::tenure::Primary;
+use crate::redis_node::group::tenure::{Primary, REFRESH};
+use crate::redis_node::group::{Group, seeds};
 use crate::runtime::clock::sleep;
+use crate::runtime::lock;
 
 /// How long a roll call waits for a majority. This is less than the timeout of a connection
 /// attempt, so that the attempt can report which witnesses did not answer.
 const ROLL_CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a roll call waits for a majority before it also asks every address of the seeds.
+const LOOKUP_DELAY: Duration = Duration::from_millis(100);
+/// How long a witness that is new, or was reset, may take to find the others. Sentinels announce
+/// themselves every two seconds.
+const DISCOVERY_TIME: Duration = Duration::from_secs(6);
+/// How long a sentinel may lack the group between `SENTINEL REMOVE` and `SENTINEL MONITOR`.
+const REGISTRATION_TIME: Duration = Duration::from_secs(1);
 
 /// Runs `connection_task`, and alongside it the roll calls that its connections request.
 pub(crate) async fn with_roll_calls(group: Arc<Group>, connection_task: impl Future<Output = ()>) {
@@ -37,11 +48,14 @@ async fn run_roll_calls(group: &Group) -> Infallible {
     let mut witnesses = Witnesses::new(group);
     let mut known = Roster::new();
     loop {
+        let has_objection = lock(&group.state).objection.is_some();
         tokio::select! {
             biased;
-            // An answer that arrives after its roll call only frees its connection for the next
-            // one.
-            Some(asked) = witnesses.questions.next() => drop(witnesses.finish(asked)),
+            // An answer that arrives after its roll call is not a vote, but it can be an objection.
+            Some(asked) = witnesses.questions.next() => {
+                drop(witnesses.finish(asked));
+                witnesses.update_objection(None, &known);
+            }
             () = group.roll_call_due() => {
                 let began = group.clock.now();
                 let mut roll_call = RollCall::new(&group.address.seeds, &known);
@@ -49,7 +63,13 @@ async fn run_roll_calls(group: &Group) -> Infallible {
                 if let Some(roster) = roll_call.into_roster() {
                     known = roster;
                 }
+                // This comes first, because the outcome releases the replies that were held back.
+                witnesses.update_objection(outcome.as_ref().ok(), &known);
                 group.finish_roll_call(began, outcome);
+            }
+            // No acquire is sent during an objection, so nothing else would renew the objection.
+            () = async { sleep(&*group.clock, REFRESH).await }, if has_objection => {
+                group.request_roll_call(&mut lock(&group.state));
             }
         }
     }
@@ -65,8 +85,13 @@ struct Witnesses<'a> {
     /// The addresses of the `questions`.
     busy: BTreeSet<Endpoint>,
     questions: FuturesUnordered<BoxFuture<'a, Asked>>,
-    /// The ID of the witness at each seed whose latest question was answered.
-    at_seeds: BTreeMap<Endpoint, String>,
+    /// The ID of the witness at each address whose latest question was answered.
+    answered_at: BTreeMap<Endpoint, String>,
+    nominations: Nominations,
+    /// Since when the roll calls have found the group to be misconfigured.
+    misconfigured_since: Option<Instant>,
+    /// The old versions of cluster members that an event has reported.
+    reported_versions: BTreeSet<String>,
 }
 
 impl<'a> Witnesses<'a> {
@@ -76,47 +101,109 @@ impl<'a> Witnesses<'a> {
             idle: BTreeMap::new(),
             busy: BTreeSet::new(),
             questions: FuturesUnordered::new(),
-            at_seeds: BTreeMap::new(),
+            answered_at: BTreeMap::new(),
+            nominations: Nominations::default(),
+            misconfigured_since: None,
+            reported_versions: BTreeSet::new(),
         }
     }
 
     /// Asks the witnesses until a tenure is confirmed, all of them have replied, or time runs out.
     async fn run(&mut self, roll_call: &mut RollCall<'_>) -> Result<Primary, Failure> {
         let group = self.group;
-        let mut timeout = std::pin::pin!(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+        let mut timeout = pin!(sleep(&*group.clock, ROLL_CALL_TIMEOUT));
+        let mut lookup_delay = pin!(sleep(&*group.clock, LOOKUP_DELAY));
+        let mut lookup = pin!(seeds::look_up(group).fuse());
+        let mut is_lookup_due = false;
+        let mut has_looked_up = false;
         // An answer to the question of an earlier roll call may be older than this roll call, so it
         // must not count. Its witness is asked again when it arrives.
         let mut asked = BTreeSet::new();
         let addresses = loop {
-            let addresses = roll_call.addresses(&self.at_seeds);
-            if roll_call.confirmed().is_some() || addresses.iter().all(|it| roll_call.has_heard(it))
-            {
+            let addresses = roll_call.addresses(&self.answered_at);
+            let have_all_replied = addresses.iter().all(|it| roll_call.has_heard(it));
+            if roll_call.confirmed_tenure().is_some() || have_all_replied && has_looked_up {
                 break addresses;
             }
+            is_lookup_due |= have_all_replied;
             for endpoint in &addresses {
                 if !self.busy.contains(endpoint) && asked.insert(endpoint.clone()) {
                     self.ask(endpoint.clone());
                 }
             }
-            let (endpoint, result) = tokio::select! {
+            tokio::select! {
                 biased;
-                Some(finished) = self.questions.next() => self.finish(finished),
+                Some(finished) = self.questions.next() => {
+                    let (endpoint, result) = self.finish(finished);
+                    if asked.contains(&endpoint) {
+                        roll_call.record(endpoint, result);
+                    }
+                }
+                found = &mut lookup, if is_lookup_due => {
+                    has_looked_up = true;
+                    roll_call.add_seeds(found);
+                }
+                () = &mut lookup_delay, if !is_lookup_due => is_lookup_due = true,
                 () = &mut timeout => break addresses,
-            };
-            if asked.contains(&endpoint) {
-                roll_call.record(endpoint, result);
             }
         };
         self.idle.retain(|endpoint, _| addresses.contains(endpoint));
-        if let Some(primary) = roll_call.confirmed() {
-            return Ok(primary.clone());
-        }
-        let silence = if group.address.has_tls() && self.at_seeds.is_empty() {
+        self.answered_at.retain(|endpoint, _| addresses.contains(endpoint));
+        let Some(primary) = roll_call.confirmed() else {
+            return Err(self.failure(roll_call, &addresses));
+        };
+        self.misconfigured_since = None;
+        Ok(primary)
+    }
+
+    /// Explains why `roll_call`, which has asked at `addresses`, has not confirmed a tenure.
+    fn failure(&mut self, roll_call: &RollCall<'_>, addresses: &BTreeSet<Endpoint>) -> Failure {
+        let group = &self.group.address;
+        let silence = if group.has_tls() && self.answered_at.is_empty() {
             "no reply, possibly because it does not use TLS"
         } else {
             "no reply"
         };
-        Err(roll_call.failure(&addresses, group.address.kind.witnesses(), silence))
+        let failure = roll_call.failure(addresses, group.kind.witnesses(), silence);
+        if failure.kind() == NodeErrorKind::Misconfigured {
+            return self.unless_temporary(failure, roll_call);
+        }
+        self.misconfigured_since = None;
+        if !roll_call.lacks_only_absent_witnesses() {
+            return failure;
+        }
+        let command = match group.kind {
+            GroupKind::Sentinel { .. } => "SENTINEL RESET",
+            GroupKind::Cluster => "CLUSTER FORGET",
+        };
+        let details = format!(
+            "{}; those that were stopped for good count until `{command}` removes them",
+            failure.reason()
+        );
+        failure.with_details(details)
+    }
+
+    /// Returns the misconfiguration `failure`, or a temporary failure if routine maintenance could
+    /// explain it.
+    fn unless_temporary(&mut self, failure: Failure, roll_call: &RollCall<'_>) -> Failure {
+        let now = self.group.clock.now();
+        let lasted = now.saturating_duration_since(*self.misconfigured_since.get_or_insert(now));
+        let is_temporary = match failure.cause() {
+            // A member that has not joined its cluster yet knows no owner of the slot.
+            Some(Cause::TooFewWitnesses) => lasted < DISCOVERY_TIME || roll_call.names_no_primary(),
+            Some(Cause::UnknownGroup) => lasted < REGISTRATION_TIME,
+            _ => false,
+        };
+        if is_temporary { failure.restated_as(NodeErrorKind::Unconfirmed) } else { failure }
+    }
+
+    /// Publishes whether a sentinel in `roster` objects to the primary. `confirmed` is the primary
+    /// of a roll call that is about to finish.
+    fn update_objection(&self, confirmed: Option<&Primary>, roster: &Roster) {
+        let now = self.group.clock.now();
+        let mut state = lock(&self.group.state);
+        let primary = confirmed.or(state.confirmations.primary());
+        state.objection = primary.and_then(|it| self.nominations.objection(it, roster, now));
     }
 
     fn ask(&mut self, endpoint: Endpoint) {
@@ -132,15 +219,31 @@ impl<'a> Witnesses<'a> {
     /// Keeps the connection of a finished question, and returns the result.
     fn finish(&mut self, (endpoint, result): Asked) -> (Endpoint, Result<Answer, Failure>) {
         self.busy.remove(&endpoint);
-        self.at_seeds.remove(&endpoint);
+        self.answered_at.remove(&endpoint);
         let (contact, answer) = match result {
             Ok(answered) => answered,
             Err(failure) => return (endpoint, Err(failure)),
         };
         self.idle.insert(endpoint.clone(), contact);
-        if self.group.address.seeds.contains(&endpoint) {
-            self.at_seeds.insert(endpoint.clone(), answer.id.clone());
+        self.answered_at.insert(endpoint.clone(), answer.id.clone());
+        if let Some(nominee) = &answer.nominee {
+            self.nominations.note(&answer.id, &endpoint, nominee, self.group.clock.now());
+        }
+        if let Some(version) = &answer.remarks.old_version {
+            self.report_old_member(&endpoint, version);
         }
         (endpoint, Ok(answer))
+    }
+
+    /// Emits an event for the first member that runs `version`.
+    fn report_old_member(&mut self, member: &Endpoint, version: &str) {
+        if !self.reported_versions.contains(version) {
+            self.reported_versions.insert(version.to_owned());
+            self.group.events.emit(|| Event::OldClusterMember {
+                node: Arc::clone(&self.group.credentials.node),
+                member: member.to_string(),
+                version: version.to_owned(),
+            });
+        }
     }
 }

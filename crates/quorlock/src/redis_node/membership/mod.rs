@@ -5,6 +5,9 @@
 //! longest TTL that any client may use. By then, every forgotten lock has expired. This automates
 //! the "delayed restart" in the Redis documentation. Renewals and releases continue.
 //!
+//! A client whose URL has `quarantine=off` *waives* the quarantine. It checks the node and writes the
+//! record like any other client, and only decides differently.
+//!
 //! # The membership record
 //!
 //! Clients detect data loss through the *membership record*, a key on each node with the value

@@ -11,7 +11,7 @@ use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::checks::LatestCheck;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
-use crate::redis_node::core::exchange::OwnRecord;
+use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::group::Group;
 use crate::redis_node::membership::quarantine::{CheckReason, Checker};
 use crate::runtime::clock::saturating_add;

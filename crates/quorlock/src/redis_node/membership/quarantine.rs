@@ -42,7 +42,7 @@ use crate::quorum::membership::{Eviction, ExpectedMembership};
 use crate::redis_node::address::Address;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
-use crate::redis_node::core::eligibility::{Eligibility, NodeCheck};
+use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Waiver};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::core::peers::Takeover;
 use crate::redis_node::group::tenure::PAUSE;
@@ -50,7 +50,7 @@ use crate::redis_node::group::wrong_url::cluster_member;
 use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
 use crate::redis_node::membership::other_clients::OtherClients;
 use crate::redis_node::membership::servers::Servers;
-use crate::redis_node::membership::takeover::users_of_record;
+use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
 use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::protocol::values::{read, text, words};
@@ -63,6 +63,7 @@ use crate::runtime::clock::{millis, saturating_add};
 const MAX_TRIES: usize = 3;
 
 /// Checks one node against this client's settings.
+#[derive(Clone)]
 pub(crate) struct Checker {
     /// The settings that the node must match, including the node list and `max_ttl`.
     pub(crate) expected: ExpectedMembership,
@@ -70,6 +71,8 @@ pub(crate) struct Checker {
     /// The node's position in the node list.
     pub(crate) index: usize,
     pub(crate) address: Address,
+    /// Whether the client only reads, and therefore goes by the `max_ttl` in the node's record.
+    pub(crate) adopts_max_ttl: bool,
 }
 
 /// The reason for a node check.
@@ -128,9 +131,37 @@ impl Findings {
 }
 
 impl Checker {
-    /// Checks the node on `connection` and starts tracking its membership record. Tries again if
-    /// the record changed during the check, up to [`MAX_TRIES`] times in total.
+    /// Checks the node on `connection` and starts tracking its membership record.
     pub(super) async fn check(
+        &self,
+        connection: &Connection,
+        node: &NodeCore,
+        reason: CheckReason<'_>,
+    ) -> NodeCheck {
+        if !self.adopts_max_ttl {
+            return self.check_as_configured(connection, node, reason).await;
+        }
+        let changes = connection.invalidations.changes();
+        let reply = connection.pipeline.ask(words(&["GET", &self.expected.record_key])).await;
+        let record: String = read(&reply).unwrap_or_default();
+        let mut checker = self.clone();
+        if let Some(max_ttl) = self.expected.other_max_ttl(&record).and_then(|it| it.parse().ok()) {
+            checker.expected.max_ttl = Duration::from_millis(max_ttl);
+        }
+        if !is_expiring(&record) {
+            return checker.check_as_configured(connection, node, reason).await;
+        }
+        // A check with the old `max_ttl` would cancel the replacement of the record.
+        let until = saturating_add(node.clock.now(), checker.expected.max_ttl);
+        let reason = "its clients are changing their `max_ttl`".into();
+        let eligibility = Eligibility::Quarantined { until, reason, waiver: Waiver::None };
+        let view = RecordView { changes, ..RecordView::default() };
+        NodeCheck { eligibility, view, ..NodeCheck::default() }
+    }
+
+    /// Checks the node against the expected settings. Tries again if the record changed during the
+    /// check, up to [`MAX_TRIES`] times in total.
+    async fn check_as_configured(
         &self,
         connection: &Connection,
         node: &NodeCore,
@@ -142,7 +173,9 @@ impl Checker {
             CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
         let is_confirmed = matches!(reason, CheckReason::Connected);
-        let mut findings = Findings { claim, is_confirmed, ..Findings::default() };
+        // A client that only reads never replaces a record that has another `max_ttl`.
+        let users = self.adopts_max_ttl.then_some(OtherClients::Unknown);
+        let mut findings = Findings { claim, users, is_confirmed, ..Findings::default() };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
             if !is_late && connection.invalidations.changes() == check.view.changes {
@@ -325,7 +358,9 @@ impl Checker {
         if let Some(replaced_in) = joined.replaced_in {
             let other = self.expected.other_max_ttl(&joined.record).unwrap_or_default();
             let reason = format!("its previous clients used a `max_ttl` of {other} ms").into();
-            return Eligibility::Quarantined { until: saturating_add(now, replaced_in), reason };
+            // The record does not cover this client's locks yet, so no waiver applies.
+            let until = saturating_add(now, replaced_in);
+            return Eligibility::Quarantined { until, reason, waiver: Waiver::None };
         }
         match joined.state {
             RecordState::Accepted => {}
@@ -349,7 +384,17 @@ impl Checker {
         } else {
             joined.quarantine_reason(self.expected.max_ttl).into()
         };
-        Eligibility::Quarantined { until, reason }
+        Eligibility::Quarantined { until, reason, waiver: self.waiver() }
+    }
+
+    fn waiver(&self) -> Waiver {
+        if self.address.waives_quarantine {
+            Waiver::Given
+        } else if self.address.is_local() {
+            Waiver::Suggested
+        } else {
+            Waiver::None
+        }
     }
 
     /// Returns the view of the record that later grants on this connection are validated against.

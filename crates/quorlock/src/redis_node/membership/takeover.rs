@@ -34,6 +34,6 @@ pub(crate) async fn users_of_record(
 
 /// Returns whether `join.lua` has marked the record for replacement by adding a leading zero to its
 /// timestamp.
-fn is_expiring(record: &str) -> bool {
+pub(super) fn is_expiring(record: &str) -> bool {
     record.split(' ').nth(2).is_some_and(|since| since.len() > 1 && since.starts_with('0'))
 }

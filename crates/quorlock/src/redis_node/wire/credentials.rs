@@ -45,7 +45,7 @@ impl Credentials {
 
     /// Runs the callback in a separate task, because it may be slow or panic, and the current task
     /// serves all nodes.
-    async fn call(&self, callback: AskCredentials) -> Result<(String, String), Failure> {
+    pub(crate) async fn call(&self, callback: AskCredentials) -> Result<(String, String), Failure> {
         let (mut sender, reply) = oneshot::channel();
         let node = Arc::clone(&self.node);
         self.spawner.spawn(Box::pin(async move {

@@ -15,7 +15,7 @@ fn witness(number: usize) -> WitnessSurvey {
         ..WitnessView::default()
     };
     let (address, listed_as) = (format!("w{number}:1"), Some(view.id.clone()));
-    WitnessSurvey { address, is_seed: true, listed_as, answer: Ok(view) }
+    WitnessSurvey { address, is_seed: true, is_announced: true, listed_as, answer: Ok(view) }
 }
 
 /// Returns the facts for a healthy Sentinel group that is the only node.
@@ -23,7 +23,8 @@ fn group() -> Facts {
     let mut facts = Facts { ttl: Duration::from_secs(30), ..cluster(1) };
     let (witnesses, primary) = ((0..3).map(witness).collect(), Some("p:1".to_owned()));
     facts.nodes[0].access.address = address("rediss+sentinel://w0:1/main".to_owned());
-    facts.nodes[0].survey = Some(GroupSurvey { count: 3, needed: 2, primary, witnesses });
+    facts.nodes[0].survey =
+        Some(GroupSurvey { count: 3, needed: 2, primary, witnesses, ..GroupSurvey::default() });
     info(&[("connected_slaves", "2")])(&mut facts.nodes[0]);
     facts
 }
@@ -64,8 +65,64 @@ fn a_witness_that_fails_is_reported_according_to_the_cause() {
     assert_eq!(failing(Down), [(Warning, "witness-down")]);
     assert_eq!(failing(Misconfigured), [(Error, "witness-rights")]);
     let announced = WitnessSurvey { is_seed: false, answer: Err(Down.into()), ..witness(2) };
-    assert_eq!(after(|it| it.witnesses.push(announced)), [(Error, "announced")]);
+    assert_eq!(after(|it| it.witnesses.push(announced.clone())), [], "one announcement works");
+    let only_at_seed = |survey: &mut GroupSurvey| {
+        survey.witnesses[2].is_announced = false;
+        survey.witnesses.push(announced);
+    };
+    assert_eq!(after(only_at_seed), [(Error, "announced")]);
     assert_eq!(after(|it| drop(it.witnesses.pop())), [(Warning, "witness-down")], "no address");
+}
+
+#[test]
+fn dead_sentinels_are_removed_only_if_enough_remain_and_never_raise_the_advised_quorum() {
+    let advice = |running: usize, count: usize, quorum: usize| {
+        let mut facts = group();
+        let survey = facts.nodes[0].survey.as_mut().unwrap();
+        (survey.count, survey.witnesses) = (count, (0..count).map(witness).collect());
+        (0..running).for_each(|number| view(survey, number).quorum = quorum);
+        survey.witnesses[running..].iter_mut().for_each(|it| it.answer = Err(Down.into()));
+        survey.primary.take_if(|_| running < quorum.max(count / 2 + 1));
+        rules(&facts);
+        let findings = evaluate(&facts).into_iter().map(|finding| finding.problem);
+        findings.filter(|it| it.rule != "number").map(|it| it.fix).collect::<String>()
+    };
+    assert!(advice(3, 6, 2).ends_with("\nSENTINEL RESET main"), "{}", advice(3, 6, 2));
+    assert!(!advice(3, 6, 2).contains("`quorum`"));
+    assert!(advice(2, 3, 2).contains("do not use `SENTINEL RESET`"));
+    assert_eq!(advice(3, 3, 4), "set the `quorum` of the group to 2 on every sentinel");
+    assert!(!advice(3, 6, 7).contains("`quorum`"));
+}
+
+#[test]
+fn what_would_go_wrong_in_the_next_failover_is_reported() {
+    let unreachable =
+        |it: &mut GroupSurvey| it.unreachable_replicas.push(("r:1".into(), Down.into()));
+    assert_eq!(after(unreachable), [(Warning, "replica-unreachable")]);
+    let old = |it: &mut GroupSurvey| view(it, 1).old_version = Some("Redis 7.0.15".to_owned());
+    assert_eq!(after(old), [(Error, "old-members")]);
+
+    let mut facts = group();
+    info(&[("min_slaves_good_slaves", "2")])(&mut facts.nodes[0]);
+    assert_eq!(rules(&facts), []);
+    facts.ttl -= Duration::from_millis(1);
+    assert!(rules(&facts).contains(&(Warning, "min-replicas")));
+}
+
+#[test]
+fn full_coverage_is_a_warning_if_a_shard_has_no_replica() {
+    let report = |setting: Option<&str>, shards| {
+        let mut facts = group();
+        let node = &mut facts.nodes[0];
+        node.access.address = address("rediss+cluster://w0:1".to_owned());
+        view(node.survey.as_mut().unwrap(), 0).unreplicated_shards = shards;
+        let setting = setting.map(|it| ("cluster-require-full-coverage".to_owned(), it.to_owned()));
+        node.server.as_mut().unwrap().config.extend(setting);
+        rules(&facts).pop().map(|(severity, _)| severity)
+    };
+    assert_eq!([report(Some("yes"), 0), report(Some("yes"), 1)], [Some(Note), Some(Warning)]);
+    assert_eq!([report(None, 0), report(None, 1)], [None, Some(Warning)]);
+    assert_eq!(report(Some("no"), 1), None);
 }
 
 #[test]

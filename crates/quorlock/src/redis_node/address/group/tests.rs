@@ -29,6 +29,11 @@ fn the_spellings_of_other_clients_mean_the_same_group() {
         "Valkey-Sentinel://a,b:26380/main/2/",
         "redis-sentinel://a,b:26380/2?sentinelMasterId=main",
         "redis-sentinel://a/2?sentinelServiceName=main&node=b:26380",
+        "redis-sentinel://a,b:26380/2#main",
+        "redis+sentinel://a,b:26380/2?sentinel_master_name=main",
+        "sentinel://a,b:26380/main/2",
+        "sentinel://:p@a/2?master_name=main;sentinel://:p@b:26380/2?master_name=main",
+        "redis+sentinel://a,b:26380/main/2?quarantine=on",
         "redis+sentinel://a/2?master_name=main&addr=b:26380&addr=a",
         "redis+sentinel://u:p,q@a,b:26380?mastername=main&db=2&timeout=5",
         #[cfg(feature = "tls")]
@@ -86,7 +91,7 @@ fn certificates_must_match_the_announced_host_or_tls_server_name() {
     {
         let group = parse(url).unwrap().remove(0).group.unwrap();
         let (host, name) = ("b".to_owned(), expected.to_owned());
-        let server = group.server(&Endpoint::announced("B", "1").unwrap());
+        let server = group.server(&Endpoint::announced("B", "1").unwrap(), "b");
         assert_eq!(server, Server::Tls { host, port: 1, name });
     }
 }
@@ -110,9 +115,11 @@ fn an_invalid_group_url_is_rejected_without_revealing_a_password() {
         ("redis+sentinel://a?master_name=g&mastername=h", "is given twice"),
         ("redis+sentinel://a/g?sentinel_password=x&Scret=1", "one of the query parameters"),
         ("redis+sentinel://a/g;redis+sentinel://:S3cret@b/g", "a second URL"),
-        ("redis-sentinel://:S3cret@a/0#main", SENTINEL_FORM),
+        ("redis-sentinel://a/0?sentinel_password=x#S3cret", "is not a group's name"),
+        ("redis-sentinel://a/0?master_name=g#h", "is given twice"),
+        ("redis+cluster://a#main", "only to Sentinel"),
         ("redis+sentinel:a/g", SENTINEL_FORM),
-        ("sentinel://:S3cret@a/g", SENTINEL_FORM),
+        ("sentinel://:S3cret@a/g;sentinel://:x@b/g", "is given twice"),
         ("redis://:S3cret@a?master_name=g", SENTINEL_FORM),
         ("redis://a?sentinel_password=S3cret", SENTINEL_FORM),
         ("redis+cluster://:S3cret@a/1", "only database 0"),
@@ -127,6 +134,39 @@ fn an_invalid_group_url_is_rejected_without_revealing_a_password() {
         assert!(message.contains(expected) && !message.contains("cret"), "{url}: {message}");
     }
     assert!(parse(&many.replacen("a,", "", 1)).is_ok() && parse(&long[..long.len() - 1]).is_ok());
+}
+
+#[test]
+fn an_ambiguous_url_is_answered_with_the_urls_that_it_could_mean() {
+    for (text, expected) in [
+        ("redis-sentinel://a", "`redis+sentinel://a:26379/GROUP`"),
+        ("sentinel://a:1;sentinel://b:2", "`redis+sentinel://a:1,b:2/GROUP`"),
+        ("sentinel://:S3cret@a/3;sentinel://:S3cret@b/3;", "://:PASSWORD@a:26379,b:26379/GROUP/3`"),
+        ("a:7000, b:7001", "`redis+cluster://a:7000,b:7001`"),
+        ("a:7000,b:7001", "`redis://a:7000,redis://b:7001`"),
+        ("a:7000,S3cret", "start the URL with `redis://`"),
+    ] {
+        let message = parse(text).unwrap_err().to_string();
+        assert!(message.contains(expected) && !message.contains("cret"), "{text}: {message}");
+    }
+}
+
+#[test]
+fn the_quarantine_is_off_for_all_nodes_or_for_none_and_does_not_change_their_names() {
+    let urls = [
+        "redis://a?quarantine=off",
+        "redis+sentinel://b/g?Quarantine=OFF",
+        "redis+cluster://c?db=0&quarantine=false",
+        #[cfg(unix)]
+        "unix:///d?quarantine=0",
+    ];
+    assert!(parse(&urls.join(",")).unwrap().iter().all(Address::waives_quarantine));
+    let plain = urls.map(|url| url.split('?').next().unwrap()).join(",");
+    assert_eq!(names(&urls.join(",")), names(&plain));
+    assert!(!parse(&plain).unwrap().iter().any(Address::waives_quarantine));
+    let mixed = parse("redis://a?quarantine=off,redis://b").unwrap_err().to_string();
+    assert!(mixed.contains("node 1") && mixed.contains("on all nodes or on none"), "{mixed}");
+    assert!(parse("redis://a?quarantine=10s").unwrap_err().to_string().contains("`on` or `off`"));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use super::*;
-use crate::redis_node::group::tenure::Tenure;
 
 fn at(index: usize) -> Endpoint {
     Endpoint { host: format!("w{index}"), port: 1 }
@@ -15,12 +14,13 @@ fn roster(witnesses: Range<usize>) -> Roster {
 
 /// Returns the answer of witness `index`, which knows `witnesses` and names the tenure `epoch`.
 fn answer(index: usize, witnesses: Range<usize>, epoch: u64) -> Answer {
-    let primary = Primary { tenure: Tenure { id: "p".to_owned(), epoch }, endpoint: at(99) };
+    let primary = Primary::new(Tenure { id: "p".to_owned(), epoch }, at(99));
     Answer {
         id: format!("id{index}"),
         roster: roster(witnesses),
         quorum: 0,
         primary: Some(primary),
+        nominee: None,
         remarks: Remarks::default(),
     }
 }
@@ -61,14 +61,37 @@ fn votes_for_different_tenures_do_not_add_up() {
 }
 
 #[test]
-fn one_witness_cannot_choose_the_address_of_the_primary() {
+fn votes_add_up_however_they_spell_the_address_and_the_usual_spelling_comes_first() {
     let (seeds, known) = ([at(0)], Roster::new());
     let mut roll_call = RollCall::new(&seeds, &known);
-    let mut wrong = answer(0, 0..3, 1);
-    wrong.primary.as_mut().unwrap().endpoint = at(66);
-    roll_call.record(at(0), Ok(wrong));
-    assert_eq!([roll_call.hear(1, 0..3, 1), roll_call.hear(2, 0..3, 1)], [None, Some(1)]);
-    assert_eq!(roll_call.confirmed().unwrap().endpoint, at(99));
+    let mut other = answer(0, 0..5, 1);
+    other.primary.as_mut().unwrap().endpoint = at(66);
+    other.primary.as_mut().unwrap().alternatives = (70..80).map(at).collect();
+    roll_call.record(at(0), Ok(other));
+    assert_eq!([roll_call.hear(1, 0..5, 1), roll_call.hear(2, 0..5, 1)], [None, Some(1)]);
+    let addresses: Vec<_> = roll_call.confirmed().unwrap().endpoints().cloned().collect();
+    assert_eq!(addresses, [99, 66, 70, 71].map(at));
+}
+
+#[test]
+fn a_witness_with_several_addresses_is_asked_only_at_one_that_works() {
+    let (seeds, mut known) = ([at(0)], roster(0..3));
+    known.insert("id2".to_owned(), [at(2), at(20)].into());
+    let roll_call = RollCall::new(&seeds, &known);
+    assert_eq!(roll_call.addresses(&BTreeMap::new()), [0, 1, 2, 20].map(at).into());
+    let answered_at = [(at(20), "id2".to_owned())].into();
+    assert_eq!(roll_call.addresses(&answered_at), [0, 1, 20].map(at).into());
+}
+
+#[test]
+fn a_further_seed_counts_but_its_failure_is_not_reported() {
+    let (seeds, known) = ([at(0)], Roster::new());
+    let mut roll_call = RollCall::new(&seeds, &known);
+    roll_call.add_seeds(vec![at(1), at(9)]);
+    roll_call.record(at(9), Err(NodeErrorKind::Down.into()));
+    assert_eq!(roll_call.hear(1, 0..3, 1), None);
+    assert!(!roll_call.why_not().reason().contains("w9:"), "{}", roll_call.why_not());
+    assert_eq!(roll_call.hear(2, 0..3, 1), Some(1));
 }
 
 #[test]

@@ -68,6 +68,11 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
         abort: Abort,
     ) -> BoxFuture<'static, io::Result<Box<dyn Wire>>>;
 
+    /// Returns all addresses of the name `host`, or none if the lookup fails.
+    fn resolve(&self, _host: &str) -> BoxFuture<'static, Vec<IpAddr>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
     /// Returns a seed for all random choices of one new handle. A simulated network provides one to
     /// make tests reproducible. Handles that share a node must get different seeds.
     fn next_seed(&self) -> Option<u64> {
@@ -148,26 +153,49 @@ impl Connector for Sockets {
             Ok(wire)
         })
     }
+
+    fn resolve(&self, host: &str) -> BoxFuture<'static, Vec<IpAddr>> {
+        let names = self.names.clone();
+        let host = host.to_owned();
+        Box::pin(async move {
+            let addresses = names.addresses(&host, 0).await.unwrap_or_default();
+            addresses.iter().map(SocketAddr::ip).collect()
+        })
+    }
 }
 
-/// Connects to the first reachable address, trying them in order. Attempts overlap, so an
-/// unresponsive address delays the next one only briefly (RFC 8305, "Happy Eyeballs").
-async fn dial(mut addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
-    let mut attempts = FuturesUnordered::new();
-    let mut error = io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
+/// Connects to the first reachable address.
+async fn dial(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
+    let connected = first_success(&SystemClock, addresses.map(TcpStream::connect)).await;
+    let no_address = || io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
+    connected.map_err(|mut errors| errors.pop().unwrap_or_else(no_address))
+}
+
+/// Starts `attempts` in order, and returns the first success. Attempts overlap, so an unresponsive
+/// address delays the next one only briefly (RFC 8305, "Happy Eyeballs").
+///
+/// # Errors
+///
+/// If all attempts fail, returns their errors in the order in which they occurred.
+pub(crate) async fn first_success<T, E>(
+    clock: &dyn Clock,
+    mut attempts: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
+) -> Result<T, Vec<E>> {
+    let mut running = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
-        let next = addresses.next();
+        let next = attempts.next();
         let head_start = match next {
-            Some(_) => SystemClock.sleep_until(saturating_add(SystemClock.now(), HEAD_START)),
+            Some(_) => clock.sleep_until(saturating_add(clock.now(), HEAD_START)),
             None => Box::pin(pending()),
         };
-        attempts.extend(next.map(TcpStream::connect));
+        running.extend(next);
         tokio::select! {
             biased;
-            outcome = attempts.next() => match outcome {
-                Some(Ok(stream)) => return Ok(stream),
-                Some(Err(why)) => error = why,
-                None => return Err(error),
+            outcome = running.next() => match outcome {
+                Some(Ok(success)) => return Ok(success),
+                Some(Err(error)) => errors.push(error),
+                None => return Err(errors),
             },
             () = head_start => {}
         }

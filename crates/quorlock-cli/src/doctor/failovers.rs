@@ -1,0 +1,88 @@
+//! Defines the rules that predict whether locks will last through a group's next failover.
+
+use std::time::Duration;
+
+use crate::doctor::facts::{Facts, Node};
+use crate::doctor::findings::{Problem, Severity};
+use crate::doctor::groups::{MAINTENANCE_TTL, views};
+
+/// The time that a failover needs after the failure has been detected, including reconnecting and
+/// the pause before the new primary is used.
+const FAILOVER_TIME: Duration = Duration::from_secs(5);
+
+/// Reports a TTL that a failover outlasts, unless the other nodes can renew the lock meanwhile.
+pub(crate) fn short_ttl(node: &Node, facts: &Facts) -> Option<Problem> {
+    let survey = node.survey.as_ref().filter(|_| facts.quorum() == facts.nodes.len())?;
+    let node_timeout = || {
+        let server = node.server.as_ref().filter(|server| server.is_cluster_member())?;
+        server.setting("cluster-node-timeout")?.parse().ok().map(Duration::from_millis)
+    };
+    let detection = views(survey).filter_map(|(_, it)| it.detection).max().or_else(node_timeout)?;
+    let needed = detection.saturating_add(FAILOVER_TIME).saturating_mul(3);
+    (facts.ttl < needed).then(|| {
+        let what = "takes too long to fail over for held locks to survive";
+        let why = "If the primary crashes, commands that hold a lock may be terminated. Locks \
+                   remain exclusive.";
+        let fix = format!(
+            "shorten `down-after-milliseconds` or `cluster-node-timeout`,\n\
+             or set `ttl` and `max_ttl` to {needed:?}, which lengthens the quarantine"
+        );
+        Problem::new("failover-ttl", Severity::Warning, what, why, fix).with_detail(format!(
+            "a crash is detected after {detection:?}, and `ttl` is {:?}",
+            facts.ttl
+        ))
+    })
+}
+
+/// Reports `min-replicas-to-write`, unless the TTL is long enough or the other nodes can renew the
+/// lock meanwhile.
+pub(crate) fn waits_for_replicas(node: &Node, facts: &Facts) -> Option<Problem> {
+    let server = node.server.as_ref().filter(|_| node.access.address.is_group())?;
+    // `INFO` has this field only if the setting is in effect, and needs no permission for `CONFIG`.
+    let is_set = server.info.contains_key("min_slaves_good_slaves");
+    let is_needed = facts.quorum() == facts.nodes.len();
+    (is_set && is_needed && facts.ttl < MAINTENANCE_TTL).then(|| {
+        let what = "has `min-replicas-to-write` set";
+        let why = "A new primary rejects renewals until enough replicas have synchronized with it, \
+                   so even a planned failover can terminate commands that hold a lock.";
+        let fix = format!(
+            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?} (docs/maintenance.md),\n\
+             or longer if a replica needs more than ten seconds to synchronize"
+        );
+        Problem::new("min-replicas", Severity::Warning, what, why, fix)
+            .with_detail(format!("`ttl` is {:?}", facts.ttl))
+    })
+}
+
+pub(crate) fn unreachable_replicas(node: &Node, _: &Facts) -> Option<Problem> {
+    let replicas = node.survey.as_ref()?.unreachable_replicas.iter();
+    let replicas: Vec<_> = replicas.map(|(address, why)| format!("{address}: {why}")).collect();
+    let what = "has replicas that this client cannot reach";
+    let why = "The sentinels can reach them. If they promote one, no lock is granted or renewed.";
+    let fix = "let clients connect to these addresses, or set `replica-announce-ip`\n\
+               to an address that both clients and sentinels can reach";
+    let problem = Problem::new("replica-unreachable", Severity::Warning, what, why, fix);
+    (!replicas.is_empty()).then(|| problem.with_detail(replicas.join("; ")))
+}
+
+/// Reports `cluster-require-full-coverage`. If the setting cannot be read, it is assumed to have its
+/// default value.
+pub(crate) fn depends_on_other_shards(node: &Node, _: &Facts) -> Option<Problem> {
+    let server = node.server.as_ref().filter(|_| node.access.address.is_cluster())?;
+    let setting = server.setting("cluster-require-full-coverage");
+    let shards = views(node.survey.as_ref()?).map(|(_, view)| view.unreplicated_shards).max()?;
+    if setting == Some("no") || setting.is_none() && shards == 0 {
+        return None;
+    }
+    let what = "stops granting and renewing locks if any shard is down";
+    let why = "That is the effect of `cluster-require-full-coverage yes`, the default. With `no`, \
+               other applications get errors only for the keys of the shard that is down.";
+    let fix = "if that suits the other applications, run this on every member:\n\
+               CONFIG SET cluster-require-full-coverage no";
+    if shards == 0 {
+        return Some(Problem::new("full-coverage", Severity::Note, what, why, fix));
+    }
+    let fix = format!("give every shard a working replica, or,\n{fix}");
+    let problem = Problem::new("full-coverage", Severity::Warning, what, why, fix);
+    Some(problem.with_detail(format!("other shards without a working replica: {shards}")))
+}

@@ -1,0 +1,69 @@
+//! Tests `?quarantine=off`, a `max_ttl` that differs from the nodes', and the warning about eviction.
+
+use std::process::{Command, Output};
+
+use crate::support::Nodes;
+
+fn text(output: &Output) -> String {
+    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
+}
+
+#[track_caller]
+fn succeeds(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    text(&output)
+}
+
+#[test]
+fn quarantine_off_applies_to_every_command_and_is_always_shown() {
+    let nodes = Nodes::with(1, "");
+    let quorlock = |args: &str| {
+        let mut command = nodes.quorlock(args.split(' '));
+        command.env("QUORLOCK_NODES", nodes.urls() + "?quarantine=off");
+        command
+    };
+    for is_flushed in [false, true] {
+        if is_flushed {
+            nodes.flush();
+            let strict = nodes.run(["a", "--", "true"]).output().unwrap();
+            assert_eq!(strict.status.code(), Some(69), "{strict:?}");
+        }
+        assert_eq!(succeeds(&mut quorlock("run a -- echo ran")), "ran\n");
+        for args in ["status", "status a", "doctor"] {
+            let report = text(&quorlock(args).output().unwrap());
+            assert!(report.contains("`quarantine=off`"), "{args}: {report}");
+        }
+        assert!(succeeds(&mut quorlock("status --json")).contains(r#""quarantine":"off""#));
+        assert!(text(&quorlock("doctor").output().unwrap()).contains("The node can grant locks."));
+    }
+}
+
+#[test]
+fn commands_that_only_read_accept_another_max_ttl_and_do_not_change_it() {
+    let nodes = Nodes::with(3, "");
+    succeeds(&mut nodes.run(["--once", "today", "report", "--", "true"]));
+    let record = nodes.first_value("quorlock:marker:");
+    for (args, expected) in [
+        ("jobs", "report"),
+        ("history report", "today"),
+        ("locks", ""),
+        ("status", "voting"),
+        ("status --once today report", "succeeded for today"),
+    ] {
+        let report = succeeds(nodes.quorlock(args.split(' ')).env("QUORLOCK_MAX_TTL", "20s"));
+        assert!(report.contains(expected), "{args}: {report}");
+    }
+    assert_eq!(nodes.first_value("quorlock:marker:"), record);
+}
+
+#[test]
+fn run_warns_once_about_a_server_that_may_evict_its_lock() {
+    let nodes = Nodes::with(1, "");
+    let run = || succeeds(&mut nodes.run(["a", "--", "true"]));
+    assert_eq!(run(), "");
+    nodes.enable_eviction();
+    let warning = run();
+    assert_eq!(warning.lines().count(), 1, "{warning}");
+    assert!(warning.contains("may evict locks") && warning.contains("allkeys-lru"), "{warning}");
+}
