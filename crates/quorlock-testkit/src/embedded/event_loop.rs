@@ -224,7 +224,7 @@ fn take_commands(server: &Shared, key: ConnectionId, bytes: &mut Vec<u8>) -> Opt
 
 /// Returns the name and arguments of a command, or `None` if the frame is not an array of bulk
 /// strings.
-fn words(frame: OwnedFrame) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn words(frame: OwnedFrame) -> Option<Vec<Vec<u8>>> {
     let OwnedFrame::Array(items) = frame else { return None };
     let word = |item| match item {
         OwnedFrame::BulkString(word) => Some(word),

@@ -16,6 +16,9 @@ use super::reply::{Reply, lossy};
 use super::server::{Server, State};
 use super::session::Session;
 
+/// The data that a replica has received from its master.
+pub(crate) struct Replicated(Keyspace);
+
 /// Methods that inject faults. A fault is in effect as soon as its method returns.
 impl EmbeddedNode {
     /// Pauses the node, like sending `SIGSTOP` to a server. It still accepts connections and
@@ -105,6 +108,17 @@ impl EmbeddedNode {
             });
             back.filter_map(|(key, entry)| Some((lossy(key), entry.text()?))).collect()
         })
+    }
+
+    /// Returns a copy of the node's data, as a replica would have it now.
+    pub(crate) fn replicate(&self) -> Replicated {
+        self.with(|server| Replicated(server.keyspace.clone()))
+    }
+
+    /// Makes the node a master that has the replicated `data`.
+    pub(crate) fn promote(&self, data: Replicated) {
+        self.with(|server| server.keyspace = data.0);
+        self.set_role(Role::Master);
     }
 
     /// Restarts a crashed node on the same port. Does nothing if the node is up.

@@ -43,11 +43,14 @@ use tokio::runtime::Handle;
 
 pub use self::clock::ClockJump;
 use self::clock::NodeClock;
+pub(crate) use self::event_loop::words;
 use self::event_loop::{Shared, admit, admitter};
+pub(crate) use self::faults::Replicated;
 pub use self::info::{Mode, Role};
 use self::keyspace::Entry;
 pub(crate) use self::ledger::Release;
 pub use self::pipe_net::PipeNet;
+pub(crate) use self::reply::Protocol;
 pub use self::reply::Reply;
 use self::reply::lossy;
 use self::server::{Server, State};

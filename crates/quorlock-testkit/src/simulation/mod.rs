@@ -21,6 +21,7 @@
 //! | Holding thousands of concurrent locks | `burst` |
 //! | The order in which waiters acquire a lock | `fairness`, `episode` |
 //! | How soon waiters acquire a lock under faults | `progress`, `episode` |
+//! | Failovers and restarts of nodes that include a Sentinel group | `groups` |
 //! | Simulated nodes and connections | `world`, `route` |
 //! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results`, `residue` |
 //! | The exceptions that the checks allow | `exemption` |
@@ -34,6 +35,7 @@ mod exemption;
 mod fairness;
 mod fault;
 mod ground_truth;
+mod groups;
 mod holding;
 mod names;
 mod nemesis;

@@ -8,7 +8,8 @@
 //! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage.
 //! 5. Every surviving client must close cleanly.
 //!
-//! Some simulations are followed by episodes that check fairness and progress, on separate nodes.
+//! Some simulations are followed by episodes that check fairness, progress and groups, on separate
+//! nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,6 +23,7 @@ use super::exemption::Exemption;
 use super::fairness;
 use super::fault::{Assumptions, Kind};
 use super::ground_truth::{Backing, Jobs};
+use super::groups;
 use super::nemesis::Nemesis;
 use super::once::Job;
 use super::outcome::{Counters, Finding, Outcome};
@@ -56,16 +58,18 @@ pub fn run(plan: &Plan) -> Outcome {
     });
     in_virtual_time(fairness::run(&plan, false, &mut outcome));
     in_virtual_time(progress::run(&plan, false, &mut outcome));
+    in_virtual_time(groups::run(&plan, false, &mut outcome));
     outcome
 }
 
-/// Runs only the episodes that check fairness and progress, even if [`run`] would skip them for
-/// this plan.
+/// Runs only the episodes that check fairness, progress and groups, even if [`run`] would skip them
+/// for this plan.
 #[must_use]
 pub fn run_episodes(plan: &Plan) -> Outcome {
     let mut outcome = Outcome::default();
     in_virtual_time(fairness::run(plan, true, &mut outcome));
     in_virtual_time(progress::run(plan, true, &mut outcome));
+    in_virtual_time(groups::run(plan, true, &mut outcome));
     outcome
 }
 

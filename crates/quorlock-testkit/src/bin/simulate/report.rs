@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 55] = [
+const COMMON: [&str; 62] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -39,6 +39,13 @@ const COMMON: [&str; 55] = [
     "extend ok",
     "fairness checked",
     "fencing second round",
+    "group: forced failover",
+    "group: lagging sentinels",
+    "group: lock survived",
+    "group: planned failover",
+    "group: replaced sentinel",
+    "group: reset sentinel",
+    "group: restarted server",
     "held after release",
     "job already done",
     "job canceled",
