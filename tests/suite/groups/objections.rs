@@ -13,10 +13,8 @@ async fn g1_a_sentinel_with_a_newer_primary_blocks_new_locks_but_not_renewals() 
     let redlock = world.ready().await;
     let held = redlock.lock("held").await.unwrap();
     world.name(2..3, 1, 1);
-    // Its answer arrives after the majority's, so only a later attempt can be blocked.
+    // Its answers arrive after the majority's, so the objection must last from one to the next.
     world.change(2..3, |it| it.delay = 300 * MS);
-    sleep(1_100 * MS).await;
-    drop(redlock.try_lock("early").await.unwrap().unwrap());
     for _ in 0..3 {
         sleep(TTL).await;
         let (kind, message) = refusal(&redlock).await;
@@ -36,6 +34,17 @@ async fn g1_a_sentinel_with_a_newer_primary_blocks_new_locks_but_not_renewals() 
     let asked = world.witness(0).questions;
     sleep(5_000 * MS).await;
     assert!(world.witness(0).questions <= asked + 1, "only a renewal should ask again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_an_objection_that_arrives_after_the_majority_blocks_the_next_attempt() {
+    let world = World::new(3);
+    let redlock = world.ready().await;
+    world.name(2..3, 1, 1);
+    world.change(2..3, |it| it.delay = 100 * MS);
+    drop(redlock.try_lock("early").await.unwrap().unwrap());
+    sleep(150 * MS).await;
+    assert_eq!(refusal(&redlock).await.0, NodeErrorKind::Unconfirmed);
 }
 
 #[tokio::test(start_paused = true)]
