@@ -154,15 +154,15 @@ async fn foreign_keys_are_not_reported_unless_they_alone_prevent_a_quorum() {
     assert_eq!(nodes_with_key(&cluster).await, MINORITY);
 }
 
-/// Acquires and releases a lock on every node. Afterward, every earlier request has received its
-/// reply.
-async fn settle(cluster: &Cluster, redlock: &Redlock) {
-    let guard = redlock.lock("settle").await.expect("the nodes are healthy");
-    eventually("every node holds the lock", async || holders(cluster, "settle").await == "11111")
-        .await;
+/// Acquires and releases the lock `name` on every node. Afterward, every earlier request has
+/// received its reply.
+///
+/// The name must be new, because a handle that keeps retaking one lock also checks for waiters.
+async fn settle(cluster: &Cluster, redlock: &Redlock, name: &str) {
+    let guard = redlock.lock(name).await.expect("the nodes are healthy");
+    eventually("every node holds the lock", async || holders(cluster, name).await == "11111").await;
     guard.release().await.expect("the nodes are healthy");
-    eventually("no node holds the lock", async || holders(cluster, "settle").await == "00000")
-        .await;
+    eventually("no node holds the lock", async || holders(cluster, name).await == "00000").await;
 }
 
 #[tokio::test]
@@ -171,13 +171,13 @@ async fn a_denied_attempt_costs_one_acquire_and_one_rollback_per_node() {
     let cluster = proxied(5).await;
     let (redlock, _) = connected(patient(&cluster).without_quarantine().ttl(10 * MINUTE), 5).await;
     let requests = || -> Vec<u64> { (0..5).map(|i| cluster.proxy(i).requests()).collect() };
-    for kind in [PERSISTENT, EXPIRING].concat() {
+    for (round, kind) in [PERSISTENT, EXPIRING].concat().into_iter().enumerate() {
         wipe(&cluster).await;
         put(&cluster, MAJORITY, kind).await;
-        settle(&cluster, &redlock).await;
+        settle(&cluster, &redlock, &format!("before {round}")).await;
         let before = requests();
         drop(redlock.try_lock("report").await);
-        settle(&cluster, &redlock).await;
+        settle(&cluster, &redlock, &format!("after {round}")).await;
         for (before, after) in before.into_iter().zip(requests()) {
             assert_eq!(after - before - SETTLE_COMMANDS, 2, "{}", kind.0);
         }

@@ -161,9 +161,12 @@ fn the_example_configuration_is_valid_with_each_password_setting() {
     }
     let (passwords, others): (Vec<_>, Vec<_>) =
         example_settings().into_iter().partition(|(name, _)| name.contains("password"));
-    assert!(!passwords.is_empty(), "expected a password setting");
-    for password in &passwords {
-        let lines: Vec<_> = others.iter().chain([password]).map(|(_, line)| *line).collect();
+    let (for_sentinels, for_servers): (Vec<_>, Vec<_>) =
+        passwords.into_iter().partition(|(name, _)| name.starts_with("sentinel"));
+    assert_eq!([for_servers.len(), for_sentinels.len()], [3, 3]);
+    for passwords in for_servers.iter().zip(&for_sentinels) {
+        let settings = others.iter().chain([passwords.0, passwords.1]);
+        let lines: Vec<_> = settings.map(|(_, line)| *line).collect();
         std::fs::write(directory.path().join("example.toml"), lines.join("\n")).unwrap();
         // `release` validates the settings and then fails to open the lease, so it never connects
         // to the example's nodes.
