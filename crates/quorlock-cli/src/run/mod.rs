@@ -195,7 +195,8 @@ impl RunArgs {
     pub(crate) fn wait_for_nodes(&self) -> Option<Duration> {
         let has_own_timeout = self.wait.limit().is_some() && !self.wait.no_wait;
         let for_group = (!self.groups.is_empty() && !has_own_timeout).then_some(GROUP_NODE_TIMEOUT);
-        self.wait_for_nodes.or(self.once.is_set().then_some(ONCE_NODE_TIMEOUT)).or(for_group)
+        let for_job = self.once.is_set().then_some(ONCE_NODE_TIMEOUT);
+        self.wait_for_nodes.or(for_job).or(for_group)
     }
 
     /// Returns whether to wait for a quarantine of the nodes with these `statuses`, after having

@@ -102,6 +102,6 @@ impl Report {
     }
 
     fn note_loss(&self) {
-        self.log.borrow_mut().first_loss.get_or_insert(self.begun.elapsed());
+        self.log.borrow_mut().first_loss.get_or_insert_with(|| self.begun.elapsed());
     }
 }

@@ -82,7 +82,9 @@ impl Route {
                 drop(self.reached.set(endpoint));
                 Ok(gate.guard(wire))
             }
-            Err(errors) => Err(errors.into_iter().next().unwrap_or(io::ErrorKind::NotFound.into())),
+            Err(errors) => {
+                Err(errors.into_iter().next().unwrap_or_else(|| io::ErrorKind::NotFound.into()))
+            }
         }
     }
 

@@ -202,7 +202,7 @@ impl<'a> Witnesses<'a> {
     fn update_objection(&self, confirmed: Option<&Primary>, roster: &Roster) {
         let now = self.group.clock.now();
         let mut state = lock(&self.group.state);
-        let primary = confirmed.or(state.confirmations.primary());
+        let primary = confirmed.or_else(|| state.confirmations.primary());
         state.objection = primary.and_then(|it| self.nominations.objection(it, roster, now));
     }
 
