@@ -88,6 +88,8 @@ pub(super) struct Queue {
     width: usize,
     /// The time from which the queue is stalled, unless a call finds a new reason to wait.
     stalls_at: Option<Instant>,
+    /// How many calls have been admitted since the queue stalled.
+    admissions: usize,
     /// The time until which other calls are assumed to want the lock.
     contended_until: Option<Instant>,
     /// The time until which some call is assumed to claim priority.
@@ -183,7 +185,11 @@ impl Queue {
     /// Admits a call if the queue is stalled and `may_overtake` is set, and otherwise makes it wait.
     fn turn_behind_others(&mut self, may_overtake: bool, now: Instant) -> Turn {
         if self.stalls_at <= Some(now) {
-            self.note_reason_to_wait(now);
+            // An `any_of` queue needs one attempt for each of its locks, all of which may be free.
+            self.admissions += 1;
+            if self.admissions >= self.width || !may_overtake {
+                self.note_reason_to_wait(now);
+            }
             if may_overtake {
                 return Turn::Admitted;
             }
@@ -194,6 +200,7 @@ impl Queue {
 
     /// Records that the calls have a reason to wait, which holds until `until`.
     pub(super) fn note_reason_to_wait(&mut self, until: Instant) {
+        self.admissions = 0;
         self.stalls_at = self.stalls_at.max(Some(saturating_add(until, STALL_GRACE)));
     }
 

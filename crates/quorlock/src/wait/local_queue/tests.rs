@@ -87,6 +87,20 @@ fn a_stalled_queue_admits_one_call_at_a_time_until_there_is_a_reason_to_wait() {
 }
 
 #[test]
+fn a_stalled_queue_admits_as_many_calls_as_there_are_locks_to_choose_from() {
+    let (queues, now) = (LocalQueues::default(), SystemClock.now());
+    let id = QueueId::new(&locks("a"));
+    let calls = [(); 5].map(|()| queues.join(id, 2, Access::Exclusive, now, now));
+    for call in &calls {
+        call.refresh(now + ENTRY_TTL - MS);
+    }
+    let stall = now + ENTRY_TTL + 250 * MS;
+    let turns = [2, 3, 4].map(|index| calls[index].refresh(stall));
+    let behind = Turn::Behind { until: stall + 250 * MS };
+    assert_eq!(turns, [Turn::Admitted, Turn::Admitted, behind]);
+}
+
+#[test]
 fn a_call_does_not_overtake_others_when_its_process_resumes_after_a_pause() {
     let (queues, now) = (LocalQueues::default(), SystemClock.now());
     let [oldest, second] = [(); 2].map(|()| join(&queues, Access::Exclusive, now));
