@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use self::clients::Clients;
 use self::events::{Event, Stage};
+use self::sentinels::POLL_INTERVAL;
 use super::outcome::{Finding, Outcome};
 use super::plan::{Dice, Plan};
 
@@ -55,7 +56,13 @@ pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
             let event = stage.draw_event(is_routine, &mut dice);
             report.log.borrow_mut().events.push((report.begun.elapsed(), event));
             stage.inject(event, &mut dice, clients.expect_lock_without_quarantine()).await;
-            let gap = if is_routine { TTL } else { dice.millis(0, 10_000) };
+            let gap = match (is_routine, event) {
+                // As the manual advises, leave time for the sentinels and then the holder to learn
+                // that the old primary is a replica, which the next failover may promote.
+                (true, Event::PlannedFailover) => POLL_INTERVAL + TTL,
+                (true, _) => TTL,
+                (false, _) => dice.millis(0, 10_000),
+            };
             sleep(gap + dice.millis(0, 3_000)).await;
         }
         clients.expect_lock_after_quarantine().await;
