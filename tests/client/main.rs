@@ -13,6 +13,7 @@
 //! | `bootstrap` | Lets new nodes grant locks immediately. | `done` | |
 //! | `contend` | Acquires and releases the lock `--rounds` times. | `acquired` or `violation` each time, `done` | |
 //! | `compete` | Acquires and releases the lock until all programs together have written `--rounds` lines to `--log`. | `violation: ...`, `done` | |
+//! | `schedule` | Runs the shell command `--command` on the `--schedule`, until it is killed. | | |
 //! | `fork` | Acquires the lock at startup, and forks once per `fork`. The child tries to use the inherited handle and guard. | `acquired`, `child ...` | `fork`, `again`, `extend`, `release` |
 //!
 //! Failures are reported as `error ...`. Tests and scripts parse all of this output.
@@ -26,6 +27,7 @@ mod forked;
 mod hold;
 mod options;
 mod read;
+mod schedule;
 
 use std::process::ExitCode;
 
@@ -50,6 +52,12 @@ async fn main() -> ExitCode {
         "compete" => compete::run(&options, &mut console).await,
         "fork" => forked::run(&options, &mut console).await,
         "contend" => contend::run(&options, &mut console).await,
+        "schedule" => {
+            if let Err(error) = schedule::run(&options).await {
+                eprintln!("quorlock-test-client: {error}");
+                return ExitCode::FAILURE;
+            }
+        }
         other => {
             eprintln!("quorlock-test-client: unknown mode `{other}`");
             return ExitCode::FAILURE;

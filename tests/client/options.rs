@@ -34,6 +34,10 @@ pub(crate) struct Options {
     pub(crate) manual_renewal: bool,
     /// The minimum time for which the lock of `hold` mode excludes other clients.
     pub(crate) hold_at_least: Duration,
+    /// The schedule, the shell command and the catch-up limit of `schedule` mode.
+    pub(crate) schedule: String,
+    pub(crate) command: String,
+    pub(crate) catch_up: Duration,
     roots: Option<PathBuf>,
     identity: Option<(PathBuf, PathBuf)>,
 }
@@ -46,6 +50,7 @@ impl Options {
     ///     [--prefix TEXT] [--label TEXT] [--names A,B..] [--max-ttl MS] [--quarantine off]
     ///     [--time-limit MS] [--drift-factor F] [--rounds N] [--inside PATH] [--log PATH]
     ///     [--fenced true] [--keeper off] [--hold-at-least MS]
+    ///     [--schedule TEXT] [--command TEXT] [--catch-up MS]
     ///     [--roots PATH] [--identity CERTIFICATE,KEY]
     /// ```
     ///
@@ -81,6 +86,9 @@ impl Options {
             "--fenced" => self.fenced = value.parse().ok()?,
             "--keeper" => self.manual_renewal = value == "off",
             "--hold-at-least" => self.hold_at_least = millis()?,
+            "--schedule" => self.schedule = value,
+            "--command" => self.command = value,
+            "--catch-up" => self.catch_up = millis()?,
             "--prefix" => self.prefix = value,
             "--label" => self.label = value,
             "--names" => self.names = Some(value),

@@ -16,11 +16,13 @@ SLACK = 4
 START_DELAY = 15
 # The number of a job's attempts that `quorlock jobs` reads.
 SUMMARY_ATTEMPTS = 20
+# The outcomes of a run without an attempt.
+UNATTEMPTED = ("missed", "overlapped")
 # A test that has not seen each of these has not tested what it claims to.
 REQUIRED = (
     *("succeeded", "failed", "failed by signal", "running", "died", "missed", "overdue"),
     *("retry after a death", "retry after a failure", "missed in an outage", "missed by overlap"),
-    "summary",
+    *("overlapped", "summary", "success of a service", "crontab after a service"),
 )
 
 
@@ -123,7 +125,7 @@ class JobChecker:
         is_unknown = not output.rows and output.status == 1 and "no history" in output.stderr
         if (output.status or output.stderr) and not is_unknown:
             yield f"it exited with status {output.status} and printed {output.stderr!r}"
-        rows = [row for row in output.rows if row["outcome"] != "missed"]
+        rows = [row for row in output.rows if row["outcome"] not in UNATTEMPTED]
         unlisted = list(self.attempts)
         for row in rows:
             if attempt := next((it for it in unlisted if self.is_same(it, row)), None):
@@ -161,9 +163,13 @@ class JobChecker:
         if output.began < stopped + expiry + SLACK:
             allowed.add("running")
         if attempt.ended and attempt.ended < output.ended:
-            allowed.add(
-                f"{'succeeded' if attempt.ending == SUCCESS else 'failed'} {attempt.ending}"
-            )
+            word = "succeeded" if attempt.ending == SUCCESS else "failed"
+            allowed.add(f"{word} {attempt.ending}")
+            if self.job.is_shared:
+                # The attempts of a service have no exit status.
+                allowed.add(word)
+                self.seen["success of a service"] += outcome(row) == "succeeded"
+                self.seen["crontab after a service"] += outcome(row) == f"succeeded {SUCCESS}"
         if self.may_be_unrecorded(attempt) and stopped < output.ended:
             allowed.add("died")
             if attempt.ending == SUCCESS:
@@ -186,8 +192,19 @@ class JobChecker:
             runs = [self.job.run_id(due) for due in reversed(times)]
             return [run for run in runs if all(row["run"] != run for row in attempts)]
 
-        listed = [row["run"] for row in output.rows if row["outcome"] == "missed"]
-        self.seen["missed"] += len(listed)
+        def overlaps(attempt: Json, due: float) -> bool:
+            finished = seconds(attempt["finished_at"]) if attempt["finished_at"] else -math.inf
+            is_unfinished = attempt["outcome"] == "running" or finished > due
+            return seconds(attempt["started_at"]) <= due and is_unfinished
+
+        unattempted = [row for row in output.rows if row["outcome"] in UNATTEMPTED]
+        for row in unattempted:
+            self.seen[row["outcome"]] += 1
+            due = seconds(row["scheduled_at"])
+            is_overlapped = any(overlaps(it, due) for it in attempts if it["started_at"])
+            if is_overlapped != (row["outcome"] == "overlapped"):
+                yield f"the run {row['run']} is wrongly listed as {row['outcome']}"
+        listed = [row["run"] for row in unattempted]
         if listed not in (missed_at(output.began), missed_at(output.ended)):
             yield f"the missed runs are {listed} instead of {missed_at(output.ended)}"
 
@@ -208,6 +225,7 @@ class JobChecker:
 
     def summarize(self, rows: list[Json], now: float) -> Json:
         """Returns the summary that the manual describes for a history, which is newest first."""
+        rows = [row for row in rows if row["outcome"] != "overlapped"]
         latest = next((row for row in rows if row["outcome"] == "running"), rows[0])
 
         def is_repeat(row: Json) -> bool:
@@ -236,6 +254,7 @@ class JobChecker:
             "last_success": next((row for row in rows if row["outcome"] == "succeeded"), None),
             "missed": sum(row["outcome"] == "missed" for row in recent),
             "overdue": is_overdue,
+            "next_run_at": utc(self.next_due(int(now))) if self.job.is_scheduled else None,
         }
 
 
@@ -255,7 +274,7 @@ def check(evidence: Evidence, log: list[Attempt]) -> tuple[list[str], Counter[st
 def forgeries(log: list[Attempt]) -> Iterator[tuple[str, str, list[Attempt]]]:
     """Yields falsified logs, each with a description and a part of the expected problem."""
     good = next(it for it in log if it.job == "every-minute" and it.ending == SUCCESS)
-    dead = next(it for it in log if it.job == "victim" and not it.ended)
+    dead = next(it for it in log if it.job in ("victim", "shared") and not it.ended)
     now = good.started
 
     def swap(old: Attempt, *new: Attempt) -> list[Attempt]:

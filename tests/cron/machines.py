@@ -3,6 +3,7 @@
 import os
 import re
 import secrets
+import shlex
 import shutil
 import signal
 import socket
@@ -19,12 +20,14 @@ MANUAL = HERE.parents[1] / "docs/servers.md"
 # The kernel kills these processes if the test dies without cleaning up.
 DIE_WITH_PARENT = ["setpriv", "--pdeathsig", "KILL"]
 UNSHARE = ["unshare", "--uts", "--pid", "--mount", "--mount-proc", "--fork", "--kill-child"]
-# Hides this machine's own crontabs and cron's PID file, and then makes cron the init process.
+# Hides this machine's own crontabs and cron's PID file, starts the services, and then makes cron the
+# init process.
 BOOT = """
 hostname "$1"
 for directory in /run /dev/shm /var/spool/cron/crontabs; do mount -t tmpfs tmpfs "$directory"; done
 mount --bind "$2/cron.d" /etc/cron.d
 mount --bind "$2/empty" /etc/crontab
+sh "$2/services" "$3"
 exec cron -f
 """
 
@@ -61,6 +64,7 @@ class Node:
             self.port: int = listener.getsockname()[1]
         directory.mkdir()
         settings = from_manual(r"### A new, dedicated server.*?```text\n(.*?)```")
+        self.url = f"redis://quorlock:{password}@127.0.0.1:{self.port}"
         permissions = from_manual(r"rights='(.*?)'")
         self.config.write_text(
             f"{settings}bind 127.0.0.1\nport {self.port}\ndir {self.data}\n"
@@ -102,7 +106,7 @@ def create_nodes(directory: Path) -> list[Node]:
 class Host:
     """A set of namespaces with its own host name, crontab and cron daemon."""
 
-    def __init__(self, name: str, directory: Path, jobs: list[Job]) -> None:
+    def __init__(self, name: str, directory: Path, jobs: list[Job], nodes: list[Node]) -> None:
         self.name, self.directory = name, directory / name
         self.process: subprocess.Popen[bytes] | None = None
         self.uptimes: list[Uptime] = []
@@ -111,6 +115,21 @@ class Host:
         lines = ["TZ=UTC", 'MAILTO=""', f"QUORLOCK_CONFIG={directory}/quorlock.toml"]
         lines += [line for job in jobs for line in self.crontab_lines(job, directory)]
         (self.directory / "cron.d/jobs").write_text("\n".join(lines) + "\n")
+        services = [self.service_line(job, directory, nodes) for job in jobs if job.is_shared]
+        (self.directory / "services").write_text("\n".join(services) + "\n")
+
+    def service_line(self, job: Job, directory: Path, nodes: list[Node]) -> str:
+        """Returns a shell command that starts a service. `$1` is its catch-up limit."""
+        # The final `exit` keeps the shell alive, so that the service is the job's grandparent.
+        command = (
+            "QUORLOCK_SCHEDULED_AT=$(date -ud @$DUE +%FT%TZ) "
+            f"{directory}/job {directory}/jobs.log {job.name} {job.seconds} "
+            "exit:$((DUE / 60 % 2 * 5)); exit $?"
+        )
+        words = [f"{directory}/service", "schedule", *(node.url for node in nodes)]
+        words += ["--resource", job.name, "--label", self.name, "--schedule", job.schedule]
+        words += ["--ttl", f"{TTL}000", "--time-limit", f"{TIME_LIMIT}000", "--command", command]
+        return f'{shlex.join(words)} --catch-up "$1" >>{self.directory}/output 2>&1 &'
 
     def crontab_lines(self, job: Job, directory: Path) -> list[str]:
         is_spared = job.bad_host not in (None, self.name)
@@ -129,7 +148,9 @@ class Host:
     def boot(self) -> None:
         if self.process:
             return
-        script = ["sh", "-ec", BOOT, "boot", self.name, str(self.directory)]
+        # At the first boot, the latest run was due before the test began.
+        catch_up = "60000" if self.uptimes else "0"
+        script = ["sh", "-ec", BOOT, "boot", self.name, str(self.directory), catch_up]
         environment = {"PATH": os.environ["PATH"], "TZ": "UTC"}
         command = [*DIE_WITH_PARENT, *UNSHARE, *script]
         with (self.directory / "console").open("a") as console:
@@ -163,7 +184,7 @@ class Host:
         self.process = None
 
 
-def create_hosts(directory: Path, jobs: list[Job]) -> dict[str, Host]:
+def create_hosts(directory: Path, jobs: list[Job], nodes: list[Node]) -> dict[str, Host]:
     shutil.copy(HERE / "job", directory)
     (directory / "jobs.log").touch()
-    return {name: Host(name, directory, jobs) for name in HOSTS}
+    return {name: Host(name, directory, jobs, nodes) for name in HOSTS}

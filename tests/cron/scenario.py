@@ -37,6 +37,9 @@ class Job:
     bad_host: str | None = None
     # Whether quorlock is told the schedule. Otherwise, the job runs under a plain lock.
     is_scheduled: bool = True
+    # Whether a service on each host runs the job too. It starts before cron does, and its attempts
+    # fail in odd minutes, so that the crontab takes over.
+    is_shared: bool = False
 
     @property
     def schedule(self) -> str:
@@ -78,10 +81,11 @@ def jobs(start: int) -> list[Job]:
         Job("always-fails", "*/2", ending="exit:3"),
         Job("fails-on-one", "*", ending="exit:4", bad_host=HOSTS[0]),
         Job("signaled", "*/3", ending="signal:9"),
-        # The next run is missed, and the one after that starts late.
+        # The next run is overlapped, and the one after that starts late.
         Job("slow", "*", seconds=130),
         # Hosts are killed while they run this job.
         Job("victim", "*", seconds=15),
+        Job("shared", "*", seconds=8, is_shared=True),
         Job("plain", "*/2", seconds=12, is_scheduled=False),
     ]
 

@@ -143,6 +143,9 @@ pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::InvalidInput(error) => describe_input(error),
         Error::Held { .. } => format!("{error}. Use `--wait` to set the timeout"),
+        Error::WrongClock { .. } => {
+            format!("{error}, or pass --no-clock-check if the nodes are wrong")
+        }
         Error::NoQuorum { failures, .. }
         | Error::Quarantined { failures, .. }
         | Error::NotNew { failures, .. } => with_login_advice(error.to_string(), failures),

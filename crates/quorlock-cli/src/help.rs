@@ -109,7 +109,7 @@ const RUN_ENVIRONMENT: [(&str, &str); 6] = [
     (
         "QUORLOCK_ONCE",
         "With --once or --schedule, the run ID. A job that starts late can use it to process \
-         the correct date",
+         the correct date. A nested `quorlock run` without these options passes it on",
     ),
     ("QUORLOCK_SCHEDULED_AT", "With --schedule, the time at which the run was due, in UTC"),
     (

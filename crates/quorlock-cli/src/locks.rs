@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use anstyle::Style;
 use clap::Args;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -19,7 +20,8 @@ use crate::failure::{Code, Failure};
 use crate::history::read::node_failure;
 use crate::history::show::span;
 use crate::nodes::with_handle;
-use crate::print::{print_json, print_table};
+use crate::print::print_json;
+use crate::table::Table;
 
 /// The most keys that one `SCAN` examines.
 const PAGE_SIZE: u64 = 1_000;
@@ -148,13 +150,15 @@ fn print_locks(locks: &[(Holder, &str)], total: usize, is_json: bool) -> std::io
         });
     }
     let rows = locks.iter().map(|(holder, state)| {
-        [
+        let cells = [
             Some(holder.resource.clone()),
             Some((*state).to_owned()),
             holder.label.clone().or_else(|| holder.client.clone()),
             holder.left.map(span),
             Some(format!("{} of {total}", holder.nodes)),
-        ]
+        ];
+        (cells, Style::new())
     });
-    print_table(["LOCK", "STATE", "HOLDER", "EXPIRES IN", "NODES"], rows)
+    let titles = ["LOCK", "STATE", "HOLDER", "EXPIRES IN", "NODES"];
+    Table { titles, optional: &[], styled: "STATE" }.print(rows)
 }

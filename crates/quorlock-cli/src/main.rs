@@ -5,7 +5,6 @@
 #![cfg_attr(not(unix), allow(dead_code, reason = "`run` only parses its options on this platform"))]
 
 mod admin;
-mod clock;
 mod config;
 mod doctor;
 mod failure;
@@ -19,6 +18,7 @@ mod print;
 mod run;
 mod schedule;
 mod status;
+mod table;
 mod text_file;
 #[cfg(unix)]
 mod unix;

@@ -3,19 +3,19 @@
 //! Lock names, client labels and server replies come from other programs and cannot be trusted.
 
 use std::fmt::Display;
-use std::io::{BufWriter, IsTerminal, Result, Write, stderr, stdout};
+use std::io::{IsTerminal, Result, Write, stderr, stdout};
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, SystemTime};
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use unicode_width::UnicodeWidthStr;
+use tokio::sync::oneshot;
 
 /// How long to wait before printing a progress message, so that the CLI does not appear to hang.
 pub(crate) const PROGRESS_DELAY: Duration = Duration::from_secs(1);
-/// The widest value that the other values in its column are aligned with, in terminal cells.
-const MAX_COLUMN_WIDTH: usize = 60;
 
 /// Prints a line to standard output.
 ///
@@ -33,34 +33,6 @@ pub(crate) fn print(line: &str) -> Result<()> {
 /// Fails if standard output is closed or the disk is full.
 pub(crate) fn print_json(value: &serde_json::Value) -> Result<()> {
     writeln!(stdout(), "{}", plain_json(value))
-}
-
-/// Prints rows in aligned columns under their titles. A missing value is shown as a dash.
-///
-/// # Errors
-///
-/// Fails if standard output is closed or the disk is full.
-pub(crate) fn print_table<const N: usize>(
-    titles: [&str; N],
-    rows: impl Iterator<Item = [Option<String>; N]>,
-) -> Result<()> {
-    let cell = |text: Option<String>| escape_controls(text.as_deref().unwrap_or("-"));
-    let rows = [titles.map(str::to_owned)].into_iter().chain(rows.map(|row| row.map(cell)));
-    let rows: Vec<_> = rows.collect();
-    // One very long value must not push the columns of every other row off the screen.
-    let width = |column: usize| {
-        let widths = rows.iter().map(|row| row[column].width());
-        widths.filter(|width| *width <= MAX_COLUMN_WIDTH).max().unwrap_or_default()
-    };
-    let widths: [usize; N] = std::array::from_fn(width);
-    let mut out = BufWriter::new(stdout().lock());
-    for row in &rows {
-        let padding = |cell: &str, width: usize| " ".repeat(width.saturating_sub(cell.width()) + 2);
-        let cells =
-            row.iter().zip(widths).map(|(cell, width)| cell.clone() + &padding(cell, width));
-        writeln!(out, "{}", cells.collect::<String>().trim_end())?;
-    }
-    out.flush()
 }
 
 /// Escapes control characters, which a terminal would interpret, Unicode line separators, and
@@ -120,7 +92,56 @@ pub(crate) fn say(text: impl Display) {
         }
         LogFormat::Text => format!("quorlock: {}", escape_controls(&text)),
     };
-    let _ = writeln!(stderr(), "{line}");
+    let writer = IS_QUEUED.load(Ordering::Relaxed).then(|| WRITER.get_or_init(start_writer));
+    match writer {
+        Some(Some(writer)) => drop(writer.send(Queued::Line(line))),
+        _ => write_message(&line),
+    }
+}
+
+fn write_message(line: &str) {
+    // A single write keeps the line together if the command is printing too.
+    let _ = stderr().write_all(format!("{line}\n").as_bytes());
+}
+
+/// Whether messages are written by another thread.
+static IS_QUEUED: AtomicBool = AtomicBool::new(false);
+/// The queue of that thread, which starts with the first message. It is `None` if that has failed.
+static WRITER: OnceLock<Option<Sender<Queued>>> = OnceLock::new();
+
+enum Queued {
+    Line(String),
+    /// A request to report when the lines before it have been written.
+    Flush(oneshot::Sender<()>),
+}
+
+/// Makes [`say`] return immediately, even if standard error is a full pipe or a stopped terminal. A
+/// process that renews a lock needs this. It must wait for [`messages_written`] before it exits.
+pub(crate) fn queue_messages() {
+    IS_QUEUED.store(true, Ordering::Relaxed);
+}
+
+fn start_writer() -> Option<Sender<Queued>> {
+    let (sender, receiver) = channel();
+    let write_all = move || {
+        for queued in receiver {
+            match queued {
+                Queued::Line(line) => write_message(&line),
+                Queued::Flush(done) => drop(done),
+            }
+        }
+    };
+    std::thread::Builder::new().spawn(write_all).ok()?;
+    Some(sender)
+}
+
+/// Returns a receiver that is closed once all earlier messages have been written.
+pub(crate) fn messages_written() -> oneshot::Receiver<()> {
+    let (done, receiver) = oneshot::channel();
+    if let Some(Some(writer)) = WRITER.get() {
+        drop(writer.send(Queued::Flush(done)));
+    }
+    receiver
 }
 
 /// Returns `true` if standard error goes to a terminal, the systemd journal or a Kubernetes

@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, Shared, WeakShared, join_all};
 use tokio::runtime::Id;
 use uuid::Uuid;
 
-use crate::error::{Error, Failure, NodeError, NodeErrorKind};
+use crate::error::{Cause, Error, Failure, NodeError, NodeErrorKind};
 use crate::guard::Guard;
 use crate::hold::renewer::{AutoExtend, Renewer};
 use crate::hold::{HeldLease, no_quorum};
@@ -163,8 +163,20 @@ impl Client {
         self.check_open()?;
         self.nodes.connect_for_lookup(spec.time_limit).await;
         let found = self.nodes.success(key, spec.time_limit).await;
-        let found = found.map_err(|failures| no_quorum(&self.nodes, spec, failures))?;
+        let found = found.map_err(|failures| self.lookup_error(spec, key, failures))?;
         Ok(found.map(|record| Success::read(label.to_owned(), &record)))
+    }
+
+    /// Returns the error for a lookup of the completion record at `key` that reached no quorum.
+    fn lookup_error(&self, spec: &LockSpec, key: &Keys, mut failures: Vec<NodeError>) -> Error {
+        let is_foreign = |error: &NodeError| error.failure().is_caused_by(&Cause::WrongType);
+        let foreign = failures.iter().filter(|error| is_foreign(error)).count();
+        if self.nodes.len() - foreign >= self.nodes.quorum() {
+            return no_quorum(&self.nodes, spec, failures);
+        }
+        failures.retain(is_foreign);
+        let key = key.as_slice().first().map(|key| key.as_str().to_owned()).unwrap_or_default();
+        Error::ForeignRecord { resources: spec.keys.resources().clone(), key, failures }
     }
 
     /// Ends the quarantine of the nodes, provided that all of them are new.

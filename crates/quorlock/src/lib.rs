@@ -171,6 +171,7 @@
 //!
 //! | To do this | See |
 //! |---|---|
+//! | Run a job on a cron schedule | `LockRequest::schedule`, with the `schedule` feature |
 //! | Change the TTL, key prefix or other settings | [`Builder`] |
 //! | Handle an error | [`Error`], [`Error::is_worth_retrying`] |
 //! | Check the nodes at startup | [`Redlock::connect`], [`Redlock::has_quorum`] |
@@ -186,6 +187,8 @@
 //! - `blocking` adds the `blocking` module, a synchronous API for code that is not async.
 //! - `metrics` adds `MetricsObserver`, which records events with the `metrics` crate.
 //! - `redis-1` adds `Redlock::builder_from_clients`, which takes the nodes from redis-rs 1 clients.
+//! - `schedule` adds `LockRequest::schedule`, which runs a job on a cron schedule on one of a
+//!   service's replicas.
 //! - `serde` implements serialization for [`Lease`] and [`FencingToken`].
 //! - `tls` adds support for `rediss://` URLs. Certificates are verified against the system's roots,
 //!   or against those given to `Builder::tls_roots`. quorlock uses rustls's default
@@ -260,6 +263,8 @@ mod request;
 mod resources;
 mod retry;
 mod runtime;
+#[cfg(feature = "schedule")]
+mod schedule;
 #[cfg(test)]
 mod scripted;
 mod settings;
@@ -268,6 +273,8 @@ mod wait;
 mod work;
 
 pub use crate::builder::Builder;
+#[cfg(feature = "schedule")]
+pub use crate::error::MissCause;
 pub use crate::error::invalid_input::InvalidInput;
 pub use crate::error::{Error, LostReason, NodeError, NodeErrorKind};
 pub use crate::guard::kinds::{Fenced, ReadGuard};
@@ -288,6 +295,8 @@ pub use crate::release_report::{NodeRelease, ReleaseReport};
 pub use crate::request::{LockRequest, ReadRequest, Request, TryLockRequest, TryReadRequest};
 pub use crate::resources::Resources;
 pub use crate::retry::Retry;
+#[cfg(feature = "schedule")]
+pub use crate::schedule::job::{JobAttempt, ScheduledJob};
 // A re-export, because a type alias would break `use Standing::Voting`.
 #[doc(hidden)]
 #[deprecated(note = "renamed to `NodeStatus`")]
@@ -389,7 +398,7 @@ mod manual {
 pub mod seam {
     pub use crate::error::invalid_input::EXAMPLE_PREFIX;
     pub use crate::error::invalid_input::{MAX_KEY_BYTES, MAX_RESOURCES, RESERVED_PREFIX};
-    pub use crate::error::{Cause, Failure, failure_of};
+    pub use crate::error::{Cause, Failure, failure_of, join_failures};
     pub use crate::guard::kinds::guard_of;
     pub use crate::guard::token_of;
     pub use crate::quorum::message::{Access, Fence, Reply, Verb};
@@ -407,8 +416,21 @@ pub mod seam {
     pub mod history {
         pub use crate::history::entry::{Attempt, Ending, MAX_PLAN_BYTES, Plan};
         pub use crate::history::merge::{Attempts, RESERVED_ATTEMPTS};
-        pub use crate::history::{History, MAX_ATTEMPTS, MAX_UNSCHEDULED_JOBS, Recording, Replies};
+        pub use crate::history::{
+            History, MAX_ATTEMPTS, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Recording, Replies,
+        };
+        pub use crate::quorum::completion::RECORD_TTL;
         pub use crate::resources::{HISTORY_PREFIX, JOB_INDEX_PREFIX};
+    }
+
+    /// The rules for schedules, which the CLI shares with the library.
+    #[cfg(feature = "schedule")]
+    pub mod schedule {
+        pub use crate::schedule::clock_check::check_clock;
+        pub use crate::schedule::record::Completion;
+        pub use crate::schedule::runs::{DATE_RECORD_DAYS, MAX_EARLY, Run, Schedule, Start};
+        pub use crate::schedule::syntax::Expression;
+        pub use crate::schedule::zone::{named_zone, restore_zone};
     }
 
     /// Entry points for fuzzing the parsers of replies, URLs and names.

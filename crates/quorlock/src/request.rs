@@ -173,8 +173,8 @@ macro_rules! exclusive_setters {
         /// Recording is best effort. The job never waits for it, and runs even if the nodes reject
         /// it. `quorlock doctor` reports any ACL permissions that are missing.
         ///
-        /// This setting affects only `run_job` and `run_once`, which then reject a name that is not
-        /// UTF-8 or contains a control character. By default, nothing is recorded.
+        /// This setting affects only `run_job`, which then rejects a name that is not UTF-8 or
+        /// contains a control character. By default, nothing is recorded.
         #[must_use = "a request does nothing until it is sent"]
         pub fn with_history(mut self) -> Self {
             self.options().has_history = true;

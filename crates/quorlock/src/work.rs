@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::error::invalid_input::InvalidInput;
 use crate::guard::Guard;
 use crate::guard::kinds::Fenced;
-use crate::history::entry::Ending;
+use crate::history::entry::{Ending, Plan};
 use crate::history::{History, Recording};
 use crate::observe::Event;
 use crate::quorum::completion::{Success, completion_record_key};
@@ -34,7 +34,7 @@ use crate::work::quarantine::{JobKind, QuarantineWait};
 
 /// The steps of a job before and after its work, shared by the async and blocking APIs.
 pub(crate) struct Once {
-    client: Arc<Client>,
+    pub(crate) client: Arc<Client>,
     spec: LockSpec,
     label: String,
     key: Keys,
@@ -94,7 +94,7 @@ impl Once {
         };
         let work = work(&guard);
         let guard = guard.into();
-        let output = guard.run(work).await.inspect_err(|_| running.report(Ending::LockLost))?;
+        let output = running.work(&guard, work).await?;
         running.end(guard, output).await
     }
 
@@ -121,21 +121,25 @@ impl Once {
             let pause = self.quarantine.pause_after(&error, started, now).ok_or(error)?;
             self.client.unless_closed(clock.sleep_until(saturating_add(now, pause))).await?;
         };
-        let started = clock.now();
         Ok(match acquired {
-            Ok(guard) => {
-                let recording = self.begin_recording();
-                Ok((Running { once: self, started, recording, is_reported: false }, guard))
-            }
+            Ok(guard) => Ok((self.start(None), guard)),
             Err(skip) => {
-                self.emit(|resources, label| Event::JobSkipped {
-                    resources,
-                    label,
-                    is_held: skip == Skip::Held,
-                });
+                self.report_skip(skip);
                 Err(skip)
             }
         })
+    }
+
+    /// Records the start of the work. The caller must hold the lock.
+    pub(crate) fn start(self, plan: Option<Plan>) -> Running {
+        let started = self.client.nodes.clock.now();
+        let recording = self.begin_recording(plan);
+        Running { once: self, started, recording, ttl: None, notes: Vec::new(), is_reported: false }
+    }
+
+    pub(crate) fn report_skip(&self, skip: Skip) {
+        let is_held = skip == Skip::Held;
+        self.emit(|resources, label| Event::JobSkipped { resources, label, is_held });
     }
 
     /// Sends the request once, and looks for the completion record before and after it.
@@ -158,26 +162,37 @@ impl Once {
 
     async fn has_succeeded(&self) -> Result<bool, Error> {
         let found = self.client.success(&self.spec, &self.key, &self.label).await?;
+        let Some(record) = found else { return Ok(false) };
+        self.check_program(&record)?;
+        Ok(true)
+    }
+
+    /// Fails if a different program has written `record`.
+    pub(crate) fn check_program(&self, record: &Success) -> Result<(), Error> {
         let own = &self.client.settings.program;
-        match found.as_ref().and_then(|success| success.program.as_ref()) {
+        match &record.program {
             Some(program) if !own.is_empty() && program != own => Err(Error::OtherProgram {
-                resources: self.spec.keys.resources().clone(),
+                resources: self.resources().clone(),
                 label: self.label.clone(),
                 program: program.clone(),
             }),
-            _ => Ok(found.is_some()),
+            _ => Ok(()),
         }
     }
 
-    fn begin_recording(&self) -> Option<Recording> {
+    fn begin_recording(&self, plan: Option<Plan>) -> Option<Recording> {
         let history = self.history.as_ref()?;
-        let name = self.spec.keys.resources().names().next()?;
-        Some(history.begin(name, std::process::id(), Some(&self.label), 1, None))
+        let name = self.resources().names().next()?;
+        Some(history.begin(name, std::process::id(), Some(&self.label), 1, plan))
+    }
+
+    pub(crate) fn resources(&self) -> &Resources {
+        self.spec.keys.resources()
     }
 
     /// Emits an event that is built from the job's name and run ID.
     fn emit(&self, event: impl FnOnce(Resources, String) -> Event) {
-        let event = || event(self.spec.keys.resources().clone(), self.label.clone());
+        let event = || event(self.resources().clone(), self.label.clone());
         self.client.nodes.events.emit(event);
     }
 }
@@ -188,10 +203,23 @@ pub(crate) struct Running {
     once: Once,
     started: Instant,
     recording: Option<Recording>,
+    /// The lifetime of the completion record, unless it is the default.
+    pub(crate) ttl: Option<Duration>,
+    /// The notes to store in the completion record.
+    pub(crate) notes: Vec<(&'static str, String)>,
     is_reported: bool,
 }
 
 impl Running {
+    /// Runs `work` until it completes or the lock is lost.
+    pub(crate) async fn work<F: Future>(
+        &mut self,
+        guard: &Guard,
+        work: F,
+    ) -> Result<F::Output, Error> {
+        guard.run(work).await.inspect_err(|_| self.report(Ending::LockLost))
+    }
+
     /// Writes a completion record if the job succeeded, and then releases the lock.
     pub(crate) async fn end<T, E>(
         mut self,
@@ -216,7 +244,7 @@ impl Running {
             // This branch is polled first so that the record is queued before the future can be
             // dropped. Its error is ignored, because it would prompt the caller to repeat a job
             // that has succeeded.
-            _ = guard.record_success(self.once.label.as_str()) => {}
+            _ = guard.record_success_with(&self.once.label, self.ttl, &self.notes) => {}
             _ = guard.lost() => {}
         }
         let _ = guard.release().await;
@@ -349,6 +377,7 @@ impl Redlock {
     /// - [`Error::InvalidInput`] if `name` contains more than one name, or a run ID is invalid.
     /// - [`Error::NoQuorum`] if a record was not found and fewer than a majority of the nodes
     ///   replied.
+    /// - [`Error::ForeignRecord`] if another program has stored something else under a record's key.
     /// - [`Error::Closed`] or [`Error::Forked`] if the handle was closed or inherited across a
     ///   fork.
     ///

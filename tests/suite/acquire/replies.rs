@@ -16,7 +16,9 @@ use tokio::time::Instant;
 
 use self::table::{Class, Row, TABLE};
 use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
-use crate::support::{BOUND, Events, MINUTE, connected, eventually, plaintext_cluster};
+use crate::support::{
+    BOUND, Events, MINUTE, connected, eventually, lists_failure, plaintext_cluster,
+};
 
 /// The request timeout in tests where a node does not reply.
 const LIMIT: Duration = Duration::from_millis(250);
@@ -85,7 +87,7 @@ impl Setup {
             // `Display` omits an underlying error, but `Debug` and the outer message include it.
             let with_cause = format!("{failure:?}");
             assert!(with_cause.starts_with(&display), "{name}: {with_cause}");
-            assert!(message.contains(&with_cause), "{name}: {message}");
+            assert!(lists_failure(&message, failure), "{name}: {message}");
         }
         self.record(error);
         self.output += &message;

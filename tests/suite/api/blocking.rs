@@ -1,6 +1,8 @@
 //! Tests the blocking API from threads with and without an async runtime. The nodes run on other
 //! threads, so blocking does not stall them.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::thread;
 
 use quorlock::{Error, InMemory, LostReason, blocking};

@@ -1,6 +1,8 @@
 //! Tests that the in-memory store follows the same rules as Redis nodes. Most tests run against
 //! both.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 

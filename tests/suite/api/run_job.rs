@@ -1,5 +1,7 @@
 //! Tests the outcomes and events of `run_job`, and how it waits for a holder or a quarantine.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,8 @@
 //! Tests run-once jobs (guarantee G9): when the completion record is written, how many nodes may
 //! lose it, and which ACL permissions it needs.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::time::Duration;
 
 use quorlock::{Error, NodeErrorKind, Redlock};

@@ -2,7 +2,8 @@
 //! credentials are requested again for each login.
 
 use crate::support::{
-    BOUND, Events, MAX_TTL, TTL, connected, eventually, node_name, on, open_cluster, pipes,
+    BOUND, Events, MAX_TTL, TTL, connected, eventually, lists_failure, node_name, on, open_cluster,
+    pipes,
 };
 use quorlock::{Error, NodeErrorKind, Redlock};
 use quorlock_testkit::Cluster;
@@ -83,7 +84,7 @@ async fn g8_a_wrong_password_is_reported_without_being_revealed() {
             assert!(failure.to_string().contains(hint), "{failure}");
             let advice = "username and password in the node's URL or in the client's settings";
             assert!(failure.to_string().ends_with(advice), "the advice is missing: {failure}");
-            assert!(refused.to_string().contains(&format!("{failure:?}")), "{refused}");
+            assert!(lists_failure(&refused.to_string(), failure), "{refused}");
         }
         output.error::<()>(Err(refused));
         events.all().iter().for_each(|event| output.debug(event));

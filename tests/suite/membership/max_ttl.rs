@@ -82,7 +82,7 @@ async fn jobs_with_the_new_value_do_not_mistake_each_other_for_old_clients() {
     let host = async |number: u32| {
         sleep(SECOND * number).await;
         let job = rollout.client(NEW).await.lock("job").wait_for(MINUTE);
-        job.run_once("v1", async { Ok::<_, Error>(()) }).await.unwrap()
+        job.run_job("v1", async { Ok::<_, Error>(()) }).await.unwrap().into_result().transpose()
     };
     let outcomes = join_all((0..3).map(host)).await;
     assert_eq!(outcomes.iter().flatten().count(), 1);

@@ -1,6 +1,8 @@
 //! Tests that aborting a task and then closing the handle releases the task's lock before the
 //! runtime shuts down.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::future::pending;
 use std::time::Duration;
 

@@ -110,6 +110,14 @@ pub(crate) fn pipes(size: usize) -> (Vec<EmbeddedNode>, PipeNet, Builder) {
     (nodes, net, builder)
 }
 
+/// Returns whether `message` names the node of `failure` in a list that is followed by its cause.
+pub(crate) fn lists_failure(message: &str, failure: &quorlock::NodeError) -> bool {
+    let cause = format!(": {}", quorlock::seam::failure_of(failure));
+    let before_cause = message.split_once(&cause).map(|(before, _)| before);
+    let nodes = before_cause.and_then(|before| before.rsplit("; ").next());
+    nodes.is_some_and(|nodes| nodes.contains(failure.node()))
+}
+
 /// Creates an ACL user with the password `secret` on every node.
 pub(crate) async fn set_user(cluster: &Cluster, name: &str, rules: &[&str]) {
     for node in cluster.nodes() {

@@ -148,7 +148,7 @@ fn waives_quarantine(node: &Node, _: &Facts) -> Option<Problem> {
 fn forgets_jobs(node: &Node, facts: &Facts) -> Option<Problem> {
     let server = node.server.as_ref().filter(|server| server.has_completion_records)?;
     let severity = if facts.nodes.len() == 1 { Severity::Warning } else { Severity::Note };
-    let what = "stores completion records without an append-only file";
+    let what = "stores completion records without persistence (`appendonly no`)";
     let mut why = "After a restart, a job that has succeeded can run again.".to_owned();
     let mut fix = "follow \"A server that already holds data\" in docs/servers.md".to_owned();
     if node.access.address.is_group() {

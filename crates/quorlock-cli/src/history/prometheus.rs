@@ -31,7 +31,13 @@ const GAUGES: [Gauge; 6] = [
     }),
 ];
 
-pub(super) fn text(jobs: &[(&str, Summary)], damaged: usize, now: Timestamp) -> String {
+/// `total` is the number of jobs in the history, including those that are not among `jobs`.
+pub(super) fn text(
+    jobs: &[(&str, Summary)],
+    total: usize,
+    damaged: usize,
+    now: Timestamp,
+) -> String {
     let header = |name: &str, help| format!("# HELP {name} {help}\n# TYPE {name} gauge\n");
     let mut text = String::new();
     for (suffix, help, value) in GAUGES {
@@ -47,6 +53,9 @@ pub(super) fn text(jobs: &[(&str, Summary)], damaged: usize, now: Timestamp) -> 
                 &format!("{metric}{{name=\"{name}\"{}}} {value}\n", outcome.unwrap_or_default());
         }
     }
+    let metric = "quorlock_history_jobs";
+    text += &header(metric, "The number of jobs in the history.");
+    text += &format!("{metric} {total}\n");
     let metric = "quorlock_history_damaged_jobs";
     text += &header(metric, "The number of jobs whose history contains data that cannot be used.");
     text += &format!("{metric} {damaged}\n");

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use quorlock::seam::history::{Attempt, Attempts, Replies};
+use quorlock::seam::history::{Attempt, Attempts, MAX_JOBS, MAX_UNSCHEDULED_JOBS, Replies};
+use quorlock::seam::join_failures;
 use quorlock::{Holders, NodeError, Redlock};
 
 use crate::failure::{Code, Failure, describe_input, is_denied, with_login_advice};
@@ -49,7 +50,7 @@ impl JobReader<'_> {
                 None
             }
         };
-        let evidence = Evidence::new(attempts, holders.as_ref(), name, now);
+        let evidence = Evidence::new(attempts, holders.as_ref(), name, now, self.grace);
         let records = match evidence.runs_in_doubt() {
             _ if !replies.has_quorum => None,
             runs => (self.redlock.successes(name, runs).await)
@@ -57,7 +58,7 @@ impl JobReader<'_> {
                 .ok(),
         };
         let problem = malformed(name, &history.key(name), &evidence).or(problem);
-        Job { name, timeline: evidence.timeline(records.as_deref(), self.grace), problem }
+        Job { name, timeline: evidence.timeline(records.as_deref()), problem }
     }
 
     /// Returns the holders of the locks of unfinished attempts, and of the job's own lock if a
@@ -125,6 +126,18 @@ fn shell_word(name: &str) -> String {
     format!("$'{}'", name.as_bytes().escape_ascii())
 }
 
+/// Explains that new jobs are not recorded, if a history with `count` jobs has reached a limit.
+pub(crate) fn limit_notice_for(count: usize) -> Option<String> {
+    let (limit, which) = match count {
+        MAX_JOBS.. => (MAX_JOBS, "new jobs"),
+        MAX_UNSCHEDULED_JOBS.. => (MAX_UNSCHEDULED_JOBS, "new jobs without a schedule"),
+        _ => return None,
+    };
+    Some(format!(
+        "the history has reached its limit of {limit} jobs, so {which} are not recorded; remove some with `quorlock history --forget`"
+    ))
+}
+
 /// Returns an error unless a quorum of nodes has replied to the request for `what`.
 pub(crate) fn incomplete<T>(what: &str, replies: &Replies<T>) -> Option<Failure> {
     let what = || format!("cannot read {what} from a majority of the nodes");
@@ -133,9 +146,7 @@ pub(crate) fn incomplete<T>(what: &str, replies: &Replies<T>) -> Option<Failure>
 
 /// Returns an error that consists of `what` and the reason why each node failed.
 pub(crate) fn node_failure(what: &str, failures: &[NodeError]) -> Failure {
-    // Unlike `Display`, `Debug` includes the server's reply.
-    let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
-    let list = list.join("; ");
+    let list = join_failures(failures);
     let hint = if failures.iter().any(is_denied) {
         " `quorlock doctor` lists the missing ACL permissions."
     } else {

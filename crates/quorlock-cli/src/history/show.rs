@@ -3,17 +3,40 @@
 use std::fmt;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use anstyle::{AnsiColor, Style};
 use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 use quorlock::seam::history::Ending;
 use serde_json::{Value, json};
 
 use crate::history::timeline::{Row, State, Summary};
 use crate::schedule::zone;
+use crate::table::{self, Table};
 
-pub(crate) const JOB_COLUMNS: [&str; 8] =
-    ["JOB", "RUN", "STATUS", "HOST", "STARTED", "DURATION", "LAST SUCCESS", "SCHEDULE"];
-pub(crate) const ROW_COLUMNS: [&str; 6] = ["RUN", "OUTCOME", "HOST", "PID", "STARTED", "DURATION"];
+pub(crate) const JOBS: Table<10> = Table {
+    titles: [
+        "JOB",
+        "RUN",
+        "STATUS",
+        "HOST",
+        "STARTED",
+        "DURATION",
+        "LAST SUCCESS",
+        "MISSED",
+        "NEXT",
+        "SCHEDULE",
+    ],
+    optional: &["RUN", "SCHEDULE", "LAST SUCCESS", "HOST", "STARTED"],
+    styled: "STATUS",
+};
+pub(crate) const ATTEMPTS: Table<6> = Table {
+    titles: ["RUN", "OUTCOME", "HOST", "PID", "STARTED", "DURATION"],
+    optional: &["PID", "DURATION", "HOST"],
+    styled: "OUTCOME",
+};
+const FAILURE: Style = AnsiColor::Red.on_default().bold();
+/// A weekday identifies a time that is less than this far ahead.
+const SIX_DAYS: SignedDuration = SignedDuration::from_hours(6 * 24);
 
 impl State {
     /// Returns the outcome's name in JSON and in metrics.
@@ -26,6 +49,14 @@ impl State {
             Self::Running => "running",
             Self::Died => "died",
             Self::Missed => "missed",
+            Self::Overlapped => "overlapped",
+        }
+    }
+
+    fn style(self) -> Style {
+        match self {
+            Self::Ended(Ending::Succeeded(_)) | Self::Running | Self::Overlapped => Style::new(),
+            _ => FAILURE,
         }
     }
 }
@@ -46,7 +77,12 @@ impl fmt::Display for State {
     }
 }
 
-pub(crate) fn job_cells(name: &str, job: &Summary, now: Timestamp) -> [Option<String>; 8] {
+pub(crate) fn job_cells(
+    name: &str,
+    job: &Summary,
+    now: Timestamp,
+    zone: &TimeZone,
+) -> table::Row<10> {
     let Summary { latest, repeats, .. } = job;
     let mut status = latest.state.to_string();
     if *repeats > 1 {
@@ -54,28 +90,42 @@ pub(crate) fn job_cells(name: &str, job: &Summary, now: Timestamp) -> [Option<St
     }
     if job.is_overdue == Some(true) {
         status += ", overdue";
+    } else if latest.state == State::Running
+        && let Some(last) = job.last_ended.as_ref().filter(|last| !last.has_succeeded())
+    {
+        status += &format!(", last {}", last.state.name().replace('_', " "));
     }
-    [
+    let cells = [
         Some(name.to_owned()),
         latest.run.clone(),
         Some(status),
         latest.host.clone(),
         latest.started.map(|at| ago(at, now)),
-        latest.duration().map(span),
+        latest.elapsed(now).map(span),
         job.last_success.as_ref().and_then(|row| Some(ago(row.finished?, now))),
+        job.plan.as_ref().map(|_| job.missed.to_string()),
+        job.next_run.map(|at| upcoming(at, now, zone)),
         job.plan.as_ref().map(|plan| format!("{} ({})", plan.schedule, plan.zone)),
-    ]
+    ];
+    (cells, if job.needs_attention() { FAILURE } else { Style::new() })
 }
 
-pub(crate) fn row_cells(row: &Row, zone: &TimeZone) -> [Option<String>; 6] {
-    [
+pub(crate) fn row_cells(row: &Row, now: Timestamp, zone: &TimeZone) -> table::Row<6> {
+    let cells = [
         row.run.clone(),
         Some(row.state.to_string()),
         row.host.clone(),
         row.pid.map(|pid| pid.to_string()),
         row.started.map(|at| local_time(at, zone)),
-        row.duration().map(span),
-    ]
+        row.elapsed(now).map(span),
+    ];
+    (cells, row.state.style())
+}
+
+/// Formats a future time as its weekday and time of day or, if it is far away, as its date.
+fn upcoming(at: Timestamp, now: Timestamp, zone: &TimeZone) -> String {
+    let format = if at.duration_since(now) < SIX_DAYS { "%a %H:%M" } else { "%Y-%m-%d" };
+    at.to_zoned_datetime(zone.clone()).strftime(format).to_string()
 }
 
 pub(crate) fn job_json(name: &str, job: &Summary) -> Value {
@@ -88,6 +138,7 @@ pub(crate) fn job_json(name: &str, job: &Summary) -> Value {
         "last_success": job.last_success.as_ref().map(|row| row_json(name, row)),
         "missed": job.missed,
         "overdue": job.is_overdue,
+        "next_run_at": job.next_run.map(|at| at.to_string()),
     })
 }
 
@@ -172,5 +223,10 @@ mod tests {
         let since = |seconds| ago(Timestamp::UNIX_EPOCH, Timestamp::from_second(seconds).unwrap());
         let expected = ["in 3s", "119s ago", "2m ago", "2h ago", "47h ago", "2d ago"];
         assert_eq!([-3, 119, 120, 7_200, 172_799, 172_800].map(since), expected);
+        let next = |at: &str| upcoming(at.parse().unwrap(), Timestamp::UNIX_EPOCH, &TimeZone::UTC);
+        assert_eq!(
+            ["1970-01-06T23:59Z", "1970-01-07T00:00Z"].map(next),
+            ["Tue 23:59", "1970-01-07"]
+        );
     }
 }

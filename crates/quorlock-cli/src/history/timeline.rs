@@ -23,7 +23,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::{Attempt, Attempts, Plan, RESERVED_ATTEMPTS};
+use quorlock::seam::history::{Attempt, Attempts, Plan, RECORD_TTL, RESERVED_ATTEMPTS};
+use quorlock::seam::schedule::{Run, Schedule};
 use quorlock::{Holder, Holders, Success};
 
 pub(crate) use self::gaps::MAX_MISSED;
@@ -31,11 +32,7 @@ use self::gaps::find_unattempted;
 pub(crate) use self::row::{Row, State};
 pub(crate) use self::summary::Summary;
 use crate::nodes::slot_name;
-use crate::schedule::{Run, Schedule};
 
-/// The most runs without an attempt that are examined. The newest of them may still be within its
-/// grace period, and is then not listed as missed.
-const MAX_UNATTEMPTED: usize = MAX_MISSED + 1;
 /// A run that is due at least this far in the future must come from a host with a wrong clock.
 const MAX_CLOCK_ERROR: SignedDuration = SignedDuration::from_hours(1);
 
@@ -51,6 +48,8 @@ pub(crate) struct Timeline {
     pub(crate) is_overdue: Option<bool>,
     /// The job's current schedule.
     pub(crate) plan: Option<Plan>,
+    /// When the next run of that schedule is due.
+    next_run: Option<Timestamp>,
     /// Whether there are more than [`MAX_MISSED`] runs without an attempt.
     pub(crate) has_more_missed: bool,
     /// Whether there may have been attempts before those in `rows`.
@@ -73,16 +72,21 @@ pub(crate) struct Evidence {
     /// The schedule of the latest attempt that had one.
     schedule: Option<(Plan, Schedule)>,
     now: Timestamp,
+    /// The grace period has elapsed for every run that was due at this time or before.
+    cutoff: Timestamp,
 }
 
 impl Evidence {
     /// `holders` must cover the locks of all unfinished attempts, or be `None` if they are unknown.
+    /// A run may start up to `grace` late before it is reported.
     pub(crate) fn new(
         attempts: Attempts,
         holders: Option<&Holders>,
         name: &str,
         now: Timestamp,
+        grace: Duration,
     ) -> Self {
+        let cutoff = now.checked_sub(grace).unwrap_or(Timestamp::MIN);
         let recent = &attempts.recent;
         let mut rows = Vec::new();
         for (index, attempt) in recent.iter().enumerate() {
@@ -90,7 +94,11 @@ impl Evidence {
             rows.push(Row::of_attempt(attempt, state));
         }
 
-        let plans: Vec<&Plan> = recent.iter().filter_map(|attempt| attempt.plan.as_ref()).collect();
+        let mut plans: Vec<&Plan> = recent.iter().filter_map(|it| it.plan.as_ref()).collect();
+        let is_last_unscheduled = recent.last().is_some_and(|attempt| attempt.plan.is_none());
+        if is_last_unscheduled && plans.last().is_some_and(|plan| has_expired(plan, now)) {
+            plans.clear();
+        }
         let mut schedule = None;
         let mut schedule_error = None;
         if let Some(&plan) = plans.last() {
@@ -100,11 +108,26 @@ impl Evidence {
             }
         }
 
+        if let Some((plan, schedule)) = &schedule {
+            for (row, attempt) in rows.iter_mut().zip(recent) {
+                let differs =
+                    |other: &Plan| other.zone != plan.zone || other.schedule != plan.schedule;
+                let due = row.due.filter(|_| attempt.plan.as_ref().is_some_and(differs));
+                row.current_id = due.and_then(|due| schedule.run_at(due)).map(|run| run.id);
+            }
+        }
+
         // This also fills in the due times of rows without a plan. Ask for one more run than is
         // needed, to learn whether there are more.
-        let mut unattempted = find_unattempted(&mut rows, &plans, now, MAX_UNATTEMPTED + 1);
-        let has_more_unattempted = unattempted.len() > MAX_UNATTEMPTED;
-        unattempted.truncate(MAX_UNATTEMPTED);
+        let mut unattempted = find_unattempted(&mut rows, &plans, now, MAX_MISSED + 1);
+        let mut has_more_unattempted = unattempted.len() > MAX_MISSED;
+        if has_more_unattempted {
+            // The runs in their grace period must not displace those that count as missed.
+            unattempted.retain(|run| run.at > cutoff);
+            let older = find_unattempted(&mut rows, &plans, cutoff, MAX_MISSED + 1);
+            has_more_unattempted = older.len() > MAX_MISSED;
+            unattempted.extend(older.into_iter().take(MAX_MISSED));
+        }
 
         let unrecorded_holder =
             holders.and_then(|holders| unrecorded_holder(holders, name, recent));
@@ -117,6 +140,7 @@ impl Evidence {
             unrecorded_holder,
             schedule,
             now,
+            cutoff,
         }
     }
 
@@ -125,9 +149,10 @@ impl Evidence {
     pub(crate) fn runs_in_doubt(&self) -> BTreeSet<String> {
         let mut in_doubt = BTreeSet::new();
         for row in &self.rows {
-            let Some(id) = &row.run else { continue };
+            let Some(id) = row.id() else { continue };
             if row.finished.is_none() || !has_run_succeeded(&self.rows, id) {
-                in_doubt.insert(id.clone());
+                in_doubt.insert(id.to_owned());
+                in_doubt.extend(row.run.clone());
             }
         }
         for run in &self.unattempted {
@@ -136,11 +161,11 @@ impl Evidence {
         in_doubt
     }
 
-    /// Draws the conclusions. `records` is `None` if the completion records are unknown. A run may
-    /// start up to `grace` late before it is reported.
-    pub(crate) fn timeline(mut self, records: Option<&[Success]>, grace: Duration) -> Timeline {
-        // The grace period has elapsed for every run that was due at this time or before.
-        let cutoff = self.now.checked_sub(grace).unwrap_or(Timestamp::MIN);
+    /// Draws the conclusions. `records` is `None` if the completion records are unknown.
+    pub(crate) fn timeline(mut self, records: Option<&[Success]>) -> Timeline {
+        let cutoff = self.cutoff;
+        let records = records.map(|records| self.with_current_ids(records));
+        let records = records.as_deref();
 
         let mut rows = std::mem::take(&mut self.rows);
         match records {
@@ -161,12 +186,10 @@ impl Evidence {
 
         let mut unattempted_rows = Vec::new();
         for run in &self.unattempted {
-            if let Some(row) = self.unattempted_row(run, records, cutoff) {
+            if let Some(row) = self.unattempted_row(run, records, &rows) {
                 unattempted_rows.push((run.at, row));
             }
         }
-        let has_more_missed = self.has_more_unattempted || unattempted_rows.len() > MAX_MISSED;
-        unattempted_rows.truncate(MAX_MISSED);
         for (due, row) in unattempted_rows.into_iter().rev() {
             insert_in_order(&mut rows, due, row);
         }
@@ -177,15 +200,30 @@ impl Evidence {
         if records.is_some() {
             is_overdue = Some(self.is_overdue(&rows, &counted, last_success.as_ref(), cutoff));
         }
+        let latest_run = self.schedule.as_ref().and_then(|(_, it)| it.latest(self.now).ok());
         Timeline {
             rows,
             counted,
             last_success,
             is_overdue,
+            next_run: latest_run.map(|run| run.next),
             plan: self.schedule.map(|(plan, _)| plan),
-            has_more_missed,
+            has_more_missed: self.has_more_unattempted,
             is_truncated: self.attempts.is_truncated,
         }
+    }
+
+    /// Gives each record the ID that its run has under the current schedule. The job's time zone may
+    /// have changed, and with it the dates of the runs.
+    fn with_current_ids(&self, records: &[Success]) -> Vec<Success> {
+        let mut records = records.to_vec();
+        let Some((_, schedule)) = &self.schedule else { return records };
+        for record in &mut records {
+            if let Some(run) = schedule.run_of(record) {
+                record.label = run.id;
+            }
+        }
+        records
     }
 
     /// Returns the row for a run without an attempt, unless a host may still be about to start it.
@@ -193,7 +231,7 @@ impl Evidence {
         &self,
         run: &Run,
         records: Option<&[Success]>,
-        cutoff: Timestamp,
+        attempts: &[Row],
     ) -> Option<Row> {
         let due = Some(run.at);
         let record = records.unwrap_or_default().iter().find(|record| record.label == run.id);
@@ -207,10 +245,16 @@ impl Evidence {
             row.client = holder.client.clone();
             return Some(row);
         }
-        if is_latest_run && run.at > cutoff {
+        if run.at > self.cutoff {
             return None;
         }
-        let state = if records.is_some() { State::Missed } else { State::Unknown };
+        let state = if records.is_none() {
+            State::Unknown
+        } else if attempts.iter().any(|attempt| attempt.was_working_at(run.at)) {
+            State::Overlapped
+        } else {
+            State::Missed
+        };
         Some(Row::of_run(&run.id, due, state))
     }
 
@@ -225,7 +269,7 @@ impl Evidence {
     ///
     /// Without a schedule or without any row of a scheduled run, these are all rows. Otherwise,
     /// they are the rows of the scheduled runs, ordered by due time and without
-    /// [backfills](is_backfill).
+    /// [backfills](is_backfill) or overlapped runs.
     fn counted_rows(&self, rows: &[Row]) -> Vec<Row> {
         let scheduled: Vec<Row> =
             rows.iter().filter(|row| self.credible_due(row).is_some()).cloned().collect();
@@ -237,7 +281,7 @@ impl Evidence {
             // A row from a completion record has only the time at which its run finished. It looks
             // like a backfill if that run was merely slow, so only attempts are left out here.
             let is_attempt = row.started.is_some();
-            if is_attempt && is_backfill(row, &scheduled) {
+            if row.state == State::Overlapped || is_attempt && is_backfill(row, &scheduled) {
                 continue;
             }
             counted.push(row.clone());
@@ -306,6 +350,13 @@ impl Evidence {
         }
         true
     }
+}
+
+/// Returns whether `plan` is too old to say anything about the job. Only attempts without a schedule
+/// can have kept the history for that long.
+fn has_expired(plan: &Plan, now: Timestamp) -> bool {
+    let since_next_run = now.as_second().saturating_sub(plan.next);
+    u64::try_from(since_next_run).is_ok_and(|seconds| seconds > RECORD_TTL.as_secs())
 }
 
 /// Returns the state that `attempt` has if its end was not recorded. `later` are the attempts that
@@ -418,4 +469,6 @@ fn has_existed_at(rows: &[Row], time: Timestamp) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
+#[cfg(test)]
+mod year_tests;

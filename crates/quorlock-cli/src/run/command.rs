@@ -74,13 +74,18 @@ impl Children {
 
     /// Tells `ql-exec` to execute the command.
     pub(crate) fn start(&mut self, stdin: OwnedFd, args: &RunArgs, lock: &Lock) -> io::Result<()> {
-        let variables = [
+        let mut variables = vec![
             ("QUORLOCK_NAME", Some(args.names.join(","))),
             // `None` removes a token inherited from an enclosing `quorlock run`.
             ("QUORLOCK_FENCING_TOKEN", lock.fencing_token.map(|token| token.to_string())),
-            ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
-            ("QUORLOCK_SCHEDULED_AT", args.once.scheduled_at().map(|at| at.to_string())),
         ];
+        // A job can share a lock with other jobs through a nested run, which is part of the same run.
+        if args.once.is_set() || !args.is_nested {
+            variables.extend([
+                ("QUORLOCK_ONCE", args.once.label().map(str::to_owned)),
+                ("QUORLOCK_SCHEDULED_AT", args.once.scheduled_at().map(|at| at.to_string())),
+            ]);
+        }
         let contact = lock.valid_until.command.variables().into_iter();
         let variables = contact.map(|(name, value)| (name, Some(value))).chain(variables);
         let variables = variables.map(|(name, value)| (name.to_owned(), value));
@@ -110,7 +115,7 @@ impl Children {
                 Ok(Some((pid, status))) if pid == self.tree.command => {
                     self.exit = self.exit_of(status);
                     if status.continued() {
-                        listener.stops.continued();
+                        listener.continued();
                     } else if status.stopped() {
                         #[cfg(not(linux))]
                         if self.terminal.lend(status.stopping_signal()) {

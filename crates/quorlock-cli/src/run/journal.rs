@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use jiff::Timestamp;
 use quorlock::Redlock;
-use quorlock::seam::history::{Ending, Plan, Recording, Replies};
+use quorlock::seam::history::{Attempt, Ending, Plan, RESERVED_ATTEMPTS, Recording, Replies};
+use quorlock::seam::schedule::Schedule;
 use rustix::process::{Pid, getppid};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -19,7 +20,7 @@ use crate::history::timeline::{Row, State};
 use crate::nodes::CLOSE_TIMEOUT;
 use crate::print::say;
 use crate::run::RunArgs;
-use crate::schedule::Schedule;
+use crate::run::once::SHARING_ADVICE;
 
 /// An attempt that has started.
 pub(crate) struct Journal {
@@ -102,31 +103,53 @@ struct Own {
 }
 
 impl Own {
-    /// Reads the job's previous attempt. Reports if this one takes over from it, or if their time
-    /// zones make the hosts disagree on the runs.
+    /// Reads the job's previous attempt. Reports if this one takes over from it, or if their schedules
+    /// suggest a mistake.
     async fn compare(self, redlock: Redlock) {
         let Self { name, run, subject, plan, is_verbose } = self;
-        let recent = redlock.history().attempts(&name, 2).await.value.recent;
-        let own = redlock.id();
-        let Some(previous) = recent.iter().take_while(|attempt| attempt.client != own).last()
-        else {
-            return;
-        };
-        if is_verbose && previous.run == Some(run) && !previous.has_succeeded() {
-            let Row { host, state, .. } = Row::of_attempt(previous, State::Died);
+        let Some(previous) = earlier_attempts(&redlock, &name, 2).await.pop() else { return };
+        if is_verbose && previous.run.as_ref() == Some(&run) && !previous.has_succeeded() {
+            let Row { host, state, .. } = Row::of_attempt(&previous, State::Died);
             say(format_args!("{subject}: took over from {}: {state}", host.unwrap_or_default()));
         }
-        if let Some((before, plan)) = previous.plan.as_ref().zip(plan)
-            && is_shifted(before, &plan) == Some(true)
-        {
+        let Some((before, plan)) = previous.plan.as_ref().zip(plan) else { return };
+        let Ok(schedule) = Schedule::of_plan(&plan) else { return };
+        let is_same_schedule = |other: &Plan| schedule.has_consecutive_runs(other.due, other.next);
+        if is_shifted(before, &plan) == Some(true) {
             say(format_args!(
                 "{subject}: the previous attempt used the time zone {}, but this one uses {}, so \
                  runs may be repeated. Set the same --timezone on every host",
                 before.zone.escape_debug(),
                 plan.zone
             ));
+        } else if before.due == plan.due && previous.run != Some(run) && previous.has_succeeded() {
+            say(format_args!(
+                "{subject}: the run at this time has already succeeded with the schedule {:?} in {}, \
+                 which has other run IDs, so it is being repeated. Use the same schedule and time \
+                 zone on every host",
+                before.schedule,
+                before.zone.escape_debug()
+            ));
+        } else if !is_same_schedule(before) {
+            // One change is an edit. A change back means that two schedules share the name.
+            let earlier = earlier_attempts(&redlock, &name, RESERVED_ATTEMPTS).await;
+            let mut plans = earlier.iter().filter_map(|attempt| attempt.plan.as_ref());
+            if plans.any(|it| it.schedule == plan.schedule && before.schedule != plan.schedule) {
+                say(format_args!(
+                    "{subject}: this schedule alternates with {:?} under the same name, so a success \
+                     of one hides a failure of the other. {SHARING_ADVICE}",
+                    before.schedule
+                ));
+            }
         }
     }
+}
+
+/// Returns the attempts before this client's among the latest `limit`, oldest first.
+async fn earlier_attempts(redlock: &Redlock, name: &str, limit: usize) -> Vec<Attempt> {
+    let recent = redlock.history().attempts(name, limit).await.value.recent;
+    let own = redlock.id();
+    recent.into_iter().take_while(|attempt| attempt.client != own).collect()
 }
 
 /// Returns whether the run in `plan` exists only because its time zone differs from that of `before`.

@@ -4,11 +4,16 @@
 use std::mem;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, getpid, getppid, kill_process};
+use tokio::time::{Instant, sleep_until};
 
 use crate::run::link::{Link, Notice, Outcome, Report};
 use crate::unix::signals::Received;
 use crate::unix::system::Signals;
+
+/// How often SIGCONT is sent to a launcher that has to resume. It is repeated, because it has no
+/// effect if it arrives before the launcher has stopped.
+const WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum SignalEvent {
@@ -22,9 +27,14 @@ pub(crate) struct Listener {
     pub(crate) signals: Signals,
     launcher: Link,
     is_launcher_gone: bool,
-    pub(crate) stops: Stops,
-    /// The signal that suspended the wait for the lock, or `None` if the wait is not suspended.
-    pub(crate) stopped_by: Option<Signal>,
+    launcher_pid: Option<Pid>,
+    stops: Stops,
+    /// Whether a signal has suspended the wait for the lock.
+    is_suspended: bool,
+    /// When to send SIGCONT to the launcher, which is stopped although the command is not.
+    wake_at: Option<Instant>,
+    /// Whether the launcher was resumed by this process, and so may be in the background.
+    has_woken_launcher: bool,
 }
 
 impl Listener {
@@ -33,8 +43,11 @@ impl Listener {
             signals,
             launcher,
             is_launcher_gone: false,
+            launcher_pid: getppid(),
             stops: Stops::default(),
-            stopped_by: None,
+            is_suspended: false,
+            wake_at: None,
+            has_woken_launcher: false,
         }
     }
 
@@ -44,19 +57,33 @@ impl Listener {
     ///
     /// This method is cancel safe. No event is lost if the future is dropped.
     pub(crate) async fn next(&mut self) -> SignalEvent {
-        let event = tokio::select! {
-            biased;
-            received = self.signals.next() => SignalEvent::Observed(received),
-            notice = self.launcher.next(), if !self.is_launcher_gone => {
-                SignalEvent::Launcher(notice)
+        let event = loop {
+            let wake_at = self.wake_at;
+            tokio::select! {
+                biased;
+                received = self.signals.next() => break SignalEvent::Observed(received),
+                notice = self.launcher.next(), if !self.is_launcher_gone => match notice {
+                    // The SIGCONT from `wake_launcher` is not meant for the command.
+                    Some(Notice::Signal(received)) if is_from_this_process(received) => {}
+                    notice => break SignalEvent::Launcher(notice),
+                },
+                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {
+                    self.wake_launcher();
+                }
             }
         };
         match event {
-            SignalEvent::Launcher(None) => self.is_launcher_gone = true,
-            SignalEvent::Launcher(Some(Notice::Resumed)) => self.stopped_by = None,
+            SignalEvent::Launcher(None) => {
+                self.is_launcher_gone = true;
+                self.wake_at = None;
+            }
+            SignalEvent::Launcher(Some(Notice::Resumed)) => {
+                self.is_suspended = false;
+                self.wake_at = None;
+            }
             SignalEvent::Observed(received)
             | SignalEvent::Launcher(Some(Notice::Signal(received))) => {
-                self.stopped_by.take_if(|_| received.signal() == Some(Signal::CONT));
+                self.is_suspended &= received.signal() != Some(Signal::CONT);
             }
         }
         event
@@ -65,39 +92,92 @@ impl Listener {
     /// Waits until the user cancels the run by sending a signal or by killing the launcher.
     pub(crate) async fn cancelled(&mut self) -> Outcome {
         loop {
-            let received = match self.next().await {
-                SignalEvent::Observed(received)
-                | SignalEvent::Launcher(Some(Notice::Signal(received))) => received,
-                SignalEvent::Launcher(Some(Notice::Resumed)) => {
-                    self.launcher_resumed();
-                    continue;
-                }
-                SignalEvent::Launcher(None) => return Outcome::Killed(Signal::KILL.as_raw()),
-            };
-            match received.signal() {
-                // These signals do not terminate a process by default.
-                Some(Signal::CONT | Signal::WINCH | Signal::URG) | None => {}
-                Some(stop @ (Signal::TSTP | Signal::TTIN | Signal::TTOU)) => {
-                    self.stopped_by = Some(stop);
-                    if self.stops.wait_stopped() {
-                        self.report(Report::Stopped);
-                    }
-                }
-                Some(signal) => return Outcome::Killed(signal.as_raw()),
+            if let Err(outcome) = self.next_without_command().await {
+                return outcome;
             }
         }
     }
 
+    /// Waits until the wait for the lock `is_suspended` by a signal, or is not suspended anymore.
+    ///
+    /// # Errors
+    ///
+    /// Returns the outcome if the user cancels the run first.
+    pub(crate) async fn until_suspended(&mut self, is_suspended: bool) -> Result<(), Outcome> {
+        while self.is_suspended != is_suspended {
+            self.next_without_command().await?;
+        }
+        Ok(())
+    }
+
+    /// Handles one event while no command is running. Fails if the event cancels the run.
+    async fn next_without_command(&mut self) -> Result<(), Outcome> {
+        let received = match self.next().await {
+            SignalEvent::Observed(received)
+            | SignalEvent::Launcher(Some(Notice::Signal(received))) => received,
+            SignalEvent::Launcher(Some(Notice::Resumed)) => {
+                self.launcher_resumed();
+                return Ok(());
+            }
+            SignalEvent::Launcher(None) => return Err(Outcome::Killed(Signal::KILL.as_raw())),
+        };
+        match received.signal() {
+            // These signals do not terminate a process by default.
+            Some(Signal::CONT | Signal::WINCH | Signal::URG) | None => {}
+            Some(Signal::TSTP | Signal::TTIN | Signal::TTOU) => {
+                self.is_suspended = true;
+                if self.stops.wait_stopped() {
+                    self.report(Report::Stopped);
+                }
+            }
+            Some(signal) => return Err(Outcome::Killed(signal.as_raw())),
+        }
+        Ok(())
+    }
+
     /// Tells the launcher to stop because the command has stopped.
     pub(crate) fn stopped(&mut self) {
+        self.wake_at = None;
         if self.stops.stopped() {
             self.report(Report::Stopped);
         }
     }
 
+    /// Makes sure that the launcher resumes, because the command has. Usually, the same signal has
+    /// reached both of them, and the launcher reports that before it is woken.
+    pub(crate) fn continued(&mut self) {
+        self.stops.continued();
+        if self.stops.is_requested && !self.is_launcher_gone {
+            self.wake_at = Some(Instant::now() + WAKE_INTERVAL);
+        }
+    }
+
+    fn wake_launcher(&mut self) {
+        // If the launcher has died, another process may have its ID.
+        if let Some(launcher) = getppid().filter(|parent| Some(*parent) == self.launcher_pid) {
+            let _ = kill_process(launcher, Signal::CONT);
+        }
+        self.has_woken_launcher = true;
+        self.wake_at = Some(Instant::now() + WAKE_INTERVAL);
+    }
+
+    /// Tells the launcher how to exit, after resuming it if it is stopped.
+    pub(crate) async fn finish(&mut self, outcome: Outcome) {
+        self.continued();
+        while self.wake_at.is_some() {
+            self.next().await;
+        }
+        self.report(Report::Done(match outcome {
+            // The shell has the terminal now, so the launcher must not restore it.
+            Outcome::Terminated(code) if self.has_woken_launcher => Outcome::Exit(code),
+            outcome => outcome,
+        }));
+    }
+
     /// Handles the launcher resuming. Returns `true` if it may keep running. If the command has
     /// stopped again in the meantime, tells the launcher to stop and returns `false`.
     pub(crate) fn launcher_resumed(&mut self) -> bool {
+        self.wake_at = None;
         let stops = self.stops.launcher_resumed();
         if stops {
             self.report(Report::Stopped);
@@ -108,6 +188,10 @@ impl Listener {
     pub(crate) fn report(&self, report: Report) {
         self.launcher.send(&report);
     }
+}
+
+fn is_from_this_process(received: Received) -> bool {
+    received.sender == getpid().as_raw_pid().unsigned_abs()
 }
 
 /// Ensures that the launcher stops once each time the command stops.

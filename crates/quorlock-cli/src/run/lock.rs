@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorlock::{Builder, Error, Event, Guard, LockRequest, NodeError, Observer, Redlock, Success};
+use quorlock::seam::join_failures;
+use quorlock::{Builder, Error, Event, Guard, LockRequest, NodeError, Observer, Redlock};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -31,25 +32,16 @@ pub(crate) struct Lock {
     pub(crate) loss_reason: Option<String>,
 }
 
+/// A guard, and its fencing token if `--fenced` was given.
+pub(crate) type Granted = (Guard, Option<u64>);
+
 impl Lock {
-    /// Waits for the lock, using the timeouts in `args`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the library cannot acquire the lock, or if this is a run-once job that has already
-    /// succeeded.
-    ///
-    /// # Cancel safety
-    ///
-    /// This method is cancel safe. Dropping the future leaves no keys on the nodes.
-    pub(crate) async fn acquire(
-        redlock: &Redlock,
-        args: &RunArgs,
+    pub(crate) fn new(
+        (guard, fencing_token): Granted,
         events: EventWatcher,
         valid_until: DeadlinePublisher,
-    ) -> Result<Self, Failure> {
-        let (guard, fencing_token) = acquire_in_time(redlock, args, &events).await?;
-        Ok(Self { guard, fencing_token, valid_until, events, deadline: None, loss_reason: None })
+    ) -> Self {
+        Self { guard, fencing_token, valid_until, events, deadline: None, loss_reason: None }
     }
 
     /// Publishes the deadline to the launcher and the command, and returns it on the boot clock.
@@ -67,11 +59,20 @@ impl Lock {
 
 /// Acquires the lock with two separate timeouts. `--wait-for-nodes` applies while there is no
 /// quorum, and `--wait` or `--no-wait` applies while another client holds the lock.
-async fn acquire_in_time(
+///
+/// # Errors
+///
+/// Fails if the library cannot acquire the lock, or if this is a run-once job that has already
+/// succeeded.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe. Dropping the future leaves no keys on the nodes.
+pub(crate) async fn acquire_in_time(
     redlock: &Redlock,
     args: &RunArgs,
     events: &EventWatcher,
-) -> Result<(Guard, Option<u64>), Failure> {
+) -> Result<Granted, Failure> {
     let node_timeout = args.wait_for_nodes();
     let mut lock_timeout = args.wait.limit();
     if node_timeout.is_none() && !args.wait.no_wait {
@@ -105,77 +106,84 @@ async fn acquire_unless_done(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
-) -> Result<(Guard, Option<u64>), Failure> {
+) -> Result<Granted, Failure> {
     let start = Instant::now();
     let limit = wait_for.unwrap_or(Duration::MAX).max(RECORD_POLL_INTERVAL);
-    let found = timeout(limit, find_record(redlock, args)).await;
+    let found = timeout(limit, reason_to_skip(redlock, args)).await;
     // The lookup has connected to the nodes. Its result means nothing if the clock is wrong.
     if matches!(found, Ok(Ok(_))) {
         args.once.check_clock(redlock).await?;
     }
     match found {
-        Ok(Ok(Some(success))) => return Err(done(args, &success)),
+        Ok(Ok(Some(skip))) => return Err(skip),
         Ok(Err(error)) if !error.is_worth_retrying() => return Err(error.into()),
         // If the nodes are unavailable, `acquire` waits for them.
         _ => {}
     }
+    // The nodes can grant the lock and still fail to read the record.
+    let mut lookup_time_left = args.wait_for_nodes().unwrap_or_default();
     loop {
         let left = wait_for.map(|limit| limit.saturating_sub(start.elapsed()));
         let granted = acquire(redlock, args, left).await?;
-        if !args.once.is_set() || check_under_lock(redlock, args, &granted.0).await? {
+        if !args.once.is_set()
+            || check_under_lock(redlock, args, &granted.0, &mut lookup_time_left).await?
+        {
             return Ok(granted);
         }
     }
 }
 
-/// Fails if the run has a completion record. Returns `false` if the lock was lost during the check,
-/// as it is if this process is paused, so that it must be acquired again.
+/// Fails if the run has a completion record, or if lookups have failed for `time_left`.
+///
+/// Returns `false` if the lock must be acquired again. That is the case if it was lost, as it is if
+/// this process is paused. It is also the case if lookups have failed for as long as the lock is
+/// valid, because another host may be able to read the record.
 async fn check_under_lock(
     redlock: &Redlock,
     args: &RunArgs,
     guard: &Guard,
+    time_left: &mut Duration,
 ) -> Result<bool, Failure> {
     let validity = guard.valid_for();
+    let acquired = Instant::now();
     loop {
+        let start = Instant::now();
         // The nodes may have been unavailable until now, so check the clock again.
         let (found, clock) =
-            tokio::join!(biased; find_record(redlock, args), args.once.check_clock(redlock));
+            tokio::join!(biased; reason_to_skip(redlock, args), args.once.check_clock(redlock));
         clock?;
-        match found {
-            Ok(Some(success)) => return Err(done(args, &success)),
+        let error = match found {
+            Ok(Some(skip)) => return Err(skip),
             // After a shorter pause, too little validity may be left to start the command. A TTL
             // that is too short in itself is reported when the command is about to start.
             Ok(None) if validity >= MIN_VALIDITY && guard.valid_for() < validity / 2 => {
                 return Ok(guard.extend().await.is_ok());
             }
             Ok(None) => return Ok(true),
-            // The lock stays valid as long as a quorum replies occasionally, so keep trying.
-            Err(error) if error.is_worth_retrying() && guard.is_valid() => {
-                sleep(RECORD_POLL_INTERVAL).await;
-            }
-            Err(error) if error.is_worth_retrying() && validity >= MIN_VALIDITY => {
-                return Ok(false);
-            }
-            Err(error) => return Err(error.into()),
+            Err(error) => error,
+        };
+        if !error.is_worth_retrying() || time_left.is_zero() || validity < MIN_VALIDITY {
+            return Err(error.into());
+        }
+        if guard.is_valid() {
+            sleep(RECORD_POLL_INTERVAL).await;
+        }
+        *time_left = time_left.saturating_sub(start.elapsed());
+        if !guard.is_valid() || acquired.elapsed() >= validity {
+            return Ok(false);
         }
     }
 }
 
-/// Returns the run's completion record, unless `--force` overrides it. The lookup is made in either
-/// case, because it also validates the run ID.
-async fn find_record(redlock: &Redlock, args: &RunArgs) -> Result<Option<Success>, Error> {
-    Ok(args.once.success(redlock, &args.names).await?.filter(|_| !args.force))
-}
-
-/// Returns the reason to skip the run if it has succeeded while this host was waiting for the lock.
-///
-/// The lock can stay unavailable after a success, for example because a node is in quarantine.
-pub(crate) async fn already_done(redlock: &Redlock, args: &RunArgs) -> Option<Failure> {
-    find_record(redlock, args).await.ok()?.map(|success| done(args, &success))
-}
-
-fn done(args: &RunArgs, success: &Success) -> Failure {
-    args.once.done(success, &args.quoted_names(), &args.command, args.verbose)
+/// Returns the outcome if the run has a completion record, unless `--force` overrides it. The lookup
+/// is made in either case, because it also validates the run ID.
+pub(crate) async fn reason_to_skip(
+    redlock: &Redlock,
+    args: &RunArgs,
+) -> Result<Option<Failure>, Error> {
+    let completion = args.once.completion(redlock, &args.names).await?;
+    let skip = args.once.skip(&completion, &args.quoted_names(), &args.command, args.verbose);
+    Ok(skip.filter(|_| !args.force))
 }
 
 /// Acquires the lock, and by default waits for a group's quarantine in addition to `wait_for`.
@@ -183,7 +191,7 @@ async fn acquire(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
-) -> Result<(Guard, Option<u64>), Error> {
+) -> Result<Granted, Error> {
     let mut waited = Duration::ZERO;
     loop {
         let acquired = request_lock(redlock, args, wait_for).await;
@@ -201,7 +209,7 @@ async fn request_lock(
     redlock: &Redlock,
     args: &RunArgs,
     wait_for: Option<Duration>,
-) -> Result<(Guard, Option<u64>), Error> {
+) -> Result<Granted, Error> {
     let request = match <[_; 1]>::try_from(args.locks()) {
         Ok([names]) => redlock.lock(names),
         Err(locks) => redlock.any_of(locks),
@@ -243,17 +251,16 @@ impl EventWatcher {
         let _ = self.subscribe().wait_for(kind).await;
     }
 
-    /// Describes why the most recent renewal failed, as a suffix that starts with punctuation.
-    /// Returns `None` if the renewal did not fail.
+    /// Describes why the most recent acquisition or renewal failed, as a suffix that starts with
+    /// punctuation. Returns `None` if it did not fail.
     pub(crate) fn failure_reason(&self) -> Option<String> {
         match &*self.0.borrow() {
             LockEvent::Failed(failures) if failures.is_empty() => {
                 Some("; the nodes replied too late".to_owned())
             }
             LockEvent::Failed(failures) => {
-                // Unlike `Display`, `Debug` includes the underlying cause, such as an I/O error.
-                let list: Vec<_> = failures.iter().map(|error| format!("{error:?}")).collect();
-                Some(with_login_advice(format!(". Failures: {}", list.join("; ")), failures))
+                let list = format!(". Failures: {}", join_failures(failures));
+                Some(with_login_advice(list, failures))
             }
             _ => None,
         }

@@ -21,7 +21,10 @@ mod command;
 #[cfg(unix)]
 mod journal;
 #[cfg(unix)]
+mod late;
+#[cfg(unix)]
 mod launcher;
+mod launchers;
 #[cfg(unix)]
 mod link;
 #[cfg(unix)]
@@ -47,7 +50,7 @@ use clap::{Args, value_parser};
 use quorlock::{NodeStatus, Resources};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::once::{OnceArgs, time_of, when_and_where};
+pub(crate) use self::once::{OnceArgs, last_dates, time_of, when_and_where};
 use crate::config::{ClusterArgs, duration};
 use crate::failure::Code;
 use crate::help;
@@ -148,6 +151,10 @@ pub(crate) struct RunArgs {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) groups: Vec<usize>,
+    /// Whether another `quorlock run` has started this one. The supervisor sets this.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) is_nested: bool,
 }
 
 /// Parses one item of `--success-codes`.

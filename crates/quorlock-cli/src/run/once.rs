@@ -6,28 +6,27 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
+use futures::future::try_join_all;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use quorlock::seam::history::{MAX_PLAN_BYTES, Plan};
-use quorlock::{Error, Guard, Redlock, Success};
+use quorlock::seam::history::Plan;
+use quorlock::seam::schedule::{
+    Completion, DATE_RECORD_DAYS, Expression, Run, Schedule, Start, check_clock,
+};
+use quorlock::{Error, Guard, Redlock, Resources, Success};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::clock;
 use crate::failure::{Code, Failure};
 use crate::history::show::{local_zone, time_and_host};
 use crate::print::{is_stderr_watched, say};
-use crate::run::program::{is_same_job, script_of};
-use crate::schedule::{DATE_RECORD_DAYS, Expression, Run, Schedule, Start, zone};
+use crate::run::program::{Match, Program};
+use crate::schedule::{dialects, zone};
 
 /// Characters that indicate a variable or command that the shell or scheduler did not expand.
 const NOT_REPLACED: [char; 3] = ['$', '`', '%'];
-/// The note in a completion record that contains the scheduled `HH:MM` of a daily run.
-const TIME_NOTE: &str = "at";
-/// The note in a completion record that contains the instant at which a daily run was due.
-const DUE_NOTE: &str = "due";
-/// The note in a completion record that names the script behind a wrapper or interpreter.
-const SCRIPT_NOTE: &str = "script";
+/// What to do about two schedules under one lock name.
+pub(crate) const SHARING_ADVICE: &str = "If these are two jobs that must not overlap, give each its own name and nest the shared lock: `quorlock run --schedule SCHEDULE JOB -- quorlock run SHARED -- COMMAND`. If you have just changed the schedule, no action is needed";
 /// How often an early start reads the clock, which may be adjusted while it sleeps.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,14 +63,15 @@ pub(crate) struct OnceArgs {
     /// Use the schedule even if this host's clock is more than five minutes from the nodes' clocks
     #[arg(long, requires = "schedule", conflicts_with = "once")]
     no_clock_check: bool,
-    /// The scheduled run that this process attempts, once [`Self::wait_until_due`] has chosen it.
+    /// The schedule and the run that this process attempts, once [`Self::wait_until_due`] has chosen
+    /// them.
     #[arg(skip)]
     #[serde(skip)]
-    run: Option<Run>,
-    /// The name under which the history stores the schedule's time zone.
+    chosen: Option<(Schedule, Run)>,
+    /// What the history stores about that run.
     #[arg(skip)]
     #[serde(skip)]
-    zone_name: Option<String>,
+    plan: Option<Plan>,
     /// The completion record that a lookup has found. Only `--force` runs the command despite it.
     #[arg(skip)]
     #[serde(skip)]
@@ -86,27 +86,21 @@ impl OnceArgs {
 
     /// Returns the run ID. A scheduled job has none until [`Self::wait_until_due`] has returned.
     pub(crate) fn label(&self) -> Option<&str> {
-        self.once.as_deref().or_else(|| Some(self.run.as_ref()?.id.as_str()))
+        self.once.as_deref().or_else(|| Some(self.run()?.id.as_str()))
+    }
+
+    fn run(&self) -> Option<&Run> {
+        self.chosen.as_ref().map(|(_, run)| run)
     }
 
     /// Returns when the run was due, if the job has a schedule.
     pub(crate) fn scheduled_at(&self) -> Option<Timestamp> {
-        self.run.as_ref().map(|run| run.at)
+        self.run().map(|run| run.at)
     }
 
     /// Returns what the history needs in order to tell when the job's other runs are due.
     pub(crate) fn plan(&self) -> Option<Plan> {
-        let run = self.run.as_ref()?;
-        let zone = self.zone_name.clone()?;
-        let schedule = self.schedule.as_ref()?.split_whitespace().collect::<Vec<_>>().join(" ");
-        let due = run.at.as_second();
-        let next = run.next.as_second();
-        (schedule.len() + zone.len() <= MAX_PLAN_BYTES).then_some(Plan {
-            schedule,
-            zone,
-            due,
-            next,
-        })
+        self.plan.clone()
     }
 
     /// Returns whether the job's schedule was given as `--schedule`, and not by its older name.
@@ -116,162 +110,181 @@ impl OnceArgs {
             && !options.any(|it| it.as_encoded_bytes().starts_with(b"--once-since"))
     }
 
-    /// Rejects an unknown time zone, and warns about a doubtful one.
+    /// Rejects an unknown time zone, and warns if the scheduler may disagree on the runs.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if let Some((_, Some(warning))) = self.resolve()? {
-            say(warning);
-        }
+        let Some(text) = &self.schedule else { return Ok(()) };
+        let expression = Expression::parse(text)?;
+        let (_, zone_warning) = zone::choose(self.timezone.as_deref(), &expression)?;
+        zone_warning.into_iter().chain(dialects::warning(&expression)).for_each(say);
         Ok(())
     }
 
     /// Chooses the scheduled run. If this start is early, first sleeps until that run is due,
     /// unless `is_forced` asks to repeat the latest run.
     pub(crate) async fn wait_until_due(&mut self, is_forced: bool) -> Result<(), String> {
-        let Some((schedule, _)) = self.resolve()? else { return Ok(()) };
-        let mut should_report = is_stderr_watched();
-        self.zone_name = schedule.zone_name(Timestamp::now());
-        if is_forced {
-            self.run = Some(schedule.latest(Timestamp::now())?);
+        let Some(schedule) = self.resolve()? else { return Ok(()) };
+        let run =
+            if is_forced { schedule.latest(Timestamp::now())? } else { due_run(&schedule).await? };
+        let zone_name = zone::portable_name(schedule.zone(), Timestamp::now());
+        let zone_name = zone_name.ok_or_else(|| "the time zone has no name".to_owned());
+        match zone_name.and_then(|zone_name| schedule.plan(&run, &zone_name)) {
+            Ok(plan) => self.plan = Some(plan),
+            Err(why) => say(format_args!("`quorlock jobs` cannot report missed runs: {why}")),
         }
-        while self.run.is_none() {
-            let now = Timestamp::now();
-            match schedule.start(now)? {
-                Start::Due(run) => self.run = Some(run),
-                Start::Early(due) => {
-                    if std::mem::take(&mut should_report) {
-                        say(format_args!("waiting: the next run is due at {due}"));
-                    }
-                    sleep(due.duration_since(now).unsigned_abs().min(CLOCK_POLL_INTERVAL)).await;
-                }
-            }
-        }
+        self.chosen = Some((schedule, run));
         Ok(())
     }
 
-    /// Returns the run IDs that `quorlock status` looks up, newest first. If no run was specified,
-    /// these are the dates that the nodes may still have records for.
-    pub(crate) fn labels(&self, grace: Duration) -> Result<Vec<String>, String> {
-        let Some((schedule, _)) = self.resolve()? else {
-            return Ok(self.once.clone().map_or_else(last_dates, |label| vec![label]));
+    /// Returns the ID of each run that `quorlock status` accepts, newest first, and what the nodes
+    /// know about it. Returns an empty list if no run was specified.
+    pub(crate) async fn requested_runs(
+        &self,
+        redlock: &Redlock,
+        name: &str,
+        grace: Duration,
+    ) -> Result<Vec<(String, Completion)>, Failure> {
+        let name = Resources::from(name);
+        let Some(schedule) = self.resolve()? else {
+            let Some(label) = &self.once else { return Ok(Vec::new()) };
+            return Ok(vec![(label.clone(), completion_of_label(redlock, name, label).await?)]);
         };
-        Ok(schedule.runs_within(grace, Timestamp::now())?.into_iter().map(|run| run.id).collect())
+        let runs = schedule.runs_within(grace, Timestamp::now())?;
+        let lookups = runs.iter().map(|run| schedule.completion(redlock, &name, run));
+        let completions = try_join_all(lookups).await?;
+        Ok(runs.into_iter().map(|run| run.id).zip(completions).collect())
     }
 
     /// Waits until it is too late to start this run. Never returns if the job has no schedule.
     pub(crate) async fn is_late(&self) {
-        match &self.run {
+        match self.run() {
             Some(run) => sleep(run.wait_limit(Timestamp::now())).await,
             None => pending().await,
         }
     }
 
     /// Fails if the run depends on this host's clock and the connected nodes contradict that clock.
-    pub(crate) async fn check_clock(&self, redlock: &Redlock) -> Result<(), String> {
+    pub(crate) async fn check_clock(&self, redlock: &Redlock) -> Result<(), Error> {
         if self.schedule.is_none() || self.no_clock_check {
             return Ok(());
         }
-        clock::check(redlock).await
+        check_clock(redlock).await
     }
 
-    /// Returns the completion record of this run, if the nodes have one.
-    pub(crate) async fn success(
+    /// Returns what the nodes know about this run.
+    pub(crate) async fn completion(
         &self,
         redlock: &Redlock,
         names: &[String],
-    ) -> Result<Option<Success>, Error> {
-        let Some(label) = self.label() else { return Ok(None) };
-        let success = redlock.successes(names.to_vec(), [label]).await?.pop();
-        Ok(success.inspect(|success| drop(self.found.set(success.clone()))))
+    ) -> Result<Completion, Error> {
+        let names = Resources::from(names);
+        let completion = match (&self.chosen, &self.once) {
+            (Some((schedule, run)), _) => schedule.completion(redlock, &names, run).await?,
+            (None, Some(label)) => completion_of_label(redlock, names, label).await?,
+            (None, None) => Completion::Pending,
+        };
+        if let Completion::Done(record) | Completion::OtherTime(record, _) = &completion {
+            let _ = self.found.set(record.clone());
+        }
+        Ok(completion)
     }
 
     /// Writes the completion record of this run. If `--force` has repeated the run with another
     /// program, the existing record is kept, so that the job's usual command still recognizes it.
     pub(crate) async fn record(&self, guard: &Guard, command: &[OsString]) -> Result<(), Error> {
         let Some(label) = self.label() else { return Ok(()) };
-        if self.found.get().is_some_and(|found| other_program(found, command).is_some()) {
+        if self.found.get().is_some_and(|found| compare(found, command) != Match::Same) {
             return Ok(());
         }
-        let run = self.run.as_ref();
-        let script = script_of(command);
-        let time = run.and_then(|run| run.daily_time.as_deref()).map(|time| (TIME_NOTE, time));
-        let script = script.as_deref().map(|script| (SCRIPT_NOTE, script));
-        let due = run.filter(|run| run.daily_time.is_some()).map(|run| run.at.to_string());
-        let due = due.as_deref().map(|due| (DUE_NOTE, due));
-        let notes: Vec<_> = [time, due, script].into_iter().flatten().collect();
-        let ttl = run.map(|run| run.record_ttl(Timestamp::now()));
+        let (ttl, notes) = self.run().map(|run| run.record(Timestamp::now())).unzip();
+        let mut notes = notes.unwrap_or_default();
+        notes.extend(Program::of(command).notes());
         guard.record_success_with(label, ttl, &notes).await
     }
 
-    /// If `success` belongs to a run at another time on the same date, explains that and how to fix
-    /// it. A record without a time covers the whole day.
-    pub(crate) fn other_time(&self, success: &Success) -> Option<String> {
-        // Hosts in different time zones can describe the same instant with different times.
-        let (schedule, _) = self.resolve().ok()??;
-        let due = success.notes.get(DUE_NOTE).and_then(|due| due.parse().ok());
-        if due.is_some_and(|due| schedule.latest(due).is_ok_and(|run| run.at == due)) {
-            return None;
-        }
-        let expression = Expression::parse(self.schedule.as_ref()?).ok()?;
-        let own = expression.daily_time()?;
-        let other = success.notes.get(TIME_NOTE).filter(|other| *other != own)?;
-        let advice = match expression.combined_with(other) {
-            Some(both) => format!(
-                "use --schedule \"{both}\" if both run on the same days, and otherwise give each time its own lock name"
-            ),
-            None => "give each time its own lock name".to_owned(),
-        };
-        Some(format!(
-            "that success was for the run at {other}, not {own}. To run the job at both times, {advice}. If you moved the job to {own}, it will run again on its next date"
-        ))
-    }
-
-    /// Returns the outcome for a run that already has a completion record. `names` is the quoted
-    /// lock name.
-    pub(crate) fn done(
+    /// Returns the outcome for a run that is skipped because of its `completion`, or `None` if it is
+    /// pending. `names` is the quoted lock name.
+    pub(crate) fn skip(
         &self,
-        success: &Success,
+        completion: &Completion,
         names: &str,
         command: &[OsString],
         is_verbose: bool,
-    ) -> Failure {
-        let text = format!("{names} already succeeded for `{}`", success.label);
-        if let Some(program) = other_program(success, command) {
-            return Failure::from(format!(
+    ) -> Option<Failure> {
+        let (record, other_time) = match completion {
+            Completion::Pending => return None,
+            Completion::Done(record) => (record, None),
+            Completion::OtherTime(record, why) => (record, Some(why)),
+        };
+        let run = &record.label;
+        let text = format!("{names} already succeeded for `{run}`");
+        let program = compare(record, command);
+        if let Match::Other(program) = program {
+            return Some(Failure::from(format!(
                 "{text}, but with a different program, `{program}`. If these are two jobs, give each its own lock name. If the program was renamed, keep the lock name: this run is done, and the next one will run normally"
-            ));
+            )));
         }
-        match self.other_time(success) {
-            Some(why) => Failure::from(format!("{text}, but {why}")),
-            None if is_verbose => {
-                let run = &success.label;
-                let when = when_and_where(success);
-                Failure::new(
-                    Code::Success,
-                    format!("{names} for `{run}`: skipped: it already succeeded{when}"),
-                )
-            }
-            None if is_stderr_watched() => {
-                Failure::new(Code::Success, text + &when_and_where(success))
-            }
+        if let Some(why) = other_time {
+            return Some(Failure::from(format!("{text}, but {why}")));
+        }
+        let is_of_other_schedule =
+            |(schedule, run): &(Schedule, Run)| schedule.is_of_other_schedule(run, record);
+        let message = if self.chosen.as_ref().is_some_and(is_of_other_schedule) {
+            format!(
+                "{text} with a different schedule, so the command was skipped. {SHARING_ADVICE}"
+            )
+        } else if program == Match::OtherCode {
+            format!(
+                "{text} with different inline code, so the command was skipped. If these are two jobs, give each its own lock name"
+            )
+        } else if is_verbose {
+            format!("{names} for `{run}`: skipped: it already succeeded{}", when_and_where(record))
+        } else if is_stderr_watched() {
+            text + &when_and_where(record)
+        } else {
             // Print nothing, because cron would email the output.
-            None => Failure::new(Code::Success, ""),
-        }
+            String::new()
+        };
+        Some(Failure::new(Code::Success, message))
     }
 
-    /// Returns the schedule in its time zone, and any warning about the choice of that zone.
-    fn resolve(&self) -> Result<Option<(Schedule, Option<String>)>, String> {
+    /// Returns the schedule in its time zone.
+    fn resolve(&self) -> Result<Option<Schedule>, String> {
         let Some(text) = &self.schedule else { return Ok(None) };
         let expression = Expression::parse(text)?;
-        let (zone, warning) = zone::choose(self.timezone.as_deref(), &expression)?;
-        Ok(Some((Schedule::new(&expression, zone), warning)))
+        let (zone, _) = zone::choose(self.timezone.as_deref(), &expression)?;
+        Ok(Some(Schedule::new(&expression, zone)))
     }
 }
 
-/// Returns the program or script that `success` names, if `command` runs a different one.
-fn other_program<'a>(success: &'a Success, command: &[OsString]) -> Option<&'a str> {
-    let program = success.program.as_deref()?;
-    let script = success.notes.get(SCRIPT_NOTE).map(String::as_str);
-    (!is_same_job(command, program, script)).then(|| script.unwrap_or(program))
+/// Returns the run that this start belongs to, once it is due.
+async fn due_run(schedule: &Schedule) -> Result<Run, String> {
+    let mut should_report = is_stderr_watched();
+    loop {
+        let now = Timestamp::now();
+        let due = match schedule.start(now)? {
+            Start::Due(run) => return Ok(run),
+            Start::Early(due) => due,
+        };
+        if std::mem::take(&mut should_report) {
+            say(format_args!("waiting: the next run is due at {due}"));
+        }
+        sleep(due.duration_since(now).unsigned_abs().min(CLOCK_POLL_INTERVAL)).await;
+    }
+}
+
+async fn completion_of_label(
+    redlock: &Redlock,
+    names: Resources,
+    label: &str,
+) -> Result<Completion, Error> {
+    let record = redlock.successes(names, [label]).await?.pop();
+    Ok(record.map_or(Completion::Pending, Completion::Done))
+}
+
+/// Compares `command` with the one that wrote `record`. A record without a program matches any.
+fn compare(record: &Success, command: &[OsString]) -> Match {
+    let Some(program) = &record.program else { return Match::Same };
+    Program::of(command).compare(program, &record.notes)
 }
 
 fn schedule(text: &str) -> Result<String, String> {
@@ -303,7 +316,7 @@ pub(crate) fn when_and_where(success: &Success) -> String {
 }
 
 /// Returns the dates that the nodes may still have records for, newest first.
-fn last_dates() -> Vec<String> {
+pub(crate) fn last_dates() -> Vec<String> {
     // A schedule's time zone can be ahead of this host's. No zone is more than 14 hours ahead of UTC.
     let ahead = Timestamp::now() + SignedDuration::from_hours(14);
     let newest = ahead.to_zoned_datetime(TimeZone::UTC).date();
@@ -327,8 +340,8 @@ mod tests {
     #[tokio::test]
     async fn a_success_is_shown_with_its_date_unless_that_is_the_run_id() {
         let redlock = Redlock::in_memory();
-        let job = redlock.lock("a").run_once("v2", async { Ok::<_, Error>(()) });
-        job.await.unwrap();
+        let job = redlock.lock("a").run_job("v2", async { Ok::<_, Error>(()) });
+        job.await.unwrap().into_result().unwrap();
         let mut success = redlock.successes("a", ["v2"]).await.unwrap().remove(0);
         let at = time_of(&success).unwrap().to_zoned_datetime(local_zone());
         let (date, time) = (at.date().to_string(), at.strftime("%H:%M").to_string());

@@ -1,128 +1,125 @@
 //! Identifies the program that a command runs, to detect two jobs that share a lock name.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
+use crate::run::launchers::{Launcher, Target};
+
 /// The longest program name that the library accepts, in bytes.
 const MAX_NAME_BYTES: usize = 64;
+/// The note in a completion record that names the script behind a wrapper or interpreter.
+const SCRIPT_NOTE: &str = "script";
+/// The note that names the script behind a nested `quorlock run`. Older versions do not look that
+/// far, and would take this name in the other note for a different program.
+const NESTED_NOTE: &str = "nested";
+/// The note that contains one byte of a hash of inline code. That is enough to notice almost any
+/// other code, and too little to reveal a secret in it.
+const CODE_NOTE: &str = "code";
+const QUORLOCK: &str = "quorlock";
 
-/// A wrapper or interpreter, which runs the program or script that its arguments name.
-struct Launcher {
-    name: &'static str,
-    /// The short options that take no value.
-    flags: &'static str,
-    /// The short options that take a value.
-    options: &'static str,
-    /// The number of operands before the program.
-    operands: usize,
+/// What a command runs.
+pub(crate) struct Program {
+    /// The canonical names of the launchers, followed by that of the program if it is known.
+    names: Vec<String>,
+    /// Whether the last name is that of a temporary file, which is different in each run.
+    is_temporary: bool,
+    /// The hash of the inline code, if the command has any.
+    code: Option<String>,
+    /// Whether the command is `true`, which marks the run of any program as done.
+    matches_any: bool,
 }
 
-const fn launcher(name: &'static str, flags: &'static str, options: &'static str) -> Launcher {
-    Launcher { name, flags, options, operands: 0 }
+/// How a command compares with the one that wrote a completion record.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Match {
+    Same,
+    /// The inline code differs. It may still be the same job, because such code can contain a date.
+    OtherCode,
+    /// The record names this other program or script.
+    Other(String),
 }
-
-/// Options that introduce inline code, such as `perl -e`, are deliberately missing. An unknown
-/// option ends the search, so that code or a secret is never mistaken for a file name.
-const LAUNCHERS: [Launcher; 19] = [
-    launcher("chronic", "ev", ""),
-    launcher("env", "i", "uC"),
-    launcher("exec", "", ""),
-    Launcher { operands: 1, ..launcher("flock", "nsxo", "wE") },
-    launcher("ionice", "t", "cn"),
-    launcher("nice", "0123456789", "n"),
-    launcher("nohup", "", ""),
-    launcher("setsid", "cw", ""),
-    launcher("stdbuf", "", "ioe"),
-    launcher("sudo", "EHn", "ug"),
-    launcher("time", "apv", "fo"),
-    Launcher { operands: 1, ..launcher("timeout", "v", "ks") },
-    launcher("java", "", "DX"),
-    launcher("node", "", "r"),
-    launcher("perl", "wT", "I"),
-    launcher("php", "fnq", "cd"),
-    launcher("python", "mBEIOsSu", "WX"),
-    launcher("ruby", "w", "Ir"),
-    launcher("sh", "celux", "o"),
-];
 
 /// Returns the file name of the command's first word, which is what older versions record and
-/// compare. The name is empty for `true`, which marks the run of any program as done.
+/// compare. The name is empty for `true`.
 pub(crate) fn program_of(command: &[OsString]) -> String {
     let name = file_name(&command.first().map(|it| it.to_string_lossy()).unwrap_or_default());
     if name == "true" { String::new() } else { name }
 }
 
-/// Returns the name of the program or script behind the command's wrappers and interpreters, if it
-/// has any. A temporary file has no such name, because each run generates a different one.
-pub(crate) fn script_of(command: &[OsString]) -> Option<String> {
-    let script = names(command).into_iter().skip(1).last()?;
-    let temporary = [std::env::temp_dir(), "/tmp".into(), "/dev/fd".into()];
-    let is_temporary_script = |word: &OsString| {
-        Path::new(word).parent().is_some_and(|parent| temporary.iter().any(|it| it == parent))
-            && canonical(&file_name(&word.to_string_lossy())) == script
-    };
-    (!command.iter().any(is_temporary_script)).then_some(script)
-}
-
-/// Returns whether `command` could be the job whose record contains `program` and `script`.
-pub(crate) fn is_same_job(command: &[OsString], program: &str, script: Option<&str>) -> bool {
-    let names = names(command);
-    let is_script_unknown = names.last().is_some_and(|last| find_launcher(last).is_some());
-    program_of(command).is_empty()
-        || names.contains(&canonical(script.unwrap_or(program)))
-        || (is_script_unknown && names.contains(&canonical(program)))
-}
-
-/// Returns the canonical names of the command's launchers, followed by the name of the program if
-/// it can be determined.
-fn names(command: &[OsString]) -> Vec<String> {
-    let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
-    let mut words: Vec<&str> = words.iter().map(|word| &**word).collect();
-    let mut names = Vec::new();
-    while let Some((first, arguments)) = words.split_first() {
-        let name = canonical(&file_name(first));
-        words = find_launcher(&name).and_then(|it| it.command(arguments)).unwrap_or_default();
-        names.push(name);
+impl Program {
+    pub(crate) fn of(command: &[OsString]) -> Self {
+        let matches_any = program_of(command).is_empty();
+        let mut program = Self { names: Vec::new(), is_temporary: false, code: None, matches_any };
+        let words: Vec<_> = command.iter().map(|word| word.to_string_lossy()).collect();
+        let mut target = Some(Target::Command(words.iter().map(|word| &**word).collect()));
+        while let Some(current) = target.take() {
+            match current {
+                Target::Command(words) => {
+                    let Some((first, arguments)) = words.split_first() else { break };
+                    target = target_of(&program.push(first), arguments);
+                }
+                Target::Script(path) => drop(program.push(path)),
+                Target::Code(code) => {
+                    let [byte, ..] = sha1_smol::Sha1::from(code).digest().bytes();
+                    program.code = Some(format!("{byte:02x}"));
+                }
+            }
+        }
+        program
     }
-    names
-}
 
-impl Launcher {
-    /// Returns the command that this launcher runs, or `None` if that is uncertain.
-    fn command<'a>(&self, mut words: &[&'a str]) -> Option<Vec<&'a str>> {
-        let mut is_inline = false;
-        while let Some((word, rest)) = words.split_first()
-            && (word.starts_with('-') || word.contains('='))
-        {
-            if is_inline && !word.starts_with('-') {
-                break;
-            }
-            words = rest;
-            let Some(letters) = word.strip_prefix('-') else { continue };
-            if matches!(letters, "-" | "jar") || (letters.starts_with('-') && word.contains('=')) {
-                continue;
-            }
-            is_inline |= self.name == "sh" && letters.contains('c');
-            let mut option = letters.trim_start_matches(|it| self.flags.contains(it)).chars();
-            match option.next() {
-                Some(letter) if !self.options.contains(letter) => return None,
-                Some(_) if option.next().is_none() => words = words.get(1..)?,
-                _ => {}
+    /// Adds the program or script at `path`, and returns its canonical name.
+    fn push(&mut self, path: &str) -> String {
+        let temporary = [std::env::temp_dir(), "/tmp".into(), "/dev/fd".into()];
+        let parent = Path::new(path).parent();
+        self.is_temporary = temporary.iter().any(|directory| Some(&**directory) == parent);
+        let name = canonical(&file_name(path));
+        self.names.push(name.clone());
+        name
+    }
+
+    /// Returns the notes by which a completion record identifies this program.
+    pub(crate) fn notes(&self) -> Vec<(&'static str, String)> {
+        let last = self.names.len().saturating_sub(1);
+        let outer = self.names.iter().position(|name| name == QUORLOCK).unwrap_or(last);
+        let mut notes = Vec::new();
+        for (note, index, follows) in [(SCRIPT_NOTE, outer, 0), (NESTED_NOTE, last, outer)] {
+            if index > follows && !(index == last && self.is_temporary) {
+                notes.push((note, self.names[index].clone()));
             }
         }
-        let words = words.get(self.operands..)?;
-        let first = words.first().filter(|first| !first.starts_with('-'))?;
-        if !is_inline {
-            return Some(words.to_vec());
+        notes.extend(self.code.clone().map(|code| (CODE_NOTE, code)));
+        notes
+    }
+
+    /// Compares this program with the one whose record has `program` and `notes`.
+    pub(crate) fn compare(&self, program: &str, notes: &BTreeMap<String, String>) -> Match {
+        if self.matches_any {
+            return Match::Same;
         }
-        // Only a shell script that consists of one plain command has an obvious program.
-        let is_plain = |char: char| char.is_alphanumeric() || " /._-".contains(char);
-        first.chars().all(is_plain).then(|| first.split_whitespace().collect())
+        let script = notes.get(NESTED_NOTE).or_else(|| notes.get(SCRIPT_NOTE));
+        let recorded = script.map_or(program, String::as_str);
+        let has_name = |name: &str| self.names.contains(&canonical(name));
+        let is_script_unknown = self.names.last().is_some_and(|it| Launcher::named(it).is_some());
+        if !(has_name(recorded) || is_script_unknown && has_name(program)) {
+            return Match::Other(recorded.to_owned());
+        }
+        // Older versions record no hash, so a record that names only a launcher proves nothing.
+        let code = notes.get(CODE_NOTE);
+        let is_known = code.is_some() || Launcher::named(&canonical(recorded)).is_none();
+        if is_known && code != self.code.as_ref() { Match::OtherCode } else { Match::Same }
     }
 }
 
-fn find_launcher(name: &str) -> Option<&'static Launcher> {
-    LAUNCHERS.iter().find(|launcher| launcher.name == name)
+/// Returns what the program called `name` runs, if it is a launcher.
+fn target_of<'a>(name: &str, arguments: &[&'a str]) -> Option<Target<'a>> {
+    if name != QUORLOCK {
+        return Launcher::named(name)?.target(arguments);
+    }
+    let ["run", arguments @ ..] = arguments else { return None };
+    let separator = arguments.iter().position(|word| *word == "--")?;
+    Some(Target::Command(arguments[separator + 1..].to_vec()))
 }
 
 fn file_name(path: &str) -> String {
@@ -140,7 +137,7 @@ fn canonical(name: &str) -> String {
     match name.trim_end_matches(|char: char| char.is_ascii_digit() || char == '.') {
         "ash" | "bash" | "dash" | "ksh" | "zsh" => "sh".to_owned(),
         "nodejs" => "node".to_owned(),
-        base if find_launcher(base).is_some() => base.to_owned(),
+        base if Launcher::named(base).is_some() => base.to_owned(),
         _ => name.replace(|char: char| char.is_whitespace() || matches!(char, ';' | '='), "_"),
     }
 }
@@ -168,37 +165,96 @@ mod tests {
         assert_eq!(program_of(&["ü".repeat(40).into()]), "ü".repeat(32));
     }
 
+    /// Compares `second` with the record that `first` writes.
+    fn compare(first: &str, second: &str) -> Match {
+        let notes = Program::of(&command(first)).notes();
+        let notes = notes.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        Program::of(&command(second)).compare(&program_of(&command(first)), &notes)
+    }
+
     #[test]
     fn jobs_are_compared_by_their_scripts() {
         for (one, other, is_same) in [
             ("sh a.sh", "sh b.sh", false),
             ("nice a.sh", "nice b.sh", false),
             ("sh -c ./a.sh~x", "sh -c ./b.sh~x", false),
-            ("python3 -m a", "python3 -m b", false),
+            ("sh -ce ./a.sh", "sh -ec ./b.sh", false),
+            ("python3 -m a", "python3 -um b", false),
             ("java -Xmx1g -jar a.jar", "java -Xmx1g -jar b.jar", false),
+            ("timeout --signal=KILL 5 a.sh", "timeout --signal=KILL 5 b.sh", false),
+            ("quorlock run x -- a.sh", "quorlock run x -- b.sh", false),
+            ("./a.sh", "quorlock run -w 5m x -- nice a.sh", true),
             ("./a.sh 1", "nice -n 10 ionice -c3 /opt/a.sh 2", true),
             ("php a.php", "/usr/bin/php8.3 -d x=1 -f a.php", true),
-            ("bash -eo pipefail my~job", "env A=1 timeout -k 5 1h flock -n /x ./my~job", true),
-            ("sh -c a;b", "sh -c c", true),
+            ("bash -eo pipefail my~job", "env - A=1 timeout -k 5 1h flock -n /x ./my~job", true),
+            ("sh -c a;b 1", "nice bash -c a;b 2", true),
         ] {
             for (first, second) in [(one, other), (other, one)] {
-                let (program, script) = (program_of(&command(first)), script_of(&command(first)));
-                let found = is_same_job(&command(second), &program, script.as_deref());
-                assert_eq!(found, is_same, "{second} after {first}");
+                let found = compare(first, second);
+                assert_eq!(found == Match::Same, is_same, "{second} after {first}");
+                assert_ne!(found, Match::OtherCode, "{second} after {first}");
             }
         }
     }
 
     #[test]
-    fn a_record_without_a_script_matches_the_same_launcher() {
-        assert!(is_same_job(&command("nice php8.3 a.php"), "php", None));
-        assert!(!is_same_job(&command("python a.py"), "php", None));
+    fn different_inline_code_is_noticed_but_may_be_the_same_job() {
+        for (one, other) in [
+            ("sh -c a;b", "sh -c a;c"),
+            ("sh -c a;b", "sh -c c"),
+            ("sh -c a;b", "sh c.sh"),
+            ("perl -we a", "perl -we b"),
+            ("quorlock run x -- python3 -c a", "quorlock run x -- python3 -c b"),
+        ] {
+            assert_eq!([compare(one, other), compare(other, one)], [const { Match::OtherCode }; 2]);
+        }
+        assert_eq!(compare("sh -c a;b", "true"), Match::Same);
     }
 
     #[test]
-    fn inline_code_is_never_recorded() {
-        for line in ["perl -e secret", "python -c secret", "sh -c A=secret~b", "php -r secret"] {
-            assert_eq!(script_of(&command(line)), None, "{line}");
+    fn a_record_without_a_script_matches_the_same_launcher() {
+        let compare =
+            |line, program| Program::of(&command(line)).compare(program, &BTreeMap::new());
+        assert_eq!(compare("nice php8.3 a.php", "php"), Match::Same);
+        assert_eq!(compare("sh -c a;b", "sh"), Match::Same);
+        assert_eq!(compare("quorlock run x -- a.sh", "quorlock"), Match::Same);
+        assert_eq!(compare("python a.py", "php"), Match::Other("php".to_owned()));
+    }
+
+    #[test]
+    fn older_versions_recognize_the_record_of_a_nested_run() {
+        let notes = Program::of(&command("nice quorlock run x -- a.sh")).notes();
+        assert_eq!(notes, [("script", "quorlock".to_owned()), ("nested", "a.sh".to_owned())]);
+    }
+
+    #[test]
+    fn neither_inline_code_nor_an_argument_is_ever_recorded() {
+        for line in [
+            "perl -e secret",
+            "python -c secret",
+            "php -r secret",
+            "sh -c A=secret~b",
+            "perl - secret",
+            "perl -w -- - secret",
+            "sh -c python3~-~secret",
+            "sh -s secret",
+            "sh +secret a.sh",
+            "php -- secret",
+            "php -fcron.php secret",
+            "php --run=code secret",
+            "python -mWebApp secret",
+            "python a=b.py secret",
+            "python -m node secret",
+            "sh ./time secret",
+            "node --eval=code secret",
+            "java --module=a/Main secret",
+            "env --split-string=perl~- secret",
+            "quorlock release secret",
+            "quorlock status -- secret",
+            "quorlock run secret -- ruby - secret",
+        ] {
+            let notes = Program::of(&command(line)).notes();
+            assert!(!format!("{notes:?}").contains("secret"), "{line}: {notes:?}");
         }
     }
 }

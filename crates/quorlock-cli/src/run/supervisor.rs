@@ -7,25 +7,26 @@ use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::pin::pin;
 use std::time::Duration;
 
 use quorlock::seam::history::Ending;
 use quorlock::{Guard, Redlock};
 use rustix::process::Signal;
 use tokio::task::yield_now;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{Cluster, Withheld};
 use crate::failure::{Code, Failure, describe};
 use crate::nodes::{CLOSE_TIMEOUT, with_progress};
-use crate::print::{say, set_format};
+use crate::print::{messages_written, queue_messages, say, set_format};
 use crate::run::command::Children;
 use crate::run::journal::Journal;
 use crate::run::link::{Link, Outcome, Report, receive_descriptors};
 use crate::run::listener::Listener;
-use crate::run::lock::{EventWatcher, Lock, already_done, handle};
+use crate::run::lock::{EventWatcher, Granted, Lock, acquire_in_time, handle};
 use crate::run::shutdown::{Cause, CommandExit, LOSS_ADVICE, ShutdownState};
-use crate::run::{RunArgs, watch};
+use crate::run::{RunArgs, late, watch};
 use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
 use crate::unix::system::Signals;
 use crate::unix::{close_stderr, prepare};
@@ -36,6 +37,9 @@ use crate::unix::{close_stderr, prepare};
 /// the lock still held, and so do not repeat the failed run. A host that starts later retries it.
 const HOLD_AFTER_FAILURE: Duration = Duration::from_secs(3);
 
+/// How long the command's start is delayed so that its output follows the earlier messages.
+const MESSAGE_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// The supervisor's process name on Linux. It does not contain `quorlock`, so that a search for
 /// that name with `ps`, `top` or `pkill` finds only the launcher.
 pub(crate) const NAME: &str = "ql-keeper";
@@ -45,6 +49,7 @@ pub(crate) fn run(command: Vec<OsString>) -> Code {
         Ok(()) => Code::Success,
         Err(error) => {
             say(format_args!("failed to start: {error}"));
+            let _ = messages_written().blocking_recv();
             Code::Misuse
         }
     }
@@ -60,9 +65,12 @@ fn try_run(command: Vec<OsString>) -> io::Result<()> {
     let done = runtime.block_on(async {
         let mut launcher = Link::new(launcher)?;
         let settings = launcher.next().await.ok_or(io::ErrorKind::UnexpectedEof)?;
-        let (cluster, args, log_format, callers, withheld): (Cluster, RunArgs, _, _, _) = settings;
-        let args = RunArgs { command, groups: cluster.groups(), ..args };
+        let (cluster, args, log_format, callers, withheld): (Cluster, RunArgs, _, Vec<_>, _) =
+            settings;
+        let is_nested = !callers.is_empty();
+        let args = RunArgs { command, groups: cluster.groups(), is_nested, ..args };
         set_format(log_format);
+        queue_messages();
         #[cfg(linux)]
         if let Some(warning) = valid_until.command.warning() {
             say(warning);
@@ -95,7 +103,7 @@ impl Supervisor {
         let redlock = match handle(cluster, &self.args, events.clone()) {
             Ok(redlock) => redlock,
             Err(error) => {
-                self.listener.report(Report::Done(report_failure(error)));
+                self.exit(report_failure(error)).await;
                 return Ok(());
             }
         };
@@ -103,43 +111,69 @@ impl Supervisor {
         // the command can still run, so ignore the error.
         let _ = serve_info(&valid_until.command, &redlock, &self.callers, &self.withheld);
         if let Some(outcome) = self.wait_until_due().await {
-            self.listener.report(Report::Done(outcome));
+            self.exit(outcome).await;
             return Ok(());
         }
+        let command = self.args.command.clone();
         let prepared = async {
             // Start connecting to the nodes first, so that connecting overlaps with spawning the
             // command's process.
             yield_now().await;
-            Children::prepare(&self.args.command)
+            Ok(Children::prepare(&command))
         };
-        let acquired = async {
-            check_not_nested(&redlock, &self.args.locks().concat(), &self.callers).await?;
-            let lock = Lock::acquire(&redlock, &self.args, events, valid_until);
-            with_progress(&redlock, &self.args.names, lock).await
-        };
-        let outcome = tokio::select! {
-            biased;
-            outcome = self.listener.cancelled() => {
+        let ready = tokio::try_join!(biased; self.wait_for_lock(&redlock, &events), prepared);
+        let outcome = match ready {
+            Ok((granted, children)) => {
+                let lock = Lock::new(granted, events, valid_until);
+                self.run_under(&redlock, lock, children, stdin).await
+            }
+            Err(cancelled @ Outcome::Killed(_)) => {
                 // Some nodes may already have granted the lock. Release those keys now, before the
                 // shell shows its prompt.
                 let _ = redlock.close(CLOSE_TIMEOUT).await;
-                outcome
+                cancelled
             }
-            (lock, children) = async { tokio::join!(acquired, prepared) } => match lock {
-                Ok(lock) => self.run_under(&redlock, lock, children, stdin).await,
-                Err(failure) if failure.is(Code::Held) => report_held(&self.args),
-                Err(failure) => report_failure(failure),
-            },
-            () = self.args.once.is_late() => match already_done(&redlock, &self.args).await {
-                Some(done) => report_failure(done),
-                None => report_too_late(&self.args),
-            },
+            Err(outcome) => outcome,
         };
-        self.listener.report(Report::Done(outcome));
+        self.exit(outcome).await;
         // The launcher exits now, but the slowest nodes may still need to receive the release.
         close_stderr()?;
         let _ = redlock.close(CLOSE_TIMEOUT).await;
         Ok(())
+    }
+
+    /// Makes the launcher exit, once all messages have been written.
+    async fn exit(&mut self, outcome: Outcome) {
+        let _ = messages_written().await;
+        self.listener.finish(outcome).await;
+    }
+
+    /// Acquires the lock, or returns the outcome if the command must not run.
+    async fn wait_for_lock(
+        &mut self,
+        redlock: &Redlock,
+        events: &EventWatcher,
+    ) -> Result<Granted, Outcome> {
+        let Self { args, callers, listener, .. } = self;
+        let mut is_late = pin!(args.once.is_late());
+        let failure = loop {
+            // A suspended job leaves the queue, because it would hold the lock without running.
+            listener.until_suspended(false).await?;
+            let acquired = async {
+                check_not_nested(redlock, &args.locks().concat(), callers).await?;
+                with_progress(redlock, &args.names, acquire_in_time(redlock, args, events)).await
+            };
+            tokio::select! {
+                biased;
+                suspended = listener.until_suspended(true) => suspended?,
+                acquired = acquired => match acquired {
+                    Ok(granted) => return Ok(granted),
+                    Err(failure) => break failure,
+                },
+                () = &mut is_late => break late::explain(redlock, args, events).await,
+            }
+        };
+        Err(if failure.is(Code::Held) { report_held(args) } else { report_failure(failure) })
     }
 
     /// Sleeps if a scheduled job was started early. Returns an outcome if the job must not run.
@@ -162,6 +196,7 @@ impl Supervisor {
         let (slot, names) = self.args.slot_of(lock.guard.resources());
         let mut journal = Journal::begin(redlock, &self.args, slot);
         self.args.names = names;
+        let _ = timeout(MESSAGE_TIMEOUT, messages_written()).await;
         // If the command fails, other hosts are kept out until this time.
         let until =
             Instant::now() + self.args.hold_at_least.unwrap_or_default().min(HOLD_AFTER_FAILURE);
@@ -325,15 +360,6 @@ fn report_held(args: &RunArgs) -> Outcome {
     if args.verbose {
         say(format_args!("{}: skipped: another client holds the lock", args.subject()));
     }
-    Outcome::Exit(args.busy_code)
-}
-
-/// Reports that the lock was not acquired before the next scheduled run is due.
-fn report_too_late(args: &RunArgs) -> Outcome {
-    let names = args.quoted_names();
-    say(format_args!(
-        "{names}: gave up waiting for the lock because the next scheduled run is almost due; run `quorlock status` to see whether the holder is stuck or the nodes are unavailable"
-    ));
     Outcome::Exit(args.busy_code)
 }
 

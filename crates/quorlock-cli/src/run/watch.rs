@@ -121,9 +121,6 @@ impl Watch<'_> {
     /// Forwards group signals that arrived before the command was started. `ql-exec` still has
     /// signals blocked at this point, so sending a duplicate is harmless.
     fn catch_up(&mut self) {
-        if let Some(signal) = self.listener.stopped_by {
-            self.send(signal);
-        }
         while let Some(received) = self.listener.signals.pending() {
             self.relay.observe(received, boot_time());
             if let Some(signal) = received.signal() {

@@ -4,10 +4,9 @@ use std::iter::once_with;
 use std::path::Path;
 use std::{env, fs};
 
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-
-use crate::schedule::Expression;
+use quorlock::seam::schedule::{Expression, MAX_EARLY, Schedule, named_zone, restore_zone};
 
 const LOCALTIME: &str = "/etc/localtime";
 
@@ -16,14 +15,19 @@ type Choice = (TimeZone, Option<String>);
 
 /// Returns the zone named by `--timezone`, the expression, `CRON_TZ` or the system, in that order.
 pub(crate) fn choose(option: Option<&str>, expression: &Expression) -> Result<Choice, String> {
-    if let Some(name) = option.or(expression.zone.as_deref()) {
-        return Ok((named(name)?, None));
+    if let Some(name) = option.or_else(|| expression.zone()) {
+        return Ok((named_zone(name)?, None));
     }
-    let Some(name) = env::var_os("CRON_TZ").filter(|name| !name.is_empty()) else {
-        return system();
+    let (zone, warning) = match env::var_os("CRON_TZ").filter(|name| !name.is_empty()) {
+        Some(name) => from_cron_tz(&name.to_string_lossy())?,
+        None => system()?,
     };
-    let name = name.to_string_lossy();
-    let zone = restore(&name).map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
+    let warning = warning.or_else(|| tz_warning(&Schedule::new(expression, zone.clone())));
+    Ok((zone, warning))
+}
+
+fn from_cron_tz(name: &str) -> Result<Choice, String> {
+    let zone = restore_zone(name).map_err(|error| format!("CRON_TZ is invalid: {error}"))?;
     let is_same = system().is_ok_and(|(system, _)| agree(&zone, &system, Timestamp::now()));
     let warning = format!(
         "the schedule uses CRON_TZ={name}, which differs from the system's time zone, but Debian's and Ubuntu's cron ignore CRON_TZ; set --timezone to the zone that your cron uses"
@@ -31,24 +35,31 @@ pub(crate) fn choose(option: Option<&str>, expression: &Expression) -> Result<Ch
     Ok((zone, (!is_same).then_some(warning)))
 }
 
-/// Looks up a zone in the system's database, and then in the one that is compiled in.
-pub(crate) fn named(name: &str) -> Result<TimeZone, String> {
-    let zone = TimeZone::get(name).or_else(|_| TimeZoneDatabase::bundled().get(name));
-    zone.ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
-        format!("unknown time zone {name:?}: expected a name such as UTC or Europe/Berlin")
-    })
+/// Returns a warning if `TZ` has chosen the zone of `schedule`, and the scheduler may ignore it.
+fn tz_warning(schedule: &Schedule) -> Option<String> {
+    let name = env::var_os("TZ").filter(|_| cfg!(unix))?;
+    let (host_zone, _) = from_file(Path::new(LOCALTIME)).ok()?;
+    let now = Timestamp::now();
+    // Some schedulers do follow `TZ`, and a start that is on time loses no run in any case.
+    if agree(schedule.zone(), &host_zone, now) || is_on_time(schedule, now) {
+        return None;
+    }
+    Some(format!(
+        "the schedule uses TZ={}, which differs from {LOCALTIME}, but cron ignores TZ in a crontab, so runs may be skipped; set --timezone to the zone that your scheduler uses",
+        name.display()
+    ))
 }
 
-/// Looks up a zone as the C library does, which also accepts `:UTC` and rules such as `JST-9`.
-pub(crate) fn restore(name: &str) -> Result<TimeZone, String> {
-    named(name.trim_start_matches(':')).or_else(|error| TimeZone::posix(name).map_err(|_| error))
+fn is_on_time(schedule: &Schedule, now: Timestamp) -> bool {
+    let Ok(run) = schedule.latest(now) else { return false };
+    now.duration_since(run.at).min(run.next.duration_since(now)) <= MAX_EARLY
 }
 
-/// Returns a name or rule that [`restore`] turns into a zone like `zone` on any host.
+/// Returns a name or rule that [`restore_zone`] turns into a zone like `zone` on any host.
 ///
 /// The system's zone may have no name. Its file then still ends with a line that contains its
 /// current rule.
-pub(super) fn portable_name(zone: &TimeZone, now: Timestamp) -> Option<String> {
+pub(crate) fn portable_name(zone: &TimeZone, now: Timestamp) -> Option<String> {
     let variable = |name| env::var(name).ok();
     let link = || {
         let target = fs::read_link(LOCALTIME).ok()?;
@@ -59,7 +70,7 @@ pub(super) fn portable_name(zone: &TimeZone, now: Timestamp) -> Option<String> {
         let data = fs::read(path.trim_start_matches(':')).ok()?;
         Some(str::from_utf8(data.rsplit(|byte| *byte == b'\n').nth(1)?).ok()?.to_owned())
     };
-    let is_same = |name: &String| restore(name).is_ok_and(|other| agree(zone, &other, now));
+    let is_same = |name: &String| restore_zone(name).is_ok_and(|other| agree(zone, &other, now));
     let names = [zone.iana_name().map(str::to_owned), variable("CRON_TZ"), variable("TZ")];
     let names = names.into_iter().chain(once_with(link)).chain(once_with(rule));
     names.flatten().find(is_same)
@@ -108,7 +119,7 @@ mod tests {
     #[test]
     fn zones_that_differ_only_in_summer_do_not_agree() {
         let winter = "2027-01-01T00:00Z".parse().unwrap();
-        let agrees = |name| agree(&named(name).unwrap(), &TimeZone::UTC, winter);
+        let agrees = |name| agree(&named_zone(name).unwrap(), &TimeZone::UTC, winter);
         assert_eq!([agrees("Etc/UTC"), agrees("Europe/London")], [true, false]);
     }
 
@@ -116,12 +127,12 @@ mod tests {
     fn a_zone_is_stored_under_a_name_that_restores_it() {
         let now = Timestamp::now();
         assert_eq!(
-            portable_name(&named("Asia/Tokyo").unwrap(), now).as_deref(),
+            portable_name(&named_zone("Asia/Tokyo").unwrap(), now).as_deref(),
             Some("Asia/Tokyo")
         );
         let (system, _) = system().unwrap();
-        assert!(agree(&restore(&portable_name(&system, now).unwrap()).unwrap(), &system, now));
-        assert_eq!(portable_name(&restore("XXX1:23").unwrap(), now), None);
+        assert!(agree(&restore_zone(&portable_name(&system, now).unwrap()).unwrap(), &system, now));
+        assert_eq!(portable_name(&restore_zone("XXX1:23").unwrap(), now), None);
     }
 
     #[cfg(unix)]

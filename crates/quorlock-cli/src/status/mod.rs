@@ -152,8 +152,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
     let holders = holders(redlock, names).await?;
     args.once.check_clock(redlock).await?;
-    let labels = args.once.labels(args.grace.unwrap_or_default())?;
-    let reports = reports(redlock, holders, &args.once, &labels).await?;
+    let report = async |(name, holders): (String, _)| {
+        let grace = args.grace.unwrap_or_default();
+        let runs = args.once.requested_runs(redlock, &name, grace).await?;
+        Ok::<_, Failure>(Report::read(redlock, &name, holders, runs).await?)
+    };
+    let reports = try_join_all(holders.into_iter().map(report)).await?;
     print_all(&reports, args.json)?;
     let complaints: Vec<_> = reports.iter().filter_map(Report::complaint).collect();
     if complaints.is_empty() {
@@ -168,14 +172,13 @@ async fn watch(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result
     let mut clients = None;
     let mut error = None;
     loop {
-        let labels = args.once.labels(Duration::ZERO)?;
         let poll = async {
             let holders = holders(redlock, names).await?;
             let client = |holder: &Holder| (holder.resource.clone(), holder.client.clone());
             let now: Vec<_> = holders.iter().flat_map(|it| &it.1.by_quorum).map(client).collect();
             let mut update = None;
             if clients.as_ref() != Some(&now) {
-                update = Some(reports(redlock, holders, &args.once, &labels).await?);
+                update = Some(reports(redlock, holders).await?);
             }
             Ok::<_, Error>((now, update))
         };
@@ -226,14 +229,10 @@ async fn holders(redlock: &Redlock, names: &[String]) -> Result<Vec<(String, Hol
     try_join_all(Resources::from(names).names().map(of)).await
 }
 
-async fn reports(
-    redlock: &Redlock,
-    holders: Vec<(String, Holders)>,
-    once: &OnceArgs,
-    labels: &[String],
-) -> Result<Vec<Report>, Error> {
+/// Returns the reports for names of which no particular run is requested.
+async fn reports(redlock: &Redlock, holders: Vec<(String, Holders)>) -> Result<Vec<Report>, Error> {
     let of = async |(name, holders): (String, _)| {
-        Report::read(redlock, &name, holders, (once, labels)).await
+        Report::read(redlock, &name, holders, Vec::new()).await
     };
     try_join_all(holders.into_iter().map(of)).await
 }

@@ -7,14 +7,15 @@ use std::time::Duration;
 use jiff::Timestamp;
 use quorlock::seam::MAX_RESOURCES;
 use quorlock::seam::history::MAX_ATTEMPTS;
+use quorlock::seam::schedule::Completion;
 use quorlock::{Error, Holder, Holders, Redlock, Success};
 use serde_json::{Value, json};
 
-use crate::history::read::{Job, JobReader};
+use crate::history::read::{Job, JobReader, limit_notice_for};
 use crate::history::show::{ago, local_time, local_zone, row_json, time_and_host};
 use crate::history::timeline::{Row, State, Timeline};
 use crate::nodes::slot_name;
-use crate::run::{OnceArgs, time_of, when_and_where};
+use crate::run::{last_dates, time_of, when_and_where};
 
 /// What the nodes know about one lock name.
 pub(super) struct Report {
@@ -30,6 +31,8 @@ pub(super) struct Report {
     verdict: Option<(String, bool)>,
     /// Why a record for the requested date does not count.
     other_time: Option<String>,
+    /// Why the job may be missing from the history.
+    limit_notice: Option<String>,
 }
 
 /// Returns the holders of `name` and of its `--at-most` slots, except for the slots among `names`,
@@ -55,36 +58,60 @@ pub(super) async fn holders(
     }
 }
 
+/// Returns the completion records of the last dates and of the runs in `history`, most recent first.
+async fn recent_successes(
+    redlock: &Redlock,
+    name: &str,
+    history: Option<&Timeline>,
+) -> Result<Vec<Success>, Error> {
+    let dates = last_dates();
+    let rows = history.iter().flat_map(|it| it.rows.iter().chain(&it.last_success));
+    let others = rows.filter(|row| row.has_succeeded()).filter_map(|row| row.run.as_ref());
+    let others: BTreeSet<_> = others.filter(|run| !dates.contains(run)).collect();
+    let mut successes = match redlock.successes(name, dates.iter().chain(others.clone())).await {
+        // A user who is not allowed to read completion records has no run-once jobs.
+        Err(error @ Error::NoQuorum { .. }) if !error.is_worth_retrying() => Vec::new(),
+        Err(Error::InvalidInput(_)) => Vec::new(),
+        successes => successes?,
+    };
+    if successes.iter().any(|success| others.contains(&success.label)) {
+        successes.sort_by_key(|success| std::cmp::Reverse(success.at));
+    }
+    Ok(successes)
+}
+
 impl Report {
-    /// Reads the completion records for `labels`, and the job's history.
+    /// Reads the job's history. `runs` are the requested runs, newest first, of which one must have
+    /// succeeded. If there are none, this also reads the recent completion records.
     pub(super) async fn read(
         redlock: &Redlock,
         name: &str,
         holders: Holders,
-        (once, labels): (&OnceArgs, &[String]),
+        runs: Vec<(String, Completion)>,
     ) -> Result<Self, Error> {
         let reader = JobReader { redlock, limit: MAX_ATTEMPTS, grace: Duration::MAX };
         let Job { timeline, problem, .. } = reader.read(name).await;
         let history = (problem.is_none() || !timeline.rows.is_empty()).then_some(timeline);
-        // Without a requested run, `labels` are dates, and only the history knows other run IDs.
-        let rows = history.iter().flat_map(|it| it.rows.iter().chain(&it.last_success));
-        let others = rows.filter(|row| row.has_succeeded() && !once.is_set());
-        let others = others.filter_map(|row| row.run.as_ref()).filter(|run| !labels.contains(run));
-        let others: BTreeSet<_> = others.collect();
-        let mut successes = match redlock.successes(name, labels.iter().chain(others.clone())).await
-        {
-            // A user who is not allowed to read completion records has no run-once jobs.
-            Err(error) if !once.is_set() && !error.is_worth_retrying() => Vec::new(),
-            successes => successes?,
-        };
-        if successes.iter().any(|success| others.contains(&success.label)) {
-            successes.sort_by_key(|success| std::cmp::Reverse(success.at));
+        let oldest_run = runs.last().map(|(id, _)| id.clone());
+        let mut successes = Vec::new();
+        let mut other_time = None;
+        for (_, completion) in runs {
+            match completion {
+                Completion::Pending => {}
+                Completion::Done(record) => successes.push(record),
+                Completion::OtherTime(_, why) => other_time = other_time.or(Some(why)),
+            }
         }
-        let other_time = successes.iter().find_map(|success| once.other_time(success));
-        successes.retain(|success| once.other_time(success).is_none());
-        let verdict = labels.last().filter(|_| once.is_set());
-        let verdict = verdict.map(|run| (run.clone(), !successes.is_empty()));
-        Ok(Self { name: name.to_owned(), holders, successes, history, verdict, other_time })
+        if oldest_run.is_none() {
+            successes = recent_successes(redlock, name, history.as_ref()).await?;
+        }
+        let verdict = oldest_run.map(|run| (run, !successes.is_empty()));
+        let mut limit_notice = None;
+        if verdict.is_some() && history.as_ref().is_some_and(|it| it.rows.is_empty()) {
+            limit_notice = limit_notice_for(redlock.history().names().await.value.len());
+        }
+        let name = name.to_owned();
+        Ok(Self { name, holders, successes, history, verdict, other_time, limit_notice })
     }
 
     /// Explains that the requested run has not succeeded. Returns `None` if it has, or if no run
@@ -121,7 +148,10 @@ impl Report {
         let describe =
             |row: &Row| format!("{} on {}", row.state, row.host.as_deref().unwrap_or("?"));
         match attempts[..] {
-            [] if history.rows.is_empty() => ": no job with this name has a history".to_owned(),
+            [] if history.rows.is_empty() => match &self.limit_notice {
+                Some(notice) => format!(": {notice}"),
+                None => ": no job with this name has a history".to_owned(),
+            },
             [] => ": the history has no attempt at this run".to_owned(),
             [.., last] if last.has_succeeded() => {
                 format!(": an attempt {}, but its completion record is gone", describe(last))
@@ -251,7 +281,7 @@ mod tests {
         let _guards = (one.read("a").await?, other.read("a").await?, one.lock("b").await?);
         let json = async |name| {
             let holders = holders(&other, name, &[]).await.unwrap();
-            Report::read(&other, name, holders, (&OnceArgs::default(), &[])).await.unwrap().json()
+            Report::read(&other, name, holders, Vec::new()).await.unwrap().json()
         };
         let (read, held) = (json("a").await, json("b").await);
         let readers = read["readers"].as_array().unwrap();

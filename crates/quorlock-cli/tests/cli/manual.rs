@@ -111,7 +111,9 @@ fn the_tutorial_commands_print_the_documented_output() {
     let output = String::from_utf8(output.stdout).unwrap();
     let outputs: Vec<_> = output.split(&format!("{SEPARATOR}\n")).skip(1).collect();
     for (step, output) in steps.iter().zip(&outputs) {
-        let lines: Vec<_> = output.lines().collect();
+        // Unlike the tutorial, this test sets TZ, which causes a warning unless the host uses UTC.
+        let lines = output.lines().filter(|line| !line.contains("the schedule uses TZ=UTC"));
+        let lines: Vec<_> = lines.collect();
         assert!(matches(&lines, &step.expected), "$ {}\n{output}", step.command);
     }
     assert_eq!(steps.len(), outputs.len(), "{output}");

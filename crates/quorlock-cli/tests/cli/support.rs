@@ -338,9 +338,16 @@ pub(crate) fn try_until<T>(check: impl FnMut() -> Option<T>) -> Option<T> {
     poll::try_until(TIMEOUT, check)
 }
 
-/// Returns a process's standard output followed by its standard error.
+/// Returns a process's standard output followed by its [`messages`].
 pub(crate) fn text(output: &Output) -> String {
-    [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
+    String::from_utf8_lossy(&output.stdout).into_owned() + &messages(output)
+}
+
+/// Returns a process's standard error, without the warning that a zone named `XXX` is not the
+/// host's. Tests use such zones to set the time of day, as [`zone_with`] does.
+pub(crate) fn messages(output: &Output) -> String {
+    let all = String::from_utf8_lossy(&output.stderr);
+    all.split_inclusive('\n').filter(|line| !line.contains("the schedule uses TZ=XXX")).collect()
 }
 
 /// A command prefix that starts a process as PID 1 of a new PID namespace, as a container runtime

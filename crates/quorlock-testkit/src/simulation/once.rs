@@ -90,6 +90,10 @@ impl Worker {
             pending().await
         };
         let request = self.redlock.lock(JOB).ttl(job.ttl).wait_for(job.wait);
+        #[expect(
+            deprecated,
+            reason = "`run_job` would wait out quarantines, and so run fewer jobs"
+        )]
         let mut run = pin!(request.run_once(run_id, work));
         let outcome = tokio::select! {
             biased;

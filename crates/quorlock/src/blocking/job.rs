@@ -41,11 +41,13 @@ impl BlockingLockRequest {
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
     ///
-    /// See [`LockRequest::run_once`](crate::LockRequest::run_once) for the differences.
+    /// See `LockRequest::run_once` for the differences.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`LockRequest::run_job`](BlockingLockRequest::run_job).
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub fn run_once<T, E>(
         self,
         label: impl Into<String>,
@@ -90,11 +92,13 @@ impl Fenced<BlockingLockRequest> {
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
     ///
-    /// See [`LockRequest::run_once`](crate::LockRequest::run_once) for the differences.
+    /// See `LockRequest::run_once` for the differences.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`LockRequest::run_job`](BlockingLockRequest::run_job).
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub fn run_once<T, E>(
         self,
         label: impl Into<String>,

@@ -110,8 +110,10 @@ const REPLY_PREFIXES: [(&str, Cause); 7] = [
 
 /// Phrases that may appear anywhere in an error reply, because older servers wrap the errors of
 /// scripts in other text. The first match is used.
-const REPLY_PHRASES: [(&str, Cause); 15] = [
+const REPLY_PHRASES: [(&str, Cause); 16] = [
     ("NOAUTH", Cause::PasswordRequired),
+    // A server limits the size of commands until the client has logged in.
+    ("Protocol error: unauthenticated", Cause::PasswordRequired),
     ("WRONGPASS", Cause::WrongPassword),
     ("OOM ", Cause::OutOfMemory),
     ("MISCONF Errors writing to the AOF", Cause::CannotWriteLog),

@@ -3,6 +3,8 @@
 
 mod cause;
 pub(crate) mod invalid_input;
+#[cfg(feature = "schedule")]
+mod missed;
 mod node;
 mod summary;
 
@@ -10,12 +12,15 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+#[cfg(feature = "schedule")]
+use std::time::SystemTime;
 
 pub use self::cause::Cause;
 pub(crate) use self::cause::Detail;
 use self::invalid_input::InvalidInput;
-pub(crate) use self::node::join_failures;
-pub use self::node::{Failure, NodeError, NodeErrorKind, failure_of};
+#[cfg(feature = "schedule")]
+pub use self::missed::MissCause;
+pub use self::node::{Failure, NodeError, NodeErrorKind, failure_of, join_failures};
 use self::summary::{describe_no_quorum, leading_causes};
 use crate::holders::{Holder, last};
 use crate::resources::Resources;
@@ -191,6 +196,82 @@ pub enum Error {
         program: String,
     },
 
+    /// Another program has stored a value of another type under the key of a job's completion
+    /// record, so it is unknown whether the run has succeeded.
+    ///
+    /// The work was not started. The key exists on so many nodes that waiting does not help.
+    #[error(
+        "cannot tell whether {resources} has succeeded: the key `{}` is not a completion record. Delete it on these nodes if no other program needs it{}",
+        key.escape_debug(),
+        failures_suffix(failures)
+    )]
+    #[non_exhaustive]
+    ForeignRecord {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The Redis key of the completion record.
+        key: String,
+        /// The nodes on which the key has another type.
+        failures: Vec<NodeError>,
+    },
+
+    /// A daily [scheduled job](crate::LockRequest::schedule) has already succeeded on this date, but
+    /// for another time of day.
+    ///
+    /// The work was not started. Either the job's time was changed, or two jobs share a lock name.
+    #[cfg(feature = "schedule")]
+    #[error("{resources} has already succeeded for `{label}`, but {reason}")]
+    #[non_exhaustive]
+    OtherTime {
+        /// The lock name of the job.
+        resources: Resources,
+        /// The run ID, which is the date.
+        label: String,
+        /// A description of the two times, and of how to run the job at both.
+        reason: String,
+    },
+
+    /// Runs of a [scheduled job](crate::LockRequest::schedule) have not succeeded on any replica, and
+    /// will not be attempted again because a later run is due.
+    ///
+    /// Each replica that stood by for a run reports it once. While another client holds the lock and
+    /// may still complete the run, the report is delayed by up to an hour, or by
+    /// [`max_hold`](crate::LockRequest::max_hold) if that is shorter. During an outage, it is delayed
+    /// until the nodes can be read again. A replica that stops in the meantime reports nothing, but
+    /// `quorlock jobs` still shows the run.
+    #[cfg(feature = "schedule")]
+    #[error("{resources} missed {}: {cause}", missed::describe_runs(*count, first, last))]
+    #[non_exhaustive]
+    Missed {
+        /// The lock name of the job.
+        resources: Resources,
+        /// When the first of the missed runs was due.
+        first: SystemTime,
+        /// When the last of the missed runs was due.
+        last: SystemTime,
+        /// The number of missed runs. Only the latest 100 runs are examined, and only as far back as
+        /// their completion records are kept, which is at least two days.
+        count: usize,
+        /// The last thing that kept one of these runs from succeeding.
+        cause: MissCause,
+    },
+
+    /// This host's clock is more than five minutes from the clocks of a majority of the nodes, so it
+    /// cannot be trusted to choose the run of a [scheduled job](crate::LockRequest::schedule).
+    #[cfg(feature = "schedule")]
+    #[error(
+        "cannot tell which run is due: this host's clock shows {}, which is more than five minutes from the clocks of most nodes ({}); correct the clock",
+        missed::describe_time(host),
+        missed::describe_time(nodes)
+    )]
+    #[non_exhaustive]
+    WrongClock {
+        /// The time on this host.
+        host: SystemTime,
+        /// The time on one of the nodes that contradict it.
+        nodes: SystemTime,
+    },
+
     /// [`Redlock::bootstrap`](crate::Redlock::bootstrap) failed because not every node is new and
     /// reachable.
     ///
@@ -289,6 +370,7 @@ impl Error {
             }
             Self::InvalidInput(_)
             | Self::ForeignKey { .. }
+            | Self::ForeignRecord { .. }
             | Self::Lost { .. }
             | Self::OtherProgram { .. }
             | Self::NotNew { .. }
@@ -298,6 +380,8 @@ impl Error {
             | Self::NoRandomness { .. } => false,
             #[cfg(feature = "blocking")]
             Self::NoThread { .. } => false,
+            #[cfg(feature = "schedule")]
+            Self::OtherTime { .. } | Self::Missed { .. } | Self::WrongClock { .. } => false,
         }
     }
 }

@@ -87,9 +87,19 @@ pub fn failure_of(error: &NodeError) -> &Failure {
     error.failure()
 }
 
-/// Formats `failures` as one line that includes the cause of each.
-pub(crate) fn join_failures(failures: &[NodeError]) -> String {
-    failures.iter().map(|failure| format!("{failure:?}")).collect::<Vec<_>>().join("; ")
+/// Formats `failures` as one line that includes the cause of each. Nodes that failed in the same way
+/// are listed together.
+pub fn join_failures(failures: &[NodeError]) -> String {
+    let mut groups: Vec<(Vec<&str>, String)> = Vec::new();
+    for error in failures {
+        let text = error.failure.to_string();
+        match groups.iter_mut().find(|(_, other)| *other == text) {
+            Some((nodes, _)) => nodes.push(error.node()),
+            None => groups.push((vec![error.node()], text)),
+        }
+    }
+    let groups = groups.iter().map(|(nodes, text)| format!("{}: {text}", nodes.join(", ")));
+    groups.collect::<Vec<_>>().join("; ")
 }
 
 /// A string or an error that explains a [`Failure`].

@@ -236,7 +236,7 @@ impl Guard {
         &self,
         label: &str,
         ttl: Option<Duration>,
-        notes: &[(&str, &str)],
+        notes: &[(&str, String)],
     ) -> Result<(), Error> {
         self.check_owner()?;
         self.held().record_success(label, &header(ttl, notes), &self.settings.program).await

@@ -30,7 +30,7 @@ pub const MAX_ATTEMPTS: usize = 100;
 pub const MAX_UNSCHEDULED_JOBS: usize = 2_000;
 /// The most jobs that a node keeps for each prefix. Generated lock names cannot use up the places
 /// beyond [`MAX_UNSCHEDULED_JOBS`].
-const MAX_JOBS: usize = 2_500;
+pub const MAX_JOBS: usize = 2_500;
 /// How long to wait for a quorum of replies, unless the request timeout is longer.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -1,10 +1,12 @@
 //! Handles that keep their locks in this process's memory instead of on servers.
 
+mod clock;
 mod store;
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::SystemTime;
 
 use self::store::{MemoryNode, Store};
 use crate::builder::Builder;
@@ -15,7 +17,7 @@ use crate::quorum::node::Node;
 use crate::redlock::Redlock;
 use crate::resources::Resources;
 use crate::runtime::Entropy;
-use crate::runtime::clock::{SystemClock, TokioSpawner};
+use crate::runtime::clock::{Clock, TokioSpawner};
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::settings::Settings;
 use crate::wait::local_queue::LocalQueues;
@@ -54,7 +56,8 @@ impl Redlock {
 /// locks. If you only need one handle, use [`Redlock::in_memory`].
 ///
 /// Time is measured with tokio's clock, so tests that use `start_paused = true` do not have to wait
-/// in real time. All handles of one `InMemory` must be used on runtimes whose clocks agree.
+/// in real time. That includes the [wall clock](Self::wall_clock), so a test can cover a week of
+/// scheduled runs in a moment. All handles of one `InMemory` must be used on runtimes whose clocks agree.
 ///
 /// # Examples
 ///
@@ -93,7 +96,7 @@ impl InMemory {
         let id = uuid::Builder::from_random_bytes(entropy.bytes()).into_uuid();
         let nodes = Nodes::new(
             vec![self.node()],
-            Arc::new(SystemClock),
+            self.clock(),
             Arc::new(TokioSpawner::default()),
             EventSink::default(),
             WriteCoalescer::default(),
@@ -115,7 +118,9 @@ impl InMemory {
     /// # Ok(()) }
     /// ```
     pub fn builder(&self) -> Builder {
-        Redlock::builder([""; 0]).nodes(vec![self.node()], Arc::clone(&self.queues))
+        Redlock::builder([""; 0])
+            .clock(self.clock())
+            .nodes(vec![self.node()], Arc::clone(&self.queues))
     }
 
     /// Makes the current holder lose a lock, as if the servers had lost its key. Returns `true` if
@@ -146,6 +151,27 @@ impl InMemory {
     /// Ends the outage that [`go_down`](Self::go_down) started.
     pub fn come_back(&self) {
         self.store.come_back();
+    }
+
+    /// Returns the time on the wall clock that these handles use for schedules and completion
+    /// records.
+    ///
+    /// It starts at the system's time, and then advances with tokio's clock.
+    pub fn wall_clock(&self) -> SystemTime {
+        self.store.clock.wall()
+    }
+
+    /// Sets the [wall clock](Self::wall_clock), which keeps advancing from `time`.
+    ///
+    /// Use this at the start of a test, so that it sees the same scheduled runs whenever it is run.
+    /// A scheduled job that is already waiting notices the change immediately. Locks and completion
+    /// records expire as they would have otherwise.
+    pub fn set_wall_clock(&self, time: SystemTime) {
+        self.store.clock.set_wall(time);
+    }
+
+    fn clock(&self) -> Arc<dyn Clock> {
+        Arc::clone(&self.store.clock) as _
     }
 
     fn node(&self) -> Box<dyn Node> {

@@ -14,6 +14,7 @@ use uuid::fmt::Hyphenated;
 
 use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::holders::{Holder, Listing};
+use crate::in_memory::clock::MemoryClock;
 use crate::node_status::NodeStatus;
 use crate::quorum::fencing::retention;
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb, writer_intent_key};
@@ -32,6 +33,7 @@ const SWEEP_AFTER: usize = 64;
 pub(crate) struct Store {
     /// The creation time, as an `Instant` and in milliseconds since the Unix epoch.
     created: (Instant, i64),
+    pub(crate) clock: Arc<MemoryClock>,
     state: Mutex<Keyspace>,
 }
 
@@ -103,7 +105,7 @@ impl Store {
     pub(crate) fn new() -> Self {
         let since_epoch = SystemClock.wall().duration_since(SystemTime::UNIX_EPOCH);
         let created = (SystemClock.now(), millis(since_epoch.unwrap_or_default()));
-        Self { created, state: Mutex::default() }
+        Self { created, clock: Arc::new(MemoryClock::new()), state: Mutex::default() }
     }
 
     /// Registers `extend_all` to be called whenever a holder loses a lock. Only a weak reference is
@@ -521,6 +523,16 @@ impl Node for MemoryNode {
         _listing: Listing,
     ) -> BoxFuture<'static, Result<Vec<Holder>, Failure>> {
         Box::pin(ready(self.store.holders(keys)))
+    }
+
+    /// Supports only `TIME`, which scheduled jobs use to check the host's clock.
+    fn raw_command(&self, command: &[&str]) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+        let time = self.store.clock.wall().duration_since(SystemTime::UNIX_EPOCH);
+        let time = time.unwrap_or_default();
+        Box::pin(ready(match command {
+            ["TIME"] => Ok(vec![time.as_secs().to_string(), time.subsec_micros().to_string()]),
+            _ => Err(NodeErrorKind::Unclear.into()),
+        }))
     }
 
     fn on_data_loss(&self, callback: OnDataLoss) {

@@ -254,7 +254,7 @@ mod tests {
             Event::HandedOver { resources: resources() },
             Event::TakenUp { resources: resources(), valid_for: span },
         ];
-        let failures = r#"failures="n: the key is gone; m: the key is gone""#;
+        let failures = r#"failures="n, m: the key is gone""#;
         let expected = [
             "DEBUG quorlock: acquired resources=`c` took=1s votes=3 margin=2 rounds=1",
             "DEBUG quorlock: denied resources=`c`",

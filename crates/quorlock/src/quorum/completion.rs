@@ -24,7 +24,7 @@ use crate::resources::{COMPLETION_RECORD_PREFIX, Keys};
 use crate::runtime::clock::saturating_add;
 
 /// How long the nodes keep a completion record by default.
-pub(crate) const RECORD_TTL: Duration = Duration::from_secs(35 * 24 * 60 * 60);
+pub const RECORD_TTL: Duration = Duration::from_secs(35 * 24 * 60 * 60);
 
 /// The longest lifetime that a record can ask for. A server would reject an absurdly large TTL.
 const MAX_RECORD_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -88,12 +88,13 @@ fn ttl_of(record: &str) -> Duration {
 
 /// Formats the first word of a record: the format version 1, followed by `;NAME=VALUE` for each
 /// note. Older clients skip this word, whereas they would misread an additional field.
-pub(crate) fn header(ttl: Option<Duration>, notes: &[(&str, &str)]) -> String {
+pub(crate) fn header(ttl: Option<Duration>, notes: &[(&str, String)]) -> String {
     let ttl = ttl.filter(|ttl| *ttl != RECORD_TTL).map(|ttl| ttl.as_secs().to_string());
     let is_separator = |char: char| char.is_whitespace() || matches!(char, ';' | '=');
     let mut header = "1".to_owned();
-    for (name, value) in ttl.iter().map(|ttl| (TTL_NOTE, &**ttl)).chain(notes.iter().copied()) {
-        let [name, value] = [name, value].map(|text| text.replace(is_separator, "_"));
+    let ttl = ttl.map(|ttl| (TTL_NOTE, ttl));
+    for (name, value) in ttl.iter().chain(notes) {
+        let [name, value] = [*name, value].map(|text| text.replace(is_separator, "_"));
         header += &format!(";{name}={value}");
     }
     header
@@ -412,7 +413,10 @@ mod tests {
 
     #[test]
     fn notes_stay_within_the_first_word() {
-        let header = header(Some(Duration::from_secs(60)), &[("at", "02:00"), ("a", "b c;d=\te")]);
+        let header = header(
+            Some(Duration::from_secs(60)),
+            &[("at", "02:00".to_owned()), ("a", "b c;d=\te".to_owned())],
+        );
         let record = record(&header, UNIX_EPOCH, "web 2", "sh");
         assert_eq!(*record, "1;ttl=60;at=02:00;a=b_c_d__e 0 web 2\tsh");
         let read = Success::read("a".to_owned(), &record);

@@ -40,7 +40,15 @@ pub trait Clock: fmt::Debug + Send + Sync + 'static {
     fn wall(&self) -> SystemTime;
     /// Returns a future that completes at `deadline` or shortly after.
     fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()>;
+    /// Sleeps for at most `span`, on the way to a time of the wall clock. It ends sooner if the
+    /// caller should read that clock again, because it may have been set.
+    fn sleep_toward_wall_time(&self, span: Duration) -> BoxFuture<'static, ()> {
+        self.sleep_until(saturating_add(self.now(), span.min(WALL_CLOCK_POLL_INTERVAL)))
+    }
 }
+
+/// How often the wall clock is read while waiting for it to reach a time.
+const WALL_CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// tokio's clock, which tests can pause, plus the time that the machine has spent suspended.
 #[derive(Clone, Copy, Debug, Default)]
@@ -50,6 +58,16 @@ pub(crate) struct SystemClock;
 /// clock check after each. A step lasts for half of the remaining time or this interval, whichever
 /// is longer.
 const MIN_SLEEP_STEP: Duration = Duration::from_secs(1);
+
+impl SystemClock {
+    /// Returns a single timer if a test has paused tokio's clock and advanced it. Polling is then
+    /// unnecessary, and would make a simulated week take seconds.
+    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
+    pub(crate) fn sleep_in_paused_time(self, span: Duration) -> Option<tokio::time::Sleep> {
+        let lead = self.monotonic().saturating_duration_since(Instant::now());
+        (lead > MIN_SLEEP_STEP).then(|| tokio::time::sleep(span))
+    }
+}
 
 impl Clock for SystemClock {
     #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]

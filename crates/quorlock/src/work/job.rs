@@ -49,6 +49,8 @@ impl LockRequest {
     /// - [`Error::OtherProgram`] if the completion record was written by a different
     ///   [`program`](crate::Builder::program).
     /// - [`Error::NoQuorum`] if too few nodes reply to determine whether the job has succeeded.
+    /// - [`Error::ForeignRecord`] if another program has stored something else under the record's
+    ///   key.
     /// - [`Error::InvalidInput`] if the request has more than one name, or the run ID is invalid.
     /// - Any error that [`Redlock::lock`](crate::Redlock::lock) returns.
     ///
@@ -106,6 +108,8 @@ impl LockRequest {
     /// # Cancel safety
     ///
     /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub async fn run_once<T, E>(
         self,
         label: impl Into<String>,
@@ -172,7 +176,7 @@ impl Fenced<LockRequest> {
 
     /// The earlier form of [`run_job`](Self::run_job), which new code should use instead.
     ///
-    /// See [`LockRequest::run_once`] for the differences.
+    /// See `LockRequest::run_once` for the differences.
     ///
     /// # Errors
     ///
@@ -181,6 +185,8 @@ impl Fenced<LockRequest> {
     /// # Cancel safety
     ///
     /// Cancellation has the same effect as for [`LockRequest::run_job`].
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_job`, whose outcome cannot be ignored by accident")]
     pub async fn run_once<T, E, F>(
         self,
         label: impl Into<String>,

@@ -1,5 +1,6 @@
 //! Tests for run-once jobs and leader election.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
 #![expect(
     clippy::disallowed_methods,
     reason = "the rule applies to the library, not to its callers"

@@ -3,6 +3,8 @@
 //! Auto traits such as `Send` are part of the public API, but they do not appear in the source, and
 //! adding one private field can remove them.
 
+#![expect(deprecated, reason = "`run_once` is released, so it must keep working")]
+
 use std::fmt::Debug;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
@@ -142,6 +144,15 @@ fn tracing_observer_implements_all_standard_traits() {
     let _: quorlock::TracingObserver = quorlock::TracingObserver::new();
     let line = line!(quorlock::TracingObserver);
     assert!(line.ends_with("SEND SYNC UNPIN STATIC CLONE COPY DEBUG UNWIND"), "{line}");
+}
+
+#[cfg(feature = "schedule")]
+#[test]
+fn the_types_of_scheduled_jobs_can_be_used_in_spawned_tasks() {
+    use quorlock::{JobAttempt, MissCause, ScheduledJob};
+    assert_eq!(line!(ScheduledJob), "ScheduledJob: SEND SYNC UNPIN STATIC - - DEBUG -");
+    assert_eq!(line!(MissCause), "MissCause: SEND SYNC UNPIN STATIC CLONE - DEBUG -");
+    assert!(line!(JobAttempt<'static>).ends_with(": SEND SYNC UNPIN STATIC - - DEBUG -"));
 }
 
 #[cfg(feature = "metrics")]

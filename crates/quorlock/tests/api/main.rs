@@ -3,3 +3,5 @@
 mod auto_traits;
 mod deprecated;
 mod manual;
+#[cfg(feature = "schedule")]
+mod schedule;

@@ -20,6 +20,7 @@ fn statements() -> Vec<&'static str> {
 fn recipes_that_need_servers_match_the_examples_that_ci_runs() {
     let examples = [
         ("start", include_str!("../../examples/nightly.rs")),
+        ("serve", include_str!("../../examples/service.rs")),
         ("serve", include_str!("../../examples/payment.rs")),
     ];
     let programs = blocks(RECIPES, "```rust,no_run\n");

@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use quorlock::seam::history::Plan;
+use quorlock::seam::schedule::{Run, Schedule};
 
 use crate::history::timeline::row::Row;
-use crate::schedule::{Run, Schedule};
 
 /// The most runs without an attempt that are listed for one job.
 pub(crate) const MAX_MISSED: usize = 100;
@@ -32,8 +32,8 @@ pub(super) fn find_unattempted(
     // The ID of each attempted run, and its due time if that is known.
     let mut attempted: BTreeMap<String, Option<Timestamp>> = BTreeMap::new();
     for row in &*rows {
-        let Some(id) = &row.run else { continue };
-        let due = attempted.entry(id.clone()).or_default();
+        let Some(id) = row.id() else { continue };
+        let due = attempted.entry(id.to_owned()).or_default();
         if due.is_none() {
             *due = row.due;
         }
@@ -128,7 +128,7 @@ impl Gap<'_> {
             if run.at.as_second() <= self.start {
                 break;
             }
-            time = run.at - SignedDuration::from_secs(1);
+            time = run.just_before();
             runs.push(run);
         }
         runs

@@ -15,6 +15,8 @@ pub(crate) enum State {
     Died,
     /// No host has started the run.
     Missed,
+    /// No host has started the run, because an earlier run was still in progress when it was due.
+    Overlapped,
     /// Too few nodes replied to tell.
     Unknown,
 }
@@ -33,6 +35,8 @@ pub(crate) struct Row {
     pub(crate) pid: Option<u32>,
     pub(crate) started: Option<Timestamp>,
     pub(crate) finished: Option<Timestamp>,
+    /// The run's ID under the job's current schedule, if it had another ID in an earlier time zone.
+    pub(super) current_id: Option<String>,
     /// Whether this is an attempt that was started with a schedule.
     pub(super) has_plan: bool,
 }
@@ -49,6 +53,7 @@ impl Row {
             pid: Some(attempt.pid),
             started: timestamp(attempt.started),
             finished: None,
+            current_id: None,
             has_plan: attempt.plan.is_some(),
         };
         if let Some((ending, took)) = attempt.end {
@@ -69,6 +74,7 @@ impl Row {
             pid: None,
             started: None,
             finished: None,
+            current_id: None,
             has_plan: false,
         }
     }
@@ -85,8 +91,25 @@ impl Row {
         matches!(self.state, State::Ended(Ending::Succeeded(_)))
     }
 
+    /// Returns the ID by which this row is compared with the runs of the current schedule.
+    pub(super) fn id(&self) -> Option<&str> {
+        self.current_id.as_deref().or(self.run.as_deref())
+    }
+
     pub(super) fn is_of_run(&self, id: &str) -> bool {
-        self.run.as_deref() == Some(id)
+        self.id() == Some(id)
+    }
+
+    /// Returns whether this is an attempt at a scheduled run that was in progress at `time`.
+    pub(super) fn was_working_at(&self, time: Timestamp) -> bool {
+        let is_unfinished = self.state == State::Running || self.finished > Some(time);
+        self.has_plan && self.due < Some(time) && self.started <= Some(time) && is_unfinished
+    }
+
+    /// Returns how long the attempt took, or for how long it has been running at `now`.
+    pub(crate) fn elapsed(&self, now: Timestamp) -> Option<Duration> {
+        let end = if self.state == State::Running { now } else { self.finished? };
+        end.duration_since(self.started?).try_into().ok()
     }
 
     pub(crate) fn duration(&self) -> Option<Duration> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use quorlock::seam::history::Plan;
 
 use crate::history::timeline::Timeline;
@@ -26,6 +27,15 @@ pub(crate) struct Summary {
     pub(crate) missed: usize,
     pub(crate) is_overdue: Option<bool>,
     pub(crate) plan: Option<Plan>,
+    pub(crate) next_run: Option<Timestamp>,
+}
+
+impl Summary {
+    /// Returns whether the job is overdue, or its latest outcome is not a success.
+    pub(crate) fn needs_attention(&self) -> bool {
+        self.is_overdue == Some(true)
+            || self.last_ended.as_ref().is_some_and(|it| !it.has_succeeded())
+    }
 }
 
 impl Timeline {
@@ -53,6 +63,7 @@ impl Timeline {
             last_success: self.last_success,
             is_overdue: self.is_overdue,
             plan: self.plan,
+            next_run: self.next_run,
         })
     }
 
@@ -65,7 +76,7 @@ impl Timeline {
     fn streak(&self, latest: &Row) -> usize {
         let mut streak = 0;
         for row in self.counted.iter().rev() {
-            let is_comparable = row.run == latest.run || row.state == State::Missed;
+            let is_comparable = row.id() == latest.id() || row.state == State::Missed;
             if row.state != latest.state || !is_comparable {
                 break;
             }

@@ -14,7 +14,7 @@ fn utc(time: &str) -> Timestamp {
 }
 
 /// Returns the attempt of a host that starts at `at`.
-pub(crate) fn attempt(
+pub(super) fn attempt(
     text: &str,
     zone: &str,
     run: &Run,
@@ -41,7 +41,7 @@ fn start(text: &str, at: &str, end: Option<Ending>) -> Attempt {
 
 fn evidence(recent: &[Attempt], holders: Option<&Holders>, now: &str) -> Evidence {
     let attempts = Attempts { recent: recent.to_vec(), ..Attempts::default() };
-    Evidence::new(attempts, holders, "a", utc(now))
+    Evidence::new(attempts, holders, "a", utc(now), GRACE)
 }
 
 /// Returns each row's run ID without the year, and its outcome, followed by any `overdue`.
@@ -52,13 +52,19 @@ fn describe(timeline: &Timeline) -> String {
 }
 
 fn conclude(recent: &[Attempt], now: &str) -> String {
-    describe(&evidence(recent, None, now).timeline(Some(&[]), GRACE))
+    describe(&evidence(recent, None, now).timeline(Some(&[])))
 }
 
 /// Returns a completion record that `by` wrote at `at`.
 async fn record(run: &str, by: &str, at: &str) -> Success {
     let redlock = Redlock::in_memory();
-    redlock.lock("a").run_once(run, async { Ok::<_, Error>(()) }).await.unwrap();
+    redlock
+        .lock("a")
+        .run_job(run, async { Ok::<_, Error>(()) })
+        .await
+        .unwrap()
+        .into_result()
+        .unwrap();
     let mut record = redlock.successes("a", [run]).await.unwrap().remove(0);
     (record.by, record.at) =
         (Some(by.to_owned()), Some(std::time::UNIX_EPOCH + utc(at).as_duration().unsigned_abs()));
@@ -90,9 +96,13 @@ fn a_changed_schedule_reports_only_the_runs_that_both_schedules_have() {
 #[test]
 fn a_month_of_missed_minutes_takes_a_bounded_number_of_lookups() {
     let evidence = evidence(&[start("* * * * *", "01-01T00:00", OK)], None, "02-01T00:00:30");
-    assert_eq!(evidence.runs_in_doubt().len(), MAX_MISSED + 1);
-    let summary = evidence.timeline(Some(&[]), GRACE).summary().unwrap();
-    assert_eq!(summary.latest.run.as_deref(), Some("2027-01-31T23:59:00Z"));
+    assert_eq!(
+        evidence.runs_in_doubt().len(),
+        MAX_MISSED + 5,
+        "five runs are in their grace period"
+    );
+    let summary = evidence.timeline(Some(&[])).summary().unwrap();
+    assert_eq!(summary.latest.run.as_deref(), Some("2027-01-31T23:55:00Z"));
     assert_eq!((summary.repeats, summary.may_repeat_more), (MAX_MISSED, true));
     assert_eq!(summary.is_overdue, Some(true));
 }
@@ -112,10 +122,10 @@ async fn an_unfinished_attempt_is_judged_by_its_lock() {
     let own = |at| Attempt { client: redlock.id(), ..start("02:00", at, None) };
     let recent = [start("02:00", "01-01T02:00", None), own("01-01T02:01"), own("01-01T02:02")];
     let found = |holders: &Holders, now| {
-        describe(&evidence(&recent, Some(holders), now).timeline(Some(&[]), GRACE))
+        describe(&evidence(&recent, Some(holders), now).timeline(Some(&[])))
     };
     assert_eq!(found(&holders, "01-01T09:00"), "01-01 died, 01-01 died, 01-01 running, overdue");
-    assert!(found(&holders, "01-02T09:00").ends_with("01-01 running, 01-02 missed, overdue"));
+    assert!(found(&holders, "01-02T09:00").ends_with("01-01 running, 01-02 overlapped, overdue"));
     (holders.total, holders.needed, holders.answered) = (3, 2, 2);
     assert_eq!(found(&holders, "01-01T02:03"), "01-01 died, 01-01 died, 01-01 unknown");
     holders.answered = 3;
@@ -139,9 +149,53 @@ async fn a_completion_record_overrides_what_the_history_lacks() {
     ] {
         let evidence = evidence(&died, Some(&holders), "01-02T03:00");
         assert!(evidence.runs_in_doubt().contains(run));
-        let timeline = evidence.timeline(Some(&[record(run, by, at).await]), GRACE);
+        let timeline = evidence.timeline(Some(&[record(run, by, at).await]));
         assert_eq!(describe(&timeline), expected);
     }
-    let unknown = evidence(&died, Some(&holders), "01-02T03:00").timeline(None, GRACE);
+    let unknown = evidence(&died, Some(&holders), "01-02T03:00").timeline(None);
     assert_eq!((&*describe(&unknown), unknown.is_overdue), ("01-01 unknown, 01-02 unknown", None));
+}
+
+#[test]
+fn the_grace_period_applies_to_every_run() {
+    let recent = [start("* * * * *", "01-01T10:07", OK)];
+    assert_eq!(conclude(&recent, "01-01T10:12:59"), "01-01T10:07:00Z succeeded");
+    assert!(conclude(&recent, "01-01T10:13").ends_with("10:08:00Z missed, overdue"));
+}
+
+#[test]
+fn a_slow_job_is_judged_by_its_attempts_and_not_by_the_runs_that_they_overlap() {
+    for (ending, outcome) in [(OK, "succeeded"), (FAILED, "failed")] {
+        let mut slow = start("*/10 * * * *", "01-01T10:00", ending);
+        slow.end = ending.map(|ending| (ending, Duration::from_secs(25 * 60)));
+        let timeline = |now| evidence(std::slice::from_ref(&slow), None, now).timeline(Some(&[]));
+        let summary = timeline("01-01T10:26").summary().unwrap();
+        assert_eq!((summary.last_ended.unwrap().state.name(), summary.missed), (outcome, 0));
+        let later = timeline("01-01T10:35");
+        let states: Vec<_> = later.rows.iter().map(|row| row.state.name()).collect();
+        assert_eq!(states, [outcome, "overlapped", "overlapped", "missed"]);
+    }
+}
+
+#[test]
+fn a_schedule_is_forgotten_when_its_history_would_have_expired() {
+    let plain = Attempt { plan: None, ..start("02:00", "02-05T02:00", OK) };
+    let recent = [start("02:00", "01-01T02:00", OK), Attempt { run: None, ..plain }];
+    let summary = |now| evidence(&recent, None, now).timeline(Some(&[])).summary().unwrap();
+    assert!(summary("02-06T02:00").needs_attention());
+    let summary = summary("02-06T02:00:01");
+    assert!(!summary.needs_attention() && summary.plan.is_none() && summary.next_run.is_none());
+}
+
+#[tokio::test]
+async fn two_runs_with_the_same_date_in_different_zones_are_told_apart() {
+    let plan =
+        Plan { schedule: "02:00".to_owned(), zone: "Asia/Tokyo".to_owned(), due: 0, next: 0 };
+    let run = Schedule::of_plan(&plan).unwrap().latest(utc("02-01T17:00")).unwrap();
+    let recent =
+        [attempt("02:00", "Asia/Tokyo", &run, run.at, OK), start("17:00", "02-02T17:00", FAILED)];
+    let mut record = record(&run.id, "web-1", "02-01T17:00:01").await;
+    record.notes = run.record(run.at).1.into_iter().map(|(name, it)| (name.into(), it)).collect();
+    let timeline = evidence(&recent, None, "02-02T18:00").timeline(Some(&[record]));
+    assert_eq!(describe(&timeline), "02-02 succeeded, 02-02 failed, overdue");
 }

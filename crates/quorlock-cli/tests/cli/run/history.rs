@@ -7,7 +7,7 @@ use quorlock_testkit::skip;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{Nodes, Started, text, until, zone_with};
+use crate::support::{Nodes, Started, messages, text, until, zone_with};
 
 /// Runs `quorlock LINE` and returns its exit code and output. `line` is split at spaces.
 pub(crate) fn quorlock(nodes: &Nodes, line: &str) -> (i32, String) {
@@ -87,7 +87,7 @@ fn a_job_that_failed_on_every_host_is_found_without_its_name() {
         .env("TZ", &zone)
         .output()
         .unwrap();
-    let [out, error] = [status.stdout, status.stderr].map(|it| String::from_utf8(it).unwrap());
+    let (error, out) = (messages(&status), String::from_utf8(status.stdout).unwrap());
     let verdict = out.lines().next().unwrap();
     assert!(verdict.ends_with("Last of 3 attempts: failed (exit 3) on web-3"), "{out}");
     assert_eq!(error, format!("quorlock: {verdict}\n"));
@@ -288,8 +288,7 @@ fn the_released_acl_runs_jobs_silently_and_doctor_names_what_it_lacks() {
             let mut command = nodes.quorlock(line.split(' '));
             command.env("QUORLOCK_NODES", &urls).env("QUORLOCK_PREFIX", prefix);
             let output = command.env("TZ", zone_with(3, Timestamp::now())).output().unwrap();
-            let [out, error] =
-                [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+            let (error, out) = (messages(&output), String::from_utf8(output.stdout).unwrap());
             (output.status.code().unwrap(), out, error)
         };
         let (code, _, error) = old("status --once-since 02:00 a");
@@ -333,7 +332,7 @@ fn a_run_that_exists_only_in_another_time_zone_is_reported() {
     let run = |name: &str, schedule: &str, zone: &str| {
         let output =
             nodes.run(["--schedule", schedule, name, "--", "false"]).env("TZ", zone).output();
-        String::from_utf8(output.unwrap().stderr).unwrap()
+        messages(&output.unwrap())
     };
     let [east, west] = [5, 4].map(|hour| zone_with(hour, Timestamp::now()));
     assert_eq!(run("zones", "0 2,14 * * *", &east), "");

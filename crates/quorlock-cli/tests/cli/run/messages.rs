@@ -31,10 +31,12 @@ fn the_loss_message_lists_the_error_of_each_node() {
             run.ended()
         });
     });
-    assert_eq!(deleted.matches(": the key is gone").count(), 3, "{deleted}");
+    let (nodes_without_key, _) = deleted.split_once(": the key is gone").unwrap();
+    assert_eq!(nodes_without_key.matches("/0").count(), 3, "{deleted}");
     assert!(deleted.contains(". Failures: "), "{deleted}");
     let frozen = loss_message(&nodes, "frozen", |_| nodes.freeze_only(&[0, 2, 4]));
-    assert_eq!(frozen.matches("no reply within the request timeout").count(), 3, "{frozen}");
+    let (silent_nodes, _) = frozen.rsplit_once("no reply within the request timeout").unwrap();
+    assert_eq!(silent_nodes.matches("/0").count(), 3, "{frozen}");
 }
 
 #[test]
@@ -97,7 +99,7 @@ fn wait_for_nodes_limits_the_wait_for_a_quorum_in_every_mode() {
         let output = output.unwrap();
         let message = text(&output);
         assert_eq!(
-            (output.status.code(), message.matches("/0: ").count()),
+            (output.status.code(), message.matches("/0").count()),
             (Some(69), 3),
             "{message}"
         );

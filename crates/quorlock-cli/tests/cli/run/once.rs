@@ -37,7 +37,7 @@ fn one_of_three_hosts_runs_the_job_and_a_late_host_needs_no_lock() {
     assert_eq!(lines, ["", "", "1"]);
     let mut holder = Started::new(&mut nodes.script("thrice", "echo held; sleep 30"));
     assert_eq!(holder.line(), "held");
-    assert_eq!(run_script(nodes, "--once 1 thrice", "echo ran"), skipped());
+    assert_eq!(run_script(nodes, "--once 1 thrice", script), skipped());
     holder.process().signal(Signal::TERM);
     holder.wait();
     assert_eq!(run_script(nodes, "--once 2 thrice", "echo ran"), ran("ran"));
@@ -105,7 +105,8 @@ fn a_success_is_recorded_once_the_nodes_recover() {
     assert_eq!(job.ended(), None);
     nodes.freeze_only(&[]);
     assert_eq!(job.wait().code(), Some(0));
-    assert_eq!(run_script(&nodes, "--once 1 a", "echo ran"), skipped());
+    let again = nodes.script("--once 1 a", script).current_dir(&directory).output().unwrap();
+    assert_eq!((again.status.code(), text(&again)), skipped());
 }
 
 #[test]
@@ -133,7 +134,7 @@ fn a_scheduled_job_uses_the_local_date_as_its_run_id() {
             .in_tz(zone)
             .map_or_else(|_| "00:00".into(), |now| now.strftime("%H:%M").to_string());
         let script = "echo $QUORLOCK_ONCE; date -d $QUORLOCK_SCHEDULED_AT +%F";
-        let mut command = nodes.script(&format!("--once-since {time} planned"), script);
+        let mut command = nodes.script(&format!("--once-since {time} planned-{zone}"), script);
         let output = command.env("TZ", zone).output().unwrap();
         (output.status.code(), text(&output))
     };
@@ -167,7 +168,7 @@ fn a_host_that_stops_waiting_reports_nothing_if_the_run_has_succeeded() {
     // This client is ahead in the queue, so the second host never acquires the lock.
     let _next = Started::new(nodes.script("outlasts", "sleep 60").stderr(Stdio::null()));
     sleep(Duration::from_secs(1));
-    let output = nodes.script(options, "echo ran").env("TZ", zone).output().unwrap();
+    let output = nodes.script(options, "echo held; sleep 3").env("TZ", zone).output().unwrap();
     assert_eq!((output.status.code(), text(&output)), skipped());
     assert_eq!(first.wait().code(), Some(0));
 }

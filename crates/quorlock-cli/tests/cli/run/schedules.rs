@@ -34,8 +34,9 @@ fn each_documented_job_runs_once_when_two_hosts_start_it() {
         let hour = Timestamp::now().strftime("%H").to_string();
         let options = options
             .replace("\"0 2 ", &format!("\"0 {hour} "))
+            .replace("\"*/5 * ", &format!("\"0 {hour} "))
             .replace("02:00", &format!("{hour}:00"));
-        let script = format!("TZ=UTC \"$QUORLOCK\" run {options}-{index} -- echo ran");
+        let script = format!("TZ=XXX0 \"$QUORLOCK\" run {options}-{index} -- echo ran");
         let start = || text(&nodes.shell(&script).output().unwrap());
         assert_eq!([start(), start()], ["ran\n", ""], "{command}");
         count += 1;

@@ -1,5 +1,6 @@
 //! Stores and reads the history of jobs on one node.
 
+use std::convert::identity;
 use std::future::ready;
 use std::sync::Arc;
 
@@ -23,7 +24,19 @@ impl HistoryStore for Inquirer {
     }
 
     fn names(self: Arc<Self>, index_key: &str, limit: usize) -> PendingReply<Vec<String>> {
-        queue(self, history::names(index_key, limit), flatten)
+        let index_key = index_key.to_owned();
+        let mut page = queue(Arc::clone(&self), history::names(&index_key, limit, None), identity);
+        Box::pin(async move {
+            let mut names = Vec::new();
+            loop {
+                let reply = page.await?;
+                let last = history::last_name_of_full_page(&reply);
+                names.extend(flatten(reply));
+                let Some(last) = last.filter(|_| names.len() < limit) else { return Ok(names) };
+                let command = history::names(&index_key, limit, Some(&last));
+                page = queue(Arc::clone(&self), command, identity);
+            }
+        })
     }
 
     fn forget(self: Arc<Self>, job: &JobKeys<'_>) -> PendingReply<bool> {

@@ -12,7 +12,7 @@ use futures::channel::oneshot;
 use redis::{Cmd, Value};
 use tokio::sync::Semaphore;
 
-use crate::error::{Failure, NodeErrorKind};
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::quorum::message::Verb;
 use crate::redis_node::core::NodeCore;
@@ -53,6 +53,11 @@ impl Inquirer {
         let (connection, eligibility) = self.node.connection()?;
         // Use the same rule as for renewals, which skips only a server that would be counted twice.
         if let Some(failure) = eligibility.refusal(Verb::Extend, || self.node.clock.now()) {
+            return Err(failure);
+        }
+        // A server that requires a login drops the connection if it receives this many arguments.
+        let refusal = eligibility.refusal(Verb::Acquire, || self.node.clock.now());
+        if let Some(failure) = refusal.filter(|it| it.is_caused_by(&Cause::PasswordRequired)) {
             return Err(failure);
         }
         let reply = self.ask(&connection, holders::command(&keys, listing)).await;

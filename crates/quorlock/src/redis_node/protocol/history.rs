@@ -9,6 +9,8 @@ use crate::redis_node::protocol::values::{flatten, words};
 
 /// Precedes the copy of a job's latest success.
 const SUCCESS_MARK: char = '=';
+/// The number of job names in one reply. The decoder rejects a reply with about twice as many.
+const NAMES_PER_PAGE: usize = 1_000;
 
 pub(crate) fn write(write: &WriteEntry<'_>) -> Cmd {
     let job = &write.job;
@@ -29,8 +31,9 @@ pub(crate) fn read(read: &ReadEntries<'_>) -> Cmd {
     eval(scripts::HISTORY_READ, &[read.history_key]).arg(read.newest).arg(read.scheduled).take()
 }
 
-pub(crate) fn names(index_key: &str, limit: usize) -> Cmd {
-    eval(scripts::HISTORY_NAMES, &[index_key]).arg(limit).take()
+/// Returns the command for the page of names that follows the name `after`.
+pub(crate) fn names(index_key: &str, limit: usize, after: Option<&[u8]>) -> Cmd {
+    eval(scripts::HISTORY_NAMES, &[index_key]).arg(limit).arg(NAMES_PER_PAGE).arg(after).take()
 }
 
 pub(crate) fn forget(job: &JobKeys<'_>) -> Cmd {
@@ -59,6 +62,15 @@ pub(crate) fn entries_in(reply: Value) -> Vec<StoredEntry> {
         });
     }
     entries
+}
+
+/// Returns the last name in a reply to [`names`], if another page may follow.
+pub(crate) fn last_name_of_full_page(reply: &Value) -> Option<Vec<u8>> {
+    let names = reply.as_sequence().filter(|names| names.len() >= NAMES_PER_PAGE)?;
+    match names.last()? {
+        Value::BulkString(name) => Some(name.clone()),
+        _ => None,
+    }
 }
 
 /// Parses the reply to [`forget`].

@@ -327,7 +327,8 @@ const PERMANENT: [&str; 10] = [
 /// Message prefixes of temporary errors that have the generic code `ERR`.
 const TEMPORARY_ERR: [&str; 1] = ["max number of clients"];
 /// Message prefixes of permanent errors that have the generic code `ERR`.
-const PERMANENT_ERR: [&str; 6] = [
+const PERMANENT_ERR: [&str; 7] = [
+    "Protocol error: unauthenticated",
     "unknown command",
     "DB index",
     "AUTH",

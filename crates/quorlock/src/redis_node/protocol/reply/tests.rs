@@ -155,6 +155,7 @@ fn server_errors_are_classified_by_code_and_message() {
         ("-WRONGTYPE Operation against a key holding the wrong kind of value", Refused),
         ("-ERR max number of clients reached", Refused),
         ("-NOAUTH Authentication required.", Misconfigured),
+        ("-ERR Protocol error: unauthenticated multibulk length", Misconfigured),
         ("-NOPERM User app has no permissions to run the 'set' command", Misconfigured),
         ("-WRONGPASS invalid username-password pair or user is disabled.", Misconfigured),
         ("-MOVED 866 10.0.0.9:6379", Misconfigured),

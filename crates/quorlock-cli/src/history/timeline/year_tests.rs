@@ -1,103 +1,25 @@
-//! Tests the schedule syntax, and compares the arithmetic with a simulation of cron.
+//! Compares a year of each schedule's runs, and the reports on them, with a simulation of cron.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use jiff::civil::{Date, date};
+use jiff::tz::{AmbiguousOffset, TimeZone};
+use jiff::{SignedDuration, Timestamp};
 use quorlock::seam::history::{Attempts, Ending};
+use quorlock::seam::schedule::{Expression, MAX_EARLY, Run, Schedule, Start, named_zone};
 
-use super::*;
-use crate::history::timeline::tests::attempt;
-use crate::history::timeline::{Evidence, State};
+use super::tests::attempt;
+use super::{Evidence, State};
 
 const SECOND: SignedDuration = SignedDuration::from_secs(1);
 
 fn schedule(text: &str, zone: &str) -> Schedule {
-    Schedule::new(&Expression::parse(text).unwrap(), zone::named(zone).unwrap())
+    Schedule::new(&Expression::parse(text).unwrap(), named_zone(zone).unwrap())
 }
 
 fn utc(time: &str) -> Timestamp {
     format!("{time}Z").parse().unwrap()
-}
-
-#[test]
-fn a_start_belongs_to_the_latest_run_or_waits_for_an_imminent_one() {
-    // 2026-12-23 is a Wednesday.
-    for (text, now, expected) in [
-        ("02:00", "2026-12-23T02:00", "2026-12-23"),
-        ("02:00", "2026-12-23T01:59:59.999", "sleep until 2026-12-23T02:00:00Z"),
-        ("02:00", "2026-12-23T01:55", "sleep until 2026-12-23T02:00:00Z"),
-        ("02:00", "2026-12-23T01:54", "2026-12-22"),
-        ("2:00", "2026-12-24T01:00", "2026-12-23"),
-        ("23:00", "2026-12-24T00:10", "2026-12-23"),
-        ("00:00", "2026-12-23T23:56", "sleep until 2026-12-24T00:00:00Z"),
-        ("Sun 02:00", "2026-12-23T02:00", "2026-12-20"),
-        ("sunday 02:00", "2026-12-20T01:00", "2026-12-13"),
-        ("Mon-Fri 02:00", "2026-12-27T12:00", "2026-12-25"),
-        ("Sat-Mon 02:00", "2026-12-23T12:00", "2026-12-21"),
-        ("Mon, Thu 02:00", "2026-12-23T12:00", "2026-12-21"),
-        ("Mon,22 02:00", "2026-12-23T12:00", "2026-12-22"),
-        ("1 02:00", "2027-01-01T01:00", "2026-12-01"),
-        ("28 02:00", "2027-03-27T12:00", "2027-02-28"),
-        ("@weekly", "2026-12-23T12:00", "2026-12-20"),
-        ("weekly", "2026-12-23T12:00", "2026-12-21"),
-        ("*-*-01", "2026-12-23T12:00", "2026-12-01"),
-        ("0 0 29 2 *", "2026-12-23T12:00", "2024-02-29"),
-        ("0 2,14 * * *", "2026-12-23T15:00", "2026-12-23T14:00:00Z"),
-        ("* * * * *", "2026-12-23T15:00:44", "2026-12-23T15:00:00Z"),
-        ("* * * * *", "2026-12-23T15:00:45", "sleep until 2026-12-23T15:01:00Z"),
-    ] {
-        let found = match schedule(text, "Europe/London").start(utc(now)).unwrap() {
-            Start::Due(run) => run.id,
-            Start::Early(until) => format!("sleep until {until}"),
-        };
-        assert_eq!(found, expected, "{text} at {now}");
-    }
-}
-
-#[test]
-fn anything_else_is_refused_with_examples() {
-    let refused = "|2|24:00|02:60|2:0|+2:00|02:00:30|Mon|Mox 02:00|0 02:00|29 02:00|1-5 02:00|* 02:00|\
-        Mon,, 02:00|Mon-Tue-Wed 02:00|@reboot|0 2 * *|0 0 2 * * *|0 0 2 * * MON|60 * * * *|\
-        */0 * * * *|2027-01-01 02:00|*-13-01|*-*~03|:15|ü ü ü ü ü|CRON_TZ=UTC";
-    for text in refused.split('|') {
-        assert!(Expression::parse(text).unwrap_err().contains("such as 02:00"), "{text}");
-    }
-    assert!(Expression::parse("0 0 30 2 *").unwrap_err().contains("never runs"));
-}
-
-#[test]
-fn an_expression_can_name_its_zone() {
-    for text in ["CRON_TZ=Asia/Tokyo 0 2 * * *", "daily Asia/Tokyo", "*-*-* 02:00:00 Asia/Tokyo"] {
-        assert_eq!(Expression::parse(text).unwrap().zone.as_deref(), Some("Asia/Tokyo"));
-    }
-}
-
-#[test]
-fn two_daily_times_are_combined_if_cron_can_express_them() {
-    let combined = |other| Expression::parse("Mon..Tue 14:00").unwrap().combined_with(other);
-    assert_eq!(combined("02:00").as_deref(), Some("0 2,14 * * 1,2"));
-    assert_eq!([combined("02:30"), combined("x")], [None, None]);
-}
-
-#[test]
-fn a_record_outlives_the_next_run() {
-    let now = utc("2027-01-04T14:00");
-    for (text, days) in [("14:00", 35), ("@hourly", 2), ("Mon 13,14:00", 7), ("0 14 4 1 *", 366)] {
-        let ttl = schedule(text, "UTC").latest(now).unwrap().record_ttl(now);
-        assert_eq!(ttl.as_secs() / DAY.as_secs(), days, "{text}");
-    }
-}
-
-#[test]
-fn a_grace_period_reaches_back_to_the_run_before_it() {
-    let ids = |text, minutes: u64| {
-        let grace = Duration::from_secs(minutes * 60);
-        let runs = schedule(text, "UTC").runs_within(grace, utc("2027-01-04T02:10")).unwrap();
-        runs.into_iter().map(|run| run.id).collect::<Vec<_>>()
-    };
-    assert_eq!(ids("02:00", 10), ["2027-01-04"]);
-    assert_eq!(ids("02:00", 11), ["2027-01-04", "2027-01-03"]);
-    assert_eq!(ids("* * * * *", 600).len(), MAX_RECENT_RUNS + 1);
 }
 
 /// A schedule, and its hours, minutes and days written out independently of the parser.
@@ -133,7 +55,7 @@ const FIXED: [Case; 17] = [
 ];
 /// Schedules that follow the wall clock, so they run twice in a repeated hour.
 const INTERVALS: [Case; 4] = [
-    ("*:0/15", ALL_HOURS, &[0, 15, 30, 45], |_| true),
+    ("*/15 * * * *", ALL_HOURS, &[0, 15, 30, 45], |_| true),
     ("15 * * * *", ALL_HOURS, &[15], |_| true),
     ("0 */2 * * *", EVEN_HOURS, &[0], |_| true),
     ("*/30 2 * * *", &[2], &[0, 30], |_| true),
@@ -163,7 +85,7 @@ fn cron_starts((_, hours, minutes, days): Case, is_fixed: bool, zone: &TimeZone)
 /// Checks a year of runs. Runs that are near a clock change, and a sample of the others, are also
 /// started early, late and repeatedly.
 fn simulate_year(zone_name: &str) {
-    let zone = zone::named(zone_name).unwrap();
+    let zone = named_zone(zone_name).unwrap();
     let changes = zone.following(utc("2027-01-01T00:00")).take(2);
     let changes: Vec<_> = changes.map(|change| change.timestamp()).collect();
     let cases = FIXED.map(|case| (case, true)).into_iter();
@@ -216,8 +138,14 @@ fn check_reports(text: &str, zone: &str, runs: &[Run], changes: &[Timestamp]) {
             }
         }
         let now = period[period.len() - 1].next - SECOND;
-        let evidence = Evidence::new(Attempts { recent, ..Attempts::default() }, None, "a", now);
-        let rows = evidence.timeline(Some(&[]), Duration::ZERO).rows;
+        let evidence = Evidence::new(
+            Attempts { recent, ..Attempts::default() },
+            None,
+            "a",
+            now,
+            Duration::ZERO,
+        );
+        let rows = evidence.timeline(Some(&[])).rows;
         let found: Vec<_> = rows.into_iter().map(|row| (row.run, row.state)).collect();
         assert_eq!(found, expected, "{text}");
     }

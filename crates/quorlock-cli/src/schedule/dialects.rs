@@ -1,0 +1,117 @@
+//! Warns about cron expressions that schedulers read in different ways.
+
+use std::fs;
+use std::path::Path;
+
+use quorlock::seam::schedule::Expression;
+
+/// How many of this process's ancestors are examined to find the scheduler.
+const MAX_ANCESTORS: usize = 8;
+
+/// Returns a warning if the scheduler may start the job at other times than quorlock expects.
+pub(crate) fn warning(expression: &Expression) -> Option<String> {
+    let fields = expression.cron_fields()?;
+    let for_busybox = || busybox_warning(fields).filter(|_| is_started_by_busybox());
+    day_step_warning(fields).or_else(for_busybox)
+}
+
+/// Vixie cron requires both day fields to match if one of them starts with `*`. Kubernetes does so
+/// only if that field has no step.
+fn day_step_warning([minute, hour, day, month, weekday]: &[String; 5]) -> Option<String> {
+    let has_step = |field: &str| field.starts_with("*/") && field != "*/1";
+    let is_restricted = |field: &str| !matches!(field, "*" | "?" | "*/1");
+    let is_ambiguous = (has_step(day) || has_step(weekday))
+        && is_restricted(day)
+        && is_restricted(weekday)
+        && !weekday.starts_with('+');
+    if !is_ambiguous {
+        return None;
+    }
+    let start = format!("{minute} {hour} {} {month}", day.replacen('*', "1-31", 1));
+    let weekday = weekday.replacen('*', "0-6", 1);
+    Some(format!(
+        "cron and quorlock run this schedule when both the day of the month and the weekday match, but Kubernetes runs it when either does. Use --schedule \"{start} +{weekday}\" for both, or \"{start} {weekday}\" for either"
+    ))
+}
+
+/// BusyBox counts `*/N` days from 0 instead of 1, and reads `N/M` as `N` alone.
+fn busybox_warning(fields: &[String; 5]) -> Option<String> {
+    let [_, _, day, ..] = fields;
+    let mut items = fields.iter().flat_map(|field| field.split(','));
+    let is_open_step =
+        |item: &&str| item.split_once('/').is_some_and(|(first, _)| !first.contains(['*', '-']));
+    let (step, advice) = if day.starts_with("*/") && day != "*/1" {
+        (day.as_str(), day.replacen('*', "1-31", 1))
+    } else {
+        let step = items.find(is_open_step)?;
+        (step, step.replacen('/', "-LAST/", 1))
+    };
+    Some(format!(
+        "BusyBox's crond reads `{step}` differently from quorlock, so runs may be skipped. Write it as a range, `{advice}`, in both the crontab and --schedule"
+    ))
+}
+
+/// Returns whether BusyBox's `crond` is an ancestor of this process. Only Linux can tell.
+fn is_started_by_busybox() -> bool {
+    let parent = |pid: &String| {
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+        Some(parent.trim().to_owned())
+    };
+    let ancestors = std::iter::successors(Some("self".to_owned()), parent);
+    ancestors.take(MAX_ANCESTORS).any(|pid| is_busybox_crond(&pid))
+}
+
+fn is_busybox_crond(pid: &str) -> bool {
+    let command_line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let is_crond = command_line.split('\0').take(2).any(|word| Path::new(word).ends_with("crond"));
+    // Only root can see the executable of a process that belongs to root.
+    let executable = fs::read_link(format!("/proc/{pid}/exe"));
+    let executable = executable.or_else(|_| fs::canonicalize("/usr/sbin/crond"));
+    is_crond && executable.is_ok_and(|path| path.ends_with("busybox"))
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+    use jiff::{SignedDuration, Timestamp};
+    use quorlock::seam::schedule::Schedule;
+
+    use super::*;
+
+    fn fields(text: &str) -> [String; 5] {
+        Expression::parse(text).unwrap().cron_fields().unwrap().clone()
+    }
+
+    /// Returns the latest run on each of a hundred days.
+    fn runs(text: &str) -> Vec<Timestamp> {
+        let schedule = Schedule::new(&Expression::parse(text).unwrap(), TimeZone::UTC);
+        let start: Timestamp = "2027-01-01T12:00Z".parse().unwrap();
+        let days = (0..100).map(|day| start + SignedDuration::from_hours(24 * day));
+        days.map(|now| schedule.latest(now).unwrap().at).collect()
+    }
+
+    #[test]
+    fn following_the_advice_on_day_steps_keeps_the_runs_and_ends_the_warning() {
+        for text in ["0 2 */2 * 1", "0 2 1 * */2", "0 0 1-7 * */7", "0 2 */2 * */3"] {
+            let warning = day_step_warning(&fields(text)).unwrap();
+            let [_, both, _, either, _] = warning.split('"').collect::<Vec<_>>()[..] else {
+                panic!("{warning}");
+            };
+            assert_eq!(runs(both), runs(text), "{both}");
+            assert_ne!(runs(either), runs(text), "{either}");
+            assert_eq!([both, either].map(|it| day_step_warning(&fields(it))), [None, None]);
+        }
+        for text in ["0 2 */2 * *", "0 2 * * */2", "0 2 13 * 5", "*/5 */2 * */3 1"] {
+            assert_eq!(day_step_warning(&fields(text)), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn busybox_differs_for_day_steps_and_for_steps_without_a_range() {
+        for (text, advice) in [("0 2 */2 * *", "`1-31/2`"), ("1,5/15 * * * *", "`5-LAST/15`")] {
+            assert!(busybox_warning(&fields(text)).unwrap().contains(advice), "{text}");
+        }
+        assert_eq!(busybox_warning(&fields("*/5 0-23/2 1-31/2 * *")), None);
+    }
+}

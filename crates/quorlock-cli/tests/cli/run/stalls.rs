@@ -1,0 +1,97 @@
+//! Runs that are held up by a slow reader, a stop signal, a slow holder or an outage.
+
+use std::io::{Read, Write, pipe};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
+
+use jiff::{SignedDuration, Timestamp};
+use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::process::Signal;
+
+use super::history::outcomes;
+use crate::support::{Nodes, Started, text, until, with_default_signals, zone_with};
+
+#[test]
+fn a_full_pipe_for_messages_does_not_stop_the_renewal() {
+    let nodes = Nodes::shared();
+    nodes.script("--once 1 unread", "exit 1").status().unwrap();
+    let (mut reader, mut writer) = pipe().unwrap();
+    fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();
+    while writer.write(b"\n").is_ok() {}
+    fcntl_setfl(&writer, OFlags::empty()).unwrap();
+    let mut run = nodes.script("--ttl 3s --verbose --once 1 unread", "sleep 4; echo done");
+    let mut started = Started::new(run.stderr(writer));
+    drop(run);
+    assert_eq!(started.line(), "done");
+    until("the lock is released", || (nodes.keys("unread") == 0).then_some(()));
+    assert_eq!(outcomes(nodes, "unread"), ["succeeded", "failed"]);
+    let mut messages = String::new();
+    reader.read_to_string(&mut messages).unwrap();
+    assert_eq!(started.wait().code(), Some(0));
+    assert_eq!(messages.trim().lines().count(), 3, "{}", messages.trim());
+}
+
+/// Starts `command` in its own process group, as a shell with job control does.
+fn as_job(command: &Command) -> Started {
+    Started::new(with_default_signals(command).process_group(0))
+}
+
+#[test]
+fn the_launcher_resumes_if_only_the_command_is_continued_or_killed() {
+    let nodes = Nodes::shared();
+    for (signal, code) in [(Signal::CONT, Some(3)), (Signal::KILL, None)] {
+        let mut run = as_job(&nodes.script("continued", "kill -STOP $$; exit 3"));
+        until("the launcher has stopped", || run.process().is_stopped().then_some(()));
+        run.process().child().child().signal(signal);
+        assert_eq!(run.wait().code(), code);
+    }
+}
+
+#[test]
+fn a_suspended_run_does_not_acquire_the_lock() {
+    let nodes = Nodes::shared();
+    let mut holder = Started::new(&mut nodes.script("suspended", "echo; exec sleep 30"));
+    holder.line();
+    let mut waiter = as_job(&nodes.script("suspended", "echo ran"));
+    waiter.process().child().child();
+    waiter.process().signal(Signal::TSTP);
+    until("the launcher has stopped", || waiter.process().is_stopped().then_some(()));
+    holder.process().signal(Signal::TERM);
+    holder.wait();
+    let other = nodes.script("--wait 20s suspended", "echo other").output().unwrap();
+    assert_eq!(text(&other), "other\n");
+    waiter.process().signal(Signal::CONT);
+    assert_eq!((waiter.line(), waiter.wait().code()), ("ran".to_owned(), Some(0)));
+}
+
+/// Returns a zone in which a start for the schedule `02:00` has six seconds left.
+fn zone_near_the_end_of_the_wait() -> String {
+    zone_with(2, Timestamp::now() + SignedDuration::from_secs(306))
+}
+
+#[test]
+fn an_outage_until_the_next_run_is_not_reported_as_a_busy_lock() {
+    let nodes = Nodes::with(1, "");
+    for is_quarantined in [false, true] {
+        nodes.freeze_only(if is_quarantined { &[] } else { &[0] });
+        if is_quarantined {
+            nodes.flush();
+        }
+        let mut run = nodes.script("--busy-code 0 --schedule 02:00 a", "echo ran");
+        let output = run.env("TZ", zone_near_the_end_of_the_wait()).output().unwrap();
+        let printed = text(&output);
+        assert_eq!(output.status.code(), Some(69), "{printed}");
+        assert!(printed.contains(&nodes.first_address().to_string()), "{printed}");
+    }
+}
+
+#[test]
+fn a_start_that_a_slow_run_overlaps_gives_up_silently() {
+    let nodes = Nodes::shared();
+    let run = || nodes.script("--schedule 02:00 overlapping", "echo; exec sleep 30");
+    let zone = zone_with(2, Timestamp::now() + SignedDuration::from_secs(310));
+    let slow = Started::new(run().env("TZ", &zone).stderr(Stdio::null()));
+    slow.line();
+    let output = run().env("TZ", &zone).output().unwrap();
+    assert_eq!((output.status.code(), text(&output)), (Some(75), String::new()));
+}

@@ -1,0 +1,116 @@
+//! A web service with a scheduled job, which shuts down without interrupting a request or a run.
+//!
+//! `serve` and everything above it is the program from `docs/recipes.md`, where `serve` is called
+//! `main`. The `deployment` module starts three replicas of it, and stops them with SIGTERM while one
+//! is working.
+//!
+//! ```sh
+//! cargo run -p quorlock-testkit --bin nodes -- 5 \
+//!     cargo run -p quorlock --features schedule --example service
+//! ```
+
+use std::time::{Duration, SystemTime};
+
+use axum::{Router, routing::get};
+use quorlock::{Error, JobOutcome, Redlock, ScheduledJob};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+#[tokio::main]
+async fn serve() -> Result<(), Box<dyn std::error::Error>> {
+    let redlock = Redlock::builder([std::env::var("QUORLOCK_NODES")?]).build()?;
+    let job = redlock.lock("report").max_hold(Duration::from_secs(240)).schedule("*/5 * * * *")?;
+    let listener = TcpListener::bind(std::env::var("LISTEN")?).await?;
+    let app = Router::new().route("/health", get(async || "ok"));
+
+    let stop = CancellationToken::new();
+    let server = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let signal = async {
+        let received = shutdown_signal().await;
+        stop.cancel();
+        received
+    };
+    // This returns when the last request has been answered and any run has finished.
+    let (received, served, ()) =
+        tokio::join!(signal, server.into_future(), run_reports(job, &stop));
+    redlock.close(Duration::from_secs(5)).await.ok();
+    Ok(received.and(served)?)
+}
+
+async fn run_reports(mut job: ScheduledJob, stop: &CancellationToken) {
+    // Only the wait for the next attempt is canceled, never the work.
+    while let Some(next) = stop.run_until_cancelled(job.next()).await {
+        match next {
+            Ok(attempt) => {
+                let work = report(attempt.scheduled_at());
+                match attempt.run(work).await {
+                    Ok(JobOutcome::Failed(error)) => eprintln!("the report failed: {error}"),
+                    Ok(_) => {}
+                    Err(error) => eprintln!("the report did not finish: {error}"),
+                }
+            }
+            Err(Error::Closed) => break,
+            Err(error) => eprintln!("{error}"),
+        }
+    }
+}
+
+async fn report(scheduled_at: SystemTime) -> std::io::Result<()> {
+    println!("reporting on the five minutes before {scheduled_at:?}");
+    tokio::time::sleep(Duration::from_secs(1)).await; // This stands for the real work.
+    println!("the report is finished");
+    Ok(())
+}
+
+/// Waits for Ctrl-C, or for the SIGTERM that systemd and Kubernetes send.
+async fn shutdown_signal() -> std::io::Result<()> {
+    #[cfg(unix)]
+    {
+        use tokio::signal::unix::{SignalKind, signal};
+        let mut terminate = signal(SignalKind::terminate())?;
+        tokio::select! {
+            _ = terminate.recv() => Ok(()),
+            interrupted = tokio::signal::ctrl_c() => interrupted,
+        }
+    }
+    #[cfg(not(unix))]
+    tokio::signal::ctrl_c().await
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    if std::env::var_os("LISTEN").is_some() { serve() } else { deployment::run_three() }
+}
+
+mod deployment {
+    use std::error::Error;
+    use std::io::{BufRead, BufReader};
+    use std::process::Command;
+
+    /// Starts three replicas, stops them during a run, and checks that this run is finished once.
+    pub(super) fn run_three() -> Result<(), Box<dyn Error>> {
+        let (output, writer) = std::io::pipe()?;
+        let mut replicas = Vec::new();
+        for _ in 0..3 {
+            let mut command = Command::new(std::env::current_exe()?);
+            replicas
+                .push(command.env("LISTEN", "127.0.0.1:0").stdout(writer.try_clone()?).spawn()?);
+        }
+        drop(writer);
+
+        // A replica that has just started joins the most recent run.
+        let mut lines = BufReader::new(output).lines();
+        let first = lines.next().ok_or("no replica has started the run")??;
+        println!("{first}");
+        for replica in &replicas {
+            Command::new("sh").args(["-c", &format!("kill {}", replica.id())]).status()?;
+        }
+        let rest = lines.collect::<Result<Vec<_>, _>>()?;
+        for mut replica in replicas {
+            replica.wait()?;
+        }
+        println!("{}", rest.join("\n"));
+        assert_eq!(rest.first().map(String::as_str), Some("the report is finished"));
+        assert!(!rest.contains(&first), "no run should start twice");
+        Ok(())
+    }
+}

@@ -1,0 +1,82 @@
+# Unit tests for the alert rules in docs/monitoring.md. `tests/alerts/run` runs them.
+rule_files: [rules.yml]
+tests:
+  - name: one node pages only while it is unavailable
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_node_votes{instance="app",node="0"}', values: 1x9 0x1 1x8 0x20}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
+      - {eval_time: 12m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
+      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+
+  - name: three nodes page after one failure
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_node_votes{instance="app",node="0"}', values: 1x40}
+      - {series: 'quorlock_node_votes{instance="app",node="1"}', values: 1x40}
+      - {series: 'quorlock_node_votes{instance="app",node="2"}', values: 1x19 0x20}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
+      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+
+  - name: five nodes page after two failures
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_node_votes{instance="app",node="0"}', values: 1x40}
+      - {series: 'quorlock_node_votes{instance="app",node="1"}', values: 1x40}
+      - {series: 'quorlock_node_votes{instance="app",node="2"}', values: 1x40}
+      - {series: 'quorlock_node_votes{instance="app",node="3"}', values: 1x9 0x30}
+      - {series: 'quorlock_node_votes{instance="app",node="4"}', values: 1x19 0x20}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
+      - {eval_time: 15m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: []}
+      - {eval_time: 25m, alertname: QuorlockOneMoreStopsNewLocks, exp_alerts: [{}]}
+
+  - name: a stale file is reported, and keeps no other alert firing
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_history_read_timestamp_seconds{instance="live"}', values: 0+60x60}
+      - {series: 'quorlock_history_read_timestamp_seconds{instance="stale"}', values: 0+60x20 1200x39}
+      - {series: 'quorlock_job_overdue{instance="live",name="a"}', values: 1x25 0x34}
+      - {series: 'quorlock_job_overdue{instance="stale",name="a"}', values: 1x60}
+      - {series: 'quorlock_job_last_outcome{instance="live",name="a",outcome="failed"}', values: 1x25 stale}
+      - {series: 'quorlock_job_last_outcome{instance="stale",name="a",outcome="failed"}', values: 1x60}
+      - {series: 'quorlock_history_damaged_jobs{instance="live"}', values: 1x25 0x34}
+      - {series: 'quorlock_history_damaged_jobs{instance="stale"}', values: 1x60}
+      - {series: 'quorlock_history_jobs{instance="live"}', values: 2000x25 1999x34}
+      - {series: 'quorlock_history_jobs{instance="stale"}', values: 2000x60}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: QuorlockJobOverdue, exp_alerts: [{exp_labels: {name: a}}]}
+      - {eval_time: 20m, alertname: QuorlockJobUnsuccessful, exp_alerts: [{exp_labels: {name: a}}]}
+      - {eval_time: 20m, alertname: QuorlockJobHistoryDamaged, exp_alerts: [{}]}
+      - {eval_time: 20m, alertname: QuorlockJobHistoryFull, exp_alerts: [{}]}
+      - {eval_time: 20m, alertname: QuorlockJobMetricsStale, exp_alerts: []}
+      - {eval_time: 50m, alertname: QuorlockJobOverdue, exp_alerts: []}
+      - {eval_time: 50m, alertname: QuorlockJobUnsuccessful, exp_alerts: []}
+      - {eval_time: 50m, alertname: QuorlockJobHistoryDamaged, exp_alerts: []}
+      - {eval_time: 50m, alertname: QuorlockJobHistoryFull, exp_alerts: []}
+      - {eval_time: 50m, alertname: QuorlockJobMetricsStale, exp_alerts: [{exp_labels: {instance: stale}}]}
+
+  - name: missing metrics are reported as stale, and not as vanished jobs
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_history_read_timestamp_seconds{instance="gone"}', values: 0+60x10 stale}
+      - {series: 'quorlock_job_missed_runs{instance="gone",name="a"}', values: 0x10 stale}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: QuorlockJobMetricsStale, exp_alerts: [{}]}
+      - {eval_time: 30m, alertname: QuorlockJobVanished, exp_alerts: []}
+
+  - name: a scheduled job that vanishes is reported for a day, or until it returns
+    interval: 1m
+    input_series:
+      - {series: 'quorlock_history_read_timestamp_seconds{instance="live"}', values: 0+60x1500}
+      - {series: 'quorlock_job_missed_runs{instance="live",name="lost"}', values: 0x10 stale}
+      - {series: 'quorlock_job_missed_runs{instance="live",name="back"}', values: 0x10 stale _x30 0x1458}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: QuorlockJobVanished, exp_alerts: []}
+      - eval_time: 30m
+        alertname: QuorlockJobVanished
+        exp_alerts: [{exp_labels: {name: back}}, {exp_labels: {name: lost}}]
+      - {eval_time: 60m, alertname: QuorlockJobVanished, exp_alerts: [{exp_labels: {name: lost}}]}
+      - {eval_time: 1490m, alertname: QuorlockJobVanished, exp_alerts: []}
