@@ -353,7 +353,7 @@ async fn g1_locks_work_and_restarts_are_detected_if_scripts_cannot_call_info() {
     );
     has_restarted.store(true, Ordering::SeqCst);
     let refused = redlock.try_lock("c").await.expect_err("the restart should start a quarantine");
-    assert!(refused.to_string().contains("its server started 9 s before"), "{refused}");
+    assert!(refused.to_string().contains("its server started recently"), "{refused}");
     redlock.close(BOUND).await.expect("every release should be confirmed");
 }
 

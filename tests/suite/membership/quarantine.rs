@@ -40,7 +40,9 @@ async fn new_nodes_vote_once_the_quarantine_has_elapsed() {
     let Error::Quarantined { ends_in, failures, .. } = &refused else { panic!("{refused}") };
     assert!(*ends_in <= ttl, "{ends_in:?}");
     assert!(failures.iter().all(|node| node.kind() == NodeErrorKind::Quarantined), "{refused}");
-    assert!(refused.to_string().contains("its server started"), "{refused}");
+    // The nodes have the same reason, so the message gives it once.
+    assert!(failures.len() >= 2, "{refused}");
+    assert_eq!(refused.to_string().matches("its server started recently").count(), 1, "{refused}");
     // A wait timeout that outlasts the quarantine is enough to get the lock.
     let guard = redlock.lock("a").wait_for(BOUND).await.unwrap();
     assert!(voting(&redlock) >= 2);

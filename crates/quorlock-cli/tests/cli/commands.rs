@@ -418,7 +418,7 @@ async fn without_a_quorum_commands_exit_with_69_and_keep_the_lease() {
         &["release", "--lease", "a.lease"],
     ] {
         let (code, _, err) = host.run(args).await;
-        assert!(code == 69 && err.contains("at least 2 of 3 nodes. Check the nodes"), "{err}");
+        assert!(code == 69 && err.contains("fewer than 2 of 3 nodes are available"), "{err}");
     }
     assert!(host.directory.path().join("a.lease").exists());
 }

@@ -103,7 +103,7 @@ pub enum Error {
     /// clients still hold. It is kept from granting new locks until those have expired, which is
     /// called quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
     #[error(
-        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine because they were recently started, flushed or promoted in a failover. Try again after that time{}{}",
+        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine after a start, flush or failover. Try again then{}{}",
         waiver_hint(failures),
         failures_suffix(failures)
     )]
@@ -403,8 +403,7 @@ fn waiver_hint(failures: &[NodeError]) -> &'static str {
     let mut quarantined = failures.iter().filter(|it| it.kind() == NodeErrorKind::Quarantined);
     let is_local = |error: &NodeError| error.failure().is_caused_by(&Cause::LocalQuarantine);
     if any_quarantined(failures) && quarantined.all(is_local) {
-        ", or add `?quarantine=off` to each URL if it is acceptable that a restart can give a lock \
-         to two clients"
+        ", or add `?quarantine=off` to each URL, which lets a restart give a lock to two clients"
     } else {
         ""
     }

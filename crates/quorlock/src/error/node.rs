@@ -242,7 +242,7 @@ impl fmt::Display for NodeErrorKind {
             Self::SameServer => {
                 "the same server as another node: each node must be an independent server"
             }
-            Self::ConfigMismatch => "its other clients use a different node list or `max_ttl`",
+            Self::ConfigMismatch => "configuration mismatch",
             Self::MayEvict => {
                 "may evict locks: use a dedicated server with `maxmemory-policy noeviction`"
             }

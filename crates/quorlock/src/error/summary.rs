@@ -12,14 +12,17 @@ pub(super) fn describe_no_quorum(
     total: usize,
     failures: &[NodeError],
 ) -> String {
-    let summary = format!(
-        "no quorum for {resources}: the request must succeed on at least {needed} of {total} nodes"
-    );
+    let causes = leading_causes(failures);
     let other_failures = failures.iter().filter(|failure| cause(failure).is_none()).count();
     // A misconfigured node is not the cause if fixing it would still leave no quorum.
-    match leading_causes(failures) {
-        causes if !causes.is_empty() && other_failures + needed <= total => causes + &summary,
-        _ => summary + ". Check the nodes, then try again",
+    if !causes.is_empty() && other_failures + needed <= total {
+        format!("{causes}no quorum for {resources}")
+    } else if total == 1 {
+        format!("no quorum for {resources}: the only node is unavailable. Check it, then try again")
+    } else {
+        format!(
+            "no quorum for {resources}: fewer than {needed} of {total} nodes are available. Check the nodes, then try again"
+        )
     }
 }
 
@@ -67,11 +70,12 @@ mod tests {
         let wrong = || failure(NodeErrorKind::Misconfigured, "WRONGPASS invalid password");
         let down = || failure(NodeErrorKind::Down, "Connection refused");
         let describe = |failures: &[NodeError]| describe_no_quorum(&"a".into(), 2, 3, failures);
-        let summary = "no quorum for `a`: the request must succeed on at least 2 of 3 nodes";
         for failures in [[wrong(), wrong()], [down(), wrong()]] {
-            assert_eq!(describe(&failures), format!("authentication failed: {summary}"));
+            assert_eq!(describe(&failures), "authentication failed: no quorum for `a`");
         }
-        let outage = describe(&[wrong(), down(), down()]);
-        assert_eq!(outage, format!("{summary}. Check the nodes, then try again"));
+        assert_eq!(
+            describe(&[wrong(), down(), down()]),
+            "no quorum for `a`: fewer than 2 of 3 nodes are available. Check the nodes, then try again"
+        );
     }
 }

@@ -107,8 +107,8 @@ impl ExpectedMembership {
     /// Returns the failure for a record that differs from this client's configuration.
     ///
     /// The message lists only the nodes that differ. It first suggests configuring all clients
-    /// alike, and then offers `instead` as an alternative. The default alternative is to delete the
-    /// record.
+    /// alike, and then offers `instead` as an alternative. The default alternative is the manual's
+    /// procedure for changing the settings.
     pub(crate) fn mismatch(&self, record: &str, instead: Option<&str>) -> Failure {
         let failure = |difference: String, message: String| {
             let detail = Cause::Mismatch { difference }.described_as(message);
@@ -126,13 +126,7 @@ impl ExpectedMembership {
         for Difference { what, fix } in &differences {
             advice.push(format!("{what}: give all clients {fix}"));
         }
-        let alternative = match instead {
-            Some(instead) => instead.to_owned(),
-            None => format!(
-                "stop all clients, wait for the longest `max_ttl`, and delete the key `{}` on every node",
-                self.record_key.escape_debug()
-            ),
-        };
+        let alternative = instead.unwrap_or("see docs/maintenance.md to change them");
         let message = format!("{}; or {alternative}", advice.join("; "));
         let first = differences.into_iter().next().map(|difference| difference.what);
         failure(first.unwrap_or_default(), message)
@@ -159,7 +153,7 @@ impl ExpectedMembership {
             let own: Vec<&str> = own_nodes.split(',').collect();
             let recorded: Vec<&str> = nodes.split(',').collect();
             let what = list_difference(&own, &recorded);
-            differences.push(Difference { what, fix: "the same URLs or the same `node_names`" });
+            differences.push(Difference { what, fix: "the same URLs or `node_names`" });
         }
         Some(differences)
     }
@@ -174,13 +168,12 @@ struct Difference {
 
 /// Describes how this client's node list differs from the list in a membership record.
 fn list_difference(own: &[&str], recorded: &[&str]) -> String {
-    let difference = match (only_in(own, recorded), only_in(recorded, own)) {
-        (Some(extra), Some(missing)) => format!("has {extra} instead of {missing}"),
-        (Some(extra), None) => format!("also has {extra}"),
-        (None, Some(missing)) => format!("is missing {missing}"),
-        (None, None) => "has the same nodes in a different form".to_owned(),
-    };
-    format!("compared with the membership record, this client's node list {difference}")
+    match (only_in(own, recorded), only_in(recorded, own)) {
+        (Some(extra), Some(missing)) => format!("this client lists {extra} instead of {missing}"),
+        (Some(extra), None) => format!("earlier clients did not list {extra}"),
+        (None, Some(missing)) => format!("this client does not list {missing}"),
+        (None, None) => "this client lists the same nodes in a different form".to_owned(),
+    }
 }
 
 /// Lists the names that are in `names` but not in `others`. Returns `None` if there are none.
@@ -260,18 +253,17 @@ mod tests {
         for (record, expected) in [
             (
                 "1 run:id 5 60000 127.0.0.1:7001/0,b:1/0",
-                "compared with the membership record, this client's node list has localhost:7001/0 \
-                 instead of 127.0.0.1:7001/0: give all clients the same URLs or the same `node_names`",
+                "this client lists localhost:7001/0 instead of 127.0.0.1:7001/0: \
+                 give all clients the same URLs or `node_names`",
             ),
             (
                 "1 run:id 5 60000 b:1/0",
-                "compared with the membership record, this client's node list also has \
-                 localhost:7001/0: give all clients the same URLs or the same `node_names`",
+                "earlier clients did not list localhost:7001/0: \
+                 give all clients the same URLs or `node_names`",
             ),
             (
                 "1 run:id 5 60000 b:1/0,c:1/0,localhost:7001/0",
-                "compared with the membership record, this client's node list is missing c:1/0: \
-                 give all clients the same URLs or the same `node_names`",
+                "this client does not list c:1/0: give all clients the same URLs or `node_names`",
             ),
             (
                 "1 run:id 5 30000 b:1/0,localhost:7001/0",
@@ -282,7 +274,7 @@ mod tests {
                 "its membership record cannot be parsed and may be from a newer version of quorlock: 2\\nx",
             ),
         ] {
-            let remedy = "; or stop all clients, wait for the longest `max_ttl`, and delete the key `quorlock:marker:` on every node";
+            let remedy = "; or see docs/maintenance.md to change them";
             let mismatch = membership.mismatch(record, None).reason();
             assert_eq!(mismatch.strip_suffix(remedy).unwrap_or(&mismatch), expected);
             let difference = expected.split(": give all clients").next().unwrap().to_owned();

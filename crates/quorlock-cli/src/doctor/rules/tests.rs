@@ -204,9 +204,9 @@ fn an_unusable_node_is_an_error_only_without_a_quorum() {
 }
 
 /// The message for a node whose membership record has a different `max_ttl`.
-const MISMATCH: &str = "its other clients use a different node list or `max_ttl` (`max_ttl` is \
-     30000 ms here and 60000 ms in its membership record: give all clients the same value; or stop \
-     the other clients and wait for their locks to expire)";
+const MISMATCH: &str = "configuration mismatch (`max_ttl` is 30000 ms here and 60000 ms in its \
+     membership record: give all clients the same value; or stop the other clients and wait for \
+     their locks to expire)";
 
 const DIFFERENCE: &str = "`max_ttl` is 30000 ms here and 60000 ms in its membership record";
 

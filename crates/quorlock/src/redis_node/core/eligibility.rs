@@ -67,7 +67,7 @@ pub(crate) enum Waiver {
 
 impl Eligibility {
     /// Returns the reason why a request with this verb must not be sent, or `None` if it may be.
-    pub(crate) fn refusal(&self, verb: Verb, now: impl FnOnce() -> Instant) -> Option<Failure> {
+    pub(crate) fn refusal(&self, verb: Verb) -> Option<Failure> {
         match self {
             _ if verb.is_release() => None,
             Self::Eligible => None,
@@ -79,9 +79,9 @@ impl Eligibility {
                 Some(failure.clone())
             }
             Self::Quarantined { waiver: Waiver::Given, .. } => None,
-            Self::Quarantined { until, reason, waiver } if verb == Verb::Acquire => {
+            Self::Quarantined { reason, waiver, .. } if verb == Verb::Acquire => {
                 let cause = (*waiver == Waiver::Suggested).then_some(Cause::LocalQuarantine);
-                Some(in_quarantine(until.saturating_duration_since(now()), reason, cause))
+                Some(in_quarantine(reason, cause))
             }
             Self::Quarantined { .. } | Self::Refused(_) => None,
         }
@@ -115,10 +115,9 @@ impl Eligibility {
     }
 }
 
-/// Returns the failure of an acquire on a node that is in quarantine for another `left`.
-pub(crate) fn in_quarantine(left: Duration, reason: &str, cause: Option<Cause>) -> Failure {
-    let text = format!("for another {left:.1?}: {reason}");
-    Failure::with_source(NodeErrorKind::Quarantined, Detail { text, cause })
+/// Returns the failure of an acquire on a node that is in quarantine.
+pub(crate) fn in_quarantine(reason: &str, cause: Option<Cause>) -> Failure {
+    Failure::with_source(NodeErrorKind::Quarantined, Detail { text: reason.to_owned(), cause })
 }
 
 /// The steps that a handle goes through on a node, in order.
@@ -152,7 +151,7 @@ mod tests {
     use super::*;
 
     fn refusal(eligibility: &Eligibility, verb: Verb) -> Option<NodeErrorKind> {
-        eligibility.refusal(verb, || SystemClock.now()).map(|failure| failure.kind())
+        eligibility.refusal(verb).map(|failure| failure.kind())
     }
 
     fn refused(kind: NodeErrorKind) -> Eligibility {

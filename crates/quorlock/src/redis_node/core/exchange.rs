@@ -101,7 +101,7 @@ impl NodeCore {
         };
         let NodeState { link, outbox, early_acquires, .. } = &mut *state;
         let failure = match link {
-            Link::Up(session) => match session.refusal(request, &*self.clock) {
+            Link::Up(session) => match session.refusal(request) {
                 Some(failure) => failure,
                 None => {
                     let unsent = self.send(session, to, form, release);

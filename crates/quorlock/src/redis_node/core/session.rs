@@ -15,7 +15,7 @@ use crate::redis_node::protocol::command::Form;
 use crate::redis_node::protocol::reply::Outcome;
 use crate::redis_node::wire::in_flight::InFlight;
 use crate::redis_node::wire::tracking::Invalidations;
-use crate::runtime::clock::{Clock, saturating_add};
+use crate::runtime::clock::saturating_add;
 
 /// The connection on which a reply arrived.
 pub(crate) struct Origin {
@@ -135,11 +135,11 @@ impl Session {
     }
 
     /// Returns the reason why `request` must not be sent, or `None` if it may be sent.
-    pub(super) fn refusal(&self, request: &NodeRequest, clock: &dyn Clock) -> Option<Failure> {
+    pub(super) fn refusal(&self, request: &NodeRequest) -> Option<Failure> {
         if self.is_paused && !Pause::allows(request.verb) {
-            return Some(self.refusal_during_pause(clock));
+            return Some(self.refusal_during_pause());
         }
-        if let Some(failure) = self.check.eligibility.refusal(request.verb, || clock.now()) {
+        if let Some(failure) = self.check.eligibility.refusal(request.verb) {
             return Some(failure);
         }
         if request.verb == Verb::Acquire
@@ -173,10 +173,10 @@ impl Session {
     }
 
     #[cold]
-    fn refusal_during_pause(&self, clock: &dyn Clock) -> Failure {
-        let refusal = self.check.eligibility.refusal(Verb::Acquire, || clock.now());
+    fn refusal_during_pause(&self) -> Failure {
+        let refusal = self.check.eligibility.refusal(Verb::Acquire);
         let reason = "the previous primary may still grant locks";
-        refusal.unwrap_or_else(|| in_quarantine(self.pause_left(clock.now()), reason, None))
+        refusal.unwrap_or_else(|| in_quarantine(reason, None))
     }
 
     fn pause_left(&self, now: Instant) -> Duration {

@@ -52,11 +52,11 @@ impl Inquirer {
     ) -> Result<Vec<Holder>, Failure> {
         let (connection, eligibility) = self.node.connection()?;
         // Use the same rule as for renewals, which skips only a server that would be counted twice.
-        if let Some(failure) = eligibility.refusal(Verb::Extend, || self.node.clock.now()) {
+        if let Some(failure) = eligibility.refusal(Verb::Extend) {
             return Err(failure);
         }
         // A server that requires a login drops the connection if it receives this many arguments.
-        let refusal = eligibility.refusal(Verb::Acquire, || self.node.clock.now());
+        let refusal = eligibility.refusal(Verb::Acquire);
         if let Some(failure) = refusal.filter(|it| it.is_caused_by(&Cause::PasswordRequired)) {
             return Err(failure);
         }

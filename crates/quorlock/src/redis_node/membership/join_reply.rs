@@ -109,24 +109,13 @@ impl JoinReply {
     }
 
     /// Returns the explanation of the quarantine that errors show until the next check.
+    ///
+    /// It contains no times, so that an error can list all nodes with the same reason together.
     pub(crate) fn quarantine_reason(&self, max_ttl: Duration) -> String {
         match &self.start {
-            // The quarantine began at about the time the server started. The five seconds cover the
-            // script's two-second safety margin and the rounding of the uptime to whole seconds.
-            _ if self.uptime < max_ttl
-                && self.uptime < self.intact_for + Duration::from_secs(5) =>
-            {
-                let uptime = self.uptime.as_secs();
-                format!("its server started {uptime} s before this client last read its uptime")
-            }
-            _ if self.uptime < max_ttl => {
-                let unused = self.uptime.saturating_sub(self.intact_for).as_secs();
-                format!("its server started {unused} s before the first client connected")
-            }
-            Start::FirstClient(why) => {
-                format!("counted from when the first client connected, because {why}")
-            }
-            _ => "counted from when the first client connected".to_owned(),
+            _ if self.uptime < max_ttl => "its server started recently".to_owned(),
+            Start::FirstClient(why) => format!("since the first client connected, because {why}"),
+            _ => "since the first client connected".to_owned(),
         }
     }
 

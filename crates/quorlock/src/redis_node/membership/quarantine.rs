@@ -380,7 +380,7 @@ impl Checker {
         }
         let until = saturating_add(now, left);
         let reason = if self.expected.is_group {
-            "counted from when the first client connected to its current primary".into()
+            "since the first client connected to its current primary".into()
         } else {
             joined.quarantine_reason(self.expected.max_ttl).into()
         };
