@@ -2,7 +2,7 @@
 //! bounded amount of both, which is freed afterwards.
 //!
 //! Each test runs `tests/footprint` as a separate process, and checks the figures that it prints.
-//! The bounds leave a margin above the measurements in `docs/performance.md`, so that they hold
+//! The bounds leave a margin above the measurements in `docs/internals/benchmark.md`, so that they hold
 //! with any kind of nodes and under any load.
 
 use std::collections::BTreeMap;
@@ -123,7 +123,7 @@ fn g7_released_locks_leak_no_memory() {
     let lower_bound = figures.get("bytes_per_cycle") - figures.get("bytes_per_cycle_error");
     assert!(lower_bound <= 64.0, "at least {lower_bound} bytes are leaked per lock");
     // This count does not depend on the speed or load of the host, so any increase must be
-    // deliberate. `docs/performance.md` lists the allocations.
+    // deliberate. `docs/internals/benchmark.md` lists the allocations.
     figures.assert_at_most("allocations_per_cycle", MAX_ALLOCATIONS);
 }
 

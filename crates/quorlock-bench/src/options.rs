@@ -38,7 +38,7 @@ Method:
   in two measured round trips.
 
 Set QUORLOCK_BACKEND=processes to measure real servers on this host. Output files are written after
-every round, so an interrupted run still leaves results. See docs/performance.md for current results.";
+every round, so an interrupted run still leaves results. See docs/alternatives.md for current results.";
 
 /// Benchmark quorlock against other lock implementations, on servers that this program starts
 #[derive(Debug, Parser)]

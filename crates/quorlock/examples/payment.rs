@@ -3,7 +3,7 @@
 //! One worker is killed after it has charged an invoice but before it has recorded the payment, and
 //! another is frozen at the same point.
 //!
-//! The code up to and including `charge` is the program from `docs/recipes.md`, where `serve` is
+//! The code up to and including `charge` is the program from `docs/library.md`, where `serve` is
 //! called `main`. The `scenario` module starts the workers, injects the faults and counts the
 //! charges.
 //!

@@ -1,6 +1,7 @@
-//! A web service with a scheduled job, which shuts down without interrupting a request or a run.
+//! A web service with a lock per order and a scheduled job, which shuts down without interrupting a
+//! request or a run.
 //!
-//! `serve` and everything above it is the program from `docs/recipes.md`, where `serve` is called
+//! `serve` and everything above it is the program from `docs/library.md`, where `serve` is called
 //! `main`. The `deployment` module starts three replicas of it, and stops them with SIGTERM while one
 //! is working.
 //!
@@ -11,17 +12,24 @@
 
 use std::time::{Duration, SystemTime};
 
-use axum::{Router, routing::get};
+use axum::extract::{Path, State};
+use axum::{Router, http::StatusCode, routing::post};
 use quorlock::{Error, JobOutcome, Redlock, ScheduledJob};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 #[tokio::main]
 async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     let redlock = Redlock::builder([std::env::var("QUORLOCK_NODES")?]).build()?;
+    for (node, status) in redlock.connect().await? {
+        eprintln!("{node}: {status}");
+    }
     let job = redlock.lock("report").max_hold(Duration::from_secs(240)).schedule("*/5 * * * *")?;
     let listener = TcpListener::bind(std::env::var("LISTEN")?).await?;
-    let app = Router::new().route("/health", get(async || "ok"));
+    let tasks = TaskTracker::new();
+    let state = (redlock.clone(), tasks.clone());
+    let app = Router::new().route("/orders/{id}/ship", post(handle_ship)).with_state(state);
 
     let stop = CancellationToken::new();
     let server = axum::serve(listener, app).with_graceful_shutdown(stop.clone().cancelled_owned());
@@ -33,8 +41,30 @@ async fn serve() -> Result<(), Box<dyn std::error::Error>> {
     // This returns when the last request has been answered and any run has finished.
     let (received, served, ()) =
         tokio::join!(signal, server.into_future(), run_reports(job, &stop));
+    tasks.close();
+    tasks.wait().await;
     redlock.close(Duration::from_secs(5)).await.ok();
     Ok(received.and(served)?)
+}
+
+async fn handle_ship(
+    State((redlock, tasks)): State<(Redlock, TaskTracker)>,
+    Path(order): Path<u64>,
+) -> StatusCode {
+    let lock = redlock.lock(format!("order:{order}")).wait_for(Duration::from_secs(5));
+    // The task keeps running if the customer disconnects.
+    match tasks.spawn(lock.run(ship(order))).await {
+        Ok(Ok(())) => StatusCode::OK,
+        Ok(Err(Error::Held { .. })) => StatusCode::CONFLICT,
+        failure => {
+            eprintln!("order {order}: {failure:?}");
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+    }
+}
+
+async fn ship(order: u64) {
+    println!("shipping order {order}, unless it has been shipped");
 }
 
 async fn run_reports(mut job: ScheduledJob, stop: &CancellationToken) {

@@ -44,9 +44,10 @@
 //! ```
 //!
 //! The timeout is 90 seconds because **a server that has just started refuses locks for its first
-//! minute**. It may have forgotten locks that are still held, and quorlock waits until those have
-//! expired. If the timeout is too short for that, the call fails with [`Error::Quarantined`]. When
-//! you know that the servers are new, [`Redlock::bootstrap`] skips the wait.
+//! minute**, in case it has forgotten some. With a shorter timeout, the call fails with
+//! [`Error::Quarantined`]. For [local development](concepts#develop-locally), the URL
+//! `redis://127.0.0.1?quarantine=off` skips that wait, but lets a restart give a lock to two
+//! clients.
 //!
 //! ## Hold a lock across several steps
 //!
@@ -198,8 +199,8 @@
 //! # The manual
 //!
 //! The `docs` directory of the repository, which is also included in this crate's package, contains
-//! tutorials, guides to setting up and monitoring the servers, and the documentation of the
-//! `quorlock` CLI.
+//! a guide to this library, guides to choosing and operating the servers, and the documentation of
+//! the `quorlock` CLI.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 // The library never panics. The workspace's lints already cover `unwrap`.
@@ -238,7 +239,7 @@
 // step 5 rolls the attempt back by deleting its keys.
 //
 // Comments refer to the guarantees (G1 to G10) and assumptions (A1 to A8) in `docs/guarantees.md`,
-// and to the hazards (H1, H2 and so on) in `docs/how-it-works.md`.
+// and to the hazards (H1, H2 and so on) in `docs/internals/how-it-works.md`.
 
 mod acquire;
 #[cfg(feature = "blocking")]
@@ -307,12 +308,19 @@ pub use crate::work::outcome::JobOutcome;
 // The next two modules render pages of the manual. Markdown uses the first definition of a link, so
 // the definitions here replace the pages' links to files, which rustdoc cannot follow.
 
-/// The ideas behind quorlock: quorums, TTLs, renewal, quarantine and fencing.
+/// A first lock, and the ideas behind it: quorums, TTLs, renewal, quarantine and fencing.
 ///
-/// [guarantees]: crate::guarantees
+/// [cron jobs]: crate#the-manual
+/// [database]: crate#the-manual
+/// [deployment]: crate#the-manual
+/// [fencing]: crate::FencingToken
+/// [library]: crate#examples
+/// [quarantine]: crate::Builder::max_ttl
+/// [service]: crate#other-tasks
+/// [tests]: crate::InMemory
 ///
 #[cfg(doc)]
-#[doc = include_str!("../docs/concepts.md")]
+#[doc = include_str!("../docs/getting-started.md")]
 pub mod concepts {}
 
 /// What quorlock guarantees, and under which assumptions.
@@ -321,12 +329,14 @@ pub mod concepts {}
 /// [concepts]: crate::concepts
 /// [counters]: crate::Builder::certify_on
 /// [deployment]: crate::Redlock::builder
+/// [durable]: crate::Builder::durable_nodes
 /// [errors]: crate::Error
 /// [failover]: crate#the-manual
 /// [fencing]: crate::FencingToken
 /// [fencing-design]: crate#the-manual
 /// [group-design]: crate#the-manual
 /// [jobs]: crate::LockRequest::run_job
+/// [keys]: crate#the-manual
 /// [limits]: crate#the-manual
 /// [name-returns]: crate#the-manual
 /// [one-server]: crate#the-manual
@@ -372,20 +382,10 @@ mod manual {
     mod deployment {}
     #[doc = include_str!("../docs/errors.md")]
     mod errors {}
-    #[doc = include_str!("../docs/fencing.md")]
-    mod fencing {}
-    #[doc = include_str!("../docs/how-it-works.md")]
-    mod how_it_works {}
+    #[doc = include_str!("../docs/library.md")]
+    mod library {}
     #[doc = include_str!("../docs/maintenance.md")]
     mod maintenance {}
-    #[doc = include_str!("../docs/migration.md")]
-    mod migration {}
-    #[doc = include_str!("../docs/monitoring.md")]
-    mod monitoring {}
-    #[doc = include_str!("../docs/quick-start.md")]
-    mod quick_start {}
-    #[doc = include_str!("../docs/recipes.md")]
-    mod recipes {}
     #[doc = include_str!("../docs/reference.md")]
     mod reference {}
     #[doc = include_str!("../docs/servers.md")]

@@ -2,7 +2,7 @@
 //!
 //! Only a grant counts toward the quorum, and an error names each failed node along with its reply.
 //! The client sends a release unless the reply proves that the command had no effect (H12 in
-//! `docs/how-it-works.md`). `real_replies.rs` runs similar checks against real servers.
+//! `docs/internals/how-it-works.md`). `real_replies.rs` runs similar checks against real servers.
 
 mod table;
 

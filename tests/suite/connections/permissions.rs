@@ -15,7 +15,7 @@ use crate::support::{
     plaintext_cluster, proxied,
 };
 
-const SERVERS: &str = include_str!("../../../docs/servers.md");
+const EFFECTS: &str = include_str!("../../../docs/internals/permissions.md");
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For each permission, the features checked by [`broken_features`] that fail without it.
@@ -97,7 +97,7 @@ fn every_permission_is_tested_and_documented() {
     let rights = rights().split(' ').filter(|word| word.starts_with('+'));
     for permission in rights {
         let row = format!("\n| `{}` |", permission.replace('|', "\\|"));
-        assert!(SERVERS.contains(&row), "{permission} has no row in docs/servers.md");
+        assert!(EFFECTS.contains(&row), "{permission} has no row in docs/internals/permissions.md");
         let tried = BROKEN_WITHOUT.iter().any(|(tried, _)| *tried == permission);
         // This permission makes no difference on a server without a native compare-and-delete
         // command.

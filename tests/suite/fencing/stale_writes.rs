@@ -121,7 +121,7 @@ async fn without_a_token_a_paused_holder_overwrites_a_later_write() {
 
 #[tokio::test]
 async fn the_script_in_the_manual_rejects_an_older_token() {
-    let doc = include_str!("../../../docs/fencing.md");
+    let doc = include_str!("../../../docs/library.md");
     let script = doc.split("```lua\n").nth(1).expect("the page has a Lua block");
     let script = script.split("```").next().expect("the block is closed");
     let cluster = cluster(1).await;

@@ -68,7 +68,7 @@ fn no_crate_has_an_import_cycle() {
 
 #[test]
 fn every_file_of_the_library_imports_from_its_own_layer_or_a_lower_one() {
-    let page = include_str!("../../../docs/how-it-works.md");
+    let page = include_str!("../../../docs/internals/how-it-works.md");
     let library = library();
     let imports = Imports::of(&library.iter().collect::<Vec<_>>());
     assert_none(imports.against(&imports::layers(page, "## Source map")));
@@ -172,6 +172,29 @@ fn the_manual_links_only_to_files_in_the_docs_directory() {
     assert_none(book::links_out_of_docs(&book::pages()));
 }
 
+/// Messages and comments refer to the manual, and no link checker reads them.
+#[test]
+fn every_page_and_heading_cited_in_the_source_exists() {
+    let pages = book::pages();
+    let mut sources = all_sources();
+    // These checks have invented pages as their own test data.
+    sources.retain(|source| !source.path.contains("/project/tidy"));
+    assert_none(sources.iter().flat_map(|source| book::dead_references(&source.text, &pages)));
+}
+
+#[test]
+fn the_manual_explains_every_error() {
+    let source = include_str!("../../../crates/quorlock/src/error/mod.rs");
+    let (_, body) = source.split_once("pub enum Error {\n").unwrap();
+    let lines = body.lines().take_while(|line| *line != "}");
+    let words = lines.filter_map(|line| line.strip_prefix("    ")?.split([' ', '(', ',']).next());
+    let variants: Vec<_> = words.filter(|word| word.starts_with(char::is_uppercase)).collect();
+    assert!(variants.len() > 15, "only {variants:?} were found");
+    let page = include_str!("../../../docs/errors.md");
+    let missing = variants.into_iter().filter(|name| !page.contains(&format!("`{name}`")));
+    assert_none(missing.map(str::to_owned));
+}
+
 #[test]
 fn every_test_cited_in_the_documentation_exists() {
     let sources = all_sources();
@@ -201,7 +224,19 @@ mod rejects {
     fn a_page_that_the_readme_does_not_list() {
         let readme = "| [A](docs/a.md) | what |\n```text\n[no link](docs/b.md)\n```";
         let pages = [page("README.md", readme), page("docs/a.md", ""), page("docs/b.md", "")];
-        assert_eq!(book::unlisted_pages(&pages), ["the README does not list docs/b.md"]);
+        assert_eq!(book::unlisted_pages(&pages), ["README.md does not list docs/b.md"]);
+    }
+
+    #[test]
+    fn a_reference_to_a_missing_page_or_heading() {
+        let pages = [page("docs/a.md", "## Here\n")];
+        let text = r#"docs/a.md, \"Here\"; docs/b.md; \"Gone\" in docs/a.md; docs/a.md, \"Lost\""#;
+        let expected = [
+            "docs/b.md does not exist",
+            r#"docs/a.md has no heading "Gone""#,
+            r#"docs/a.md has no heading "Lost""#,
+        ];
+        assert_eq!(book::dead_references(text, &pages), expected);
     }
 
     #[test]

@@ -46,7 +46,7 @@ pub(crate) fn waits_for_replicas(node: &Node, facts: &Facts) -> Option<Problem> 
         let why = "A new primary rejects renewals until enough replicas have synchronized with it, \
                    so even a planned failover can terminate commands that hold a lock.";
         let fix = format!(
-            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?} (docs/deployment.md),\n\
+            "set `ttl` and `max_ttl` to at least {MAINTENANCE_TTL:?} (docs/maintenance.md),\n\
              or longer if a replica needs more than ten seconds to synchronize"
         );
         Problem::new("min-replicas", Severity::Warning, what, why, fix)

@@ -1,7 +1,7 @@
 //! Checks the CLI's manual against the binary.
 //!
-//! The commands in the `console` blocks of `docs/cli-tutorial.md` run in a single shell, on real
-//! servers. The example file in `docs/configuration.md` must be valid and list every setting.
+//! The commands in the `console` blocks of the first pages run in a single shell, on real servers.
+//! The example file in `docs/command.md` must be valid and list every setting.
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
@@ -9,8 +9,13 @@ use std::process::{Command, Stdio};
 
 use quorlock_testkit::skip;
 
-const TUTORIAL: &str = include_str!("../../../../docs/cli-tutorial.md");
-const CONFIGURATION: &str = include_str!("../../../../docs/configuration.md");
+/// The pages with `console` blocks, in the order in which they build on each other.
+const TUTORIAL: &str = concat!(
+    include_str!("../../../../docs/getting-started.md"),
+    include_str!("../../../../docs/cron-jobs.md"),
+    include_str!("../../../../docs/deployment.md"),
+);
+const CONFIGURATION: &str = include_str!("../../../../docs/command.md");
 
 /// The ports of the tutorial's servers.
 const PORTS: [&str; 3] = ["7001", "7002", "7003"];
@@ -121,7 +126,8 @@ fn the_tutorial_commands_print_the_documented_output() {
 
 #[test]
 fn each_line_of_the_tutorials_crontab_passes_on_its_own_schedule() {
-    let lines = TUTORIAL.lines().filter_map(|line| line.split_once(" root "));
+    let (_, crontab) = TUTORIAL.split_once("# /etc/cron.d/jobs\n").unwrap();
+    let lines = crontab.lines().map_while(|line| line.split_once(" root "));
     let jobs: Vec<_> = lines.filter(|(_, command)| command.contains("quorlock run")).collect();
     assert_eq!(jobs.len(), 3);
     for (fields, command) in jobs {

@@ -36,7 +36,7 @@ impl Client {
     /// Makes one attempt that is not shared with other tasks.
     ///
     /// Every round uses a new lock value. Otherwise the delayed rollback of one round could delete
-    /// the keys of the next (hazard H1 in `docs/how-it-works.md`).
+    /// the keys of the next (hazard H1 in `docs/internals/how-it-works.md`).
     // This is not an `async fn`, because its future would then store the arguments twice. Small
     // allocations are the fastest, so the `Future` that acquires a lock is kept small and its rare
     // paths are boxed.

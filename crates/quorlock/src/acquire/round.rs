@@ -8,7 +8,7 @@
 //!    request timeout.
 //! 3. The lock is acquired if a majority has set the keys in time. quorlock requires the *verdict*
 //!    (the outcome of the vote) within a third of the TTL. In a longer round, a node could grant
-//!    the lock, lose its data and still be counted (hazard H2 in `docs/how-it-works.md`).
+//!    the lock, lose its data and still be counted (hazard H2 in `docs/internals/how-it-works.md`).
 //! 4. Count the validity from step 1, because no key can have been set before then.
 //! 5. If the lock was not acquired, roll back by deleting the keys on every node.
 //!
@@ -17,7 +17,7 @@
 //! highest counter becomes the token. If some counters are lower, the second request asks those
 //! nodes to raise them to the token. A node does so unless it has granted the lock to another
 //! client in the meantime. The next holder's quorum shares a node with the current holder's quorum,
-//! so the next token is larger. The proof is in `docs/how-it-works.md`, and `crates/quorlock-model`
+//! so the next token is larger. The proof is in `docs/internals/how-it-works.md`, and `crates/quorlock-model`
 //! checks it.
 
 use std::ops::ControlFlow;

@@ -69,7 +69,7 @@ const COUNTERS: &[(&str, &str)] = &[
 
 /// An [`Observer`] that records events through the installed recorder of the `metrics` crate.
 ///
-/// Metric names are stable. They are listed, along with alert rules, in `docs/monitoring.md` in the
+/// Metric names are stable. They are listed in `docs/reference.md` in the
 /// repository. The only labels are `node` and `reason`. Resource names are never used as labels, so
 /// the number of time series is bounded. All handles in a process share the same metrics.
 ///

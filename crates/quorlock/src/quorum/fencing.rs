@@ -94,8 +94,9 @@ impl Counters {
 /// write to the protected data anyway. To prevent this, send the token with every write, and have
 /// the data store reject any write whose token is smaller than the highest it has seen.
 ///
-/// The order of tokens comes from counters on the nodes rather than from clocks, so it holds even
-/// if two clients held the lock at the same time. See `docs/fencing.md` in the repository for the
+/// The order of tokens comes from counters on the nodes, so it holds even if two clients held the
+/// lock at the same time. If those counters are lost, or expire after a day without use, it depends
+/// on the clients' wall clocks. See "Fencing tokens" in `docs/library.md` in the repository for the
 /// conditions, and for what the store must do.
 ///
 /// A token is always below 2^53, so it fits in a signed 64-bit integer column. It converts into

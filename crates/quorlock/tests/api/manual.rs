@@ -3,8 +3,7 @@
 
 use rusqlite::{Connection, params};
 
-const RECIPES: &str = include_str!("../../docs/recipes.md");
-const FENCING: &str = include_str!("../../docs/fencing.md");
+const GUIDE: &str = include_str!("../../docs/library.md");
 
 /// Returns the contents of the code blocks in `page` that start with `fence`.
 fn blocks(page: &'static str, fence: &str) -> Vec<&'static str> {
@@ -13,17 +12,17 @@ fn blocks(page: &'static str, fence: &str) -> Vec<&'static str> {
 }
 
 fn statements() -> Vec<&'static str> {
-    blocks(FENCING, "```sql\n")
+    blocks(GUIDE, "```sql\n")
 }
 
 #[test]
-fn recipes_that_need_servers_match_the_examples_that_ci_runs() {
+fn programs_that_need_servers_match_the_examples_that_ci_runs() {
     let examples = [
-        ("start", include_str!("../../examples/nightly.rs")),
         ("serve", include_str!("../../examples/service.rs")),
+        ("start", include_str!("../../examples/nightly.rs")),
         ("serve", include_str!("../../examples/payment.rs")),
     ];
-    let programs = blocks(RECIPES, "```rust,no_run\n");
+    let programs = blocks(GUIDE, "```rust,no_run\n");
     assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
     for (program, (main, example)) in programs.into_iter().zip(examples) {
         let program = program.replace("async fn main()", &format!("async fn {main}()"));

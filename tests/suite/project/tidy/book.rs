@@ -1,8 +1,9 @@
 //! Reads the repository's Markdown pages and extracts their links and the test names they cite.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+
+const INTERNALS_INDEX: &str = "docs/internals/README.md";
 
 /// A Markdown page. Its path is relative to the repository root.
 pub(super) struct Page {
@@ -99,13 +100,52 @@ fn resolve(page: &str, link: &str) -> String {
     parts.join("/")
 }
 
-/// Reports the pages in `docs/` that the top-level README does not link to.
+/// Reports the pages in `docs/` that their index does not link to. The pages for contributors have
+/// their own index, and the top-level README is the index of all others.
 pub(super) fn unlisted_pages(pages: &[Page]) -> Vec<String> {
-    let readme = pages.iter().find(|page| page.path == "README.md");
-    let listed: BTreeSet<_> = readme.iter().flat_map(|page| links(&page.text)).collect();
-    let manual = pages.iter().filter(|page| page.path.starts_with("docs/"));
-    let missing = manual.filter(|page| !listed.contains(&*page.path));
-    missing.map(|page| format!("the README does not list {}", page.path)).collect()
+    let mut violations = Vec::new();
+    for page in pages.iter().filter(|page| page.path.starts_with("docs/")) {
+        let is_internal = page.path.starts_with("docs/internals/") && page.path != INTERNALS_INDEX;
+        let index = if is_internal { INTERNALS_INDEX } else { "README.md" };
+        let index_pages = pages.iter().filter(|page| page.path == index);
+        let mut listed = index_pages.flat_map(|page| links(&page.text));
+        if !listed.any(|link| resolve(index, link) == page.path) {
+            violations.push(format!("{index} does not list {}", page.path));
+        }
+    }
+    violations
+}
+
+/// Reports the pages that `text` mentions as `docs/NAME.md` but that do not exist, and the quoted
+/// headings that such a page lacks.
+pub(super) fn dead_references(text: &str, pages: &[Page]) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (start, _) in text.match_indices("docs/") {
+        let is_in_path = |c: char| c.is_ascii_lowercase() || "/-".contains(c);
+        let after = text[start..].trim_start_matches(is_in_path);
+        let Some(after) = after.strip_prefix(".md") else { continue };
+        let path = &text[start..text.len() - after.len()];
+        let Some(page) = pages.iter().find(|page| page.path == path) else {
+            violations.push(format!("{path} does not exist"));
+            continue;
+        };
+        if let Some(heading) = quoted_heading(&text[..start], after)
+            && !page.text.contains(&format!("# {heading}\n"))
+        {
+            violations.push(format!("{path} has no heading \"{heading}\""));
+        }
+    }
+    violations
+}
+
+/// Returns the heading in `"HEADING" in PATH` or `PATH, "HEADING"`, given the text around `PATH`.
+/// The quotes may be escaped, as they are in a string literal.
+fn quoted_heading<'a>(before: &'a str, after: &'a str) -> Option<&'a str> {
+    let heading = match before.trim_end_matches('`').strip_suffix("\" in ") {
+        Some(before) => before.rsplit_once('"')?.1,
+        None => after.strip_prefix(", \\\"")?.split_once('"')?.0,
+    };
+    Some(heading.trim_end_matches('\\'))
 }
 
 /// Returns the inline code spans that look like test names: long snake_case identifiers other than

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::support::Started;
 
-const MANUAL: &str = include_str!("../../../../../docs/deployment.md");
+const MANUAL: &str = include_str!("../../../../../docs/maintenance.md");
 /// The default TTL, which is also the shortest `max_ttl` that allows it.
 const TTL: Duration = Duration::from_secs(10);
 /// The interval at which a sentinel polls the servers.

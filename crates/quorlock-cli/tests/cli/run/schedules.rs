@@ -1,10 +1,10 @@
-//! Runs the cron, systemd and Kubernetes examples in `docs/scheduling.md`.
+//! Runs the cron, systemd and Kubernetes examples in `docs/cron-jobs.md`.
 
 use jiff::Timestamp;
 
 use crate::support::{Nodes, text};
 
-const MANUAL: &str = include_str!("../../../../../docs/scheduling.md");
+const MANUAL: &str = include_str!("../../../../../docs/cron-jobs.md");
 
 /// Returns the command that a scheduler would run for this line of the page, if the line is a
 /// crontab entry, a systemd `ExecStart=` or a Kubernetes `command`.

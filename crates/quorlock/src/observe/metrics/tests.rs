@@ -14,7 +14,7 @@ use crate::resources::Resources;
 use super::*;
 
 /// The manual page that lists the metrics.
-const DOCUMENT: &str = include_str!("../../../docs/monitoring.md");
+const DOCUMENT: &str = include_str!("../../../docs/reference.md");
 
 /// Returns all metrics after `events`. Counters and gauges are formatted as a number, and
 /// histograms as the list of their samples.

@@ -6,7 +6,7 @@ use crate::runtime::lock;
 
 /// The server `run_id` of each node of a handle, by node index. Equal IDs reveal that two addresses
 /// lead to the same server, which would otherwise vote twice (hazard H11 in
-/// `docs/how-it-works.md`).
+/// `docs/internals/how-it-works.md`).
 #[derive(Debug, Default)]
 pub(crate) struct Servers(Mutex<Vec<(usize, String)>>);
 
