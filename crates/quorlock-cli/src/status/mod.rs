@@ -59,14 +59,18 @@ pub(crate) struct StatusArgs {
 pub(crate) fn status(cluster: &ClusterArgs, args: &StatusArgs) -> Result<(), Failure> {
     args.once.check()?;
     let cluster = cluster.resolve()?.for_reading();
-    // The first line of the standard output is a verdict, and `show_nodes` has its own notice.
-    if cluster.waives_quarantine() && !args.names.is_empty() {
+    // `show_nodes` has its own notice.
+    let needs_notice = cluster.waives_quarantine() && !args.names.is_empty();
+    // A crontab discards only the standard output of a check, and emails everything else.
+    let is_notice_in_report = needs_notice && args.once.is_set() && !args.json;
+    if needs_notice && !is_notice_in_report {
         say(WAIVER_NOTICE);
     }
+    let footer = is_notice_in_report.then_some(WAIVER_NOTICE);
     with_handle(&cluster, async |redlock| match args.names.as_slice() {
         [] => show_nodes(&cluster, redlock, args.json).await,
         names if args.watch => watch(redlock, names, args).await,
-        names => show(redlock, names, args).await,
+        names => show(redlock, names, args, footer).await,
     })
 }
 
@@ -149,7 +153,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// Fails if the nodes cannot be queried, or if the run given with `--once` or `--schedule` has
 /// not succeeded.
-async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<(), Failure> {
+async fn show(
+    redlock: &Redlock,
+    names: &[String],
+    args: &StatusArgs,
+    footer: Option<&str>,
+) -> Result<(), Failure> {
     let holders = holders(redlock, names).await?;
     args.once.check_clock(redlock).await?;
     let report = async |(name, holders): (String, _)| {
@@ -159,6 +168,9 @@ async fn show(redlock: &Redlock, names: &[String], args: &StatusArgs) -> Result<
     };
     let reports = try_join_all(holders.into_iter().map(report)).await?;
     print_all(&reports, args.json)?;
+    if let Some(footer) = footer {
+        print(footer)?;
+    }
     let complaints: Vec<_> = reports.iter().filter_map(Report::complaint).collect();
     if complaints.is_empty() {
         return Ok(());

@@ -40,6 +40,18 @@ fn quarantine_off_applies_to_every_command_and_is_always_shown() {
 }
 
 #[test]
+fn a_successful_check_with_quarantine_off_gives_cron_nothing_to_email() {
+    let nodes = Nodes::with(1, "");
+    succeeds(&mut nodes.run(["--once", "today", "report", "--", "true"]));
+    let mut check = nodes.quorlock(["status", "--once", "today", "report"]);
+    let output = check.env("QUORLOCK_NODES", nodes.urls() + "?quarantine=off").output().unwrap();
+    assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    let report = text(&output);
+    assert!(report.starts_with("`report`: succeeded for today"), "{report}");
+    assert!(report.contains("`quarantine=off`"), "{report}");
+}
+
+#[test]
 fn commands_that_only_read_accept_another_max_ttl_and_do_not_change_it() {
     let nodes = Nodes::with(3, "");
     succeeds(&mut nodes.run(["--once", "today", "report", "--", "true"]));
