@@ -46,7 +46,7 @@ fn the_first_settings_in_the_manual_keep_existing_data() {
     };
     let before = limits(&server);
 
-    let Some(()) = follow("## Server configuration", &server) else { return };
+    let Some(()) = follow("## Persistence", &server) else { return };
     assert!(server.has_info("aof_rewrite_in_progress:0"), "the procedure waits for the rewrite");
     server.restart();
 

@@ -78,7 +78,7 @@ async fn a_plain_job_waits_for_the_quarantine_of_a_group_unless_told_otherwise()
     };
     let impatient = run("run --wait-for-nodes 5s a -- true").await;
     assert_eq!(impatient.status.code(), Some(69), "{impatient:?}");
-    assert!(String::from_utf8_lossy(&impatient.stderr).contains("promoted in a failover"));
+    assert!(String::from_utf8_lossy(&impatient.stderr).contains("nodes are in quarantine"));
     let jobs = ["run a -- true", "run --no-wait b -- true", "run --wait 3s c -- true"];
     for output in futures::future::join_all(jobs.map(run)).await {
         assert!(output.status.success(), "{output:?}");
