@@ -104,7 +104,7 @@ const RUN_ENVIRONMENT: [(&str, &str); 6] = [
     ),
     (
         "QUORLOCK_FENCING_TOKEN",
-        "With --fenced, a number that is greater than the token of every earlier holder",
+        "With --fenced, a number that increases with each holder while the nodes keep their counters",
     ),
     (
         "QUORLOCK_ONCE",

@@ -103,8 +103,9 @@ impl Redlock {
     /// Locks are **not reentrant**. If a task locks a name that it already holds, it waits for its
     /// own guard, which deadlocks unless there is a timeout.
     ///
-    /// Calls that wait for the same names are served in the order in which they began, across all
-    /// handles and hosts. If you poll a request and then stop polling it without dropping it, it
+    /// Calls that wait for the same names are normally served in the order in which they began,
+    /// across all handles and hosts. [G10](crate::guarantees#g10-waiters-are-served-in-order) lists
+    /// the exceptions. If you poll a request and then stop polling it without dropping it, it
     /// delays the calls behind it by about three seconds.
     ///
     /// # Errors

@@ -70,7 +70,7 @@ const GROUP_NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// the command runs. If it cannot be renewed in time, the command and every process it started are
 /// terminated before another client can acquire the lock.
 ///
-/// Commands that wait for the same lock run in the order in which they were started.
+/// Commands that wait for the same lock normally run in the order in which they began to wait.
 #[derive(Args, Debug, Deserialize, Serialize)]
 #[command(after_long_help = help::text(&help::run_sections()))]
 pub(crate) struct RunArgs {

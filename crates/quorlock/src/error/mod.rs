@@ -103,7 +103,7 @@ pub enum Error {
     /// clients still hold. It is kept from granting new locks until those have expired, which is
     /// called quarantine. Locks that are already held are still renewed. Try again after `ends_in`.
     #[error(
-        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine after a start, flush or failover. Try again then{}{}",
+        "{resources} cannot be locked for another {ends_in:.1?}: too many nodes are in quarantine, usually after a start, flush or failover. Try again then{}{}",
         waiver_hint(failures),
         failures_suffix(failures)
     )]
