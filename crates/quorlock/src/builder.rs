@@ -25,7 +25,7 @@ use crate::redis_node::{RedisClient, addresses_from_clients};
 use crate::redlock::Redlock;
 use crate::retry::Retry;
 use crate::runtime::clock::{Clock, Spawner, SystemClock, TokioSpawner};
-use crate::settings::{Quarantine, Settings};
+use crate::settings::{OtherMaxTtl, Quarantine, Settings};
 use crate::wait::local_queue::LocalQueues;
 
 impl Redlock {
@@ -133,7 +133,7 @@ pub struct Builder {
     events: EventSink,
     credentials: Option<AskCredentials>,
     sentinel_credentials: Option<AskCredentials>,
-    adopts_max_ttl: bool,
+    other_max_ttl: OtherMaxTtl,
     #[cfg(feature = "tls")]
     certificates: Certificates,
     // The test kit replaces the remaining fields to run without the operating system.
@@ -154,7 +154,7 @@ impl Builder {
             events: EventSink::default(),
             credentials: None,
             sentinel_credentials: None,
-            adopts_max_ttl: false,
+            other_max_ttl: OtherMaxTtl::Replace,
             #[cfg(feature = "tls")]
             certificates: Certificates::default(),
             clock: Arc::new(SystemClock),
@@ -504,7 +504,15 @@ impl Builder {
     /// acquire locks. This is for the `quorlock` CLI, and is not part of the stable API.
     #[doc(hidden)]
     pub fn adopt_max_ttl(mut self) -> Self {
-        self.adopts_max_ttl = true;
+        self.other_max_ttl = OtherMaxTtl::Adopt;
+        self
+    }
+
+    /// Makes the handle refuse a node that has recorded another `max_ttl`, instead of changing that
+    /// value. This is for the `quorlock` CLI, and is not part of the stable API.
+    #[doc(hidden)]
+    pub fn refuse_other_max_ttl(mut self) -> Self {
+        self.other_max_ttl = OtherMaxTtl::Refuse;
         self
     }
 

@@ -33,6 +33,17 @@ pub(crate) enum Quarantine {
     Off,
 }
 
+/// What a handle does if a node has recorded a different `max_ttl`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OtherMaxTtl {
+    /// Replaces the node's value, unless a connected client may be using it.
+    Replace,
+    /// Goes by the node's value, which is safe only for a handle that acquires no locks.
+    Adopt,
+    /// Refuses the node, and leaves its value unchanged.
+    Refuse,
+}
+
 /// A handle's settings. The methods of `Builder` document each one.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {

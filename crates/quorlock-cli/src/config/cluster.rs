@@ -32,8 +32,7 @@ pub(crate) struct Cluster {
     urls: Vec<String>,
     login: Option<Login>,
     sentinel_password: Option<Password>,
-    /// Whether the command acquires no locks, so that its `max_ttl` does not matter.
-    only_reads: bool,
+    purpose: Purpose,
     /// The hint to print if a node rejects the credentials.
     login_hint: Option<String>,
     pub(crate) node_names: Option<Vec<String>>,
@@ -52,6 +51,14 @@ pub(crate) struct Cluster {
     /// The unparsed settings. They are not serialized, because the supervisor does not need them.
     #[serde(skip)]
     pub(crate) settings: Settings,
+}
+
+/// What a command uses the nodes for, which decides how it treats a different `max_ttl`.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+enum Purpose {
+    Locking,
+    Reading,
+    Checking,
 }
 
 impl Cluster {
@@ -85,7 +92,7 @@ impl Cluster {
             login_hint: login_hint(login.as_ref(), sentinel_password.as_ref(), &settings),
             login,
             sentinel_password,
-            only_reads: false,
+            purpose: Purpose::Locking,
             urls,
             node_names: settings.list("node_names"),
             prefix: settings.text("prefix")?,
@@ -127,7 +134,13 @@ impl Cluster {
     /// Returns the settings for a command that acquires no locks, and therefore accepts whichever
     /// `max_ttl` the nodes have recorded.
     pub(crate) fn for_reading(self) -> Self {
-        Self { only_reads: true, ..self }
+        Self { purpose: Purpose::Reading, ..self }
+    }
+
+    /// Returns the settings for a command that reports a different `max_ttl` on the nodes, and must
+    /// not change it.
+    pub(crate) fn for_checking(self) -> Self {
+        Self { purpose: Purpose::Checking, ..self }
     }
 
     /// Returns whether the URLs have `quarantine=off`.
@@ -179,9 +192,11 @@ impl Cluster {
         if self.has_durable_nodes {
             builder = builder.durable_nodes();
         }
-        if self.only_reads {
-            builder = builder.adopt_max_ttl();
-        }
+        builder = match self.purpose {
+            Purpose::Locking => builder,
+            Purpose::Reading => builder.adopt_max_ttl(),
+            Purpose::Checking => builder.refuse_other_max_ttl(),
+        };
         builder = set_some(builder, self.node_names.clone(), Builder::node_names);
         builder = set_some(builder, self.prefix.clone(), Builder::prefix);
         builder = set_some(builder, self.ttl, Builder::ttl);

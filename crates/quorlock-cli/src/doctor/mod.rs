@@ -52,7 +52,7 @@ pub(crate) fn doctor(cluster: &ClusterArgs, args: &DoctorArgs) -> ExitCode {
 
 /// Prints the findings and returns the highest severity, or `None` if there are no findings.
 fn diagnose(cluster: &ClusterArgs, args: &DoctorArgs) -> Result<Option<Severity>, Failure> {
-    let cluster = cluster.resolve()?;
+    let cluster = cluster.resolve()?.for_checking();
     let mut worst = None;
     with_handle(&cluster, async |redlock| {
         let facts = facts::collect(redlock, &cluster).await?;

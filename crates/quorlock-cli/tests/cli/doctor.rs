@@ -243,9 +243,7 @@ fn settings_scenarios() -> Vec<Scenario> {
         |settings, code, rules| Scenario { settings, expected: (code, rules), ..HEALTHY };
     let durable: Settings = &[("QUORLOCK_DURABLE_NODES", "true")];
     vec![
-        // No other client is connected, so the nodes accept the new `max_ttl` after a quarantine
-        // that lets any old locks expire.
-        with_settings(&[("QUORLOCK_MAX_TTL", "30s")], 2, &["quarantine"]),
+        with_settings(&[("QUORLOCK_MAX_TTL", "30s")], 2, &["mismatch"]),
         with_settings(&[("QUORLOCK_PREFIX", "new:")], 2, &["quarantine"]),
         Scenario { needs_config_get: true, ..with_settings(durable, 1, &["durability"]) },
         Scenario {

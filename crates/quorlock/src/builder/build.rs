@@ -57,7 +57,7 @@ impl Builder {
             ..Sockets::default()
         };
         let Self { nodes: addresses, settings, events, credentials, .. } = self;
-        let Self { sentinel_credentials, adopts_max_ttl, .. } = self;
+        let Self { sentinel_credentials, other_max_ttl, .. } = self;
         let Self { clock, spawner, connector, seed, custom_nodes: nodes, .. } = self;
         let addresses = if nodes.is_some() { Vec::new() } else { addresses? };
         check_groups(&addresses, &settings)?;
@@ -82,7 +82,7 @@ impl Builder {
                 servers: Arc::clone(&servers),
                 index,
                 address: address.clone(),
-                adopts_max_ttl,
+                other_max_ttl,
             });
             let node = RedisNode::new(Parts {
                 name,

@@ -70,6 +70,17 @@ fn commands_that_only_read_accept_another_max_ttl_and_do_not_change_it() {
 }
 
 #[test]
+fn doctor_reports_another_max_ttl_and_does_not_change_it() {
+    let nodes = Nodes::with(3, "");
+    succeeds(&mut nodes.run(["a", "--", "true"]));
+    let record = nodes.first_value("quorlock:marker:");
+    let output = nodes.quorlock(["doctor"]).env("QUORLOCK_MAX_TTL", "20s").output().unwrap();
+    assert_eq!(output.status.code(), Some(2), "{output:?}");
+    assert!(text(&output).contains("different settings"), "{output:?}");
+    assert_eq!(nodes.first_value("quorlock:marker:"), record);
+}
+
+#[test]
 fn run_warns_once_about_a_server_that_may_evict_its_lock() {
     let nodes = Nodes::with(1, "");
     let run = || succeeds(&mut nodes.run(["a", "--", "true"]));

@@ -57,6 +57,7 @@ use crate::redis_node::protocol::values::{read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
 use crate::redis_node::wire::tracking::{enable_tracking, track_next};
 use crate::runtime::clock::{millis, saturating_add};
+use crate::settings::OtherMaxTtl;
 
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.
@@ -71,8 +72,7 @@ pub(crate) struct Checker {
     /// The node's position in the node list.
     pub(crate) index: usize,
     pub(crate) address: Address,
-    /// Whether the client only reads, and therefore goes by the `max_ttl` in the node's record.
-    pub(crate) adopts_max_ttl: bool,
+    pub(crate) other_max_ttl: OtherMaxTtl,
 }
 
 /// The reason for a node check.
@@ -138,7 +138,7 @@ impl Checker {
         node: &NodeCore,
         reason: CheckReason<'_>,
     ) -> NodeCheck {
-        if !self.adopts_max_ttl {
+        if self.other_max_ttl != OtherMaxTtl::Adopt {
             return self.check_as_configured(connection, node, reason).await;
         }
         let changes = connection.invalidations.changes();
@@ -173,8 +173,8 @@ impl Checker {
             CheckReason::CountFromStart(record) => Some(Claim::Own(record.to_owned())),
         };
         let is_confirmed = matches!(reason, CheckReason::Connected);
-        // A client that only reads never replaces a record that has another `max_ttl`.
-        let users = self.adopts_max_ttl.then_some(OtherClients::Unknown);
+        // A record is never replaced while it is unknown whether other clients use it.
+        let users = (self.other_max_ttl != OtherMaxTtl::Replace).then_some(OtherClients::Unknown);
         let mut findings = Findings { claim, users, is_confirmed, ..Findings::default() };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
