@@ -187,7 +187,7 @@ impl Observer for Events {
 pub(crate) async fn connected(builder: Builder, nodes: usize) -> (Redlock, Events) {
     let events = Events::default();
     let redlock = builder.observer(events.clone()).build().expect("the settings are valid");
-    drop(redlock.lock("warm-up").await.expect("a quorum is available"));
+    drop(redlock.lock("warm-up").wait_for(BOUND).await.expect("a quorum is available"));
     let connections = || events.count(|event| matches!(event, Event::NodeConnected { .. }));
     eventually("every node is connected", async || connections() >= nodes).await;
     all_vote(&redlock, nodes).await;
