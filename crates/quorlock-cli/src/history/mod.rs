@@ -46,7 +46,8 @@ const MIN_SIMILARITY: f64 = 0.8;
 /// A job with a schedule is judged only by its scheduled runs. It is overdue if its latest run has
 /// been due for the grace period and has not succeeded, unless that run is running and the outcome
 /// before it was a success. The exit status does not depend on the outcomes of the jobs. It is
-/// nonzero if the history could not be read completely, or if a NAME matches no job.
+/// nonzero if the history could not be read completely, or if a NAME matches no job. With
+/// --prometheus, it is zero whenever the metrics were printed.
 #[derive(Args, Debug)]
 pub(crate) struct JobsArgs {
     #[command(flatten)]
