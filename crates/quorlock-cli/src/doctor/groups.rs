@@ -161,7 +161,7 @@ pub(crate) fn old_members(node: &Node, _: &Facts) -> Option<Problem> {
     let versions: Vec<_> = versions.collect();
     let what = "has members that can return to an earlier primary";
     let why = "In these versions, two failovers during a partition can give a lock to two clients.";
-    let fix = "upgrade every member to Redis 7.2.11, Valkey 8 or later";
+    let fix = "upgrade every member to at least Redis 7.2.11 or Valkey 8";
     let problem = Problem::new("old-members", Severity::Error, what, why, fix);
     (!versions.is_empty()).then(|| problem.with_detail(versions.join("; ")))
 }

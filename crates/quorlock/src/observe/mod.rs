@@ -313,7 +313,7 @@ pub enum Event {
     /// A member of a cluster runs a version in which the members can return to an earlier owner of
     /// a slot. Two failovers during a partition can then give a lock to two clients.
     ///
-    /// The node is still used. Upgrade every member to Redis 7.2.11, Valkey 8 or later. A handle
+    /// The node is still used. Upgrade every member to at least Redis 7.2.11 or Valkey 8. A handle
     /// emits this event once for each old version.
     #[non_exhaustive]
     OldClusterMember {
