@@ -121,7 +121,7 @@ impl Redlock {
     ///   they do if the password is wrong. It keeps retrying if a password or ACL permission
     ///   changes later, or if a node is a replica.
     /// - [`Error::TooLate`] if the nodes reply too slowly for the lock's TTL.
-    /// - [`Error::Quarantined`], immediately, if too many nodes have restarted recently and will
+    /// - [`Error::Quarantined`], immediately, if too many nodes may have lost locks and will
     ///   refuse new locks for longer than this call may wait. See
     ///   [`max_ttl`](crate::Builder::max_ttl).
     /// - [`Error::ForeignKey`], immediately, if another program has stored a key with this name and
