@@ -49,8 +49,12 @@ async fn a_new_restarted_or_flushed_server_grants_locks_within_a_second_only_to_
             waiving.lock("a").fenced().await.unwrap().release().await.unwrap();
             assert!(started.elapsed() < SECOND, "{:?}", started.elapsed());
             assert!(waiving.has_quorum());
-            let status = waiving.nodes().remove(0).1;
-            assert!(matches!(status, NodeStatus::Quarantined { is_waived: true, .. }), "{status}");
+            // The lock needs only a majority, so the last node may still be reconnecting.
+            let statuses = waiving.nodes();
+            let waived = statuses
+                .iter()
+                .filter(|(_, it)| matches!(it, NodeStatus::Quarantined { is_waived: true, .. }));
+            assert!(waived.count() > count / 2, "{statuses:?}");
 
             let strict = servers.client("");
             let error = strict.try_lock("b").await.unwrap_err();
