@@ -4,7 +4,8 @@
 //! majority of independent servers, called *nodes*. Locks keep working while a minority of the
 //! nodes is down. A node can also be a Sentinel group or a Redis Cluster, whose locks stay
 //! exclusive through a failover if you follow the manual's rules for operators. A lock is renewed
-//! automatically while you hold it, and your work is canceled if the lock is lost.
+//! automatically while you hold it, and work that you pass to [`run`](LockRequest::run) is canceled
+//! if the lock is lost.
 //!
 //! The crate also provides read-write locks, semaphores, leader election, fencing tokens, and jobs
 //! that succeed once across several hosts. It runs on [tokio](https://tokio.rs).
