@@ -306,12 +306,23 @@ async fn servers_that_restarted_long_ago_grant_a_lock_to_the_next_client() {
     assert_eq!(ran.unwrap(), Some("one run"));
 }
 
-#[tokio::test]
+/// The clients have different nearest nodes, so they race to create the membership records.
+#[tokio::test(start_paused = true)]
 async fn exactly_one_of_twenty_clients_gets_the_first_lock_on_unused_servers() {
-    let cluster = old_nodes(3).await;
-    let clients: Vec<_> = (0..20).map(|_| builder(&cluster).build().unwrap()).collect();
-    let requests =
-        clients.iter().map(async |redlock| redlock.lock("a").wait_for(2 * MAX_TTL).await);
+    let (nodes, _) = old_pipes();
+    let mut clients = Vec::new();
+    for client in 0..20 {
+        let net = PipeNet::new(nodes.iter().cloned());
+        for (index, node) in nodes.iter().enumerate() {
+            let distance = (client + index) % nodes.len();
+            net.relay(&node.name()).slow(Duration::from_millis(1 + distance as u64));
+        }
+        let builder = Redlock::builder(nodes.iter().map(EmbeddedNode::url));
+        clients.push(builder.connector(std::sync::Arc::new(net)).build().unwrap());
+    }
+    // A quarantine would last much longer than this.
+    let wait = Duration::from_secs(2);
+    let requests = clients.iter().map(async |redlock| redlock.lock("a").wait_for(wait).await);
     let outcomes = join_all(requests).await;
     assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{outcomes:?}");
     let denied = outcomes.iter().flat_map(|outcome| outcome.as_ref().err());
