@@ -129,7 +129,7 @@ const RUN_EXIT_STATUS: [(Code, &str); 7] = [
     (Code::NotFound, "The command was not found"),
 ];
 
-const RUN_LIMITS: [(&str, &str); 7] = [
+const RUN_LIMITS: [(&str, &str); 8] = [
     (
         "macOS",
         "quorlock terminates only the command's process group. Processes that leave the group \
@@ -141,6 +141,12 @@ const RUN_LIMITS: [(&str, &str); 7] = [
         "When a suspended host or container resumes, the command runs for a few milliseconds \
          before it is terminated. Another client may hold the lock by then. If that matters, use \
          --fenced and have your data store check the fencing token.",
+    ),
+    (
+        "Overload",
+        "If the nodes stop replying, SIGKILL is due about 2% of the TTL before the lock expires. \
+         If quorlock has to wait longer than that for a CPU, the command can outlive the lock. \
+         Use a longer --ttl on such a host.",
     ),
     (
         "Other users",

@@ -13,14 +13,14 @@ use tempfile::TempDir;
 use crate::support::{DETACH, Nodes, Process, Started, rounds, until};
 
 /// A script that starts a daemon. Both processes ignore SIGTERM, and log the current time and the
-/// lock's deadline every millisecond.
+/// lock's deadline after every [`TICK`].
 const TICKER: &str = r#"
 trap '' TERM
 tick() {
     exec {never}<> <(:)
     while read up _ </proc/uptime && read until _ <"${QUORLOCK_VALID_UNTIL:-/proc/uptime}"; do
         echo "$up $until"
-        read -t 0.001 -u $never
+        read -t $TICK -u $never
     done >"$1"
 }
 case $1 in
@@ -31,6 +31,14 @@ esac"#;
 /// The resolution of `/proc/uptime`, in seconds.
 const RESOLUTION: f64 = 0.01;
 
+/// The pause between ticks, in seconds. Faster tickers would compete with their own supervisors for
+/// the CPUs.
+const TICK: f64 = RESOLUTION / 2.0;
+
+/// The TTL of a ticker's lock. SIGKILL is due 2% of this before the deadline, and a busy host must
+/// schedule the supervisor within that margin.
+const TTL: Duration = Duration::from_secs(10);
+
 /// A run of [`TICKER`] in its own directory.
 struct Ticker {
     directory: TempDir,
@@ -38,11 +46,13 @@ struct Ticker {
 }
 
 impl Ticker {
-    fn start(nodes: &Nodes, options: &str) -> Self {
+    fn start(nodes: &Nodes, name: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("ticker"), TICKER).unwrap();
-        let args = options.split(' ').chain(["--", "bash", "ticker", "command", DETACH]);
-        let run = Started::new(nodes.run(args).current_dir(&directory).stderr(Stdio::null()));
+        let ttl = format!("--ttl={}s", TTL.as_secs());
+        let mut command = nodes.run([&ttl, name, "--", "bash", "ticker", "command", DETACH]);
+        command.env("TICK", TICK.to_string());
+        let run = Started::new(command.current_dir(&directory).stderr(Stdio::null()));
         let ticker = Self { directory, run };
         until("both processes have ticked", || ticker.last().is_some().then_some(()));
         ticker
@@ -79,15 +89,15 @@ fn all_processes_exit_before_the_deadline_when_a_majority_freezes() {
     for round in 0..rounds(1) {
         let mut tickers = names.map(|name| {
             // Spread the renewals over a third of the TTL.
-            std::thread::sleep(Duration::from_millis(250));
-            (name, Ticker::start(&nodes, &format!("--ttl 3s {name}")))
+            std::thread::sleep(TTL / 3 / names.len() as u32);
+            (name, Ticker::start(&nodes, name))
         });
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 1000));
         nodes.freeze_only(&[0, 2, 4]);
         let frozen = seconds("/proc/uptime");
         let mut next = names.map(|name| next(&nodes, name));
         // The responsive nodes keep renewing the lock, but it expires on the frozen majority.
-        let expired = frozen + 3.0;
+        let expired = frozen + TTL.as_secs_f64();
         for (name, ticker) in &mut tickers {
             assert_eq!(ticker.run.wait().code(), Some(124), "{name}");
         }
@@ -98,7 +108,7 @@ fn all_processes_exit_before_the_deadline_when_a_majority_freezes() {
             let deadline = if cfg!(linux) { deadline } else { expired };
             let margin = (deadline - last) * 1000.0;
             println!("{name}: the last tick was {margin:.0} ms before the deadline");
-            assert!(last + RESOLUTION < deadline, "{name}: {last} {deadline}");
+            assert!(last + TICK + RESOLUTION < deadline, "{name}: {last} {deadline}");
             assert!(acquired_at(next) > last, "{name}");
         }
     }
@@ -185,7 +195,7 @@ fn killing_the_supervisor_terminates_all_processes() {
 #[test]
 fn the_command_is_killed_in_time_if_the_supervisor_is_stopped() {
     let nodes = Nodes::shared();
-    let mut ticker = Ticker::start(nodes, "--ttl 3s hangs");
+    let mut ticker = Ticker::start(nodes, "hangs");
     ticker.run.process().child().signal(Signal::STOP);
     let mut next = next(nodes, "hangs");
     assert_eq!(ticker.run.wait().code(), Some(124));
