@@ -106,7 +106,8 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
         "same-server",
         "is the same server as another node",
         "The server would count twice toward the quorum, so one failure would cost two votes.",
-        "in the `nodes` setting, replace this URL with a different server's URL",
+        "in the `nodes` setting, replace this URL with a different server's URL,\n\
+         and follow \"Change the list of nodes\" in docs/maintenance.md",
     )
     .with_detail(duplicate.map(|other| format!("same as {}", other.name)).unwrap_or_default())
 }
