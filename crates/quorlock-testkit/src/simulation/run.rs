@@ -8,8 +8,8 @@
 //! 4. In some simulations, one client takes a burst of locks or holds a lock through an outage.
 //! 5. Every surviving client must close cleanly.
 //!
-//! Some simulations are followed by episodes that check fairness, progress and groups, on separate
-//! nodes.
+//! Within the assumptions, some simulations are followed by episodes that check fairness, progress
+//! and groups, on separate nodes.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -56,9 +56,12 @@ pub fn run(plan: &Plan) -> Outcome {
         let hung = timeout(HUNG_AFTER, simulation.run()).await.is_err();
         simulation.outcome(hung)
     });
-    in_virtual_time(fairness::run(&plan, false, &mut outcome));
-    in_virtual_time(progress::run(&plan, false, &mut outcome));
-    in_virtual_time(groups::run(&plan, false, &mut outcome));
+    // The episodes choose their own faults, so a seed has the same episodes under both assumptions.
+    if plan.assumptions == Assumptions::Kept {
+        in_virtual_time(fairness::run(&plan, false, &mut outcome));
+        in_virtual_time(progress::run(&plan, false, &mut outcome));
+        in_virtual_time(groups::run(&plan, false, &mut outcome));
+    }
     outcome
 }
 

@@ -106,6 +106,11 @@ const RARE: [&str; 15] = [
 /// The outcome that only occurs with faults beyond the assumptions.
 const BEYOND: &str = "clock anomaly";
 
+/// Returns whether only an episode can have this outcome.
+fn is_from_an_episode(outcome: &str) -> bool {
+    ["fairness ", "progress ", "group: "].iter().any(|prefix| outcome.starts_with(prefix))
+}
+
 /// The totals for the seeds that have finished so far.
 #[derive(Default)]
 pub(crate) struct Tally {
@@ -217,8 +222,14 @@ impl Report<'_> {
 
     /// Returns the outcomes that must occur. Any other outcome is marked as unexpected.
     fn expected(&self) -> Vec<&'static str> {
-        let beyond = (self.options.assumptions() == Assumptions::Broken).then_some(BEYOND);
-        COMMON.into_iter().chain(RARE).chain(beyond).collect()
+        let mut expected: Vec<&'static str> = COMMON.into_iter().chain(RARE).collect();
+        if self.options.assumptions() == Assumptions::Broken {
+            expected.push(BEYOND);
+            if !self.options.episodes {
+                expected.retain(|outcome| !is_from_an_episode(outcome));
+            }
+        }
+        expected
     }
 
     /// Returns the problems with the simulation itself: faults and outcomes that never occurred,
