@@ -505,10 +505,12 @@ impl Withheld {
                 .to_owned();
         }
         self.settings.0.remove(SENTINEL_PASSWORD.text);
-        for name in PASSWORD_FILES.into_iter().chain(["tls_key"]) {
-            if let Some(secret) = self.settings.0.get_mut(name).and_then(|it| it.contents.as_mut())
-            {
-                *secret = Contents::Withheld;
+        for (name, raw) in &mut self.settings.0 {
+            let Some(Contents::Read(text)) = &raw.contents else { continue };
+            let is_certificate = matches!(name.as_str(), "tls_certificate" | "tls_roots");
+            // A PEM file can contain a key as well as certificates.
+            if !is_certificate || text.contains("PRIVATE KEY-----") {
+                raw.contents = Some(Contents::Withheld);
             }
         }
         if let Some(nodes) = self.settings.0.get_mut(NODES) {

@@ -231,6 +231,31 @@ fn other_users_do_not_get_a_password_that_was_read_from_a_pipe() {
     assert!(error.ends_with("is not shared with other users"), "{error}");
 }
 
+#[cfg(unix)]
+#[test]
+fn other_users_do_not_get_a_private_key_from_any_piped_tls_file() {
+    use std::io::Write;
+    use std::os::fd::AsRawFd;
+
+    let cases = [("PRIVATE KEY", false), ("EC PRIVATE KEY", false), ("CERTIFICATE", true)];
+    for variable in ["QUORLOCK_TLS_CERTIFICATE", "QUORLOCK_TLS_ROOTS"] {
+        for (label, is_public) in cases {
+            let (reader, mut writer) = std::io::pipe().unwrap();
+            writeln!(writer, "-----BEGIN {label}-----\nhunter22\n-----END {label}-----").unwrap();
+            drop(writer);
+            let host = Host::new()
+                .with("QUORLOCK_NODES", "rediss://a")
+                .with("QUORLOCK_TLS_CERTIFICATE", "Cargo.toml")
+                .with("QUORLOCK_TLS_KEY", "Cargo.toml")
+                .with(variable, &format!("/dev/fd/{}", reader.as_raw_fd()));
+            let own = withheld(&host);
+            let has_block = |it: &Withheld| serde_json::to_string(it).unwrap().contains("hunter22");
+            assert!(has_block(&own), "{variable}: {label}");
+            assert_eq!(has_block(&own.without_logins()), is_public, "{variable}: {label}");
+        }
+    }
+}
+
 /// Returns the error for a file that has valid nodes on line 1 and `line` on line 2, without the
 /// file name and line number.
 fn error_for_line(line: &str) -> String {
