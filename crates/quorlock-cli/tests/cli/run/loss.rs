@@ -84,7 +84,9 @@ fn acquired_at(next: &mut Started) -> f64 {
 
 #[test]
 fn all_processes_exit_before_the_deadline_when_a_majority_freezes() {
-    let nodes = Nodes::start();
+    // A frozen embedded node keeps the connections that clients abandon. With five nodes, these
+    // would use up most of a limit of 256 open files.
+    let nodes = Nodes::with(3, "");
     let names = ["a", "b", "c", "d"];
     for round in 0..rounds(1) {
         let mut tickers = names.map(|name| {
@@ -93,10 +95,10 @@ fn all_processes_exit_before_the_deadline_when_a_majority_freezes() {
             (name, Ticker::start(&nodes, name))
         });
         std::thread::sleep(Duration::from_millis(round as u64 * 37 % 1000));
-        nodes.freeze_only(&[0, 2, 4]);
+        nodes.freeze_only(&[0, 2]);
         let frozen = seconds("/proc/uptime");
         let mut next = names.map(|name| next(&nodes, name));
-        // The responsive nodes keep renewing the lock, but it expires on the frozen majority.
+        // The responsive node keeps renewing the lock, but it expires on the frozen majority.
         let expired = frozen + TTL.as_secs_f64();
         for (name, ticker) in &mut tickers {
             assert_eq!(ticker.run.wait().code(), Some(124), "{name}");
