@@ -72,8 +72,8 @@ const EXIT_STATUS: [(Code, &str); 7] = [
     (Code::Success, "Success"),
     (
         Code::NotSucceeded,
-        "The requested run has not succeeded (status), the job has no history (history), or the \
-         list is incomplete (locks)",
+        "The requested run has not succeeded (status), the job has no history (history, jobs), or \
+         the list is incomplete (locks)",
     ),
     (Code::NoQuorum, NO_QUORUM),
     (Code::Held, "Another client holds the lock"),

@@ -367,8 +367,8 @@ impl Redlock {
     /// Returns the completion records of the job `name` for the run IDs in `labels`.
     ///
     /// Records are written by [`run_job`](LockRequest::run_job) and [`Guard::record_success`],
-    /// and are kept for 35 days. They are returned in the order of `labels`, and run IDs without a
-    /// record are omitted.
+    /// and are kept for 35 days, although scheduled jobs can use another period. They are returned
+    /// in the order of `labels`, and run IDs without a record are omitted.
     ///
     /// This method does not acquire the lock. A record counts if any one node has it, and it is
     /// copied to nodes that are missing it.
@@ -421,8 +421,9 @@ impl Redlock {
     /// process can find the current leader with [`holders`](Self::holders).
     ///
     /// `work` is called at the start of each [`Term`]. If the lock is lost, the future that `work`
-    /// returned is dropped before another process can become the leader. This process then becomes
-    /// a candidate again, and calls `work` again if it is reelected.
+    /// returned is dropped before another process can become the leader, unless it blocks its
+    /// thread or this process is paused. This process then becomes a candidate again, and calls
+    /// `work` again if it is reelected.
     ///
     /// When the future completes, even with an error, the leader resigns and this method returns
     /// the future's output. To rejoin the election after a failure, call `lead` again after a short

@@ -107,7 +107,7 @@ fn same_server(node: &Node, facts: &Facts) -> Problem {
         "is the same server as another node",
         "The server would count twice toward the quorum, so one failure would cost two votes.",
         "in the `nodes` setting, replace this URL with a different server's URL,\n\
-         and follow \"Change the list of nodes\" in docs/maintenance.md",
+         and follow \"Change the list of nodes or `max_ttl`\" in docs/maintenance.md",
     )
     .with_detail(duplicate.map(|other| format!("same as {}", other.name)).unwrap_or_default())
 }

@@ -313,7 +313,7 @@ pub enum Error {
     /// That matters only if the record is not on a quorum of the other nodes, which is reported as
     /// [`Event::SuccessPending`](crate::Event::SuccessPending).
     #[error(
-        "the handle is closed, but these nodes have not confirmed every release: {}. No action is needed, because the keys expire when their TTL elapses",
+        "the handle is closed, but these nodes have not confirmed every release: {}. The remaining keys expire when their TTL elapses",
         nodes.join(", ")
     )]
     #[non_exhaustive]
