@@ -75,7 +75,8 @@ def jobs(start: int) -> list[Job]:
     return [
         Job("every-minute", "*"),
         Job("every-two", "*/2", seconds=5),
-        Job("every-five", "*/5", seconds=12),
+        # With a longer interval, the job's only run in a short test could fall into the outage.
+        Job("every-three", "*/3", seconds=12),
         Job("listed", ",".join(map(str, listed))),
         Job("daily", str(daily.tm_min), str(daily.tm_hour)),
         Job("always-fails", "*/2", ending="exit:3"),
