@@ -137,9 +137,11 @@ fn check_urls(text: &str) -> Result<(), String> {
             if message.contains(char::is_control) {
                 return Err(format!("the error contains a control character: {message:?}"));
             }
-            // Only the error for a duplicate server quotes the input. It includes the server's
-            // name, and a mutation may have moved the password into that name.
-            let must_hide = is_secret_outside_addresses(text) || !message.contains("given twice");
+            // Only these two errors quote the input. They include host names, and a mutation may
+            // have moved the password into one of those.
+            let names_hosts = message.contains("given twice")
+                || message.contains("the name of the group is missing");
+            let must_hide = is_secret_outside_addresses(text) || !names_hosts;
             return if must_hide {
                 check_no_secret(&format!("{message} {error:?}"))
             } else {
@@ -209,6 +211,22 @@ mod tests {
                 assert_eq!(target.check(&input), Ok(()), "{target} {number}");
             }
         }
+    }
+
+    #[test]
+    fn the_parser_and_its_reference_agree_on_every_claimant() {
+        for claimant in 0..10 {
+            let reply = format!("*2\r\n:{claimant}\r\n:9999\r\n");
+            assert_eq!(Target::Reply.check(reply.as_bytes()), Ok(()), "{claimant}");
+        }
+    }
+
+    #[test]
+    fn the_error_for_a_missing_group_name_may_quote_a_host_but_not_a_password() {
+        assert_eq!(check_urls("redis+sentinel://S3CRET"), Ok(()));
+        let with_password = "redis+sentinel://u:S3CRET@a";
+        assert!(is_secret_outside_addresses(with_password));
+        assert_eq!(check_urls(with_password), Ok(()));
     }
 
     #[test]

@@ -106,7 +106,7 @@ fn expected(verb: Verb, bytes: &[u8]) -> Meaning {
             _ => Meaning::Failed,
         },
         (Verb::CheckPriority { .. }, b'*', Some(2)) => match numbers::<2>(rest) {
-            Some([0..=2, (0..)]) => Meaning::Priority,
+            Some([0..=3, (0..)]) => Meaning::Priority,
             _ => Meaning::Failed,
         },
         (verb, b'*', Some(parts @ (3 | 4))) if verb.is_release() => match numbers::<3>(rest) {
