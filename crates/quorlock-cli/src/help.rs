@@ -134,7 +134,9 @@ const RUN_LIMITS: [(&str, &str); 8] = [
         "macOS",
         "quorlock terminates only the command's process group. Processes that leave the group \
          keep running. These include daemons, `setsid`, `timeout`, jobs of an interactive shell \
-         and the command of a nested `quorlock run`. QUORLOCK_VALID_UNTIL is not set.",
+         and the command of a nested `quorlock run`. QUORLOCK_VALID_UNTIL is not set. A nested \
+         quorlock that runs as another user or through `env -i` cannot find the enclosing lock or \
+         its settings.",
     ),
     (
         "Suspended hosts",

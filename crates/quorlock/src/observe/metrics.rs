@@ -92,8 +92,8 @@ impl MetricsObserver {
     /// Creates an observer and describes every metric to the installed recorder.
     ///
     /// Counters and gauges without a `node` label are initialized to zero, so that an alert on
-    /// their increase also detects the first event. Histograms have no time series until the first
-    /// lock is acquired.
+    /// their increase also detects the first event. A histogram has no time series until its first
+    /// sample.
     #[must_use = "an observer counts no events until it is passed to a builder"]
     pub fn new() -> Self {
         for &(name, help) in COUNTERS {
