@@ -356,8 +356,9 @@ impl Builder {
     /// Refuses to use nodes that may evict lock keys under memory pressure.
     ///
     /// A server may evict keys if it has a `maxmemory` limit and a policy other than `noeviction`.
-    /// This is checked when the handle connects to a node, so later changes to the server's
-    /// configuration are not noticed.
+    /// This is checked when the handle connects to a node, unless it uses
+    /// [`without_quarantine`](Self::without_quarantine). If eviction is enabled later, the handle
+    /// may not notice until it reconnects.
     ///
     /// By default, such nodes are used, and are reported with
     /// [`Event::NodeMayEvict`](crate::Event::NodeMayEvict).
@@ -374,8 +375,8 @@ impl Builder {
     ///
     /// The URL parameter `quarantine=off` is usually the better choice, because this setting also
     /// disables the checks that run when the handle connects. quorlock will not detect a
-    /// node that is a replica or part of a cluster, two URLs that point to the same server, or
-    /// other clients that use a different set of nodes.
+    /// node that is a replica, is part of a cluster or may evict locks. Nor will it detect two URLs
+    /// that point to the same server, or other clients that use a different set of nodes.
     /// [`refuse_evicting_nodes`](Self::refuse_evicting_nodes),
     /// [`durable_nodes`](Self::durable_nodes) and [`bootstrap`](Redlock::bootstrap) have no effect.
     ///
