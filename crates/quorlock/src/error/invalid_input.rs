@@ -209,13 +209,6 @@ pub enum InvalidInput {
         /// The name, with its control characters escaped.
         resource: String,
     },
-    /// A [schedule](crate::LockRequest::schedule) or its time zone is invalid.
-    #[cfg(feature = "schedule")]
-    #[error("invalid schedule: {reason}")]
-    Schedule {
-        /// A description of the problem and of what was expected.
-        reason: String,
-    },
     /// A setting that skips the quarantine was used although a node is a group.
     #[error(
         "`{setting}` cannot be used with a group, because a failover loses locks that only the quarantine protects"
@@ -232,6 +225,13 @@ pub enum InvalidInput {
     NoHashTag {
         /// The prefix that was set, which may be empty.
         prefix: String,
+    },
+    /// A [schedule](crate::LockRequest::schedule) or its time zone is invalid.
+    #[cfg(feature = "schedule")]
+    #[error("invalid schedule: {reason}")]
+    Schedule {
+        /// A description of the problem and of what was expected.
+        reason: String,
     },
 }
 
