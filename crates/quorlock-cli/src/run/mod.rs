@@ -128,8 +128,9 @@ pub(crate) struct RunArgs {
     /// Use this for a short job that several hosts start at slightly different times, so that only
     /// the first host runs it.
     ///
-    /// If the command fails, DURATION is capped at 3 seconds so that a host that starts later can
-    /// retry. If the command cannot be started at all, the lock is released immediately.
+    /// If the command fails or exceeds --max-hold, DURATION is capped at 3 seconds so that a host
+    /// that starts later can retry. If the command cannot be started at all, the lock is released
+    /// immediately.
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with_all = ["once", "schedule"])]
     pub(crate) hold_at_least: Option<Duration>,
     /// Pass a fencing token to the command in QUORLOCK_FENCING_TOKEN

@@ -31,7 +31,7 @@ use crate::unix::lock_info::{DeadlinePublisher, check_not_nested, serve_info};
 use crate::unix::system::Signals;
 use crate::unix::{close_stderr, prepare};
 
-/// The maximum `--hold-at-least` time for a command that failed.
+/// The maximum `--hold-at-least` time for a command that failed or was terminated.
 ///
 /// Hosts with synchronized clocks start a scheduled job within this time of each other. They find
 /// the lock still held, and so do not repeat the failed run. A host that starts later retries it.
@@ -251,6 +251,10 @@ impl Supervisor {
                     "{}: terminated the command because {cause}{why}",
                     self.args.quoted_names()
                 ));
+                // Dropping the guard would keep the lock for the whole `--hold-at-least` time.
+                if self.args.hold_at_least.is_some() {
+                    expire_at(redlock, lock.guard, until).await;
+                }
                 Outcome::Terminated(Code::Lost as u8)
             }
             Err(error) => {
@@ -315,7 +319,8 @@ fn judge(
     (run, ending)
 }
 
-/// Makes the lock expire at `until` instead of at the end of `--hold-at-least`.
+/// Makes the lock expire at `until` instead of at the end of `--hold-at-least`. If `until` has
+/// passed, the lock is released immediately.
 ///
 /// The lock is left to expire on the nodes. This process cannot stay behind to release it later: in
 /// a container the launcher may be PID 1, and all other processes are killed when it exits.
@@ -331,7 +336,7 @@ async fn expire_at(redlock: &Redlock, guard: Guard, until: Instant) {
 async fn release(guard: Guard, exit: CommandExit) -> Outcome {
     let released = match exit {
         CommandExit::Exited(0) => guard.release().await,
-        // Release immediately after a failure, so that another host can retry. `run_under` has
+        // Release immediately after a failure, so that another host can retry. `finish` has
         // already dealt with the case in which `HOLD_AFTER_FAILURE` keeps the lock held.
         _ => guard.release_now().await,
     };
