@@ -138,7 +138,7 @@ pub(crate) fn extend(cluster: &ClusterArgs, args: ExtendArgs) -> Result<(), Fail
 pub(crate) fn release(cluster: &ClusterArgs, args: ReleaseArgs) -> Result<(), Failure> {
     let cluster = cluster.resolve()?;
     if let Some(name) = &args.force {
-        return force(&cluster, name, &args.confirm);
+        return force(&cluster.for_reading(), name, &args.confirm);
     }
     let stored = StoredLease::read(args.lease)?;
     let settings = check_settings(&stored.record, &cluster)?;

@@ -70,6 +70,17 @@ fn commands_that_only_read_accept_another_max_ttl_and_do_not_change_it() {
 }
 
 #[test]
+fn a_forced_release_accepts_another_max_ttl_and_does_not_change_it() {
+    let nodes = Nodes::with(3, "");
+    succeeds(&mut nodes.run(["--hold-at-least", "50s", "stuck", "--", "true"]));
+    let record = nodes.first_value("quorlock:marker:");
+    let mut release = nodes.quorlock(["release", "--force", "stuck", "--yes"]);
+    succeeds(release.env("QUORLOCK_MAX_TTL", "20s"));
+    assert_eq!(nodes.first_value("quorlock:marker:"), record);
+    succeeds(&mut nodes.run(["--no-wait", "stuck", "--", "true"]));
+}
+
+#[test]
 fn doctor_reports_another_max_ttl_and_does_not_change_it() {
     let nodes = Nodes::with(3, "");
     succeeds(&mut nodes.run(["a", "--", "true"]));
