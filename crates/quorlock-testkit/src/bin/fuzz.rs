@@ -13,7 +13,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use quorlock_testkit::{fuzz::Target, platform};
+use quorlock_testkit::fuzz::{Pass, Target};
+use quorlock_testkit::platform;
 
 /// The default stack size of tokio's worker threads.
 const STACK_SIZE: usize = 2 * 1024 * 1024;
@@ -77,6 +78,7 @@ fn fuzz_target(target: Target, options: &Options) -> io::Result<u64> {
     println!("{target}: writing the current input number to {}", progress_path.display());
     let (begun, limit) = (Instant::now(), options.seconds.map(Duration::from_secs));
     let (mut done, mut bytes, mut failed, mut slowest) = (0, 0, 0, (Duration::ZERO, 0));
+    let mut excused: u64 = 0;
     for number in options.from..options.from.saturating_add(options.inputs) {
         let start = begun.elapsed();
         if limit.is_some_and(|limit| start >= limit) {
@@ -85,11 +87,14 @@ fn fuzz_target(target: Target, options: &Options) -> io::Result<u64> {
         progress.rewind()?;
         progress.write_all(format!("{number:>20}\n").as_bytes())?;
         let input = target.input(&corpus, options.seed, number);
-        let caught = panic::catch_unwind(AssertUnwindSafe(|| target.check(&input)));
-        let failure = caught.unwrap_or_else(|panic| Err(panic_message(panic.as_ref()))).err();
-        if let Some(failure) = failure {
-            failed += 1;
-            report(target, options.seed, number, &input, &failure);
+        let caught = panic::catch_unwind(AssertUnwindSafe(|| target.judge(&input)));
+        match caught.unwrap_or_else(|panic| Err(panic_message(panic.as_ref()))) {
+            Ok(Pass::Strict) => {}
+            Ok(_) => excused += 1,
+            Err(failure) => {
+                failed += 1;
+                report(target, options.seed, number, &input, &failure);
+            }
         }
         slowest = slowest.max((begun.elapsed().saturating_sub(start), number));
         (done, bytes) = (done + 1, bytes + input.len());
@@ -99,6 +104,9 @@ fn fuzz_target(target: Target, options: &Options) -> io::Result<u64> {
     println!(
         "{target}: {done} inputs, {bytes} bytes, {took:.1?}, {failed} failed; slowest: input {slowest} ({longest:.1?})"
     );
+    if excused > 0 {
+        println!("{target}: {excused} inputs were excused because the password was in an address");
+    }
     Ok(failed)
 }
 

@@ -36,6 +36,16 @@ pub enum Target {
     Names,
 }
 
+/// How an input passed the checks of its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Pass {
+    /// Every check passed without an exemption.
+    Strict,
+    /// The library quoted the password, but a mutation had moved it into an address.
+    PasswordInAddress,
+}
+
 impl Target {
     /// All targets.
     pub const ALL: [Self; 3] = [Self::Reply, Self::Url, Self::Names];
@@ -46,10 +56,26 @@ impl Target {
     ///
     /// Returns a description of the problem if the library handles the input incorrectly.
     pub fn check(self, input: &[u8]) -> Result<(), String> {
+        self.judge(input).map(drop)
+    }
+
+    /// Checks one input like [`check`](Self::check), and returns whether it needed an exemption.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the problem if the library handles the input incorrectly.
+    pub fn judge(self, input: &[u8]) -> Result<Pass, String> {
         match self {
-            Self::Reply => reply::check(input).and_then(|()| check_witness(input)),
+            Self::Reply => {
+                reply::check(input)?;
+                check_witness(input)?;
+                Ok(Pass::Strict)
+            }
             Self::Url => check_urls(&String::from_utf8_lossy(input)),
-            Self::Names => check_names(&String::from_utf8_lossy(input)),
+            Self::Names => {
+                check_names(&String::from_utf8_lossy(input))?;
+                Ok(Pass::Strict)
+            }
         }
     }
 
@@ -129,7 +155,8 @@ fn check_witness(input: &[u8]) -> Result<(), String> {
 
 /// Checks that errors are a single line, that no error or node name reveals the password, and that
 /// parsing a node's name as a URL yields the same name.
-fn check_urls(text: &str) -> Result<(), String> {
+fn check_urls(text: &str) -> Result<Pass, String> {
+    let is_in_address = !is_secret_outside_addresses(text);
     let names = match nodes(text) {
         Ok(names) => names,
         Err(error) => {
@@ -141,20 +168,14 @@ fn check_urls(text: &str) -> Result<(), String> {
             // have moved the password into one of those.
             let names_hosts = message.contains("given twice")
                 || message.contains("the name of the group is missing");
-            let must_hide = is_secret_outside_addresses(text) || !names_hosts;
-            return if must_hide {
-                check_no_secret(&format!("{message} {error:?}"))
-            } else {
-                Ok(())
-            };
+            let is_excused = is_in_address && names_hosts;
+            return check_no_secret(&format!("{message} {error:?}"), is_excused);
         }
     };
     if names.is_empty() || names.iter().any(String::is_empty) {
         return Err("a node has no name".to_owned());
     }
-    if is_secret_outside_addresses(text) {
-        check_no_secret(&names.join(","))?;
-    }
+    let pass = check_no_secret(&names.join(","), is_in_address)?;
     // The names of Unix sockets and groups do not parse as `redis://` URLs.
     let is_server = |name: &&String| {
         !["", "sentinel", "cluster"].contains(&name.split('/').next().unwrap_or_default())
@@ -165,16 +186,19 @@ fn check_urls(text: &str) -> Result<(), String> {
             return Err(format!("node name {name:?} does not round-trip: got {again:?}"));
         }
     }
-    Ok(())
+    Ok(pass)
 }
 
-/// Fails if `message` contains the password. The comparison ignores case because host names are
-/// converted to lowercase.
-fn check_no_secret(message: &str) -> Result<(), String> {
-    if message.to_ascii_uppercase().contains(SECRET) {
-        return Err(format!("the password was leaked: {message}"));
+/// Fails if `message` contains the password, unless that is excused. The comparison ignores case
+/// because host names are converted to lowercase.
+fn check_no_secret(message: &str, is_excused: bool) -> Result<Pass, String> {
+    if !message.to_ascii_uppercase().contains(SECRET) {
+        Ok(Pass::Strict)
+    } else if is_excused {
+        Ok(Pass::PasswordInAddress)
+    } else {
+        Err(format!("the password was leaked: {message}"))
     }
-    Ok(())
 }
 
 /// Returns `true` if the password is not part of any host name or socket path. It may appear before
@@ -223,10 +247,10 @@ mod tests {
 
     #[test]
     fn the_error_for_a_missing_group_name_may_quote_a_host_but_not_a_password() {
-        assert_eq!(check_urls("redis+sentinel://S3CRET"), Ok(()));
+        assert_eq!(check_urls("redis+sentinel://S3CRET"), Ok(Pass::PasswordInAddress));
         let with_password = "redis+sentinel://u:S3CRET@a";
         assert!(is_secret_outside_addresses(with_password));
-        assert_eq!(check_urls(with_password), Ok(()));
+        assert_eq!(check_urls(with_password), Ok(Pass::Strict));
     }
 
     #[test]
