@@ -288,8 +288,9 @@ impl Redlock {
 
     /// Attempts to acquire a shared read lock without waiting.
     ///
-    /// Awaiting the request yields `None` if a writer holds the lock, or if a waiting writer is
-    /// blocking new readers. See [`read`](Self::read) for details.
+    /// Awaiting the request yields `None` if a writer holds the lock, if writers are competing for
+    /// it at that moment, or if a waiting writer is blocking new readers. See [`read`](Self::read)
+    /// for details.
     ///
     /// # Errors
     ///

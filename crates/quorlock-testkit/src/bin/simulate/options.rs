@@ -16,8 +16,8 @@ options. Copy that command to reproduce the failure.
 
 Exit status:
   0  No seed failed
-  1  A seed failed, an unexpected outcome occurred, or a run of 500 or more seeds never
-     produced some fault or outcome
+  1  A seed failed, an unexpected outcome occurred, or a run with all faults never produced some
+     fault or outcome. The last check needs 500 seeds, or 10,000 for the rare ones.
   2  The options are invalid, or a file could not be written
   3  A seed did not finish within --patience";
 
