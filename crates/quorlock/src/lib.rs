@@ -311,14 +311,19 @@ pub use crate::work::outcome::JobOutcome;
 
 /// A first lock, and the ideas behind it: quorums, TTLs, renewal, quarantine and fencing.
 ///
+/// [assumptions]: crate::guarantees#assumptions
 /// [cron jobs]: crate#the-manual
 /// [database]: crate#the-manual
 /// [deployment]: crate#the-manual
 /// [fencing]: crate::FencingToken
+/// [latency]: crate::guarantees#g3-a-failed-minority-adds-no-latency
 /// [library]: crate#examples
+/// [order]: crate::Builder::certify_on
 /// [quarantine]: crate::Builder::max_ttl
 /// [service]: crate#other-tasks
 /// [tests]: crate::InMemory
+/// [timing]: crate#the-manual
+/// [which-run]: crate#the-manual
 ///
 #[cfg(doc)]
 #[doc = include_str!("../docs/getting-started.md")]
@@ -327,6 +332,7 @@ pub mod concepts {}
 /// What quorlock guarantees, and under which assumptions.
 ///
 /// [anomalies]: crate::Event::ClockAnomaly
+/// [cli]: crate#the-manual
 /// [concepts]: crate::concepts
 /// [counters]: crate::Builder::certify_on
 /// [deployment]: crate::Redlock::builder
@@ -352,6 +358,7 @@ pub mod concepts {}
 /// [timing]: crate::concepts#locks-expire-unless-they-are-renewed
 /// [wait]: crate#the-manual
 /// [waiting]: crate::Builder::wait_for
+/// [which-run]: crate#the-manual
 ///
 #[cfg(doc)]
 #[doc = include_str!("../docs/guarantees.md")]
