@@ -46,8 +46,9 @@ fn every_signal_that_can_be_caught_reaches_the_command() {
     assert_eq!(run.line(), "ready");
     let launcher = run.process().id();
     for number in numbers {
-        let kill = Command::new("kill").args([&format!("-{number}"), &launcher]).status().unwrap();
-        assert!(kill.success());
+        // Use the shell's builtin, because minimal systems have no `kill` program.
+        let kill = format!("kill -{number} {launcher}");
+        assert!(Command::new("bash").args(["-c", &kill]).status().unwrap().success());
         assert_eq!(run.line(), number);
     }
 }
