@@ -256,7 +256,9 @@ fn login_hint(
 fn source_of<'a>(error: &Error, settings: &'a Settings) -> Option<&'a str> {
     let Error::InvalidInput(error) = error else { return None };
     let names: &[&str] = match error {
-        InvalidInput::NodeName { .. } | InvalidInput::NodeNames { .. } => &["node_names"],
+        InvalidInput::NodeName { .. }
+        | InvalidInput::NodeNames { .. }
+        | InvalidInput::DuplicateNode { .. } => &["node_names"],
         InvalidInput::MaxTtlTooLong { .. } => &["max_ttl"],
         InvalidInput::ZeroLimit { .. } => &["time_limit"],
         InvalidInput::DriftFactor { .. } => &["drift_factor"],

@@ -295,6 +295,7 @@ fn an_error_names_the_line_and_what_was_expected() {
         ("time_limit = 0", "`time_limit`: `time_limit` must be greater than zero"),
         ("drift_factor = 7", "`drift_factor`: "),
         ("node_names = 'a, b'", "`node_names`: found 2 names for 3 nodes"),
+        ("node_names = 'a, a, b'", "`node_names`: "),
         ("prefix = 'quorlock:'", "`prefix`: "),
         ("password_file = 'missing'", "`password_file`: cannot read ~/.config/missing: "),
     ] {
