@@ -11,7 +11,7 @@ use quorlock::{Error, LostReason, ReadGuard, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
 use quorlock_testkit::{Backend, skip};
 use tokio::sync::Barrier;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, advance, sleep, timeout};
 
 use crate::support::MS;
@@ -275,11 +275,14 @@ async fn readers_keep_their_lock_on_nodes_without_free_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_on_several_threads_share_a_lease_and_leave_nothing() {
-    let (nodes, net, _) = pipes(3);
-    let (redlock, together) = (handle(&nodes, &net), Arc::new(Barrier::new(16)));
+    // This test runs in real time, so it needs the default retry policy. With `handle`'s policy,
+    // a call fails if the host stalls for a single request timeout.
+    let (nodes, _net, builder) = pipes(3);
+    let redlock = builder.build().unwrap();
+    let together = Arc::new(Barrier::new(16));
     let tasks = (0..16).map(|task| {
         let (redlock, together) = (redlock.clone(), Arc::clone(&together));
-        tokio::spawn(async move {
+        async move {
             for round in 0..30 {
                 together.wait().await;
                 let reading = redlock.read("r").into_future();
@@ -289,9 +292,10 @@ async fn tasks_on_several_threads_share_a_lease_and_leave_nothing() {
                     assert!(reading.await.unwrap().is_valid());
                 }
             }
-        })
+        }
     });
-    join_all(tasks).await.into_iter().for_each(Result::unwrap);
+    // Stop at the first panic, because the other tasks would wait at the barrier forever.
+    tasks.collect::<JoinSet<_>>().join_all().await;
     redlock.close(TTL).await.unwrap();
     assert!(nodes.iter().all(|node| node.run(&["EXISTS", "r"]).int() == Some(0)));
 }
