@@ -61,6 +61,9 @@ async fn a_new_restarted_or_flushed_server_grants_locks_within_a_second_only_to_
             assert!(matches!(error, Error::Quarantined { .. }), "{error}");
             drop(strict.lock("b").wait_for(2 * MINUTE).await.unwrap());
             assert!((MINUTE..MINUTE + SECOND).contains(&started.elapsed()));
+            // The last node's quarantine may have begun later. It must end before the next fault,
+            // because only a change of status is reported.
+            sleep(SECOND).await;
         }
         assert_eq!(events.count(|it| matches!(it, Event::NodeQuarantined { .. })), 3 * count);
     }
