@@ -3,12 +3,13 @@
 
 use crate::support::fake_node::{Behavior, FakeNode, PASSWORD, Scope, Verb};
 use crate::support::{
-    BOUND, Events, MAX_TTL, MINUTE, TTL, all_vote, by, cluster, connected, eventually, node_names,
-    patient, pipes, plaintext_cluster, proxied, redlock,
+    BOUND, Events, MAX_TTL, MINUTE, MS, TTL, all_vote, by, cluster, connected, eventually,
+    node_names, patient, pipes, plaintext_cluster, proxied, redlock,
 };
 use quorlock::{Error, Event, LostReason, NodeErrorKind, NodeStatus, Redlock};
 use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::proxy::Relay;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
@@ -276,6 +277,29 @@ async fn closed_connections_cause_no_failed_lock_and_no_node_down_event() {
     }
     let downs = events.count(|event| matches!(event, Event::NodeDown { .. }));
     assert_eq!(downs, 0, "no node should be reported as down");
+}
+
+/// A client may learn that a connection is closed only by using it, and it then hears from the
+/// nearest nodes first. Until then, the connections to the other nodes seem to work.
+#[tokio::test(start_paused = true)]
+async fn connections_that_close_one_after_another_cause_no_failed_lock() {
+    for (size, quorum) in [(3, 2), (5, 3)] {
+        let (nodes, net, builder) = pipes(size);
+        let redlock = builder.time_limit(250 * MS).build().unwrap();
+        redlock.connect().await.unwrap();
+        sleep(100 * MS).await;
+        let relays: Vec<_> = nodes.iter().map(|node| net.relay(&node.name())).collect();
+        for (distance, relay) in (1..).zip(&relays) {
+            relay.slow(distance * distance * MS);
+        }
+        let close = async {
+            relays[..quorum].iter().for_each(Relay::reset);
+            sleep(MS).await;
+            relays[quorum..].iter().for_each(Relay::reset);
+        };
+        let (outcome, ()) = tokio::join!(biased; redlock.try_lock("a").into_future(), close);
+        assert!(matches!(outcome, Ok(Some(_))), "{size} nodes: {outcome:?}");
+    }
 }
 
 /// DNS lookups run on the runtime's limited pool of blocking threads. This test occupies the whole

@@ -14,8 +14,8 @@ use crate::hold::Acquired;
 use crate::quorum::node::Node;
 use crate::quorum::verdict::NodeSet;
 
-/// The maximum number of extra rounds after membership records may have changed. One is enough
-/// unless other databases on the same servers are flushed as often as locks are acquired.
+/// The maximum number of extra rounds for one cause. One is enough unless connections close one
+/// after another, or other databases on the same servers are flushed as often as locks are acquired.
 const MAX_REPEATS: usize = 8;
 
 impl Client {
@@ -99,23 +99,30 @@ impl Client {
     /// Repeats the round if enough nodes can be reconnected.
     ///
     /// Servers close idle connections, and a process that was suspended may find that all of its
-    /// connections have been closed.
+    /// connections have been closed. A closed connection counts as connected until the client has
+    /// noticed, so the extra round can fail for the same reason.
     async fn repeat_after_reconnect(
         &self,
         params: &LockParams,
         end: Instant,
         failure: AcquireFailure,
     ) -> Result<Acquired, AcquireFailure> {
-        let may_grant = failure.granted_or_disconnected(&self.nodes);
-        if !self.nodes.connected(may_grant, self.needed(params), end).await {
-            return Err(failure);
+        let mut may_grant = failure.granted_or_disconnected(&self.nodes);
+        for _ in 0..MAX_REPEATS {
+            if !self.nodes.connected(may_grant, self.needed(params), end).await {
+                break;
+            }
+            may_grant = match self.repeat_once(params, end).await {
+                Err(next) if next.involves_disconnect() => {
+                    next.granted_or_disconnected(&self.nodes)
+                }
+                Err(AcquireFailure::NoQuorum(_)) => break,
+                outcome => return outcome,
+            };
         }
-        match self.repeat_once(params, end).await {
-            // Report the first failure, which names the cause. The second may only show that a node
-            // has been down since then.
-            Err(AcquireFailure::NoQuorum(_)) => Err(failure),
-            outcome => outcome,
-        }
+        // Report the first failure, which names the cause. A later one may only show that a node has
+        // been down since then.
+        Err(failure)
     }
 
     /// Runs one more round, with a new lock value and the time that remains until `end`.
