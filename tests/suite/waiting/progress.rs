@@ -395,6 +395,35 @@ async fn g10_the_failed_attempts_of_older_waiters_do_not_keep_a_lock_free() {
     assert!(turns.len() >= 10 && longest < Some(4 * SECOND), "{}, {longest:?}", turns.len());
 }
 
+/// Each attempt would occupy the one free node, and so deny the lock to clients that can win.
+#[tokio::test(start_paused = true)]
+async fn g10_a_waiter_makes_no_attempts_until_it_can_win() {
+    let (nodes, ..) = pipes(3);
+    nodes[0].run(&["SET", "r", "leftover", "PX", "60000"]);
+    let (redlock, net) = client(&nodes, 2 * MS).await;
+    cut(&net, &nodes[1]);
+    let waiter = spawn_waiter(&redlock);
+    sleep(SECOND).await;
+    let first_attempts = rounds(&nodes);
+    sleep(10 * SECOND).await;
+    assert!(first_attempts > 0 && !waiter.is_finished());
+    assert_eq!(rounds(&nodes), first_attempts);
+
+    net.repair(&nodes[1].name());
+    assert!(timeout(4 * SECOND, waiter).await.is_ok());
+}
+
+/// The node that cannot report changes is invisible to the waiter, but it can complete a quorum.
+#[tokio::test(start_paused = true)]
+async fn g10_a_waiter_keeps_trying_if_a_node_that_it_cannot_watch_may_grant_the_lock() {
+    let (nodes, ..) = pipes(3);
+    nodes[0].run(&["SET", "r", "leftover", "PX", "60000"]);
+    nodes[1].run(&["SET", "r", "somebody", "PX", "3000"]);
+    nodes[1].refuse_tracking();
+    let (redlock, _) = client(&nodes, 2 * MS).await;
+    assert!(timeout(7 * SECOND, spawn_waiter(&redlock)).await.is_ok());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_reader_behind_one_that_cannot_see_the_holder_does_not_flood_the_node() {
     let (nodes, ..) = pipes(3);

@@ -161,8 +161,9 @@ impl<'a> Contender<'a> {
         if has_no_queue && report == Report::AdmitsReaders {
             local.admit_readers(Admit::All);
         }
-        // Only an attempt can tell whether there is no quorum, or the key is not a lock.
-        if self.is_polling || is_inconclusive {
+        // Only an attempt can tell whether there is no quorum, or the key is not a lock. One that is
+        // sure to be denied would only occupy the free nodes, which other clients may need to win.
+        if self.is_polling || is_inconclusive && !self.watch.expects_denial() {
             self.is_attempt_due = true;
             self.pause_end = None;
         }

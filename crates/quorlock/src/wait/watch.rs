@@ -121,6 +121,26 @@ impl<'a> Watch<'a> {
         }
     }
 
+    /// Returns whether an attempt would be denied, and would tell the call nothing new.
+    ///
+    /// That is the case if the call has read the keys on every node that can grant it the lock. If
+    /// there are too few such nodes, or a key is not a lock, an attempt must report the error.
+    pub(super) fn expects_denial(&self) -> bool {
+        let Caller { spec, nodes, .. } = self.caller;
+        let Sight::Blocked(obstacles) = self.sight() else { return false };
+        let mut usable_nodes = 0;
+        for (node, view) in nodes.list.iter().zip(&self.views) {
+            if !node.status().may_grant() {
+                continue;
+            }
+            if !matches!(view, NodeView::Read(_)) {
+                return false;
+            }
+            usable_nodes += 1;
+        }
+        usable_nodes >= spec.fencing.needed(nodes.quorum()) && !obstacles.has_foreign_key
+    }
+
     /// Resolves when the sight may have changed, or [`start`](Self::start) has more to do.
     pub(super) async fn changed(&mut self) {
         let is_narrow = !self.watched.is_empty() && !self.is_wide();
