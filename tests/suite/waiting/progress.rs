@@ -380,19 +380,37 @@ async fn g10_a_first_waiter_that_cannot_win_does_not_block_those_that_can() {
     assert!(timeout(3 * SECOND, second).await.is_ok());
 }
 
-#[tokio::test(start_paused = true)]
-async fn g10_the_failed_attempts_of_older_waiters_do_not_keep_a_lock_free() {
+/// Lets two clients take turns for 20 seconds behind six older waiters that cannot win, because one
+/// node is unreachable for them and `leftover` has stored a key on another. Returns when each turn began.
+async fn turns_behind_waiters_that_cannot_win(leftover: &[&str]) -> Vec<Duration> {
     let (nodes, ..) = pipes(3);
     let home = home(&nodes).await;
-    nodes[home].run(&["SET", "r", "leftover", "PX", "60000"]);
+    nodes[home].run(leftover);
     let cut_off = join_all((0..6).map(|_| client(&nodes, 40 * MS))).await;
     cut_off.iter().for_each(|(_, net)| cut(net, &nodes[(home + 1) % 3]));
-    let _older: Vec<_> = cut_off.iter().map(|(redlock, _)| spawn_waiter(redlock)).collect();
+    let older: Vec<_> = cut_off.iter().map(|(redlock, _)| spawn_waiter(redlock)).collect();
     sleep(3 * SECOND).await;
     let handles = clients(2, &nodes, 40 * MS).await;
+    let start = Instant::now();
     let turns = take_turns(&handles, 100 * MS, 20 * SECOND).await;
-    let longest = turns.windows(2).map(|pair| pair[1].acquired - pair[0].acquired).max();
+    assert!(older.iter().all(|waiter| !waiter.is_finished()));
+    turns.iter().map(|turn| turn.acquired - start).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn g10_the_failed_attempts_of_older_waiters_do_not_keep_a_lock_free() {
+    let turns =
+        turns_behind_waiters_that_cannot_win(&["SET", "r", "leftover", "PX", "60000"]).await;
+    let longest = turns.windows(2).map(|pair| pair[1] - pair[0]).max();
     assert!(turns.len() >= 10 && longest < Some(4 * SECOND), "{}, {longest:?}", turns.len());
+}
+
+/// A key without an expiry keeps the older waiters trying. G10 does not limit each delay in that
+/// case, but the other clients must not defer to them indefinitely.
+#[tokio::test(start_paused = true)]
+async fn g10_older_waiters_that_never_stop_trying_do_not_starve_the_others() {
+    let turns = turns_behind_waiters_that_cannot_win(&["SET", "r", "leftover"]).await;
+    assert!(turns.len() >= 10, "{turns:?}");
 }
 
 /// Each attempt would occupy the one free node, and so deny the lock to clients that can win.

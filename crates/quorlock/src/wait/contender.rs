@@ -163,7 +163,8 @@ impl<'a> Contender<'a> {
         }
         // Only an attempt can tell whether there is no quorum, or the key is not a lock. One that is
         // sure to be denied would only occupy the free nodes, which other clients may need to win.
-        if self.is_polling || is_inconclusive && !self.watch.expects_denial() {
+        let needs_attempt = is_inconclusive && !self.watch.expects_denial();
+        if self.is_polling || needs_attempt {
             self.is_attempt_due = true;
             self.pause_end = None;
         }
