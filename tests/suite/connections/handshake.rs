@@ -302,6 +302,32 @@ async fn connections_that_close_one_after_another_cause_no_failed_lock() {
     }
 }
 
+/// The latency makes each connection last long enough for the client to reconnect immediately.
+#[tokio::test(start_paused = true)]
+async fn an_attempt_makes_at_most_eight_extra_rounds_for_closed_connections() {
+    for (closures, is_acquired) in [(8, true), (9, false)] {
+        let (nodes, net, builder) = pipes(1);
+        let relay = net.relay(&nodes[0].name());
+        relay.slow(100 * MS);
+        let redlock = builder.ttl(2 * MINUTE).time_limit(BOUND).build().unwrap();
+        redlock.connect().await.unwrap();
+        let rounds = || nodes[0].log().iter().filter(|line| line.starts_with("SET a ")).count();
+        let close = async {
+            for round in 1..=closures {
+                eventually("the next round arrives", async || rounds() == round).await;
+                relay.reset();
+            }
+        };
+        let (outcome, ()) = tokio::join!(biased; redlock.try_lock("a").into_future(), close);
+        if is_acquired {
+            assert!(matches!(outcome, Ok(Some(_))), "{outcome:?}");
+        } else {
+            assert!(matches!(outcome, Err(Error::NoQuorum { .. })), "{outcome:?}");
+        }
+        assert_eq!(rounds(), 1 + 8);
+    }
+}
+
 /// DNS lookups run on the runtime's limited pool of blocking threads. This test occupies the whole
 /// pool.
 #[test]

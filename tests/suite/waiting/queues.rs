@@ -203,6 +203,22 @@ async fn queued_waiters_time_out_concurrently_if_all_nodes_fail() {
     drop(guard);
 }
 
+/// The remaining node still shows a holder, which must not hide that the quorum is gone.
+#[tokio::test(start_paused = true)]
+async fn a_queued_waiter_gives_up_if_only_a_minority_remains_and_it_shows_a_holder() {
+    let (nodes, net, _) = pipes(3);
+    for node in &nodes {
+        node.run(&["SET", "r", "somebody", "PX", "600000"]);
+    }
+    let redlock = handle_with_retry(Retry::DEFAULT, &nodes, &net);
+    let waiter = tokio::spawn(redlock.lock("r").into_future());
+    sleep(3_000 * MS).await;
+    assert!(!waiter.is_finished());
+    nodes[..2].iter().for_each(EmbeddedNode::crash);
+    let ended = timeout(15_000 * MS, waiter).await.expect("the call should give up").unwrap();
+    assert!(matches!(ended, Err(Error::NoQuorum { .. })), "{ended:?}");
+}
+
 const HOLD: Duration = Duration::from_millis(10);
 
 /// Handles that start waiting for the lock in order of their index, each in a separate task.
