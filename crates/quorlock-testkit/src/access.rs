@@ -139,7 +139,7 @@ impl Access {
     }
 
     /// Returns the configuration file for a server that runs in `directory`. `extra_rules` are ACL
-    /// rules to add to the minimal permissions.
+    /// rules to add to the minimal permissions, unless the server uses TLS and thus an ACL file.
     pub(crate) fn configuration(
         self,
         addr: SocketAddr,

@@ -166,6 +166,21 @@ impl ProcessNode {
             }
             sleep(POLL_EVERY).await;
         }
+        self.restore_extra_rules().await
+    }
+
+    /// Grants the newer commands again to a TLS server that has restarted.
+    ///
+    /// Such a server loads its users from the manual's ACL file, which lacks those rules. Other
+    /// servers find them in their configuration.
+    async fn restore_extra_rules(&self) -> Result<(), Error> {
+        if !matches!(self.access, Access::Tls(_)) {
+            return Ok(());
+        }
+        for rule in &self.extra_rules {
+            let reply = query(&self.url(), &["ACL", "SETUSER", USER, rule], READY_TIMEOUT).await;
+            reply.map_err(|error| self.not_ready(&format!("cannot grant `{rule}`: {error}")))?;
+        }
         Ok(())
     }
 

@@ -92,6 +92,24 @@ async fn each_missing_permission_breaks_exactly_the_documented_features() {
     assert_eq!(found, expected, "{found:#?}");
 }
 
+/// Servers are reused, so a permission that a restart removed would be missing in a later test.
+#[tokio::test]
+async fn a_restarted_node_keeps_the_permissions_of_the_restricted_user() {
+    let cluster = Cluster::builder(1).least_rights().unpooled().start().await.unwrap();
+    let Some(cluster) = if_acl_supported(cluster) else { return };
+    let node = cluster.node(0);
+    // Older servers list the rules in a different order after each start.
+    let rules = async || -> BTreeSet<String> {
+        let users = node.command(&["ACL", "LIST"]).await.unwrap();
+        let users: Vec<String> = redis::from_redis_value(users).unwrap();
+        let user = users.iter().find(|line| line.starts_with(&format!("user {USER} "))).unwrap();
+        user.split(' ').map(str::to_owned).collect()
+    };
+    let before = rules().await;
+    node.bounce().await.unwrap();
+    assert_eq!(rules().await, before);
+}
+
 #[test]
 fn every_permission_is_tested_and_documented() {
     let rights = rights().split(' ').filter(|word| word.starts_with('+'));
