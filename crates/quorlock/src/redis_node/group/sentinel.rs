@@ -1,6 +1,6 @@
 //! The question that a sentinel is asked, and the parser for its answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use redis::{Cmd, FromRedisValue, Value};
@@ -36,7 +36,11 @@ impl Memory {
     /// A replaced primary is listed as a replica too, even while it still acts as a primary, so the
     /// role matters. But a sentinel may see the promotion of a replica before it hears of the
     /// failover. A server that was a replica in this epoch is therefore kept.
-    fn update(&mut self, now: Instant, epoch: u64, replicas: &[Fields]) {
+    ///
+    /// If the list contains the address of the `primary`, the sentinel has switched primaries in the
+    /// middle of its answer, and the promoted replica is missing from the list. Such a list removes
+    /// no address. It is not ignored, because a misconfigured replica may always announce that address.
+    fn update(&mut self, now: Instant, epoch: u64, primary: &Endpoint, replicas: &[Fields]) {
         let is_same_epoch = self.answered.is_some_and(|(_, earlier)| earlier == epoch);
         let entry = |fields: &Fields| {
             let address = endpoint(fields)?;
@@ -45,7 +49,14 @@ impl Memory {
             let was_replica = is_same_epoch && self.replicas.get(&address) == Some(&id);
             (is_replica || was_replica).then_some((address, id))
         };
-        self.replicas = replicas.iter().filter_map(entry).collect();
+        let entries: Vec<(Endpoint, String)> = replicas.iter().filter_map(entry).collect();
+        let listed: BTreeSet<Endpoint> = replicas.iter().filter_map(endpoint).collect();
+        if is_same_epoch && listed.contains(primary) {
+            self.replicas.retain(|address, _| !listed.contains(address));
+        } else {
+            self.replicas.clear();
+        }
+        self.replicas.extend(entries);
         self.answered = Some((now, epoch));
     }
 
@@ -98,7 +109,7 @@ pub(crate) fn answer(
     // The `run_id` is empty until the sentinel has reached the server.
     let run_id = server.and_then(|server| read_id(server.get("runid")?));
     if run_id.is_some() && endpoint(&group).as_ref() == Some(&address) {
-        memory.update(now, epoch, &replicas);
+        memory.update(now, epoch, &address, &replicas);
     }
     let run_id = run_id.or_else(|| memory.promoted(&address, epoch, now));
     let primary = run_id.clone().map(|id| Primary::new(Tenure { id, epoch }, address.clone()));
@@ -235,6 +246,30 @@ mod tests {
         assert_eq!(id_after("ip b port 1 runid new", 7).as_deref(), Some("new"));
         assert_eq!(id_after("ip b port 1 runid other", 7), None, "another server");
         assert_eq!(id_after("ip b port 1 runid new", 8), None, "another epoch");
+    }
+
+    #[test]
+    fn a_replica_is_remembered_if_the_sentinel_switches_in_the_middle_of_an_answer() {
+        let id_after = |lists: &[&[&str]]| {
+            let mut memory = Memory::default();
+            let now = SystemClock.now();
+            let mut replies = replies("10.0.0.1 6379");
+            for replicas in lists {
+                replies[3] = Value::Array(replicas.iter().copied().map(list).collect());
+                read_with(&replies, &mut memory, now).unwrap();
+            }
+            replies[1] = list("ip b port 1 runid '' config-epoch 8 quorum 2");
+            replies[2] = list("b 1");
+            replies[3] = Value::Array(Vec::new());
+            read_with(&replies, &mut memory, now).unwrap().primary.map(|it| it.tenure.id)
+        };
+        let replica = "ip b port 1 runid new role-reported slave";
+        let primary = "ip 10.0.0.1 port 6379 runid ''";
+        assert_eq!(id_after(&[&[replica], &[primary]]).as_deref(), Some("new"));
+        assert_eq!(id_after(&[&[replica], &[]]), None, "the replica was removed");
+        // A misconfigured replica announces the primary's address in every answer.
+        assert_eq!(id_after(&[&[replica, primary], &[primary]]).as_deref(), Some("new"));
+        assert_eq!(id_after(&[&[replica, primary], &["ip b port 1 runid ''", primary]]), None);
     }
 
     #[test]
