@@ -6,6 +6,7 @@ mod contended;
 mod cycles;
 mod held;
 mod paced;
+mod waiting;
 
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub(crate) enum Load {
     /// `handles` clients with separate connections acquire and release uncontended locks, with a
     /// short pause after each.
     Paced { handles: usize },
+    /// Two clients take turns on each of `names` locks, and hold it for seconds.
+    Waiting { names: usize, is_staggered: bool },
 }
 
 /// The instructions that the parent passes to the child process.
@@ -90,5 +93,8 @@ async fn run_load<C: Contender>(job: &Job, stage: &mut ParentLink) -> Outcome<Fi
         Load::Contended(competition) => contended::run::<C>(job, competition, stage).await,
         Load::Held { locks } => held::run(job, locks, stage).await,
         Load::Paced { handles } => paced::run::<C>(job, handles, stage).await,
+        Load::Waiting { names, is_staggered } => {
+            waiting::run::<C>(job, names, is_staggered, stage).await
+        }
     }
 }

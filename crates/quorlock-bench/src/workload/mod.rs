@@ -148,6 +148,7 @@ impl Case {
             Load::Cycles { tasks, .. } => tasks,
             Load::Contended(competition) => competition.clients,
             Load::Paced { handles } => handles,
+            Load::Waiting { names, .. } => 2 * names,
             Load::Held { .. } => 1,
         }
     }
@@ -156,7 +157,7 @@ impl Case {
     pub(crate) fn resources(&self) -> usize {
         match self.load {
             Load::Cycles { resources, .. } => resources,
-            Load::Contended(_) | Load::Held { .. } | Load::Paced { .. } => 1,
+            Load::Contended(_) | Load::Held { .. } | Load::Paced { .. } | Load::Waiting { .. } => 1,
         }
     }
 }
@@ -173,7 +174,7 @@ const ONE: Load = Load::Cycles { tasks: 1, resources: 1 };
 pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
     let contended = |scale| contended(scale, contention);
     let network = |scale| network::cases(scale, contention);
-    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 10] = [
+    let workloads: [&dyn Fn(Scale) -> Vec<Case>; 11] = [
         &latency,
         &throughput,
         &faults,
@@ -183,6 +184,7 @@ pub(crate) fn all(scale: Scale, contention: &Contention) -> Vec<Case> {
         &delay,
         &network,
         &held,
+        &waiting,
         &groups,
     ];
     workloads.into_iter().flat_map(|cases| cases(scale)).collect()
@@ -352,6 +354,31 @@ fn held(scale: Scale) -> Vec<Case> {
         contenders: vec![Name::Quorlock],
         ..case
     }]
+}
+
+/// Measures a thousand locks on three nodes, each with a holder and a waiter.
+fn waiting(scale: Scale) -> Vec<Case> {
+    const NAMES: usize = 1_000;
+    let shown = &[
+        "hand_over_p50_us",
+        "hand_over_p99_us",
+        "bytes_per_lock",
+        "client_cpu_share",
+        "server_cpu_share",
+    ];
+    let case = |is_staggered: bool| {
+        let timing = if is_staggered { "staggered" } else { "together" };
+        let load = Load::Waiting { names: NAMES, is_staggered };
+        Case {
+            shown,
+            nodes: 3,
+            default_retry: true,
+            window: Duration::from_secs(if scale.quick { 5 } else { 11 }),
+            contenders: vec![Name::Quorlock],
+            ..Case::new("waiting", format!("{NAMES} names, {timing}"), load, scale)
+        }
+    };
+    scale.some(&[false, true], &[false]).into_iter().map(case).collect()
 }
 
 /// Measures the throughput with a Sentinel group or a cluster as the only node, and the load on its
