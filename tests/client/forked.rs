@@ -10,6 +10,7 @@ use std::time::Duration;
 use fork::Fork;
 use futures::FutureExt;
 use quorlock::{Error, Guard, Redlock};
+use tokio::runtime::Builder;
 use tokio::time::sleep;
 
 use crate::console::{Console, say};
@@ -24,6 +25,8 @@ pub(crate) async fn run(options: &Options, console: &mut Console) {
 
 async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
     let (redlock, unused) = (options.redlock()?, options.redlock()?);
+    // Start the library's watchdog thread, so that the first child inherits its state.
+    block_a_worker(options.redlock()?, format!("{}:parent", options.resource), Duration::ZERO);
     let mut guard = redlock.lock(options.resource.as_str()).await?;
     say("acquired");
     while let Some(line) = console.next().await {
@@ -66,6 +69,9 @@ async fn serve(options: &Options, console: &mut Console) -> Result<(), Error> {
 /// How long the child process may run before it is considered hung.
 const CHILD_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The TTL of the locks in [`block_a_worker`].
+const SHORT_TTL: Duration = Duration::from_secs(2);
+
 /// Uses the inherited handle and guard in the child process, and reports the results.
 ///
 /// `unused` is a handle that had not connected before the fork.
@@ -84,14 +90,25 @@ async fn run_child(redlock: &Redlock, guard: Guard, unused: Redlock, options: &O
     // Give any background work that the drop has started time to run.
     sleep(Duration::from_millis(100)).await;
     let resource = format!("{}:child", options.resource);
-    // Use a new runtime, because the old one shares its file descriptors with the parent.
-    let own = thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async {
-            let taken = unused.lock(resource).await.map_err(std::io::Error::other)?;
-            taken.release().await.map_err(std::io::Error::other)
-        })
+    // The lock survives this only if the child has started its own watchdog thread.
+    let is_kept = block_a_worker(unused, resource, SHORT_TTL);
+    say(format_args!("child with its own handle {is_kept}"));
+}
+
+/// Holds `resource` while one of two workers blocks for `span`, and returns whether the lock lasted.
+///
+/// This uses a new runtime, because an inherited one shares its file descriptors with the parent.
+fn block_a_worker(redlock: Redlock, resource: String, span: Duration) -> bool {
+    let work = async move {
+        let guard = redlock.lock(resource).ttl(SHORT_TTL).await?;
+        sleep(Duration::from_millis(50)).await;
+        thread::sleep(span);
+        guard.release().await?;
+        redlock.close(CHILD_TIMEOUT).await
+    };
+    let running = thread::spawn(move || {
+        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        runtime.block_on(runtime.spawn(work))?.map_err(std::io::Error::other)
     });
-    let taken = own.join().is_ok_and(|taken| taken.is_ok());
-    say(format_args!("child with its own handle {taken}"));
+    running.join().is_ok_and(|result| result.is_ok())
 }

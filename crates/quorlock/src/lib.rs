@@ -331,6 +331,7 @@ pub mod concepts {}
 
 /// What quorlock guarantees, and under which assumptions.
 ///
+/// [blocking]: crate::Builder::build_with_own_thread
 /// [anomalies]: crate::Event::ClockAnomaly
 /// [cli]: crate#the-manual
 /// [concepts]: crate::concepts

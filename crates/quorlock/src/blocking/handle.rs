@@ -1,14 +1,9 @@
-//! The blocking handle, and the background thread whose runtime does its I/O.
+//! The blocking handle, which waits on the calling thread while a background thread does its I/O.
 
+use std::fmt;
 use std::ops::Deref;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io, thread};
-
-use futures::future::BoxFuture;
-use tokio::runtime::{Builder as RuntimeBuilder, Handle, Id};
-use tokio::sync::oneshot;
-use tokio::task::unconstrained;
 
 use crate::builder::Builder;
 use crate::error::Error;
@@ -22,8 +17,7 @@ use crate::redlock::Redlock;
 use crate::release_report::ReleaseReport;
 use crate::request::{LockRequest, ReadRequest, TryLockRequest, TryReadRequest};
 use crate::resources::Resources;
-use crate::runtime::ServingProcess;
-use crate::runtime::clock::Spawner;
+use crate::runtime::own_thread::RuntimeThread;
 
 /// A wrapper that gives an async handle, request or guard a blocking API.
 ///
@@ -166,9 +160,7 @@ impl Builder {
     /// # Ok(()) }
     /// ```
     pub fn build_blocking(self) -> Result<BlockingRedlock, Error> {
-        let thread = RuntimeThread::start()
-            .map_err(|source| Error::NoThread { source: Arc::new(source) })?;
-        let plain = self.spawner(Arc::<RuntimeThread>::clone(&thread)).build()?;
+        let (plain, thread) = self.build_on_new_thread()?;
         Ok(Blocking { plain, thread })
     }
 }
@@ -376,67 +368,6 @@ impl Fenced<BlockingRedlock> {
     #[doc(alias = "take_up")]
     pub fn resume_lease(&self, lease: &Fenced<Lease>) -> Result<Fenced<BlockingGuard>, Error> {
         Ok(Fenced { plain: self.plain.resume_lease(&lease.plain)?, token: lease.token })
-    }
-}
-
-/// The background thread that serves a handle's connections and renews its locks.
-///
-/// The thread's tasks also hold references to this value. The thread therefore keeps running until
-/// the handle and its guards have been dropped and every release has been sent.
-#[derive(Debug)]
-pub(crate) struct RuntimeThread {
-    runtime: Handle,
-    /// Detects a fork. A forked child has a copy of this struct, but not the thread.
-    home: ServingProcess,
-    /// Dropping this sender stops the thread.
-    _end: oneshot::Sender<()>,
-}
-
-impl RuntimeThread {
-    pub(crate) fn start() -> io::Result<Arc<Self>> {
-        let (end, ended) = oneshot::channel();
-        let (started, starting) = mpsc::channel();
-        // The runtime is built and dropped on the new thread, because tokio does not allow that in
-        // every context that the caller might be in.
-        let run =
-            move || match RuntimeBuilder::new_current_thread().enable_io().enable_time().build() {
-                Ok(runtime) => {
-                    drop(started.send(Ok(runtime.handle().clone())));
-                    drop(runtime.block_on(ended));
-                }
-                Err(error) => drop(started.send(Err(error))),
-            };
-        thread::Builder::new().name("quorlock".to_owned()).spawn(run)?;
-        let runtime = starting.recv().map_err(io::Error::other)??;
-        let home = ServingProcess::default();
-        home.enter();
-        Ok(Arc::new(Self { runtime, home, _end: end }))
-    }
-
-    /// Blocks the calling thread until `future` completes. Returns `None` in a forked process,
-    /// where the future might never complete.
-    ///
-    /// This works on any thread, including a runtime's worker thread. The future is polled on the
-    /// calling thread, but the I/O and timers that it waits for are driven by the background
-    /// thread.
-    pub(crate) fn block_on<F: Future>(&self, future: F) -> Option<F::Output> {
-        if self.home.is_forked_child() {
-            return None;
-        }
-        let _timers = self.runtime.enter();
-        // Opt out of tokio's cooperative scheduling. Inside a task, an exhausted budget would
-        // suspend the future until the task yields, which it cannot do while it is blocked here.
-        Some(pollster::block_on(unconstrained(future)))
-    }
-}
-
-impl Spawner for RuntimeThread {
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        drop(self.runtime.spawn(task));
-    }
-
-    fn runtime(&self) -> Option<Id> {
-        Some(self.runtime.id())
     }
 }
 

@@ -19,6 +19,7 @@ use crate::redis_node::{
 use crate::redlock::Redlock;
 use crate::runtime::Entropy;
 use crate::runtime::event_loop::{EventLoop, WriteCoalescer};
+use crate::runtime::own_thread::RuntimeThread;
 use crate::settings::Settings;
 
 impl Builder {
@@ -33,6 +34,47 @@ impl Builder {
     /// - [`Error::NoRandomness`] if the operating system's random number generator is unavailable.
     pub fn build(self) -> Result<Redlock, Error> {
         self.build_and_inspect(|_| {})
+    }
+
+    /// Like [`build`](Self::build), but the handle serves its connections and renews its locks on
+    /// its own thread.
+    ///
+    /// Such a handle keeps its locks even if blocking code occupies every worker of your runtime,
+    /// which takes only one task on a host with one CPU. Each request passes between two threads,
+    /// which lowers the throughput. A process that forks must build the handle after the fork.
+    ///
+    /// The thread exits once the last clone and guard have been dropped and every release has been
+    /// sent.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NoThread`] if the thread cannot be started, and otherwise the same errors
+    /// as [`build`](Self::build).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn render_report() {}
+    /// # async fn example() -> Result<(), quorlock::Error> {
+    /// let nodes = ["redis://10.0.0.1", "redis://10.0.0.2", "redis://10.0.0.3"];
+    /// let redlock = quorlock::Redlock::builder(nodes).build_with_own_thread()?;
+    /// let guard = redlock.lock("report").await?;
+    /// render_report(); // The lock is renewed while this blocks.
+    /// guard.release().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn build_with_own_thread(self) -> Result<Redlock, Error> {
+        let (redlock, _) = self.build_on_new_thread()?;
+        Ok(redlock)
+    }
+
+    pub(crate) fn build_on_new_thread(self) -> Result<(Redlock, Arc<RuntimeThread>), Error> {
+        let thread = RuntimeThread::start()
+            .map_err(|source| Error::NoThread { source: Arc::new(source) })?;
+        let redlock = self.spawner(Arc::<RuntimeThread>::clone(&thread)).build()?;
+        // A forked process lacks the thread, even if the handle has not connected yet.
+        redlock.client.nodes.coalescer.home().enter();
+        Ok((redlock, thread))
     }
 
     /// Asks the witnesses of every node, and returns `None` for a node that is not a group. This is

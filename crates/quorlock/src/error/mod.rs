@@ -160,8 +160,9 @@ pub enum Error {
     ///
     /// Stop the work that the lock protected, and check what it has already done before you retry.
     #[error(
-        "the lock on {resources} was lost: {reason}{}. Stop the work, and check what it has already done before you retry",
-        pause_suffix(stood_still)
+        "the lock on {resources} was lost: {reason}{}{}. Stop the work, and check what it has already done before you retry",
+        pause_suffix(stood_still),
+        if *is_renewal_unsent { RENEWAL_UNSENT } else { "" }
     )]
     #[non_exhaustive]
     Lost {
@@ -176,6 +177,9 @@ pub enum Error {
         /// and blocking code on all runtime threads. A forward jump of the clock is
         /// indistinguishable from a pause.
         stood_still: Option<Duration>,
+        /// Whether the lock expired because its automatic renewal was never sent. Unless the process
+        /// was suspended, the likely cause is blocking code on the async runtime.
+        is_renewal_unsent: bool,
     },
 
     /// A different [program](crate::Builder::program) has already completed a job with the same
@@ -332,9 +336,8 @@ pub enum Error {
         source: Arc<dyn StdError + Send + Sync>,
     },
 
-    /// The background thread of a blocking handle could not be started.
-    #[cfg(feature = "blocking")]
-    #[error("cannot start the background thread for a blocking handle")]
+    /// The background thread of a handle could not be started.
+    #[error("cannot start the background thread for a handle")]
     #[non_exhaustive]
     NoThread {
         /// The error from the operating system.
@@ -377,9 +380,8 @@ impl Error {
             | Self::Closed
             | Self::Forked
             | Self::Undrained { .. }
-            | Self::NoRandomness { .. } => false,
-            #[cfg(feature = "blocking")]
-            Self::NoThread { .. } => false,
+            | Self::NoRandomness { .. }
+            | Self::NoThread { .. } => false,
             #[cfg(feature = "schedule")]
             Self::OtherTime { .. } | Self::Missed { .. } | Self::WrongClock { .. } => false,
         }
@@ -440,6 +442,9 @@ pub(crate) fn describe_pause(span: Duration) -> String {
     format!("this process, or its async runtime, was paused for at least {span:.1?}")
 }
 
+const RENEWAL_UNSENT: &str = ". The renewal was never sent, probably because blocking code \
+                              occupied the runtime or the process was suspended";
+
 fn pause_suffix(stood_still: &Option<Duration>) -> String {
     stood_still.map(|span| format!(", because {}", describe_pause(span))).unwrap_or_default()
 }
@@ -486,8 +491,12 @@ mod tests {
         let second = Duration::from_secs(1);
         let node = NodeError::new(&"n".into(), NodeErrorKind::Down.into());
         let long = InvalidInput::TtlAboveMax { ttl: 600 * second, max_ttl: 60 * second };
-        let lost =
-            Error::Lost { resources: "a".into(), reason: LostReason::Expired, stood_still: None };
+        let lost = Error::Lost {
+            resources: "a".into(),
+            reason: LostReason::Expired,
+            stood_still: None,
+            is_renewal_unsent: false,
+        };
         assert_eq!(format!("{node:?}"), "n: not connected");
         assert!(format!("{:?}", Error::from(long)).contains("are renewed automatically"));
         assert!(format!("{lost:?}").ends_with("check what it has already done before you retry"));
@@ -523,11 +532,8 @@ mod tests {
     #[test]
     fn an_operating_system_error_appears_once_in_the_chain_and_in_debug_output() {
         let source = || Arc::new(io::Error::other("limit reached"));
-        let errors = [
-            Error::NoRandomness { source: source() },
-            #[cfg(feature = "blocking")]
-            Error::NoThread { source: source() },
-        ];
+        let errors =
+            [Error::NoRandomness { source: source() }, Error::NoThread { source: source() }];
         for error in &errors {
             for printed in [chain(error).join(": "), format!("{error:?}")] {
                 assert_eq!(printed.matches("limit reached").count(), 1, "{printed}");
@@ -558,8 +564,12 @@ mod tests {
         let held = Error::Held { resources: resources(), waited: second, holders: Vec::new() };
         let too_late = Error::TooLate { resources: resources(), took: second, validity: second };
         assert!([quarantined, held, too_late].iter().all(Error::is_worth_retrying));
-        let lost =
-            Error::Lost { resources: resources(), reason: LostReason::Expired, stood_still: None };
+        let lost = Error::Lost {
+            resources: resources(),
+            reason: LostReason::Expired,
+            stood_still: None,
+            is_renewal_unsent: false,
+        };
         let invalid = Error::InvalidInput(InvalidInput::NoResources);
         let foreign = Error::ForeignKey { resources: resources(), failures: Vec::new() };
         for error in [lost, invalid, foreign, Error::Closed] {

@@ -77,6 +77,18 @@ pub(crate) struct Lifetime {
     events: EventSink,
     /// How long this process had been paused, if the lease expired during a pause.
     stood_still: OnceLock<Duration>,
+    renewal: Mutex<Renewal>,
+}
+
+/// How far the next automatic renewal has come, which explains why a lease expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Renewal {
+    /// The lease is not renewed automatically.
+    Off,
+    NotBegun,
+    Begun,
+    /// The connection task did not run while the latest renewal waited for it.
+    Stuck,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +124,34 @@ impl Lifetime {
             clock: Arc::clone(clock),
             events: events.clone(),
             stood_still: OnceLock::new(),
+            renewal: Mutex::new(Renewal::Off),
         }
+    }
+
+    /// Records that the lease is renewed automatically.
+    pub(crate) fn expect_renewals(&self) {
+        *lock(&self.renewal) = Renewal::NotBegun;
+    }
+
+    /// Records that an automatic renewal begins.
+    pub(crate) fn begin_renewal(&self) {
+        let mut renewal = lock(&self.renewal);
+        if *renewal == Renewal::NotBegun {
+            *renewal = Renewal::Begun;
+        }
+    }
+
+    /// Records the state after an automatic renewal has succeeded or failed.
+    pub(crate) fn end_renewal(&self, next: Renewal) {
+        let mut renewal = lock(&self.renewal);
+        if *renewal != Renewal::Off {
+            *renewal = next;
+        }
+    }
+
+    fn is_renewal_unsent(&self, reason: LostReason) -> bool {
+        let renewal = *lock(&self.renewal);
+        reason == LostReason::Expired && matches!(renewal, Renewal::NotBegun | Renewal::Stuck)
     }
 
     pub(crate) fn resources(&self) -> &Resources {
@@ -231,7 +270,8 @@ impl Lifetime {
     /// Returns the error for a lease that was lost for `reason`.
     pub(crate) fn error_of(&self, reason: LostReason) -> Error {
         let stood_still = self.stood_still.get().copied();
-        Error::Lost { resources: self.resources.clone(), reason, stood_still }
+        let is_renewal_unsent = self.is_renewal_unsent(reason);
+        Error::Lost { resources: self.resources.clone(), reason, stood_still, is_renewal_unsent }
     }
 
     /// Applies `change` to the state and returns its result. If that is `true`, the state has
@@ -267,6 +307,7 @@ impl Lifetime {
                 resources: self.resources.clone(),
                 reason,
                 stood_still: self.stood_still.get().copied(),
+                is_renewal_unsent: self.is_renewal_unsent(reason),
             });
         }
     }

@@ -23,8 +23,9 @@ use futures::future::pending;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use crate::error::{Error, LostReason};
+use crate::error::{Error, LostReason, NodeError, NodeErrorKind};
 use crate::hold::HeldLease;
+use crate::hold::lifetime::Renewal;
 use crate::hold::schedule::{Added, MAX_BATCH_SIZE, Schedule, Wake};
 use crate::quorum::message::Access;
 use crate::quorum::node::OnGap;
@@ -194,12 +195,15 @@ impl Registration {
         let extend_at = (auto_extend == AutoExtend::Extended).then(|| after_interval(&held, now));
         if auto_extend == AutoExtend::OneTtl {
             held.is_repair_only.store(true, Ordering::Relaxed);
+        } else {
+            held.life.expect_renewals();
         }
         let added = schedule.add(&held, extend_at);
         if added == Added::NeedsTask {
             let task = RenewalTask { schedule: Arc::clone(&schedule), clock: Arc::clone(clock) };
-            spawner.spawn(Box::pin(task.run()));
+            schedule.task.spawn(&**spawner, Box::pin(task.run()));
         }
+        schedule.watch(&held, now);
         // This must follow `add`. Otherwise a concurrent report that a node lacks the keys
         // (`on_gap`) could be missed.
         schedule.repair_soon(&held, now);
@@ -299,7 +303,11 @@ impl Drop for RenewalTask {
 /// A panic stops the renewals of this lease only, and does not affect the rest of the schedule.
 async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
     let extending = async {
-        match held.extend_and_repair().await {
+        let iterations = held.nodes.coalescer.iterations();
+        held.life.begin_renewal();
+        let outcome = held.extend_and_repair().await;
+        note_outcome(&held, &outcome, iterations);
+        match outcome {
             Ok(()) => after_success(&held, held.now()),
             Err(Error::Lost { .. }) => None,
             Err(_) if held.is_repair_only() => None,
@@ -308,6 +316,21 @@ async fn extend_due(held: Arc<HeldLease>) -> (Arc<HeldLease>, Option<Instant>) {
     };
     let next = AssertUnwindSafe(extending).catch_unwind().await.unwrap_or_default();
     (held, next)
+}
+
+/// Records whether a renewal was sent. `iterations` is the event loop's count from before it began.
+fn note_outcome(held: &HeldLease, outcome: &Result<(), Error>, iterations: Option<u64>) {
+    let is_stalled = iterations.is_some() && held.nodes.coalescer.iterations() == iterations;
+    let is_timeout = |failure: &NodeError| failure.kind() == NodeErrorKind::NoAnswer;
+    let next = match outcome {
+        Ok(()) => Renewal::NotBegun,
+        Err(Error::Lost { .. }) => return,
+        Err(Error::NoQuorum { failures, .. }) if is_stalled && failures.iter().any(is_timeout) => {
+            Renewal::Stuck
+        }
+        Err(_) => Renewal::Begun,
+    };
+    held.life.end_renewal(next);
 }
 
 /// Returns when to renew after a successful renewal: soon if there are nodes to repair, and

@@ -3,10 +3,15 @@
 //! A lease is due at its next renewal or at the notice time when its loss must be reported,
 //! whichever comes first. That time is part of the lease's key in a sorted map, so rescheduling a
 //! lease removes it and inserts it again.
+//!
+//! While the schedule has leases, the watchdog (`runtime/watchdog.rs`) keeps moving the renewal task
+//! and the connection task to a free worker, so that a blocked worker cannot stall them. Acting only
+//! when a renewal is overdue would not be enough, because a worker can also block before the replies
+//! arrive.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::runtime::Id;
 use tokio::sync::Notify;
@@ -16,6 +21,8 @@ use crate::quorum::lock_value::LockValue;
 use crate::resources::Resources;
 use crate::runtime::clock::saturating_add;
 use crate::runtime::lock;
+use crate::runtime::movable::MovableTask;
+use crate::runtime::watchdog::{self, Watched};
 
 /// A lease that is due within its renewal interval divided by this number joins the current batch,
 /// so that the requests are sent together.
@@ -23,6 +30,8 @@ const BATCH_WINDOW_DIVISOR: u32 = 32;
 /// The maximum number of leases in one batch. Any others follow in the next batch. Smaller batches
 /// would need more system calls when thousands of locks are held.
 pub(crate) const MAX_BATCH_SIZE: usize = 256;
+/// The longest time between two alarms of the watchdog.
+const MAX_ALARM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The leases that were acquired on one runtime, served by one renewal task.
 pub(crate) struct Schedule {
@@ -30,6 +39,7 @@ pub(crate) struct Schedule {
     leases: Mutex<Leases>,
     /// Wakes the task before its timer fires.
     pub(crate) changed: Notify,
+    pub(crate) task: MovableTask,
 }
 
 #[derive(Default)]
@@ -40,6 +50,8 @@ struct Leases {
     /// When the task will next check the schedule, because of either its timer or a notification
     /// that has already been sent.
     wakes_at: Option<Instant>,
+    /// The time of the watchdog's next alarm, if one is set.
+    alarm: Option<Instant>,
     /// Whether a renewal task is running.
     has_task: bool,
     /// Whether the handle has been dropped, so that no more leases will be added.
@@ -78,7 +90,12 @@ pub(crate) enum Wake {
 
 impl Schedule {
     pub(crate) fn new(runtime: Option<Id>) -> Self {
-        Self { runtime, leases: Mutex::default(), changed: Notify::new() }
+        Self {
+            runtime,
+            leases: Mutex::default(),
+            changed: Notify::new(),
+            task: MovableTask::default(),
+        }
     }
 
     /// Adds a lease, unless it has ended.
@@ -96,6 +113,31 @@ impl Schedule {
             Added::Woken
         } else {
             Added::Nothing
+        }
+    }
+
+    /// Starts the watchdog's alarms for a lease that has just been added, if they can help it.
+    pub(crate) fn watch(self: &Arc<Self>, held: &HeldLease, now: Instant) {
+        let connections = &held.nodes.coalescer;
+        let has_other_workers = self.task.can_move() || connections.task().can_move();
+        if has_other_workers && connections.iterations().is_some() {
+            self.set_alarm(&mut lock(&self.leases), held, now);
+        }
+    }
+
+    /// Ensures that there is an alarm by the task's planned wakeup, and soon enough for `held`.
+    fn set_alarm(self: &Arc<Self>, leases: &mut Leases, held: &HeldLease, now: Instant) {
+        let interval = held.spec.validity.notice_margin().min(MAX_ALARM_INTERVAL);
+        let mut due = saturating_add(now, interval);
+        if let Some(wakes_at) = leases.wakes_at.filter(|at| *at > now) {
+            due = due.min(wakes_at);
+        }
+        if leases.alarm.is_some_and(|alarm| alarm <= due) {
+            return;
+        }
+        // Locks work without the watchdog's thread. The next lease tries to start it again.
+        if watchdog::set_alarm(due, Arc::<Self>::downgrade(self)).is_ok() {
+            leases.alarm = Some(due);
         }
     }
 
@@ -231,6 +273,23 @@ impl Schedule {
             leases.insert(entry, notice);
         }
         to_extend
+    }
+}
+
+impl Watched for Schedule {
+    fn on_alarm(self: Arc<Self>, due: Instant, now: Instant) {
+        let mut leases = lock(&self.leases);
+        if leases.alarm != Some(due) {
+            // An earlier alarm has replaced this one.
+            return;
+        }
+        leases.alarm = None;
+        let Some(first) = leases.by_position.values().next() else { return };
+        let first = Arc::clone(&first.held);
+        self.set_alarm(&mut leases, &first, now);
+        drop(leases);
+        self.task.move_to_free_worker();
+        first.nodes.coalescer.task().move_to_free_worker();
     }
 }
 

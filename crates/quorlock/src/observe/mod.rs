@@ -140,6 +140,9 @@ pub enum Event {
         /// The minimum time for which this process or its async runtime was paused when the lock
         /// expired, or `None` if no pause was detected.
         stood_still: Option<Duration>,
+        /// Whether the lock expired because its automatic renewal was never sent, which usually
+        /// means that blocking code occupied the async runtime.
+        is_renewal_unsent: bool,
     },
     /// A lock was released. The release has been queued for the nodes, but they may not have
     /// confirmed it yet.

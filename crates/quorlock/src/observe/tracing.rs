@@ -57,8 +57,8 @@ impl Observer for TracingObserver {
             Event::ClockAnomaly { node, resources, missing } => {
                 warn!(target: "quorlock", %node, %resources, ?missing, "clock anomaly");
             }
-            Event::Lost { resources, reason, stood_still } => {
-                log_loss(resources, *reason, *stood_still);
+            Event::Lost { resources, reason, stood_still, is_renewal_unsent } => {
+                log_loss(resources, *reason, *stood_still, *is_renewal_unsent);
             }
             Event::Released { resources, valid_for, free_in } => {
                 log_release(resources, *valid_for, *free_in);
@@ -119,10 +119,16 @@ fn log_failure(resources: &Resources, valid_for: Duration, failures: &[NodeError
     }
 }
 
-fn log_loss(resources: &Resources, reason: LostReason, stood_still: Option<Duration>) {
+fn log_loss(
+    resources: &Resources,
+    reason: LostReason,
+    stood_still: Option<Duration>,
+    is_renewal_unsent: bool,
+) {
     let failed = Some(reset_failures(resources)).filter(|failed| *failed > 0);
     let stood_still = stood_still.map(|span| format!("{span:.1?}"));
-    warn!(target: "quorlock", %resources, %reason, failed, stood_still, "lost");
+    let hint = is_renewal_unsent.then_some("the renewal was never sent; check for blocking code");
+    warn!(target: "quorlock", %resources, %reason, failed, stood_still, hint, "lost");
 }
 
 fn log_failover(node: &str, primary: &str, epoch: u64) {
@@ -340,6 +346,7 @@ mod tests {
             resources: of("a"),
             reason: LostReason::Expired,
             stood_still: None,
+            is_renewal_unsent: false,
         });
         events.push(Event::Released { resources: of("b"), valid_for, free_in: Duration::ZERO });
         let warnings = warnings_for(&events);

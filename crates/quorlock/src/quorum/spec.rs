@@ -161,8 +161,12 @@ impl Validity {
     /// The loss is reported `max(5 ms, ttl / 100)` before the deadline. This margin is capped at
     /// half of the validity, so that a very short lease is not lost as soon as it is acquired.
     pub(crate) fn notice(self, deadline: Instant) -> Instant {
-        let margin = NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2);
-        deadline.checked_sub(margin).unwrap_or(deadline)
+        deadline.checked_sub(self.notice_margin()).unwrap_or(deadline)
+    }
+
+    /// Returns the time between the [notice](Self::notice) and the deadline.
+    pub(crate) fn notice_margin(self) -> Duration {
+        NOTICE_FLOOR.max(self.ttl / 100).min(self.length() / 2)
     }
 
     /// Returns a third of the TTL.

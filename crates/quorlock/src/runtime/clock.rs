@@ -60,6 +60,13 @@ pub(crate) struct SystemClock;
 const MIN_SLEEP_STEP: Duration = Duration::from_secs(1);
 
 impl SystemClock {
+    /// Like [`Clock::now`], but does not lock a mutex to check for a new suspension.
+    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
+    pub(crate) fn approximate_now(self) -> Instant {
+        let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
+        saturating_add(tokio::time::Instant::now().into_std(), suspended)
+    }
+
     /// Returns a single timer if a test has paused tokio's clock and advanced it. Polling is then
     /// unnecessary, and would make a simulated week take seconds.
     #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
@@ -84,13 +91,11 @@ impl Clock for SystemClock {
         SystemTime::now()
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this module wraps the system clocks")]
     fn sleep_until(&self, deadline: Instant) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            // The cached value is good enough here. A suspension that it misses is detected after
+            // An approximation is good enough here. A suspension that it misses is detected after
             // the first step, and most timers are dropped before then.
-            let suspended = Duration::from_nanos(SUSPENDED.load(Ordering::Relaxed));
-            let mut now = saturating_add(tokio::time::Instant::now().into_std(), suspended);
+            let mut now = Self.approximate_now();
             loop {
                 let left = deadline.saturating_duration_since(now);
                 if left.is_zero() {
@@ -184,6 +189,10 @@ pub trait Spawner: fmt::Debug + Send + Sync + 'static {
     fn runtime(&self) -> Option<Id> {
         None
     }
+    /// Returns the runtime that a task would be spawned on, if it has more than one worker.
+    fn multi_threaded_runtime(&self) -> Option<Handle> {
+        None
+    }
 }
 
 /// Spawns tasks on the current tokio runtime or, if there is none, on the most recently used one.
@@ -222,6 +231,10 @@ impl Spawner for TokioSpawner {
 
     fn runtime(&self) -> Option<Id> {
         self.with(Handle::id)
+    }
+
+    fn multi_threaded_runtime(&self) -> Option<Handle> {
+        self.with(Handle::clone).filter(|runtime| runtime.metrics().num_workers() > 1)
     }
 }
 

@@ -28,6 +28,7 @@ use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 
 use crate::runtime::clock::Spawner;
+use crate::runtime::movable::MovableTask;
 use crate::runtime::{ServingProcess, lock, opaque_debug};
 
 type Service = BoxFuture<'static, ()>;
@@ -72,8 +73,8 @@ impl EventLoop {
                 arrivals.task = Some(Waker::noop().clone());
                 self.coalescer.home().enter();
                 drop(arrivals);
-                self.spawner
-                    .spawn(Box::pin(Task::new(Arc::clone(&self.arrivals), self.coalescer.clone())));
+                let task = Task::new(Arc::clone(&self.arrivals), self.coalescer.clone());
+                self.coalescer.task().spawn(&*self.spawner, Box::pin(task));
             }
         }
     }
@@ -243,6 +244,8 @@ pub(crate) struct WriteCoalescer(Arc<CoalescerState>);
 #[derive(Debug, Default)]
 struct CoalescerState {
     home: ServingProcess,
+    task: MovableTask,
+    iterations: AtomicU64,
     /// The number of operations that are waiting for a verdict. Counting outstanding replies
     /// instead would not work: the late replies to an acquire would delay its release by one
     /// iteration.
@@ -265,6 +268,16 @@ impl WriteCoalescer {
         &self.0.home
     }
 
+    /// Returns the task that serves the connections.
+    pub(crate) fn task(&self) -> &MovableTask {
+        &self.0.task
+    }
+
+    /// Returns how often that task has run, or `None` if it never has, as with `InMemory`.
+    pub(crate) fn iterations(&self) -> Option<u64> {
+        Some(self.0.iterations.load(Ordering::Relaxed)).filter(|count| *count > 0)
+    }
+
     /// Records that a caller has queued requests and is waiting for the verdict. Each call must be
     /// paired with [`end_operation`](Self::end_operation).
     pub(crate) fn begin_operation(&self) {
@@ -283,6 +296,7 @@ impl WriteCoalescer {
     /// Starts an iteration. It has separate read and write phases only if several operations are
     /// waiting.
     pub(crate) fn begin_iteration(&self) {
+        self.0.iterations.fetch_add(1, Ordering::Relaxed);
         let is_read_phase = self.0.operations.load(Ordering::Relaxed) > 1;
         *lock(&self.0.iteration) = Iteration { is_read_phase, ..Iteration::default() };
     }

@@ -3,6 +3,9 @@
 
 pub(crate) mod clock;
 pub(crate) mod event_loop;
+pub(crate) mod movable;
+pub(crate) mod own_thread;
+pub(crate) mod watchdog;
 
 use std::process;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

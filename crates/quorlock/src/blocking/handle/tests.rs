@@ -1,6 +1,5 @@
-//! Tests for the blocking handle and its background thread.
+//! Tests for the blocking handle.
 
-use std::future::pending;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
@@ -59,41 +58,4 @@ fn the_thread_ends_with_the_last_handle() {
     while thread.strong_count() > 0 {
         sleep(Duration::from_millis(5));
     }
-}
-
-#[test]
-fn the_thread_runs_tasks_until_its_last_reference_is_dropped() {
-    let thread = RuntimeThread::start().unwrap();
-    let (held, is_over) = mpsc::channel::<()>();
-    thread.spawn(Box::pin(async move {
-        pending::<()>().await;
-        drop(held);
-    }));
-    let waits = is_over.recv_timeout(Duration::from_millis(20));
-    assert_eq!(waits, Err(mpsc::RecvTimeoutError::Timeout));
-    drop(thread);
-    assert!(is_over.recv().is_err(), "the task is dropped with its runtime");
-}
-
-#[test]
-fn a_forked_process_does_not_wait_for_a_thread_that_it_does_not_have() {
-    let thread = RuntimeThread::start().unwrap();
-    thread.home.fork();
-    assert_eq!(thread.block_on(pending::<()>()), None);
-}
-
-/// Tokio gives each task a budget of operations before it has to yield. A long blocking call inside
-/// a task exhausts that budget, and must still complete.
-#[test]
-fn blocking_inside_a_task_ignores_the_cooperative_budget() {
-    let thread = RuntimeThread::start().unwrap();
-    let outer = RuntimeBuilder::new_current_thread().build().unwrap();
-    let many = async {
-        for _ in 0..1_000 {
-            let (sender, receiver) = oneshot::channel();
-            sender.send(()).unwrap();
-            receiver.await.unwrap();
-        }
-    };
-    assert_eq!(outer.block_on(async { thread.block_on(many) }), Some(()));
 }

@@ -81,7 +81,12 @@ fn anomaly() -> Event {
 
 /// Returns at least one event of each kind that affects a metric.
 fn one_of_each() -> Vec<Event> {
-    let lost = |reason| Event::Lost { resources: resources(), reason, stood_still: None };
+    let lost = |reason| Event::Lost {
+        resources: resources(),
+        reason,
+        stood_still: None,
+        is_renewal_unsent: false,
+    };
     let failures =
         vec![failure("b:1/0", NodeErrorKind::NoAnswer), failure("c:1/0", NodeErrorKind::Down)];
     vec![
