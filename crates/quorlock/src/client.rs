@@ -21,7 +21,7 @@ use crate::node_status::NodeStatus;
 use crate::quorum::Nodes;
 use crate::quorum::completion::Success;
 use crate::quorum::lock_value::Label;
-use crate::quorum::node::{ChangeOutcome, Mode, OnDataLoss};
+use crate::quorum::node::{CONNECT_TIMEOUT, ChangeOutcome, Mode, OnDataLoss};
 use crate::quorum::notice::Subscription;
 use crate::quorum::spec::LockSpec;
 use crate::resources::{Keys, Name, Resources};
@@ -124,8 +124,19 @@ impl Client {
         let spec = self.settings.spec(resources, None)?;
         self.check_open()?;
         self.nodes.connect(self.nodes.len()).await;
-        let end = saturating_add(self.nodes.clock.now(), spec.time_limit);
-        self.list_holders(&spec, Listing::Complete, end).await
+        let end = || saturating_add(self.nodes.clock.now(), spec.time_limit);
+        let holders = self.list_holders(&spec, Listing::Complete, end()).await;
+        if let Err(Error::NoQuorum { failures, .. }) = &holders
+            && self.reconnects_after(failures).await
+        {
+            return self.list_holders(&spec, Listing::Complete, end()).await;
+        }
+        holders
+    }
+
+    /// Returns `true` once the stale connections on which a query has failed are replaced.
+    async fn reconnects_after(&self, failures: &[NodeError]) -> bool {
+        self.nodes.replace_stale_connections(failures, self.nodes.quorum(), CONNECT_TIMEOUT).await
     }
 
     /// Queries the holders of the keys in `spec`, waiting for replies until `end`. The result may
@@ -162,7 +173,15 @@ impl Client {
     ) -> Result<Option<Success>, Error> {
         self.check_open()?;
         self.nodes.connect_for_lookup(spec.time_limit).await;
-        let found = self.nodes.success(key, spec.time_limit).await;
+        let mut found = self.nodes.success(key, spec.time_limit).await;
+        if let Err(failures) = &found
+            && self.reconnects_after(failures).await
+        {
+            // The record may be on only one node, so give the remaining nodes time to connect too.
+            let end = saturating_add(self.nodes.clock.now(), spec.time_limit);
+            self.nodes.connected(self.nodes.all(), self.nodes.len(), end).await;
+            found = self.nodes.success(key, spec.time_limit).await;
+        }
         let found = found.map_err(|failures| self.lookup_error(spec, key, failures))?;
         Ok(found.map(|record| Success::read(label.to_owned(), &record)))
     }
@@ -295,10 +314,18 @@ impl SharedGuard {
 /// The reason that a shared attempt failed, in a form that can be cloned for each waiting task.
 #[derive(Clone, Debug)]
 pub(crate) enum SharedFailure {
-    Denied { held_back: bool, by: Option<usize> },
+    Denied {
+        took: Option<Duration>,
+        held_back: bool,
+        by: Option<usize>,
+        /// Whether the attempt gave up on slow nodes, which might have completed a quorum.
+        is_hurried: bool,
+    },
     NoQuorum(Vec<NodeError>),
     ForeignKey(Vec<NodeError>),
-    TooLate { took: Duration },
+    TooLate {
+        took: Duration,
+    },
 }
 
 /// The state shared by tasks that read the same names with the same settings.

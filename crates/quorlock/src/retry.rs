@@ -20,7 +20,10 @@ use crate::runtime::Entropy;
 ///   if that is longer.
 ///
 /// If the call has a wait timeout, it reserves time equal to the lower bound for one final attempt
-/// before the timeout expires.
+/// before the timeout expires, but at most a quarter of the timeout.
+///
+/// With the default policy, a call that has polled for five seconds slows down to one cheap read every
+/// 250 ms, while a writer holds its only resource. Any other policy applies to the whole wait.
 ///
 /// Set the policy with [`Builder::retry`](crate::Builder::retry).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

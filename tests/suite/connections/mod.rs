@@ -1,6 +1,7 @@
 //! Tests for connecting to servers: addresses, authentication, TLS, permissions and reconnects.
 
 mod addresses;
+mod first_requests;
 mod handshake;
 mod managed_services;
 mod permissions;

@@ -204,3 +204,17 @@ async fn a_rejected_password_appears_in_no_message_even_if_the_sentinel_repeats_
         assert!(shown.contains("contains the password") && !shown.contains("hunter2"), "{shown}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_lock_after_an_idle_period_survives_silently_dropped_connections_to_witnesses() {
+    let world = World::new(3);
+    let redlock = world.ready().await;
+    sleep(15_000 * MS).await;
+    // Only the questions on the open connections remain unanswered.
+    world.change(0..3, |witness| witness.delay = 600_000 * MS);
+    let call = tokio::spawn(redlock.try_lock("r").into_future());
+    sleep(MS).await;
+    world.change(0..3, |witness| witness.delay = 0 * MS);
+    let result = tokio::time::timeout(500 * MS, call).await.expect("the client should reconnect");
+    assert!(result.unwrap().unwrap().is_some());
+}

@@ -181,7 +181,8 @@ async fn a_waiter_without_permission_to_watch_a_key_falls_back_to_polling() {
     let (acquired, ()) = tokio::join!(redlock.lock("a").wait_for(MINUTE).into_future(), release);
     assert!(acquired.unwrap().is_valid());
     let log = nodes[0].log();
-    assert_eq!(log.iter().filter(|command| command.starts_with("GETRANGE")).count(), 1);
+    // The client tries once to watch the key, and once to read it when the wait has become long.
+    assert_eq!(log.iter().filter(|command| command.starts_with("GETRANGE")).count(), 2);
 }
 
 /// A client never sends this script to such a server, unless the server changes after the check.

@@ -2,6 +2,8 @@
 
 mod contention;
 mod dead_waiters;
+mod estimates;
+mod long_waits;
 pub(crate) mod notifications;
 mod order;
 pub(crate) mod progress;

@@ -35,7 +35,7 @@ pub(crate) async fn clients(
 }
 
 /// Returns the index of the home node of the queue for `r`, which must be free.
-async fn home(nodes: &[EmbeddedNode]) -> usize {
+pub(crate) async fn home(nodes: &[EmbeddedNode]) -> usize {
     let (redlock, _) = client(nodes, Duration::ZERO).await;
     let guard = redlock.lock("r").await.expect("the lock should be free");
     let waiter = spawn_waiter(&redlock);
@@ -47,7 +47,7 @@ async fn home(nodes: &[EmbeddedNode]) -> usize {
     home.expect("one node should store the queue")
 }
 
-fn cut(net: &PipeNet, node: &EmbeddedNode) {
+pub(crate) fn cut(net: &PipeNet, node: &EmbeddedNode) {
     net.relay(&node.name()).refuse();
     net.relay(&node.name()).reset();
 }
@@ -278,7 +278,7 @@ async fn g10_a_holder_that_switches_between_writing_and_reading_goes_to_the_back
 }
 
 /// Makes the nodes reject `command`, as if the user lacked the ACL permission.
-fn forbid(nodes: &[EmbeddedNode], command: &'static str) {
+pub(crate) fn forbid(nodes: &[EmbeddedNode], command: &'static str) {
     for node in nodes {
         match command {
             "tracking" => node.refuse_tracking(),

@@ -105,12 +105,13 @@ async fn a_waiter_that_times_out_behind_others_reports_the_lock_as_held() {
     let _guard = holder.lock("r").await.unwrap();
     let _first = spawn_waiter(&other);
     sleep(MS).await;
-    // The waiter's only request is sent just before its timeout, and the replies arrive too late.
+    // The waiter's only request is sent just before its timeout. It needs the replies to know that
+    // the lock is held, and another round trip to name the holder.
     nodes.iter().for_each(|node| net.relay(&node.name()).slow(20 * MS));
     let (limit, begun) = (400 * MS, Instant::now());
     let held = other.lock("r").wait_for(limit).await;
     assert!(matches!(held, Err(Error::Held { .. })), "{held:?}");
-    assert!((limit..limit + 2 * MS).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!((limit..limit + 80 * MS).contains(&begun.elapsed()), "{:?}", begun.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -65,6 +65,16 @@ pub(crate) fn unreachable_replicas(node: &Node, _: &Facts) -> Option<Problem> {
     (!replicas.is_empty()).then(|| problem.with_detail(replicas.join("; ")))
 }
 
+pub(crate) fn restarted_replicas(node: &Node, _: &Facts) -> Option<Problem> {
+    let replicas = &node.survey.as_ref()?.misidentified_replicas;
+    let what = "has replicas whose restart the sentinels have not noticed";
+    let why = "Clients refuse a primary that the sentinels list with its previous ID, so a \
+               failover to such a replica can end all held locks.";
+    let fix = "wait 30 seconds, and run `quorlock doctor` again before a failover";
+    let problem = Problem::new("replica-restarted", Severity::Warning, what, why, fix);
+    (!replicas.is_empty()).then(|| problem.with_detail(replicas.join(", ")))
+}
+
 /// Reports `cluster-require-full-coverage`. If the setting cannot be read, it is assumed to have its
 /// default value.
 pub(crate) fn depends_on_other_shards(node: &Node, _: &Facts) -> Option<Problem> {

@@ -233,6 +233,7 @@ fn unreachable(fault: &Fault, node: &Node, facts: &Facts) -> Problem {
         "Too few nodes remain to form a quorum."
     };
     let fix = match fault.cause {
+        Some(Cause::SlowLookup) => "check the DNS servers that this host uses",
         Some(Cause::TlsFile) => {
             "fix the file that `tls_roots`, `tls_certificate` or `tls_key` points to"
         }

@@ -12,7 +12,7 @@ use crate::doctor::{failovers, groups};
 type Rule = fn(&Node, &Facts) -> Option<Problem>;
 
 /// All rules. Findings of equal severity are printed in this order.
-const RULES: [Rule; 36] = [
+const RULES: [Rule; 37] = [
     refusals::cannot_grant_locks,
     refusals::missing_permissions,
     groups::mixed_seeds,
@@ -29,6 +29,7 @@ const RULES: [Rule; 36] = [
     failovers::short_ttl,
     failovers::waits_for_replicas,
     failovers::unreachable_replicas,
+    failovers::restarted_replicas,
     failovers::depends_on_other_shards,
     waives_quarantine,
     forgets_jobs,

@@ -1,4 +1,4 @@
-//! Waits for the first connections of a new handle before it makes an attempt.
+//! Waits for connections before a call's first attempt, if the handle is new or has been idle.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,8 +7,9 @@ use crate::acquire::LockParams;
 use crate::acquire::quarantine::QUARANTINE_DECISION_TIME;
 use crate::acquire::round::AcquireFailure;
 use crate::client::Client;
+use crate::error::Error;
 use crate::guard::Guard;
-use crate::quorum::node::INITIAL_CONNECT_TIMEOUT;
+use crate::quorum::node::{CONNECT_TIMEOUT, INITIAL_CONNECT_TIMEOUT};
 use crate::runtime::clock::saturating_add;
 use crate::wait::timing::WaitLimit;
 
@@ -38,8 +39,44 @@ impl Client {
         attempted
     }
 
+    /// Repeats a `try_lock` that has failed with `error`, if stale connections may be the cause.
+    pub(super) async fn try_on_new_connections(
+        self: &Arc<Self>,
+        params: &LockParams,
+        error: Error,
+    ) -> Result<Option<Guard>, Error> {
+        let (Error::NoQuorum { failures, .. } | Error::Quarantined { failures, .. }) = &error
+        else {
+            return Err(error);
+        };
+        let replaced =
+            self.nodes.replace_stale_connections(failures, self.needed(params), CONNECT_TIMEOUT);
+        if !self.unless_closed(replaced).await? {
+            return Err(error);
+        }
+        self.try_connected(params).await
+    }
+
+    /// Repeats the first attempt of a waiting call, if stale connections may have caused its
+    /// `failure`. The wait timeout may be too short for the retry loop to do that.
+    pub(super) async fn attempt_on_new_connections(
+        self: &Arc<Self>,
+        params: &LockParams,
+        failure: AcquireFailure,
+    ) -> Result<Guard, AcquireFailure> {
+        let AcquireFailure::NoQuorum(failures) = &failure else { return Err(failure) };
+        let time_limit = params.spec.time_limit;
+        let replaced =
+            self.nodes.replace_stale_connections(failures, self.needed(params), time_limit);
+        if self.closing.unless(replaced).await != Some(true) {
+            return Err(failure);
+        }
+        self.retry(params, None, false, time_limit, self.nodes.clock.now()).await
+    }
+
     /// Waits until `needed` nodes are connected and can grant locks, or until the first connection
-    /// attempt has finished for every node. Returns `false` if `end` is reached first.
+    /// attempt has finished for every node. Returns `false` if too few nodes can grant locks when `end`
+    /// is reached.
     pub(crate) async fn connect(&self, needed: usize, end: Option<Instant>) -> bool {
         if self.nodes.are_settled() {
             return true;
@@ -53,7 +90,10 @@ impl Client {
         tokio::select! {
             biased;
             () = connect => true,
-            () = self.nodes.clock.sleep_until(end) => false,
+            () = self.nodes.clock.sleep_until(end) => {
+                // The time may have been spent on quarantines that only matter to other clients.
+                self.statuses().iter().filter(|status| status.may_grant()).count() >= needed
+            }
         }
     }
 

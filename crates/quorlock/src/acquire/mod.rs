@@ -182,7 +182,12 @@ impl Client {
     ) -> Result<Option<Guard>, Error> {
         self.check_open()?;
         self.connect(self.needed(params), None).await;
-        self.try_connected(params).await
+        let retry = match self.try_connected(params).await {
+            // Boxed to keep this rare path out of the future.
+            Err(error) => Box::pin(self.try_on_new_connections(params, error)),
+            outcome => return outcome,
+        };
+        retry.await
     }
 
     /// Like [`try_lock`](Self::try_lock), but assumes that the nodes are already connected.

@@ -25,17 +25,25 @@ impl Client {
         &self,
         params: &LockParams,
         end: Instant,
-        failure: AcquireFailure,
+        mut failure: AcquireFailure,
     ) -> Result<Acquired, AcquireFailure> {
+        // Different nodes may have failed for different reasons.
         if self.record_may_have_changed(&failure) {
-            self.repeat_after_change(params, end, failure).await
-        } else if failure.involves_quarantine() {
-            self.repeat_after_quarantine(params, end, failure).await
-        } else if failure.involves_disconnect() {
-            self.repeat_after_reconnect(params, end, failure).await
-        } else {
-            Err(failure)
+            failure = match self.repeat_after_change(params, end, failure).await {
+                Ok(acquired) => return Ok(acquired),
+                Err(failure) => failure,
+            };
         }
+        if failure.involves_disconnect() {
+            failure = match self.repeat_after_reconnect(params, end, failure).await {
+                Ok(acquired) => return Ok(acquired),
+                Err(failure) => failure,
+            };
+        }
+        if failure.involves_quarantine() {
+            return self.repeat_after_quarantine(params, end, failure).await;
+        }
+        Err(failure)
     }
 
     /// Returns `true` if a node that can grant locks rejected this one because its membership
@@ -71,14 +79,8 @@ impl Client {
             }
             failure = match self.repeat_once(params, end).await {
                 Err(failure) if self.record_may_have_changed(&failure) => failure,
-                Err(failure) if failure.involves_quarantine() => {
-                    return self.repeat_after_quarantine(params, end, failure).await;
-                }
                 outcome => return outcome,
             };
-        }
-        if failure.involves_quarantine() {
-            return self.repeat_after_quarantine(params, end, failure).await;
         }
         Err(failure)
     }
@@ -109,7 +111,8 @@ impl Client {
     ) -> Result<Acquired, AcquireFailure> {
         let mut may_grant = failure.granted_or_disconnected(&self.nodes);
         for _ in 0..MAX_REPEATS {
-            if !self.nodes.connected(may_grant, self.needed(params), end).await {
+            let needed = self.needed(params);
+            if may_grant.len() < needed || !self.nodes.connected(may_grant, needed, end).await {
                 break;
             }
             may_grant = match self.repeat_once(params, end).await {

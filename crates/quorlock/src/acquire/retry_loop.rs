@@ -12,9 +12,9 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::guard::Guard;
 use crate::holders::Holder;
-use crate::quorum::message::Access;
 use crate::quorum::notice::QueueId;
-use crate::runtime::clock::saturating_add;
+use crate::retry::Retry;
+use crate::runtime::clock::{saturating_add, sleep};
 use crate::wait::Waiter;
 use crate::wait::timing::{Pacing, Timing, WaitLimit, slot, straggler_timeout};
 
@@ -43,12 +43,19 @@ impl Client {
             entropy: &self.entropy,
             slot: slot(round_trip),
             is_untried: first.is_none(),
+            has_default_retry: self.settings.retry == Retry::DEFAULT,
         };
         let started = limit.started();
         let caller = self.caller(params, started);
         let mut waiter = None;
         let mut has_failed_before = false;
         let mut failure = first.unwrap_or(AcquireFailure::UNKNOWN_HOLDER);
+        if !failure.is_denied() {
+            failure = match Box::pin(self.attempt_on_new_connections(params, failure)).await {
+                Ok(guard) => return Ok(guard),
+                Err(failure) => failure,
+            };
+        }
         loop {
             if self.should_stop_retrying(params, &failure, &mut pacing.limit) {
                 return Err(self.acquire_error(params, failure, Duration::ZERO));
@@ -80,13 +87,17 @@ impl Client {
             };
             self.check_open()?;
             let now = clock.now();
-            // Near the end of the wait timeout, an attempt gets only the remaining time.
-            let time = pacing.limit.cut(time_limit, now);
+            // Near the end of the wait timeout, an attempt gets only the remaining time. The first
+            // one gets the full time, because the call has no other result to report.
+            let time =
+                if pacing.is_untried { time_limit } else { pacing.limit.cut(time_limit, now) };
             // Slow nodes may be needed for a quorum, so never give up on them twice in a row.
             let may_hurry = failure.is_prompt_denial() && now < timing.latest;
-            match self.retry(params, free, may_hurry, time, now).await {
+            // Boxed to keep the call small while it waits.
+            match Box::pin(self.retry(params, free, may_hurry, time, now)).await {
                 Ok(guard) => return Ok(guard),
-                Err(new) if time < time_limit && new.is_less_informative(pacing.is_untried) => {}
+                // The nodes had too little time, so the previous failure says more.
+                Err(AcquireFailure::NoQuorum(_)) if time < time_limit => {}
                 Err(new) => failure = new,
             }
             pacing.is_untried = false;
@@ -97,7 +108,7 @@ impl Client {
     ///
     /// The previous holder's release may not have reached every node yet. If `may_hurry` is set, the
     /// attempt does not wait for slow nodes to settle the resulting split vote.
-    async fn retry(
+    pub(super) async fn retry(
         self: &Arc<Self>,
         params: &LockParams,
         free: Option<usize>,
@@ -107,8 +118,7 @@ impl Client {
     ) -> Result<Guard, AcquireFailure> {
         let chosen = self.choose_slot(params, free);
         let mut asked = chosen.as_ref().map_or(params, |chosen| &chosen.params).clone();
-        // A reader's attempt is shared with tasks that may have no other.
-        if may_hurry && params.spec.access == Access::Exclusive {
+        if may_hurry {
             let timeout = straggler_timeout(slot(self.round_trip.average()));
             asked.split_timeout = Some(Box::new(timeout));
         }
@@ -160,15 +170,13 @@ impl Client {
             let foreign =
                 self.check_foreign_key(params, &mut failure, self.report_deadline(params, end));
             // Run both queries concurrently, so that the caller waits for only one round trip.
-            match join(foreign, self.holders_for_error(params, end)).await {
+            match join(foreign, self.holders_at(params, end)).await {
                 (Some(error), _) => return Err(error),
                 (None, holders) => found = holders,
             }
         }
         self.unless_closed(clock.sleep_until(end)).await?;
-        // A call that never sent a request must not overtake the calls ahead of it in the queue.
-        let is_tried = matches!(failure, AcquireFailure::Denied { by: Some(_), .. });
-        if is_tried && params.locks().iter().any(|lock| !is_held(lock, &found)) {
+        if failure.is_denied() && params.locks().iter().any(|lock| !is_held(lock, &found)) {
             if let Some(guard) = self.try_connected(params).await? {
                 return Ok(guard);
             }
@@ -190,6 +198,23 @@ impl Client {
         // measured while the nodes were slow, by locks with a much longer TTL and request timeout.
         let timeout = timeout.min(params.spec.time_limit);
         saturating_add(self.nodes.clock.now(), timeout).max(end)
+    }
+
+    /// Returns the holders of the lock shortly before the time `end`.
+    ///
+    /// The call stops waiting early by an estimate of the round trip. If the nodes reply much sooner,
+    /// they are asked again, because the holder may leave in the time that remains.
+    async fn holders_at(&self, params: &LockParams, end: Instant) -> Vec<Holder> {
+        let clock = &self.nodes.clock;
+        let asked = clock.now();
+        let holders = self.holders_for_error(params, end).await;
+        let now = clock.now();
+        let round_trip = slot(now.saturating_duration_since(asked));
+        let spare = end.saturating_duration_since(now).saturating_sub(round_trip);
+        if spare.is_zero() || self.unless_closed(sleep(&**clock, spare)).await.is_err() {
+            return holders;
+        }
+        self.holders_for_error(params, end).await
     }
 
     /// Returns the holders of the lock for [`Error::Held`], or an empty list if the nodes do not

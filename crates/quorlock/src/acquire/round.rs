@@ -289,19 +289,6 @@ impl AcquireFailure {
     pub(crate) fn is_final(&self, needed: usize, nodes: &Nodes) -> bool {
         matches!(self, Self::NoQuorum(failures) if rules_out_quorum(failures, needed, nodes.len()))
     }
-
-    /// Returns `true` if the call should report its previous failure instead of `self`, where
-    /// `self` comes from an attempt whose request timeout was shortened.
-    ///
-    /// `is_untried` means that the call made no earlier attempt, because other calls were waiting.
-    /// In that case, `self` is discarded only if every node error in it is a timeout or a denial.
-    pub(crate) fn is_less_informative(&self, is_untried: bool) -> bool {
-        let Self::NoQuorum(failures) = self else { return false };
-        let is_expected = |failure: &NodeError| {
-            matches!(failure.kind(), NodeErrorKind::NoAnswer | NodeErrorKind::HeldByAnother)
-        };
-        !is_untried || failures.iter().all(is_expected)
-    }
 }
 
 fn is_connection_error(failure: &NodeError) -> bool {

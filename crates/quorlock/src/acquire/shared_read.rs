@@ -68,6 +68,9 @@ impl Client {
                         None => {}
                     }
                 }
+                // This task may have no other attempt, so it must wait for slow nodes.
+                Err(SharedFailure::Denied { is_hurried: true, .. })
+                    if params.split_timeout.is_none() && clock.now() < end => {}
                 // A failure applies to this task only if the attempt covered the task's whole
                 // request timeout. An earlier attempt may have seen a holder that has since left,
                 // so try again while there is time.
@@ -155,7 +158,10 @@ impl Client {
             return Err(SharedFailure::ForeignKey(failures));
         }
         Err(match failure {
-            AcquireFailure::Denied { held_back, by, .. } => SharedFailure::Denied { held_back, by },
+            AcquireFailure::Denied { took, held_back, by, .. } => {
+                let is_hurried = took.is_none() && params.split_timeout.is_some();
+                SharedFailure::Denied { took, held_back, by, is_hurried }
+            }
             AcquireFailure::NoQuorum(failures) => SharedFailure::NoQuorum(failures),
             AcquireFailure::ForeignKey(failures) => SharedFailure::ForeignKey(failures),
             AcquireFailure::TooLate { took } => SharedFailure::TooLate { took },
@@ -193,8 +199,8 @@ fn joinable_lease(reading: &SharedRead, now: Instant) -> Option<Arc<HeldLease>> 
 impl From<SharedFailure> for AcquireFailure {
     fn from(failed: SharedFailure) -> Self {
         match failed {
-            SharedFailure::Denied { held_back, by } => {
-                Self::Denied { took: None, undo: None, held_back, by }
+            SharedFailure::Denied { took, held_back, by, .. } => {
+                Self::Denied { took, undo: None, held_back, by }
             }
             SharedFailure::NoQuorum(failures) => Self::NoQuorum(failures),
             SharedFailure::ForeignKey(failures) => Self::ForeignKey(failures),

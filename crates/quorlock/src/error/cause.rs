@@ -44,6 +44,8 @@ pub enum Cause {
     CertificateUntrusted,
     /// The server appears to require TLS although the URL does not use it, or the reverse.
     WrongScheme,
+    /// The DNS lookup of the host name is taking too long.
+    SlowLookup,
     /// The server accepts only local connections, because it has no password.
     ProtectedMode,
     /// The server has reached its limit of connections.

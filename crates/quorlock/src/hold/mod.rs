@@ -85,6 +85,7 @@ pub(crate) struct HeldLease {
     lock_value: Arc<LockValue>,
     pub(crate) life: Arc<Lifetime>,
     entropy: Arc<Entropy>,
+    held_since: Instant,
     footprint: Mutex<Footprint>,
     baselines: Arc<Baselines>,
     /// The lease's position in the renewal schedule.
@@ -153,6 +154,7 @@ impl HeldLease {
             lock_value: won.lock_value,
             life: Arc::new(life),
             entropy: Arc::clone(entropy),
+            held_since: won.at,
             baselines: Arc::new(baselines),
             position: Mutex::default(),
             failed_repairs: AtomicU32::new(0),
@@ -277,7 +279,7 @@ impl HeldLease {
         // therefore either covered by the footprint or never sent.
         let was = self.life.end(now);
         let releasing = self.releasing(now);
-        self.nodes.retakes.note_release(&self.spec.keys, now);
+        self.nodes.retakes.note_release(&self.spec.keys, self.held_since, now);
         self.nodes.events.emit(|| Event::Released {
             resources: self.life.resources().clone(),
             valid_for,

@@ -177,6 +177,33 @@ impl Nodes {
         }
     }
 
+    /// Replaces the stale connections among the `failures` of a request. Returns `true` if there were
+    /// any, and `needed` nodes are connected within `timeout`, so that the request is worth repeating.
+    pub(crate) async fn replace_stale_connections(
+        &self,
+        failures: &[NodeError],
+        needed: usize,
+        timeout: Duration,
+    ) -> bool {
+        let mut usable = self.all();
+        let mut has_stale = false;
+        for (index, node) in self.list.iter().enumerate() {
+            let Some(failure) = failures.iter().find(|it| *it.node() == **node.name()) else {
+                continue;
+            };
+            if failure.kind() == NodeErrorKind::NoAnswer {
+                node.replace_stale_connection();
+            }
+            if node.had_stale_connection() {
+                has_stale = true;
+            } else {
+                usable = usable.without(index);
+            }
+        }
+        let end = saturating_add(self.clock.now(), timeout);
+        has_stale && self.connected(usable, needed, end).await
+    }
+
     /// Queries every node for the holders of `keys`, and collects the replies that arrive by `end`.
     ///
     /// # Errors
@@ -437,13 +464,13 @@ impl Ballot {
         let late = nodes.clock.now().saturating_duration_since(end);
         // If this process was paused, a node that seems to have timed out may have sent a reply
         // that is still unread. Mention the pause in that node's error.
-        let silence = pause(late).map_or_else(
-            || NodeErrorKind::NoAnswer.into(),
-            |span| Failure::with_source(NodeErrorKind::NoAnswer, describe_pause(span)),
-        );
+        let silence = |index: usize| match pause(late) {
+            Some(span) => Failure::with_source(NodeErrorKind::NoAnswer, describe_pause(span)),
+            None => nodes.list[index].timeout_failure(),
+        };
         let silent = (0..nodes.len())
             .filter(|index| self.silent.contains(*index))
-            .map(|index| (index, silence.clone()));
+            .map(|index| (index, silence(index)));
         let mut failures: Vec<(usize, Failure)> = self.failures.into_iter().chain(silent).collect();
         failures.sort_by_key(|(index, _)| *index);
         failures

@@ -28,6 +28,10 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// a quarantine.
 pub(crate) const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
+/// A connection is *stale* if no reply has arrived on it for this long. A gateway may have dropped it
+/// without telling either end, for example while this process was frozen.
+pub(crate) const STALE_AFTER: Duration = Duration::from_secs(15);
+
 /// A callback that renews all held locks immediately. See [`Node::on_data_loss`].
 pub(crate) type OnDataLoss = Arc<dyn Fn() + Send + Sync>;
 
@@ -77,6 +81,19 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
 
     /// Makes the node reconnect without the normal backoff if it is, or becomes, disconnected.
     fn urge(&self, _urgency: Urgency) {}
+
+    /// Returns the failure for a request to this node that has timed out.
+    fn timeout_failure(&self) -> Failure {
+        NodeErrorKind::NoAnswer.into()
+    }
+
+    /// Replaces the connection if it is [stale](STALE_AFTER). Call this after a timeout.
+    fn replace_stale_connection(&self) {}
+
+    /// Returns whether a stale connection is being replaced, or was within [`CONNECT_TIMEOUT`].
+    fn had_stale_connection(&self) -> bool {
+        false
+    }
 
     /// Reads `keys` and subscribes to their next change. Returns `None` if the node does not
     /// support notifications or does not reply.
@@ -169,6 +186,9 @@ impl fmt::Debug for KeyWatch {
 pub(crate) struct HolderId(Vec<u8>);
 
 impl HolderId {
+    /// The index of the ID's last byte in a lock value, as an argument of `GETRANGE`.
+    pub(crate) const LAST_BYTE: &str = "35";
+
     /// Extracts the client's UUID from the value of a lock key. If another library wrote the value,
     /// the same number of leading bytes serves as the ID.
     pub(crate) fn from_value(value: &[u8]) -> Self {

@@ -15,8 +15,11 @@ use crate::runtime::{lock, opaque_debug};
 /// A request is a retake if it follows the release within this time. That includes an awaited
 /// release on a slow network.
 const RETAKE_WITHIN: Duration = Duration::from_millis(250);
-/// The time from the first retake of a lock to the first check.
+/// The time from the first retake of a lock to the first check, if the lock was held only briefly.
 const FIRST_CHECK_AFTER: Duration = Duration::from_secs(2);
+/// After a hold of this length, the first retake already checks, because a call may have been waiting
+/// throughout the hold.
+const LONG_HOLD: Duration = Duration::from_millis(100);
 /// The time between later checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of releases that are remembered. A retake follows its release closely, so few other
@@ -43,11 +46,17 @@ opaque_debug!(Retakes);
 
 #[derive(Default)]
 struct State {
-    /// The keys and the time of recent releases, indexed by a hash of the keys.
-    releases: [Option<(Arc<[Name]>, Instant)>; RECENT_RELEASES],
+    /// The recent releases, indexed by a hash of their keys.
+    releases: [Option<Release>; RECENT_RELEASES],
     streaks: BTreeMap<Arc<[Name]>, Streak>,
     /// The number of streaks that remained after the last pruning.
     len_after_pruning: usize,
+}
+
+struct Release {
+    keys: Arc<[Name]>,
+    held_since: Instant,
+    at: Instant,
 }
 
 /// A series of retakes of one lock.
@@ -57,20 +66,23 @@ struct Streak {
 }
 
 impl Retakes {
-    pub(crate) fn note_release(&self, keys: &Keys, now: Instant) {
-        lock(&self.0).releases[index_of(keys)] = Some((keys.shared(), now));
+    pub(crate) fn note_release(&self, keys: &Keys, held_since: Instant, now: Instant) {
+        let release = Release { keys: keys.shared(), held_since, at: now };
+        lock(&self.0).releases[index_of(keys)] = Some(release);
     }
 
     /// Records a request for `keys`, and returns its duty.
     pub(crate) fn note_request(&self, keys: &Keys, now: Instant) -> Duty {
         let mut state = lock(&self.0);
-        let Some((released, at)) = &state.releases[index_of(keys)] else { return Duty::Nothing };
-        if **released != *keys.as_slice() || now.saturating_duration_since(*at) > RETAKE_WITHIN {
+        let Some(release) = &state.releases[index_of(keys)] else { return Duty::Nothing };
+        let Release { held_since, at, .. } = *release;
+        if *release.keys != *keys.as_slice() || now.saturating_duration_since(at) > RETAKE_WITHIN {
             return Duty::Nothing;
         }
         let Some(streak) = state.streaks.get_mut(keys.as_slice()) else {
             state.streak(keys, now);
-            return Duty::Nothing;
+            let was_long = at.saturating_duration_since(held_since) >= LONG_HOLD;
+            return if was_long { Duty::Check } else { Duty::Nothing };
         };
         if std::mem::take(&mut streak.has_waiter) {
             return Duty::Yield;
@@ -117,7 +129,7 @@ mod tests {
     }
 
     fn retake(retakes: &Retakes, name: &str, now: Instant) -> Duty {
-        retakes.note_release(&keys(name), now);
+        retakes.note_release(&keys(name), now, now);
         retakes.note_request(&keys(name), now)
     }
 
@@ -130,11 +142,20 @@ mod tests {
     }
 
     #[test]
+    fn the_first_retake_after_a_long_hold_checks() {
+        for (hold, duty) in [(LONG_HOLD - MS, Duty::Nothing), (LONG_HOLD, Duty::Check)] {
+            let (retakes, start) = (Retakes::default(), SystemClock.now());
+            retakes.note_release(&keys("a"), start, start + hold);
+            assert_eq!(retakes.note_request(&keys("a"), start + hold), duty);
+        }
+    }
+
+    #[test]
     fn a_request_long_after_the_release_is_not_a_retake() {
         let (retakes, start) = (Retakes::default(), SystemClock.now());
         retake(&retakes, "a", start);
         let released = start + FIRST_CHECK_AFTER;
-        retakes.note_release(&keys("a"), released);
+        retakes.note_release(&keys("a"), released, released);
         assert_eq!(retakes.note_request(&keys("a"), released + RETAKE_WITHIN + MS), Duty::Nothing);
         assert_eq!(retakes.note_request(&keys("a"), released + RETAKE_WITHIN), Duty::Check);
     }

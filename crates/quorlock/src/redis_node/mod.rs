@@ -61,6 +61,8 @@
 //!    then fail, so they cannot pile up on a frozen node (G7, bounded). The silence timeout is
 //!    twice the longest timeout of any request on that connection so far, and at least 100 ms. See
 //!    `detect_silence` and `serve` in `connect/task.rs`, and `progress` in `core/session.rs`.
+//!    A *stale* connection, which has had no reply for a long time, is closed at its first timeout.
+//!    See `abandon_if_stale` in `core/link.rs`.
 //! 7. While the connection is open, every reply is read and processed, whether or not a caller is
 //!    still waiting for it. See `drive` in `connect/task.rs`, and `receive` in `core/exchange.rs`.
 
@@ -107,7 +109,7 @@ pub(crate) use self::wire::transport::Sockets;
 #[cfg(feature = "tls")]
 pub(crate) use self::wire::transport::tls::Certificates;
 pub use self::wire::transport::{Abort, Connector, Wire};
-use crate::error::Failure;
+use crate::error::{Failure, NodeErrorKind};
 use crate::holders::{Holder, Listing};
 use crate::node_status::NodeStatus;
 use crate::observe::EventSink;
@@ -184,6 +186,7 @@ impl RedisNode {
             credentials,
             coalescer: parts.services.coalescer().clone(),
             subscription: OnceLock::new(),
+            first_attempt: OnceLock::new(),
         });
         let alive = watch::Sender::new(());
         Self { core, monitor, dialer, inquirer, services: parts.services, alive }
@@ -246,6 +249,24 @@ impl Node for RedisNode {
 
     fn urge(&self, urgency: Urgency) {
         self.core.urge(urgency);
+    }
+
+    fn timeout_failure(&self) -> Failure {
+        // A request waits only for the first connection.
+        match self.dialer.first_attempt.get() {
+            Some(attempt) if !self.is_settled() && attempt.is_looking_up() => {
+                attempt.timeout_failure()
+            }
+            _ => NodeErrorKind::NoAnswer.into(),
+        }
+    }
+
+    fn replace_stale_connection(&self) {
+        self.core.abandon_if_stale();
+    }
+
+    fn had_stale_connection(&self) -> bool {
+        self.core.had_stale_connection()
     }
 
     fn listen(

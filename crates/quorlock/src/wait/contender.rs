@@ -6,6 +6,7 @@ use crate::quorum::node::HolderId;
 use crate::quorum::queue::Report;
 use crate::wait::local_queue::{Admit, LocalEntry};
 use crate::wait::node_queue::NodeEntry;
+use crate::wait::poller::Poller;
 use crate::wait::position::Position;
 use crate::wait::priority::Priority;
 use crate::wait::timing::{Backoff, ENTRY_TTL, Timing, node_timeout, nth};
@@ -40,6 +41,7 @@ pub(super) struct Contender<'a> {
     priority: Priority<'a>,
     entry: NodeEntry<'a>,
     watch: Watch<'a>,
+    poller: Poller,
     backoff: Backoff,
     /// When to next refresh the entries.
     refresh_at: Instant,
@@ -67,6 +69,7 @@ impl<'a> Contender<'a> {
             priority: Priority::new(caller),
             entry: NodeEntry::new(caller, local.number()),
             watch: Watch::new(caller),
+            poller: Poller::default(),
             backoff: Backoff::new(local.had_remote_waiters()),
             refresh_at: caller.started,
             pause_end: None,
@@ -105,7 +108,11 @@ impl<'a> Contender<'a> {
     ) -> Wake {
         let caller = self.caller;
         if caller.now() >= self.refresh_at {
+            let is_disputed = self.entry.is_disputed();
             self.refresh(local, timing);
+            if is_disputed {
+                return self.attempt(None);
+            }
         }
         loop {
             let mail = local.take_mail();
@@ -125,6 +132,7 @@ impl<'a> Contender<'a> {
             if self.entry.is_near_front() {
                 self.priority.check_if_due(local);
             }
+            let decided_at = caller.now();
             let wake = match self.entry.position() {
                 Position::Front => self.contend(local, true, timing).await,
                 Position::NoQueue if is_oldest => self.contend(local, false, timing).await,
@@ -134,7 +142,8 @@ impl<'a> Contender<'a> {
             if let Some(wake) = wake {
                 return wake;
             }
-            let pause_end = self.pause_end.filter(|end| *end > caller.now());
+            // A pause that has ended since the decision must still wake the call.
+            let pause_end = self.pause_end.filter(|end| *end > decided_at);
             let timer = pause_end.map_or(self.refresh_at, |end| end.min(self.refresh_at));
             tokio::select! {
                 biased;
@@ -146,9 +155,9 @@ impl<'a> Contender<'a> {
         }
     }
 
-    /// Refreshes the entry, and starts watching anew in case a notification was lost.
+    /// Refreshes the entry, and what the call knows about the lock.
     fn refresh(&mut self, local: &LocalEntry<'_>, timing: &Timing) {
-        self.refresh_at = self.caller.after(timing.refresh);
+        self.refresh_at = self.caller.after(timing.refresh_after(self.caller.waited()));
         let report = self.report();
         // Silent nodes are soon disconnected, and an attempt would only cost the call its position.
         let is_inconclusive = self.watch.is_inconclusive() && !self.entry.is_unanswered();
@@ -164,11 +173,12 @@ impl<'a> Contender<'a> {
         // Only an attempt can tell whether there is no quorum, or the key is not a lock. One that is
         // sure to be denied would only occupy the free nodes, which other clients may need to win.
         let needs_attempt = is_inconclusive && !self.watch.expects_denial();
-        if self.is_polling || needs_attempt {
+        let polls_with_attempts = self.is_polling && !self.poller.sees_writer();
+        if polls_with_attempts || needs_attempt {
             self.is_attempt_due = true;
             self.pause_end = None;
         }
-        self.watch.stop();
+        self.watch.refresh();
     }
 
     /// Returns what the call knows about the lock.
@@ -237,6 +247,13 @@ impl<'a> Contender<'a> {
                 free = locks;
             }
             Sight::NoNotifications => {
+                if let Some(pause) = self.poller.pause_for_writer(self.caller, timing).await {
+                    self.is_attempt_due = false;
+                    local.note_reason_to_wait(self.caller.after(ENTRY_TTL));
+                    self.priority.note_holder();
+                    self.intent.withdraw();
+                    return self.pause(pause);
+                }
                 // The call cannot see whether readers hold the lock, so the nodes decide.
                 if !self.priority.is_deferring() {
                     self.intent.refresh();
@@ -256,7 +273,7 @@ impl<'a> Contender<'a> {
             Sight::Unknown if self.is_attempt_due => {}
             Sight::Unknown => return None,
         }
-        if self.priority.has_claimant() && self.priority.must_defer().await {
+        if self.priority.has_claimant() && Box::pin(self.priority.must_defer()).await {
             // The older call may be a reader.
             self.intent.withdraw();
             let soon = node_timeout(self.caller.slot());

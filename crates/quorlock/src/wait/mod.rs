@@ -19,13 +19,15 @@
 //!
 //! If the nodes cannot store the queue, step 2 is skipped. The oldest calls of all handles then
 //! compete with random delays, and a call that has waited for a while claims priority
-//! (`priority.rs`).
+//! (`priority.rs`). If the nodes cannot report changes either, a long wait reads the key at intervals
+//! (`poller.rs`).
 //!
 //! All of this only orders the attempts. Mutual exclusion never depends on it.
 
 mod contender;
 pub(crate) mod local_queue;
 mod node_queue;
+mod poller;
 mod position;
 pub(crate) mod priority;
 pub(crate) mod slots;
@@ -46,6 +48,18 @@ pub(crate) struct Waiter<'a> {
     /// The state of steps 2 and 3. It is boxed to keep the calls in step 1 small.
     contender: Option<Box<Contender<'a>>>,
     local_entry: LocalEntry<'a>,
+    /// This is dropped last, because dropping the other fields wakes tasks.
+    _let_run: LetRun<'a>,
+}
+
+/// Lets other threads run the connection task and the handle's next call when a wait ends. The
+/// caller may block this thread next.
+struct LetRun<'a>(&'a Caller<'a>);
+
+impl Drop for LetRun<'_> {
+    fn drop(&mut self) {
+        self.0.nodes.spawner.let_run();
+    }
 }
 
 impl<'a> Waiter<'a> {
@@ -53,7 +67,7 @@ impl<'a> Waiter<'a> {
     pub(crate) fn new(caller: &'a Caller<'a>) -> Self {
         let Caller { queues, queue, locks, spec, started, .. } = *caller;
         let local_entry = queues.join(queue, locks.len(), spec.access, started, caller.now());
-        Self { caller, contender: None, local_entry }
+        Self { caller, contender: None, local_entry, _let_run: LetRun(caller) }
     }
 
     /// Waits until the call should make its next attempt. For an `any_of` call, returns the index of

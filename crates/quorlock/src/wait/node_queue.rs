@@ -118,6 +118,14 @@ impl<'a> NodeEntry<'a> {
         }
     }
 
+    /// Returns whether the call is behind although some node ranks it first. The same may be true of
+    /// the calls ahead of it, so that none is at the front.
+    pub(super) fn is_disputed(&self) -> bool {
+        self.is_spread()
+            && self.position() == Position::Behind
+            && self.opinions.contains(&Opinion::Front)
+    }
+
     pub(super) fn nearest_node(&self) -> usize {
         self.nearest
     }
@@ -278,17 +286,28 @@ impl<'a> NodeEntry<'a> {
         }
     }
 
+    /// Returns by how much the entry may trail the first one on `node` and still be close to it.
+    ///
+    /// The nodes' orders differ by the time that requests take to reach them. If a node is missing,
+    /// the others can be tied, so the tolerance must be a bound on that time instead of an estimate.
+    fn tolerance(&self, node: usize) -> Duration {
+        if !self.is_spread() && node == self.home {
+            Duration::ZERO
+        } else if self.opinions.contains(&Opinion::Unavailable) {
+            self.caller.spec.time_limit
+        } else {
+            self.caller.slot().saturating_mul(2)
+        }
+    }
+
     /// Sends the entry to `node`, and then removes the entry that it replaces, if any.
     fn ask(&mut self, node: usize, report: Report, replaced: Option<Arc<WaiterKey<'a>>>) {
         let caller = self.caller;
-        let is_one_of_many = self.is_spread() || node != self.home;
-        let tolerance =
-            if is_one_of_many { caller.slot().saturating_mul(2) } else { Duration::ZERO };
         let call = Waiting {
             is_reader: caller.is_reader(),
             spread_ms: millis(self.wanted_spread()),
             report,
-            tolerance_ms: millis(tolerance),
+            tolerance_ms: millis(self.tolerance(node)),
         };
         self.request.asked = self.request.asked.with(node);
         let key = Arc::clone(&self.key);

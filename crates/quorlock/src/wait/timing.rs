@@ -20,6 +20,9 @@ pub(crate) const CONTENTION_MEMORY: Duration = Duration::from_secs(3);
 pub(crate) const REFRESH_INTERVAL: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(1)];
 
+/// The time after which a waiting call sends fewer requests.
+pub(crate) const LONG_WAIT: Duration = Duration::from_secs(5);
+
 /// The runtime's timers have a resolution of one millisecond, so shorter pauses make no difference.
 const SHORTEST_SLOT: Duration = Duration::from_millis(1);
 
@@ -233,6 +236,7 @@ pub(crate) struct Pacing<'a> {
     pub(crate) slot: Duration,
     /// Whether the call has yet to make an attempt, because others were already waiting.
     pub(crate) is_untried: bool,
+    pub(crate) has_default_retry: bool,
 }
 
 /// The plan for one pause between attempts.
@@ -248,6 +252,15 @@ pub(crate) struct Timing {
     pub(crate) refresh: Duration,
     /// Whether the next attempt is the call's first.
     pub(crate) is_untried: bool,
+    /// Whether the user has left it to the library how often to poll.
+    pub(crate) has_default_retry: bool,
+}
+
+impl Timing {
+    /// Returns the interval between the refreshes of a call that has `waited` for this long.
+    pub(crate) fn refresh_after(&self, waited: Duration) -> Duration {
+        if waited >= LONG_WAIT { REFRESH_INTERVAL[1] } else { self.refresh }
+    }
 }
 
 impl Pacing<'_> {
@@ -259,6 +272,10 @@ impl Pacing<'_> {
         if is_untried {
             // This attempt may be the only one, so its replies need time to arrive.
             reserve = reserve.max(slot.saturating_mul(3));
+        }
+        if let Some(wait_for) = self.limit.wait_for {
+            // One pause of a server can inflate the estimate of a round trip for a long time.
+            reserve = reserve.min(wait_for / 4);
         }
         let poll = self.delays.next().unwrap_or_default();
         let next = if is_denied {
@@ -274,6 +291,7 @@ impl Pacing<'_> {
             poll,
             refresh: jittered(REFRESH_INTERVAL[0], REFRESH_INTERVAL[1], self.entropy),
             is_untried,
+            has_default_retry: self.has_default_retry,
         }
     }
 }

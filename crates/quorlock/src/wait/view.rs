@@ -16,6 +16,13 @@ pub(super) enum NodeView {
     Read(Reading),
 }
 
+impl NodeView {
+    /// Returns whether the node has shown a writer, and no readers.
+    pub(super) fn has_only_writers(&self) -> bool {
+        matches!(self, Self::Read(reading) if reading.has_writer && !reading.has_readers)
+    }
+}
+
 /// The state of the keys on one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reading {

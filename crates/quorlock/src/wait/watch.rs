@@ -3,11 +3,12 @@
 //! Most locks are held only briefly, so the call starts with one node. That node may be slow or
 //! have a key that its owner failed to release, so after a few round trips it watches all of them.
 
+use std::future::poll_fn;
+use std::task::{Context, Poll};
 use std::time::Instant;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
 
 use crate::quorum::message::writer_intent_key;
 use crate::quorum::node::{Found, KeyWatch};
@@ -17,12 +18,25 @@ use crate::wait::timing::node_timeout;
 use crate::wait::view::{NodeView, Reading, Sight, conclude};
 use crate::wait::waiter_keys::Caller;
 
-/// Something that has happened on a node.
-enum Event {
-    /// The node has replied, or is unable to.
-    Read(Option<KeyWatch>),
-    /// A key may have changed or expired.
-    Changed,
+/// What a call is waiting for on one node.
+enum Pending {
+    Nothing,
+    /// The node's reply, which is `None` if it is unable to watch the keys.
+    Reply(BoxFuture<'static, Option<KeyWatch>>),
+    /// A notification that a key may have changed, or the time at which one expires.
+    Change {
+        notified: BoxFuture<'static, ()>,
+        expires: Option<Instant>,
+    },
+}
+
+impl Pending {
+    fn expires(&self) -> Option<Instant> {
+        match self {
+            Self::Change { expires, .. } => *expires,
+            Self::Nothing | Self::Reply(_) => None,
+        }
+    }
 }
 
 /// Watches the locks that a call would accept.
@@ -38,8 +52,10 @@ pub(super) struct Watch<'a> {
     /// When the last of the watched nodes was added.
     watched_since: Instant,
     views: Vec<NodeView>,
-    /// The next event of each watched node.
-    events: FuturesUnordered<BoxFuture<'a, (usize, Event)>>,
+    /// What the call is waiting for on each node.
+    pending: Vec<Pending>,
+    /// The node that [`refresh`](Self::refresh) has last read again, on behalf of all.
+    sampled: Option<usize>,
 }
 
 impl<'a> Watch<'a> {
@@ -56,7 +72,8 @@ impl<'a> Watch<'a> {
             watched: NodeSet::EMPTY,
             watched_since: caller.started,
             views: vec![NodeView::Unknown; caller.nodes.len()],
-            events: FuturesUnordered::new(),
+            pending: caller.nodes.list.iter().map(|_| Pending::Nothing).collect(),
+            sampled: None,
         }
     }
 
@@ -88,10 +105,25 @@ impl<'a> Watch<'a> {
     /// Stops watching, and forgets what the nodes have said.
     pub(super) fn stop(&mut self) {
         if !self.watched.is_empty() {
-            self.events.clear();
+            self.pending.fill_with(|| Pending::Nothing);
+            self.sampled = None;
             self.watched = NodeSet::EMPTY;
             self.views.fill(NodeView::Unknown);
         }
+    }
+
+    /// Reads the keys again, which makes up for lost notifications and reminds the holder of the queue.
+    ///
+    /// If a writer has the lock's only key on every node, one node is enough, so the nodes take turns.
+    pub(super) fn refresh(&mut self) {
+        let is_single_key = self.caller.spec.keys.as_slice().len() == 1;
+        if !is_single_key || !self.views.iter().all(NodeView::has_only_writers) {
+            return self.stop();
+        }
+        let node = self.sampled.map_or(0, |last| (last + 1) % self.views.len());
+        self.sampled = Some(node);
+        self.views[node] = NodeView::Unknown;
+        self.read(node);
     }
 
     /// Like [`stop`](Self::stop), but the call begins with one node again when it next starts.
@@ -145,10 +177,12 @@ impl<'a> Watch<'a> {
     pub(super) async fn changed(&mut self) {
         let is_narrow = !self.watched.is_empty() && !self.is_wide();
         let widen_at = self.widen_at.filter(|at| is_narrow && *at > self.caller.now());
+        let timer = self.pending.iter().filter_map(Pending::expires).chain(widen_at).min();
+        let caller = self.caller;
         tokio::select! {
             biased;
-            Some((node, event)) = self.events.next() => self.record(node, event),
-            () = self.caller.sleep_until(widen_at) => {}
+            () = poll_fn(|cx| self.poll_nodes(cx)) => {}
+            () = caller.sleep_until(timer) => self.record_expiries(),
         }
     }
 
@@ -156,58 +190,72 @@ impl<'a> Watch<'a> {
         self.watched == self.caller.nodes.all()
     }
 
+    /// Prepares to read the keys on a node. Nothing is sent until [`changed`](Self::changed) is polled.
     fn read(&mut self, index: usize) {
-        let caller = self.caller;
-        let keys = self.keys.clone();
-        let read = async move {
-            let node = caller.nodes.list.get(index)?;
-            // Telling the holders about the queue needs the same permissions as the queue itself.
-            node.listen(&keys, node.can_store_queues().then_some(caller.queue)).await
-        };
-        self.events.push(read.map(move |watch| (index, Event::Read(watch))).boxed());
+        let node = &self.caller.nodes.list[index];
+        // Telling the holders about the queue needs the same permissions as the queue itself.
+        let queue = node.can_store_queues().then_some(self.caller.queue);
+        self.pending[index] = Pending::Reply(node.listen(&self.keys, queue));
     }
 
-    fn record(&mut self, node: usize, event: Event) {
-        let caller = self.caller;
-        self.views[node] = match event {
-            Event::Read(None) => NodeView::Unavailable,
-            Event::Read(Some(KeyWatch { found, changed })) => {
-                let reading = if caller.is_reader() {
-                    Reading::for_reader(&found)
-                } else {
-                    Reading::for_writer(caller.locks, &caller.spec.keys, &found)
-                };
-                self.await_change(node, &reading, changed);
-                NodeView::Read(reading)
-            }
-            Event::Changed => {
-                self.read(node);
-                let is_single_key = caller.spec.keys.as_slice().len() == 1;
-                match &self.views[node] {
-                    NodeView::Read(last) if is_single_key && !last.has_readers => {
-                        NodeView::Released
-                    }
-                    // The last reading remains the best guess until the node replies.
-                    _ => return,
+    /// Records what has happened on each node. Returns `Ready` if anything has.
+    fn poll_nodes(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut any = Poll::Pending;
+        for node in 0..self.pending.len() {
+            let poll = match &mut self.pending[node] {
+                Pending::Nothing => Poll::Pending,
+                Pending::Reply(reply) => reply.poll_unpin(cx).map(|it| self.record_reply(node, it)),
+                Pending::Change { notified, .. } => {
+                    notified.poll_unpin(cx).map(|()| self.record_change(node))
                 }
+            };
+            if poll.is_ready() {
+                any = poll;
             }
-        };
+        }
+        any
     }
 
-    fn await_change(&self, node: usize, reading: &Reading, changed: BoxFuture<'static, ()>) {
+    fn record_reply(&mut self, node: usize, reply: Option<KeyWatch>) {
         let caller = self.caller;
+        let Some(KeyWatch { found, changed }) = reply else {
+            self.pending[node] = Pending::Nothing;
+            self.views[node] = NodeView::Unavailable;
+            return;
+        };
+        let reading = if caller.is_reader() {
+            Reading::for_reader(&found)
+        } else {
+            Reading::for_writer(caller.locks, &caller.spec.keys, &found)
+        };
         let expires = match reading.next_to_expire() {
             Found::Held { left, .. } => left.map(|left| caller.after(left)),
             Found::Free => None,
         };
-        let event = async move {
-            tokio::select! {
-                biased;
-                () = changed => {}
-                () = caller.sleep_until(expires) => {}
+        let is_sample = self.sampled == Some(node) && self.views[node] == NodeView::Unknown;
+        self.pending[node] = Pending::Change { notified: changed, expires };
+        self.views[node] = NodeView::Read(reading);
+        if is_sample && !self.views[node].has_only_writers() {
+            // The notifications of the other nodes may have been lost.
+            self.stop();
+        }
+    }
+
+    fn record_change(&mut self, node: usize) {
+        self.read(node);
+        let is_single_key = self.caller.spec.keys.as_slice().len() == 1;
+        // In the other cases, the last reading remains the best guess until the node replies.
+        if is_single_key && matches!(&self.views[node], NodeView::Read(last) if !last.has_readers) {
+            self.views[node] = NodeView::Released;
+        }
+    }
+
+    fn record_expiries(&mut self) {
+        let now = self.caller.now();
+        for node in 0..self.pending.len() {
+            if self.pending[node].expires().is_some_and(|at| at <= now) {
+                self.record_change(node);
             }
-            (node, Event::Changed)
-        };
-        self.events.push(event.boxed());
+        }
     }
 }

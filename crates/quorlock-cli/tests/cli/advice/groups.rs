@@ -104,6 +104,26 @@ async fn a_replica_that_only_the_sentinels_reach_and_a_short_ttl_are_reported() 
 }
 
 #[tokio::test]
+async fn a_restarted_replica_is_reported_until_the_sentinels_know_its_id() {
+    let Some(group) = start(Group::sentinel()).await else { return };
+    let client = Client::new(group.url());
+    let replica = &group.servers()[1];
+    // The sentinels poll every ten seconds, and may happen to do so right after a restart.
+    let mut is_reported = false;
+    for _ in 0..10 {
+        replica.crash().await.unwrap();
+        replica.restart().await.unwrap();
+        sleep(Duration::from_millis(1_500)).await;
+        is_reported = finding(&client.doctor().await, "replica-restarted").is_some();
+        if is_reported {
+            break;
+        }
+    }
+    assert!(is_reported);
+    client.await_finding("replica-restarted", false).await;
+}
+
+#[tokio::test]
 async fn locks_outlast_another_shard_and_its_dead_member_after_the_advice() {
     let Some(group) = start(Group::cluster().shards(4).replicas(0)).await else { return };
     let (dead, running) = group.servers().split_last().unwrap();

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use futures::future::try_join3;
 use redis::{RedisConnectionInfo, RedisResult, Value};
 
-use crate::error::{Cause, Failure, NodeErrorKind};
+use crate::error::{Failure, NodeErrorKind};
 use crate::quorum::node::CONNECT_TIMEOUT;
 use crate::quorum::notice::Subscription;
 use crate::redis_node::address::{Address, Server};
@@ -34,9 +34,6 @@ use crate::redis_node::wire::transport::{Abort, Connector, ReadLimited};
 use crate::runtime::event_loop::WriteCoalescer;
 use crate::runtime::lock;
 
-const NO_TLS_REPLY: &str =
-    "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
-
 /// Everything that is needed to connect to one node.
 pub(crate) struct Dialer {
     pub(crate) node: Arc<NodeCore>,
@@ -49,6 +46,8 @@ pub(crate) struct Dialer {
     pub(crate) coalescer: WriteCoalescer,
     /// The recipient of notices about wait queues.
     pub(crate) subscription: OnceLock<Subscription>,
+    /// Tells how far the first connection attempt has come.
+    pub(crate) first_attempt: OnceLock<Abort>,
 }
 
 impl Dialer {
@@ -58,6 +57,7 @@ impl Dialer {
     ///
     /// Fails if any step of the attempt fails, or if it takes longer than [`CONNECT_TIMEOUT`].
     pub(super) async fn open(&self, abort: Abort) -> Result<(Opened, NodeDriver), Failure> {
+        self.first_attempt.get_or_init(|| abort.clone());
         let route = Mutex::new(None);
         tokio::select! {
             biased;
@@ -65,12 +65,7 @@ impl Dialer {
             () = self.node.sleep(CONNECT_TIMEOUT) => {}
         }
         abort.set();
-        let failure = if abort.awaits_tls() {
-            let detail = Cause::WrongScheme.described_as(NO_TLS_REPLY);
-            Failure::with_source(NodeErrorKind::NoAnswer, detail)
-        } else {
-            NodeErrorKind::NoAnswer.into()
-        };
+        let failure = abort.timeout_failure();
         let route = lock(&route).take();
         match route {
             Some(route) => route.conclude(Err(failure)),

@@ -121,6 +121,7 @@ async fn serve(dialer: &Dialer, unwanted: &mut Unwanted<'_>) -> Ended {
     let mut ends = FuturesUnordered::<BoxFuture<'_, Option<NodeErrorKind>>>::new();
     let silence = detect_silence(node, &connection.pipeline);
     ends.push(Box::pin(silence.map(|()| Some(NodeErrorKind::NoAnswer))));
+    ends.push(Box::pin(node.abandoned().map(|()| Some(NodeErrorKind::NoAnswer))));
     ends.push(Box::pin(dialer.monitor.keep_checked(&connection).map(Some)));
     ends.push(Box::pin(node.resend_due().map(|never| match never {})));
     ends.push(Box::pin(unwanted.map(|()| None)));
@@ -134,13 +135,15 @@ async fn serve(dialer: &Dialer, unwanted: &mut Unwanted<'_>) -> Ended {
     let Some(why) = why else { return Ended::Unwanted };
 
     let is_useful = node.has_received_reply() || node.clock.now() >= stable;
+    let is_stale = why == NodeErrorKind::NoAnswer && node.abandon_if_stale();
     // Set the abort flag first, because dropping the driver closes the stream.
     abort.set();
     // This also fails every request that is still in flight.
     drop(driver);
     // A server that has restarted or that closes idle connections will accept a new connection
-    // immediately. An unresponsive server will not.
-    let reconnects = matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
+    // immediately. So will one whose stale connection was dropped, but an unresponsive server will not.
+    let reconnects =
+        is_stale || matches!(why, NodeErrorKind::Disconnected | NodeErrorKind::Replica);
     let gate_failure = connection.gate.as_ref().and_then(|gate| gate.failure());
     let failure = gate_failure.unwrap_or_else(|| why.into());
     mark_down(dialer, &failure, is_useful && reconnects);

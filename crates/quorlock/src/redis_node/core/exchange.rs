@@ -174,6 +174,9 @@ impl NodeCore {
         let mut state = lock(&self.state);
         if let Some(session) = state.link.session(origin) {
             session.received += arrived.len() as u64;
+            if let Some((last, _)) = arrived.last() {
+                session.worked_at = session.worked_at.max(last.to.request().asked);
+            }
             if session.connection.gate.is_some() {
                 session.reinterpret(arrived);
             }

@@ -13,7 +13,7 @@ use crate::error::{Failure, NodeError, NodeErrorKind};
 use crate::node_status::NodeStatus;
 use crate::observe::Event;
 use crate::quorum::message::Reply;
-use crate::quorum::node::Urgency;
+use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER, Urgency};
 use crate::redis_node::core::connection::{Connection, Identity, Opened};
 use crate::redis_node::core::eligibility::{Eligibility, Step};
 use crate::redis_node::core::exchange::Submission;
@@ -50,7 +50,13 @@ impl NodeCore {
             state.overlap_since = Some(self.clock.now());
         }
         let is_newcomer = !state.has_requested_lock();
-        let mut session = Session::new(state.connections, opened, is_newcomer, state.overlap_since);
+        let mut session = Session::new(
+            state.connections,
+            opened,
+            is_newcomer,
+            state.overlap_since,
+            self.clock.now(),
+        );
         let owed = self.send_outbox(&mut session, &mut state.outbox);
         let origin = session.origin();
         let is_paused = session.is_paused;
@@ -202,7 +208,8 @@ impl NodeCore {
     /// immediate reconnect is in progress.
     fn is_connected(&self) -> Option<bool> {
         let state = lock(&self.state);
-        match state.link {
+        match &state.link {
+            Link::Up(session) if session.is_abandoned => None,
             Link::Up(_) => Some(true),
             Link::Connecting => None,
             Link::Down(_) if state.reconnects => None,
@@ -242,6 +249,37 @@ impl NodeCore {
     /// Returns whether any request on the current connection has received a reply.
     pub(crate) fn has_received_reply(&self) -> bool {
         lock(&self.state).session().is_some_and(Session::has_received_reply)
+    }
+}
+
+/// The replacement of a stale connection.
+impl NodeCore {
+    /// Asks the connection task to replace the connection if it is stale. Returns whether the
+    /// connection is now abandoned.
+    pub(crate) fn abandon_if_stale(&self) -> bool {
+        let now = self.clock.now();
+        let mut state = lock(&self.state);
+        let Link::Up(session) = &mut state.link else { return false };
+        if now.saturating_duration_since(session.worked_at) < STALE_AFTER {
+            return session.is_abandoned;
+        }
+        session.is_abandoned = true;
+        state.abandoned_at = Some(now);
+        drop(state);
+        self.abandoned.notify_one();
+        true
+    }
+
+    pub(crate) fn had_stale_connection(&self) -> bool {
+        let abandoned_at = lock(&self.state).abandoned_at;
+        abandoned_at.is_some_and(|at| self.clock.now() < saturating_add(at, CONNECT_TIMEOUT))
+    }
+
+    /// Resolves when the current connection has been abandoned.
+    pub(crate) async fn abandoned(&self) {
+        while !lock(&self.state).session().is_some_and(|session| session.is_abandoned) {
+            self.abandoned.notified().await;
+        }
     }
 }
 

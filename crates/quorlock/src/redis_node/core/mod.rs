@@ -55,6 +55,8 @@ pub(crate) struct NodeCore {
     link_changed: Notify,
     /// Notified when a request is queued on an idle connection.
     busy: Notify,
+    /// Notified when a stale connection is abandoned.
+    abandoned: Notify,
     /// Notified when reconnecting becomes urgent, or more urgent.
     urged: Notify,
     /// Notified when a pending release is confirmed or dropped.
@@ -83,6 +85,7 @@ impl NodeCore {
             is_settled: AtomicBool::new(false),
             link_changed: Notify::new(),
             busy: Notify::new(),
+            abandoned: Notify::new(),
             urged: Notify::new(),
             confirmed: Notify::new(),
             earlier_resend: Notify::new(),
@@ -127,6 +130,8 @@ struct NodeState {
     /// Whether a working connection has just closed and is being replaced immediately. The node is
     /// not reported as down unless that attempt fails.
     reconnects: bool,
+    /// When a stale connection was last abandoned.
+    abandoned_at: Option<Instant>,
     /// Set when a renewal fails; see `connect/attempts.rs`.
     urgency: Option<Urgency>,
     outbox: Outbox,

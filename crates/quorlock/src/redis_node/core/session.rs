@@ -70,6 +70,10 @@ pub(super) struct Session {
     sent: u64,
     /// The number of those requests that have received a reply.
     pub(super) received: u64,
+    /// When the most recent request with a reply was made, or when the connection opened.
+    pub(super) worked_at: Instant,
+    /// Whether the connection is stale, and the connection task is about to replace it.
+    pub(super) is_abandoned: bool,
     /// The longest timeout of any request queued on this connection.
     time_limit: Duration,
 }
@@ -81,6 +85,7 @@ impl Session {
         opened: Opened,
         is_newcomer: bool,
         overlap_since: Option<Instant>,
+        now: Instant,
     ) -> Self {
         let Opened { connection, native, check, .. } = opened;
         let own_record = match &check.server {
@@ -100,6 +105,8 @@ impl Session {
             own_record,
             sent: 0,
             received: 0,
+            worked_at: now,
+            is_abandoned: false,
             time_limit: Duration::ZERO,
         }
     }

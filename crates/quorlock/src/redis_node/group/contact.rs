@@ -2,17 +2,18 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures::future::join;
 use redis::{RedisConnectionInfo, RedisError, RedisResult, Value};
 
 use crate::error::{Cause, Failure, NodeErrorKind};
-use crate::quorum::node::CONNECT_TIMEOUT;
+use crate::quorum::node::{CONNECT_TIMEOUT, STALE_AFTER};
 use crate::redis_node::address::group::{Endpoint, GroupKind};
 use crate::redis_node::group::roll_call::Answer;
 use crate::redis_node::group::{Group, cluster, sentinel};
 use crate::redis_node::protocol::reply::login_failure;
-use crate::redis_node::protocol::values::{read, words};
+use crate::redis_node::protocol::values::{read, run_id, words};
 use crate::redis_node::wire::in_flight::{NodeDriver, NodePipeline};
 use crate::redis_node::wire::login::{Handshake, closed_without_reply, log_in};
 use crate::redis_node::wire::pipeline::Driver;
@@ -22,12 +23,15 @@ use crate::runtime::event_loop::WriteCoalescer;
 
 /// The maximum size of one answer. That of the largest supported group has about 40 kB.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
+/// How long a witness has to answer on a stale connection before a new one is opened.
+const STALE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// An open connection to a witness. It performs I/O only while a question is being asked.
 pub(crate) struct Contact {
     pipeline: Arc<NodePipeline>,
     driver: NodeDriver,
     memory: sentinel::Memory,
+    asked_at: Instant,
     /// `None` for a sentinel, and until a cluster member has answered.
     traits: Option<cluster::Traits>,
 }
@@ -44,56 +48,77 @@ pub(crate) async fn ask(
     endpoint: &Endpoint,
     contact: Option<Contact>,
 ) -> Result<(Contact, Answer), Failure> {
+    let abort = Abort::default();
     let answered = async {
         // After a failure, try a new connection. The witness may have closed this one while it was
         // idle, or may now require a password.
         if let Some(mut contact) = contact
-            && let Ok(answer) = contact.ask(group, endpoint, None).await
+            && let Ok(answer) = contact.ask_again(group, endpoint).await
         {
             return Ok((contact, answer));
         }
-        let mut contact = Contact::open(group, endpoint).await?;
+        let mut contact = Contact::open(group, endpoint, abort.clone()).await?;
         let answer = contact.log_in_and_ask(group, endpoint).await?;
         Ok((contact, answer))
     };
-    in_time(group, answered).await
+    in_time(group, &abort, answered).await
 }
 
-/// Checks that something at `endpoint` replies to a command. An error counts as a reply.
+/// Checks that something at `endpoint` replies to a command. An error counts as a reply. Returns
+/// the server's `run_id` if the client may read it.
 ///
 /// # Errors
 ///
 /// Fails if there is no reply within [`CONNECT_TIMEOUT`].
-pub(crate) async fn reach(group: &Group, endpoint: &Endpoint) -> Result<(), Failure> {
+pub(crate) async fn reach(group: &Group, endpoint: &Endpoint) -> Result<Option<String>, Failure> {
+    let abort = Abort::default();
     let replied = async {
-        let mut contact = Contact::open(group, endpoint).await?;
-        match drive(&mut contact.driver, contact.pipeline.ask(words(&["PING"]))).await {
-            Err(error) if error.is_io_error() => Err(question_failure(error, group, "")),
-            _ => Ok(()),
+        let Contact { pipeline, mut driver, .. } =
+            Contact::open(group, endpoint, abort.clone()).await?;
+        let login = group.credentials.get().await?.set_db(0);
+        let logged_in = log_in(&pipeline, false, &login, Handshake::Minimal);
+        let info = pipeline.ask(words(&["INFO", "server"]));
+        match drive(&mut driver, join(logged_in, info)).await {
+            (_, Err(error)) if error.is_io_error() => Err(question_failure(error, group, "")),
+            (_, info) => Ok(read::<String>(&info).and_then(|info| run_id(&info))),
         }
     };
-    in_time(group, replied).await
+    in_time(group, &abort, replied).await
 }
 
 async fn in_time<T>(
     group: &Group,
+    abort: &Abort,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     tokio::select! {
         biased;
         result = work => result,
-        () = sleep(&*group.clock, CONNECT_TIMEOUT) => Err(NodeErrorKind::NoAnswer.into()),
+        () = sleep(&*group.clock, CONNECT_TIMEOUT) => Err(abort.timeout_failure()),
     }
 }
 
 impl Contact {
-    async fn open(group: &Group, endpoint: &Endpoint) -> Result<Self, Failure> {
+    async fn open(group: &Group, endpoint: &Endpoint, abort: Abort) -> Result<Self, Failure> {
         // Questions change nothing, so it does not matter if one is delivered after the close.
-        let wire = group.connector.connect(group.server(endpoint), Abort::default()).await;
+        let wire = group.connector.connect(group.server(endpoint), abort).await;
         let wire = wire.map_err(|error| Failure::with_source(NodeErrorKind::Down, error))?;
         let (pipeline, driver) =
             Driver::new(ReadLimited::new(wire), WriteCoalescer::default(), drop);
-        Ok(Self { pipeline, driver, memory: sentinel::Memory::default(), traits: None })
+        let asked_at = group.clock.now();
+        Ok(Self { pipeline, driver, memory: sentinel::Memory::default(), asked_at, traits: None })
+    }
+
+    /// Asks a further question on this connection.
+    async fn ask_again(&mut self, group: &Group, endpoint: &Endpoint) -> Result<Answer, Failure> {
+        let now = group.clock.now();
+        let is_stale = now.saturating_duration_since(self.asked_at) >= STALE_AFTER;
+        self.asked_at = now;
+        tokio::select! {
+            biased;
+            answer = self.ask(group, endpoint, None) => answer,
+            () = sleep(&*group.clock, STALE_TIMEOUT), if is_stale => Err(NodeErrorKind::NoAnswer.into()),
+        }
     }
 
     /// Asks the first question on a new connection.

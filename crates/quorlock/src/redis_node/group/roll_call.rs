@@ -59,8 +59,8 @@ pub(crate) struct Nominee {
 pub(crate) struct Remarks {
     /// How long a sentinel waits before it considers the primary to be down.
     pub(crate) detection: Option<Duration>,
-    /// The replicas that a sentinel can reach, and so might promote.
-    pub(crate) replicas: Vec<Endpoint>,
+    /// The replicas that a sentinel can reach, and so might promote, with the ID that it lists.
+    pub(crate) replicas: Vec<(Endpoint, String)>,
     /// Whether a cluster member is moving the keys of the slot to or from another member.
     pub(crate) is_migrating: bool,
     /// The number of a cluster's other shards that have no working replica.

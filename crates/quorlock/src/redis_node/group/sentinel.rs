@@ -121,9 +121,10 @@ fn remarks(group: &Fields, replicas: &[Fields]) -> Remarks {
     let detection = group.get("down-after-milliseconds").and_then(|millis| millis.parse().ok());
     // Other flags mean that the replica is down or disconnected.
     let is_up = |replica: &&Fields| replica.get("flags").is_some_and(|flags| flags == "slave");
+    let with_id = |replica: &Fields| Some((endpoint(replica)?, replica.get("runid")?.clone()));
     Remarks {
         detection: detection.map(Duration::from_millis),
-        replicas: replicas.iter().filter(is_up).filter_map(endpoint).collect(),
+        replicas: replicas.iter().filter(is_up).filter_map(with_id).collect(),
         ..Remarks::default()
     }
 }

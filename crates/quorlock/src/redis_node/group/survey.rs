@@ -26,6 +26,8 @@ pub struct GroupSurvey {
     pub witnesses: Vec<WitnessSurvey>,
     /// The replicas that the sentinels can reach but this client cannot, with the reason.
     pub unreachable_replicas: Vec<(String, Failure)>,
+    /// The replicas that some sentinel lists with another ID than their current one.
+    pub misidentified_replicas: Vec<String>,
 }
 
 /// The result of asking at one address.
@@ -88,8 +90,7 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
     results.retain(|(endpoint, _)| roll_call.is_relevant(endpoint));
     let answers = || results.iter().filter_map(|(_, result)| Some(&result.as_ref().ok()?.0));
     let announced: BTreeSet<Endpoint> = answers().flat_map(announced_by).cloned().collect();
-    let replicas = answers().flat_map(|answer| &answer.remarks.replicas).cloned().collect();
-    let unreachable_replicas = unreachable(group, replicas).await;
+    let replicas: Vec<_> = answers().flat_map(|answer| &answer.remarks.replicas).cloned().collect();
     let mut witnesses = Vec::new();
     for (endpoint, result) in results {
         let listed = roll_call.listed().iter().find(|(_, addresses)| addresses.contains(&endpoint));
@@ -101,13 +102,15 @@ pub(crate) async fn survey(group: &Group) -> GroupSurvey {
             answer: result.map(|(answer, latency)| view(answer, latency)),
         });
     }
-    GroupSurvey {
+    let mut survey = GroupSurvey {
         count: roll_call.listed().len(),
         needed: roll_call.needed(),
         primary: roll_call.confirmed().map(|primary| primary.endpoint.to_string()),
         witnesses,
-        unreachable_replicas,
-    }
+        ..GroupSurvey::default()
+    };
+    check_replicas(group, &replicas, &mut survey).await;
+    survey
 }
 
 /// Returns the addresses that `answer` lists for other witnesses.
@@ -116,12 +119,21 @@ fn announced_by(answer: &Answer) -> impl Iterator<Item = &Endpoint> {
     others.flat_map(|(_, endpoints)| endpoints)
 }
 
-/// Returns those of `servers` that do not reply, with the reason.
-async fn unreachable(group: &Group, servers: BTreeSet<Endpoint>) -> Vec<(String, Failure)> {
-    let servers: Vec<Endpoint> = servers.into_iter().take(MAX_WITNESSES).collect();
-    let results = join_all(servers.iter().map(|server| reach(group, server))).await;
-    let results = servers.iter().zip(results);
-    results.filter_map(|(server, result)| Some((server.to_string(), result.err()?))).collect()
+/// Contacts the replicas that the sentinels have `listed`, and adds their problems to `survey`.
+async fn check_replicas(group: &Group, listed: &[(Endpoint, String)], survey: &mut GroupSurvey) {
+    let servers: BTreeSet<&Endpoint> = listed.iter().map(|(server, _)| server).collect();
+    let replies = servers.iter().take(MAX_WITNESSES).map(|server| reach(group, server));
+    for (server, reply) in servers.iter().zip(join_all(replies).await) {
+        let has_other_id =
+            |actual: &str| listed.iter().any(|(at, id)| at == *server && id != actual);
+        match reply {
+            Ok(Some(id)) if has_other_id(&id) => {
+                survey.misidentified_replicas.push(server.to_string())
+            }
+            Ok(_) => {}
+            Err(failure) => survey.unreachable_replicas.push((server.to_string(), failure)),
+        }
+    }
 }
 
 /// Returns a witness's second answer and how long it took, which excludes connecting.

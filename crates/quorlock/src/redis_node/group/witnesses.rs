@@ -150,16 +150,23 @@ impl<'a> Witnesses<'a> {
         self.idle.retain(|endpoint, _| addresses.contains(endpoint));
         self.answered_at.retain(|endpoint, _| addresses.contains(endpoint));
         let Some(primary) = roll_call.confirmed() else {
-            return Err(self.failure(roll_call, &addresses));
+            return Err(self.failure(roll_call, &addresses, has_looked_up));
         };
         self.misconfigured_since = None;
         Ok(primary)
     }
 
     /// Explains why `roll_call`, which has asked at `addresses`, has not confirmed a tenure.
-    fn failure(&mut self, roll_call: &RollCall<'_>, addresses: &BTreeSet<Endpoint>) -> Failure {
+    fn failure(
+        &mut self,
+        roll_call: &RollCall<'_>,
+        addresses: &BTreeSet<Endpoint>,
+        has_looked_up: bool,
+    ) -> Failure {
         let group = &self.group.address;
-        let silence = if group.has_tls() && self.answered_at.is_empty() {
+        let silence = if !has_looked_up {
+            "no reply, and the DNS lookup of the URL's hosts has not finished"
+        } else if group.has_tls() && self.answered_at.is_empty() {
             "no reply, possibly because it does not use TLS"
         } else {
             "no reply"

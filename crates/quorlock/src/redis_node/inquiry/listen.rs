@@ -20,12 +20,10 @@ use crate::quorum::notice::QueueId;
 use crate::redis_node::core::connection::Connection;
 use crate::redis_node::protocol::command::{self, Form};
 use crate::redis_node::protocol::values::{read, words};
-use crate::redis_node::wire::tracking::{enable_tracking, track_next};
+use crate::redis_node::wire::tracking::{Listener, enable_tracking, track_next};
 use crate::resources::Name;
 
-/// The index of the last byte of the holder's ID in a lock value.
-const HOLDER_ID_END: &str = "35";
-/// The index of the colon that follows the ID in quorlock's lock values. The bytes after it are
+/// The index of the colon that follows the holder's ID in quorlock's lock values. The bytes after it are
 /// secret.
 const SEPARATOR: &str = "36";
 
@@ -60,23 +58,31 @@ pub(crate) async fn listen(
     });
     let (keys, holders) = expiring.unzip();
     let writers = replies[ahead..].iter().step_by(2).filter_map(writer).collect();
-    Some(KeyWatch { found, changed: Box::pin(changed(connection, keys, holders, queue, writers)) })
+    // Box this separately, so that its memory is freed while the caller waits for a change.
+    let tracking = Box::pin(start_tracking(connection, keys, holders, queue, writers));
+    let changed = async {
+        if let Some(listener) = tracking.await {
+            listener.changed().await;
+        }
+    };
+    Some(KeyWatch { found, changed: Box::pin(changed) })
 }
 
-/// Tracks `keys`, and resolves when a key changes or is not held by its entry in `holders`. The
-/// keys' readers and `writers` are notified of the `queue`.
-async fn changed(
+/// Tracks `keys`, and notifies their readers and `writers` of the `queue`. Returns `None` if the keys
+/// must be read again, for example because one is not held by its entry in `holders`.
+async fn start_tracking(
     connection: Connection,
     keys: Vec<Name>,
     holders: Vec<HolderId>,
     queue: Option<QueueId>,
     writers: BTreeSet<Uuid>,
-) {
+) -> Option<Listener> {
     if keys.is_empty() {
         return pending().await;
     }
     let track = async |form| {
-        let commands = [track_next(), command::watch(form, &keys, HOLDER_ID_END, queue, &writers)];
+        let commands =
+            [track_next(), command::watch(form, &keys, HolderId::LAST_BYTE, queue, &writers)];
         connection.pipeline.ask_all(&commands).await
     };
     let listener = connection.invalidations.listen(keys.clone());
@@ -85,13 +91,14 @@ async fn changed(
         replies = track(Form::Eval).await;
     }
     if replies.iter().any(is_refused) {
-        return connection.invalidations.refuse_listeners();
+        connection.invalidations.refuse_listeners();
+        return None;
     }
     match replies.last() {
-        Some(Ok(Value::Array(values))) if !are_held_by(values, &holders) => {}
-        Some(Err(error)) if error.is_io_error() => {}
-        // Wait after other errors too. Resolving here would make the caller retry in a tight loop.
-        _ => listener.changed().await,
+        Some(Ok(Value::Array(values))) if !are_held_by(values, &holders) => None,
+        Some(Err(error)) if error.is_io_error() => None,
+        // Wait after other errors too. Otherwise, the caller would retry in a tight loop.
+        _ => Some(listener),
     }
 }
 

@@ -83,7 +83,8 @@ struct Call {
 
 #[derive(Default)]
 pub(super) struct Queue {
-    calls: BTreeMap<Order, Call>,
+    /// The calls are boxed, because a map reserves space for eleven, and most queues have one.
+    calls: BTreeMap<Order, Box<Call>>,
     /// How many calls talk to the nodes.
     width: usize,
     /// The time from which the queue is stalled, unless a call finds a new reason to wait.
@@ -161,13 +162,15 @@ impl Queue {
         }
         // After a pause of the whole process, the older calls have not had their chance yet.
         let has_kept_running = self.calls.get(&order).is_some_and(|call| call.expires > now);
-        let call = self.calls.entry(order).or_insert_with(|| Call {
-            access,
-            expires,
-            place: Place::Behind,
-            is_admitted: false,
-            mail: Mail::EMPTY,
-            changed: Arc::clone(changed),
+        let call = self.calls.entry(order).or_insert_with(|| {
+            Box::new(Call {
+                access,
+                expires,
+                place: Place::Behind,
+                is_admitted: false,
+                mail: Mail::EMPTY,
+                changed: Arc::clone(changed),
+            })
         });
         call.expires = expires;
         self.remove_expired(now);

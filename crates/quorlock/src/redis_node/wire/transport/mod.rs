@@ -28,6 +28,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, lookup_host};
 
+use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::redis_node::address::Server;
 use crate::runtime::clock::{Clock, SystemClock, saturating_add};
 use crate::runtime::lock;
@@ -35,6 +36,10 @@ use crate::runtime::lock;
 /// A hint for the most common reason why a connection is accepted and then closed without a reply.
 pub(crate) const DOWN_BEHIND_PROXY: &str =
     "the server may be down behind a proxy or a published container port";
+const NO_DNS_REPLY: &str = "the DNS lookup of the host name has not finished";
+#[cfg(feature = "tls")]
+const NO_TLS_REPLY: &str =
+    "no reply to the TLS handshake; if the server does not support TLS, use a `redis://` URL";
 
 /// The idle time before each TCP keepalive probe, and how long sent data may remain unacknowledged.
 const KEEPALIVE: Duration = Duration::from_secs(15);
@@ -88,7 +93,7 @@ pub trait Connector: fmt::Debug + Send + Sync + 'static {
 #[derive(Clone, Debug, Default)]
 pub struct Abort {
     is_set: Arc<AtomicBool>,
-    awaits_tls: Arc<AtomicBool>,
+    step: Arc<Mutex<Step>>,
 }
 
 impl Abort {
@@ -100,16 +105,39 @@ impl Abort {
         self.is_set.load(Ordering::SeqCst)
     }
 
-    /// Returns `true` while the client is waiting for the server's side of the TLS handshake. A
-    /// plaintext server never responds to it, because it is waiting for the end of a line.
-    pub(crate) fn awaits_tls(&self) -> bool {
-        self.awaits_tls.load(Ordering::SeqCst)
+    pub(crate) fn is_looking_up(&self) -> bool {
+        matches!(*lock(&self.step), Step::Lookup)
     }
 
-    #[cfg(feature = "tls")]
-    fn note_awaits_tls(&self, awaits: bool) {
-        self.awaits_tls.store(awaits, Ordering::SeqCst);
+    /// Returns the failure for a connection attempt that has timed out, which names its last step.
+    pub(crate) fn timeout_failure(&self) -> Failure {
+        let detail = match *lock(&self.step) {
+            Step::Lookup => Cause::SlowLookup.described_as(NO_DNS_REPLY),
+            #[cfg(feature = "tls")]
+            Step::Tls => Cause::WrongScheme.described_as(NO_TLS_REPLY),
+            Step::Other => return NodeErrorKind::NoAnswer.into(),
+        };
+        Failure::with_source(NodeErrorKind::NoAnswer, detail)
     }
+
+    /// Awaits `work`. If that is canceled, `step` remains the attempt's last step.
+    async fn during<T>(&self, step: Step, work: impl Future<Output = T>) -> T {
+        *lock(&self.step) = step;
+        let output = work.await;
+        *lock(&self.step) = Step::Other;
+        output
+    }
+}
+
+/// What a connection attempt is waiting for.
+#[derive(Clone, Copy, Debug, Default)]
+enum Step {
+    Lookup,
+    /// A plaintext server never responds to a TLS handshake, because it waits for the end of a line.
+    #[cfg(feature = "tls")]
+    Tls,
+    #[default]
+    Other,
 }
 
 /// The default connector, which uses the operating system's sockets.
@@ -137,10 +165,7 @@ impl Connector for Sockets {
                 #[cfg(feature = "tls")]
                 Server::Tls { host, port, name } => {
                     let tcp = TcpWire::open(&names, &host, port, abort.clone()).await?;
-                    abort.note_awaits_tls(true);
-                    let tls = tls::wrap(name, tcp, certificates).await;
-                    abort.note_awaits_tls(false);
-                    Box::new(tls?)
+                    Box::new(abort.during(Step::Tls, tls::wrap(name, tcp, certificates)).await?)
                 }
                 #[cfg(unix)]
                 Server::Unix { path } => Box::new(tokio::net::UnixStream::connect(path).await?),
@@ -210,7 +235,8 @@ pub(crate) struct TcpWire {
 
 impl TcpWire {
     async fn open(names: &DnsCache, host: &str, port: u16, abort: Abort) -> io::Result<Self> {
-        let stream = dial(names.addresses(host, port).await?.into_iter()).await?;
+        let addresses = abort.during(Step::Lookup, names.addresses(host, port)).await?;
+        let stream = dial(addresses.into_iter()).await?;
         stream.set_nodelay(true)?;
         let socket = SockRef::from(&stream);
         socket.set_tcp_keepalive(
