@@ -35,8 +35,9 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// Connects a new client. `round_trips` has its round-trip time to each node.
-    pub(super) async fn connect(
+    /// Creates a client that has not connected yet. `round_trips` has its round-trip time to each
+    /// node.
+    pub(super) fn new(
         nodes: &[EmbeddedNode],
         round_trips: &[Duration],
         ttl: Duration,
@@ -55,8 +56,12 @@ impl Client {
             .time_limit(REQUEST_TIMEOUT)
             .seed(seed);
         let redlock = builder.build().expect("the episode's client settings are valid");
-        redlock.connect().await.expect("the handle is open");
         Self { redlock, process, net }
+    }
+
+    pub(super) async fn connected(self) -> Self {
+        self.redlock.connect().await.expect("the handle is open");
+        self
     }
 
     /// Freezes the client, or kills it and closes its connections.

@@ -60,6 +60,7 @@ pub fn run(plan: &Plan) -> Outcome {
     if plan.assumptions == Assumptions::Kept {
         in_virtual_time(fairness::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run(&plan, false, &mut outcome));
+        in_virtual_time(progress::run_light_use(&plan, false, &mut outcome));
         in_virtual_time(groups::run(&plan, false, &mut outcome));
     }
     outcome
@@ -72,6 +73,7 @@ pub fn run_episodes(plan: &Plan) -> Outcome {
     let mut outcome = Outcome::default();
     in_virtual_time(fairness::run(plan, true, &mut outcome));
     in_virtual_time(progress::run(plan, true, &mut outcome));
+    in_virtual_time(progress::run_light_use(plan, true, &mut outcome));
     in_virtual_time(groups::run(plan, true, &mut outcome));
     outcome
 }

@@ -21,7 +21,7 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 62] = [
+const COMMON: [&str; 64] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
@@ -66,7 +66,9 @@ const COMMON: [&str; 62] = [
     "progress of readers and writers",
     "progress of slots",
     "progress on several names",
+    "progress with a failed minority",
     "progress with a slow minority",
+    "progress with server pauses",
     "progress with staggered deaths",
     "progress with unequal latencies",
     "progress without a permission",

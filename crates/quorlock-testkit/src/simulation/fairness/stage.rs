@@ -98,7 +98,8 @@ impl Stage {
         let slowest = self.round_trip.as_millis() as usize / 2;
         let draw = |_| 2 * Duration::from_millis(1 + dice.below(slowest) as u64);
         let round_trips: Vec<_> = self.nodes.iter().map(draw).collect();
-        self.clients.push(Client::connect(&self.nodes, &round_trips, TTL, dice.number()).await);
+        self.clients
+            .push(Client::new(&self.nodes, &round_trips, TTL, dice.number()).connected().await);
         self.clients.len() - 1
     }
 

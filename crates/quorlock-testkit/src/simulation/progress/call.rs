@@ -55,6 +55,8 @@ pub(super) struct Call {
     pub(super) ended: Option<Duration>,
     /// Whether the call ended because it was no longer polled.
     pub(super) is_dead: bool,
+    /// Whether the call failed with `Error::Held`.
+    pub(super) reported_held: bool,
 }
 
 impl Call {

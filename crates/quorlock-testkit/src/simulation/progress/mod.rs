@@ -1,13 +1,16 @@
 //! Checks that waiting calls make progress on an imperfect network (G10).
 //!
-//! Some seeds add an episode with its own nodes and clients. `scenario` draws its workload, its
-//! latencies and one kind of trouble, and `stage` runs it. Two checks judge the result:
+//! Some seeds add an episode with its own nodes and clients. `scenario` or `light_use` draws its
+//! workload, its latencies and one kind of trouble, and `stage` runs it. Three checks judge the result:
 //!
 //! - `free_lock` reads the keys on the nodes, and checks that a free lock is taken in time.
 //! - `starvation` reads the log of calls, and checks that no call is overtaken again and again.
+//! - `held` reads the same log, and checks that no call reports a free lock as held.
 
 mod call;
 mod free_lock;
+mod held;
+mod light_use;
 mod scenario;
 mod stage;
 mod starvation;
@@ -19,21 +22,33 @@ use self::free_lock::FreeLockCheck;
 use self::scenario::Scenario;
 use self::stage::Stage;
 use super::outcome::{Finding, Outcome};
-use super::plan::Plan;
+use super::plan::{Dice, Plan};
 
 /// The fraction of all seeds that have an episode.
 const SHARE: f64 = 0.1;
+/// The same for episodes with lightly used handles, which are much cheaper.
+const LIGHT_USE_SHARE: f64 = 0.5;
 /// An episode ends early after this many calls, which bounds its cost.
 const MAX_CALLS: usize = 300;
 
 /// Runs the episode if this seed has one or `is_forced`, and adds its results to `outcome`.
 pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
     let mut dice = plan.dice("progress");
-    if !dice.chance(SHARE) && !is_forced {
-        return;
+    if dice.chance(SHARE) || is_forced {
+        run_episode(Scenario::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
     }
-    let scenario = Scenario::draw(plan.nodes, &mut dice);
-    let mut stage = Stage::start(&scenario, &mut dice).await;
+}
+
+/// Like [`run`], for the episode with lightly used handles.
+pub(super) async fn run_light_use(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
+    let mut dice = plan.dice("light use");
+    if dice.chance(LIGHT_USE_SHARE) || is_forced {
+        run_episode(light_use::draw(plan.nodes, &mut dice), &mut dice, outcome).await;
+    }
+}
+
+async fn run_episode(scenario: Scenario, dice: &mut Dice, outcome: &mut Outcome) {
+    let mut stage = Stage::start(&scenario, dice).await;
     let mut free_lock = FreeLockCheck::new(&scenario);
     let mut finding = None;
     while finding.is_none() && stage.now() < scenario.length && stage.calls().len() < MAX_CALLS {
@@ -42,7 +57,8 @@ pub(super) async fn run(plan: &Plan, is_forced: bool, outcome: &mut Outcome) {
         finding = free_lock.observe(&stage.snapshot(), &stage.calls(), &mut outcome.census);
     }
     let overtaken = starvation::check(&scenario, &stage.calls(), stage.now(), &mut outcome.census);
-    for mut finding in finding.into_iter().chain(overtaken) {
+    let wrongly_held = held::check(&scenario, &stage.calls());
+    for mut finding in [finding, overtaken, wrongly_held].into_iter().flatten() {
         finding.text += &format!(" ({scenario})");
         outcome.findings.push(finding);
     }

@@ -39,6 +39,10 @@ pub(super) enum Trouble {
     StaggeredDeaths,
     /// The nodes reject this command.
     MissingPermission(&'static str),
+    /// A minority of the nodes is down from the start, and calls begin simultaneously.
+    FailedMinority,
+    /// All servers pause now and then, for less than the request timeout.
+    ServerPauses,
 }
 
 impl Trouble {
@@ -63,6 +67,8 @@ impl Trouble {
             Self::PartialPartition => "progress in a partial partition",
             Self::StaggeredDeaths => "progress with staggered deaths",
             Self::MissingPermission(_) => "progress without a permission",
+            Self::FailedMinority => "progress with a failed minority",
+            Self::ServerPauses => "progress with server pauses",
         }
     }
 }
@@ -86,6 +92,8 @@ pub(super) enum Fault {
         client: usize,
         node: usize,
     },
+    PauseServers,
+    ResumeServers,
     /// Gives a node a key for the first name, as if a release had missed it.
     Leftover {
         node: usize,
@@ -120,6 +128,8 @@ pub(super) struct Scenario {
     /// The faults, in the order of their times.
     pub(super) faults: Vec<(Duration, Fault)>,
     pub(super) length: Duration,
+    /// Whether each handle connects only when it makes its first call.
+    pub(super) has_new_handles: bool,
 }
 
 impl Scenario {
@@ -151,13 +161,20 @@ impl Scenario {
             Workload::DowngradingHolder => 20 * SECOND,
             _ => 8 * SECOND + 5 * hold,
         };
-        let mut scenario =
-            Self { trouble, workload, round_trips, tasks, faults: Vec::new(), length };
+        let mut scenario = Self {
+            trouble,
+            workload,
+            round_trips,
+            tasks,
+            faults: Vec::new(),
+            length,
+            has_new_handles: false,
+        };
         match trouble {
             Trouble::SlowMinority => scenario.slow_down_a_minority(dice),
             Trouble::PartialPartition => scenario.cut_links(dice),
             Trouble::StaggeredDeaths => scenario.add_dying_waiters(dice),
-            Trouble::None | Trouble::UnequalLatencies | Trouble::MissingPermission(_) => {}
+            _ => {}
         }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario
@@ -171,7 +188,7 @@ impl Scenario {
         self.nodes() / 2 + 1
     }
 
-    fn draw_minority(&self, dice: &mut Dice) -> Vec<usize> {
+    pub(super) fn draw_minority(&self, dice: &mut Dice) -> Vec<usize> {
         let first = dice.below(self.nodes());
         let count = 1 + dice.below(self.nodes() - self.quorum());
         (first..first + count).map(|node| node % self.nodes()).collect()
@@ -270,6 +287,19 @@ impl Scenario {
         has_leftover && self.nodes() - useless.len() < self.quorum()
     }
 
+    /// Returns when the servers resumed after the last pause that began by the time `at`, or zero.
+    pub(super) fn last_pause_end(&self, at: Duration) -> Duration {
+        let mut last_end = Duration::ZERO;
+        for pair in self.faults.windows(2) {
+            if let [(start, Fault::PauseServers), (end, Fault::ResumeServers)] = pair
+                && *start <= at
+            {
+                last_end = *end;
+            }
+        }
+        last_end
+    }
+
     /// Returns the longest round trip between any client and any node, before any fault.
     pub(super) fn longest_round_trip(&self) -> Duration {
         self.round_trips.iter().flatten().copied().max().unwrap_or_default().max(MS)
@@ -308,7 +338,13 @@ impl Scenario {
                 vec![over_all(self.general_limit()), over_fastest(noticed)]
             }
             Trouble::StaggeredDeaths => vec![over_all(AFTER_A_DEATH + 8 * longest)],
-            Trouble::PartialPartition | Trouble::MissingPermission(_) => {
+            Trouble::FailedMinority if !self.has_new_handles => {
+                vec![over_all(16 * longest + SLOW_NODE_ALLOWANCE)]
+            }
+            Trouble::PartialPartition
+            | Trouble::MissingPermission(_)
+            | Trouble::FailedMinority
+            | Trouble::ServerPauses => {
                 vec![over_all(self.general_limit())]
             }
         }

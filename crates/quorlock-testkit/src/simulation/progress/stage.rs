@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorlock::seam::guard_of;
 use quorlock::{Error, Guard, Redlock};
 use tokio::time::{Instant, sleep};
@@ -50,10 +51,12 @@ impl<'a> Stage<'a> {
         if let Trouble::MissingPermission(command) = scenario.trouble {
             nodes.iter().for_each(|node| forbid(node, command));
         }
-        let connect = |round_trips: &'a Vec<Duration>| {
-            Client::connect(&nodes, round_trips, TTL, dice.number())
-        };
-        let clients = futures::future::join_all(scenario.round_trips.iter().map(connect)).await;
+        let create =
+            |round_trips: &Vec<Duration>| Client::new(&nodes, round_trips, TTL, dice.number());
+        let mut clients: Vec<Client> = scenario.round_trips.iter().map(create).collect();
+        if !scenario.has_new_handles {
+            clients = join_all(clients.into_iter().map(Client::connected)).await;
+        }
         let links = |round_trips: &Vec<Duration>| round_trips.iter().copied().map(Some).collect();
         let mut stage = Self {
             scenario,
@@ -123,6 +126,8 @@ impl<'a> Stage<'a> {
                 relay.repair();
                 relay.slow(self.scenario.round_trips[client][node] / 2);
             }
+            Fault::PauseServers => self.nodes.iter().for_each(EmbeddedNode::pause),
+            Fault::ResumeServers => self.nodes.iter().for_each(EmbeddedNode::resume),
             Fault::Leftover { node } => {
                 let ttl = LEFTOVER_TTL.as_millis().to_string();
                 self.nodes[node].run(&["SET", NAMES[0], "leftover", "PX", &ttl]);
@@ -210,7 +215,9 @@ impl Runner {
 
     async fn call(&self, request: Request) {
         let index = self.log_call(request);
-        let mut guard = self.acquire(request).await.ok();
+        let result = self.acquire(request).await;
+        lock(&self.log)[index].reported_held = matches!(result, Err(Error::Held { .. }));
+        let mut guard = result.ok();
         if let Some(guard) = &guard {
             let index_of = |name| NAMES.iter().position(|it| *it == name);
             let call = &mut lock(&self.log)[index];
@@ -245,6 +252,7 @@ impl Runner {
             names: Vec::new(),
             ended: None,
             is_dead: false,
+            reported_held: false,
         });
         log.len() - 1
     }
