@@ -6,7 +6,7 @@ use std::io::Write;
 /// Prints that the current test, or a part of it, is skipped.
 ///
 /// The test harness has no such outcome, and counts the test as passed. The line therefore bypasses
-/// its output capture, so that users see it and `.ci/no-skips` can reject it.
+/// its output capture, so that users see it and `scripts/no-skips` can reject it.
 #[doc(hidden)]
 pub fn skip(reason: impl Display) {
     let thread = std::thread::current();

@@ -215,7 +215,7 @@ async fn a_corrected_certificate_file_is_used_without_a_new_handle() {
 #[tokio::test]
 async fn the_documented_tls_setup_accepts_only_the_documented_client() {
     let Some(tls) = Tls::from_env() else {
-        return skip("this test needs the nodes that tests/tls/run starts");
+        return skip("this test needs the nodes that scripts/tls starts");
     };
     let cluster = cluster(5).await;
     let url = |node: &Node| format!("rediss://{}", node.addr());

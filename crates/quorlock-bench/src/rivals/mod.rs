@@ -47,7 +47,7 @@ impl Rival {
         }
         let version = |program| {
             version(program).map_err(|why| {
-                format!("{why}; `tests/servers/install {name}` prints a directory to add to PATH")
+                format!("{why}; `scripts/servers/install {name}` prints a directory to add to PATH")
             })
         };
         let durability = match self {

@@ -1,4 +1,4 @@
-//! Records which lines of Lua scripts the embedded nodes execute, for `tests/coverage/run`.
+//! Records which lines of Lua scripts the embedded nodes execute, for `scripts/coverage/run`.
 //!
 //! Recording is enabled if `QUORLOCK_LUA_COVERAGE` names a directory. The source of each script is
 //! written there as `HASH.lua`, and each executed line is marked by an empty file named

@@ -1,4 +1,4 @@
-"""Summarizes the line coverage that `tests/coverage/run` has recorded.
+"""Summarizes the line coverage that `scripts/coverage/run` has recorded.
 
     report.py objects BUILD_JSON           Print an llvm-cov option for each built executable.
     report.py summary DIRECTORY TITLE      Print the totals and write DIRECTORY/missed.txt.

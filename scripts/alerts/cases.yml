@@ -1,4 +1,4 @@
-# Unit tests for the alert rules in the manual. `tests/alerts/run` runs them.
+# Unit tests for the alert rules in the manual. `scripts/alerts/run` runs them.
 rule_files: [rules.yml]
 tests:
   - name: one node pages only while it is unavailable

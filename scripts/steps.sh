@@ -34,7 +34,7 @@ selects_only() {
 
 # Usage: step NAME SETUP TITLE COMMAND...
 #
-# Runs a command or a function, unless it has already passed. SETUP is passed to `.ci/no-skips`.
+# Runs a command or a function, unless it has already passed. SETUP is passed to `scripts/no-skips`.
 step() {
   if [ $is_listing = yes ]; then
     echo "$1 $3"
@@ -61,7 +61,7 @@ run_and_record() {
   status=$?
   set -e
   [ $status = 0 ] || echo "the step exited with status $status" >>"$log"
-  .ci/no-skips "$setup" cat "$log" >"$log.checked" 2>&1 || status=1
+  scripts/no-skips "$setup" cat "$log" >"$log.checked" 2>&1 || status=1
   mv "$log.checked" "$log"
   if [ "$(checked_out)" != "$commit" ]; then
     echo "the checkout changed during this run" >>"$log"
@@ -155,7 +155,7 @@ run_steps() {
   all_steps
   # This is not a step, because it concerns this run and not the commit.
   local status=0
-  .ci/left-behind || status=1
+  scripts/left-behind || status=1
   printf '\n== done (%ss)\n' "$SECONDS"
   summarize || status=1
   return $status
