@@ -1,21 +1,60 @@
-# Runs the steps of `.ci/release` and `.ci/periodic`, and records which of them have passed.
+# Runs the steps of `.ci/deep`, `.ci/release` and `.ci/periodic`, and records which of them have passed.
 #
 # A script sources this file, defines the functions `prepare` and `all_steps`, and calls
 # `run_steps "$@"`. `all_steps` consists of calls to `step`, `start` and `finish`.
 #
-# The records and logs are in target/checks/SCRIPT/COMMIT. A record describes a commit, so the
-# records of a checkout with uncommitted changes last only for one run.
+# The records and logs are in target/checks/SCRIPT. A record's name has a hash of the step's inputs, and
+# stays valid while they are unchanged.
 
-export CARGO_INCREMENTAL=0
+export CARGO_INCREMENTAL=0 QUORLOCK_SCALE=full QUORLOCK_LIST_SKIPS=1
 target=${CARGO_TARGET_DIR:-$PWD/target}
+# The models are too slow without optimization, so their tests have their own step.
+without_models=(--skip node_model:: --skip group_model::)
 
-# Prints the current commit, or `uncommitted` if the checkout differs from it.
-checked_out() {
-  if [ -z "$(git status --porcelain)" ]; then git rev-parse HEAD; else echo uncommitted; fi
+# Runs a command that needs the programs of the test build.
+with_programs() {
+  cargo test --workspace --no-run --quiet
+  "$@"
 }
 
-commit=$(checked_out)
-records=$target/checks/${0##*/}/$commit
+# Prints the names of the existing files that match the pathspecs, whether or not they are committed.
+files() {
+  git ls-files --cached --others --exclude-standard -- "$@" | sort -u | while IFS= read -r file; do
+    if [ -f "$file" ]; then echo "$file"; fi
+  done
+}
+
+checksums() { files "$@" | xargs -d '\n' sha1sum; }
+
+# Prints a description of the set of inputs named $1, which changes whenever one of them does.
+describe_inputs() {
+  local build=(Cargo.toml Cargo.lock .cargo ':!*.md')
+  case $1 in
+    model) checksums crates/quorlock-model tests/build.rs "${build[@]}" ;;
+    library) checksums crates/quorlock{,-testkit}/{src,Cargo.toml} scripts/optimized "${build[@]}" ;;
+    code) checksums . ':!*.md' ':!.ci' ':!.github' ':!tests/mutations' ;;
+    mutations) describe_inputs code && checksums tests/mutations ;;
+    # Tests execute the manual's code blocks, and the changelog's headings name the releases.
+    listings)
+      describe_inputs code
+      files '*.md' | xargs -d '\n' sed -sn '/^ *```/,/^ *```/p; /^## [0-9a-f]\{7\}/p'
+      ;;
+    everything) checksums . ;;
+    *) echo "no set of inputs is named \`$1\`" >&2 && return 1 ;;
+  esac
+}
+
+# Takes the arguments of `step`, and prints a hash of the step's inputs, its command and the compiler.
+fingerprint() {
+  {
+    describe_inputs "$2" || exit
+    echo "$3" "${@:5}"
+    declare -f -- "${@:5}" 2>/dev/null || true
+    rustc --version
+  } | sha1sum | cut -c 1-16
+}
+
+records=$target/checks/${0##*/}
 selected=()
 is_listing=no
 declare -A running=()
@@ -32,16 +71,17 @@ selects_only() {
   done
 }
 
-# Usage: step NAME SETUP TITLE COMMAND...
+# Usage: step NAME INPUTS SETUP TITLE COMMAND...
 #
-# Runs a command or a function, unless it has already passed. SETUP is passed to `scripts/no-skips`.
+# Runs a command or a function, unless it has already passed with the same inputs. INPUTS is a name
+# from `describe_inputs`, and SETUP is passed to `scripts/no-skips`.
 step() {
   if [ $is_listing = yes ]; then
-    echo "$1 $3"
+    echo "$1 $(fingerprint "$@") $4"
   elif ! is_selected "$1"; then
     return
-  elif [ -e "$records/$1.passed" ]; then
-    echo "== $1: has already passed on this commit; --again repeats it"
+  elif [ -e "$records/$1.$(fingerprint "$@").passed" ]; then
+    echo "== $1: has already passed with these inputs; --again repeats it"
   elif [ $BASHPID = $$ ]; then
     # Use a job, so that the step's processes are terminated if this script is.
     start foreground run_and_record "$@"
@@ -52,26 +92,26 @@ step() {
 }
 
 run_and_record() {
-  local name=$1 setup=$2 began=$SECONDS log=$records/$1.log status
-  shift 3
+  local name=$1 setup=$3 began=$SECONDS log=$records/$1.log status hash
+  hash=$(fingerprint "$@")
   echo "== $name: started (${SECONDS}s)"
   # Do not use `||`, which would turn off `set -e` inside the command if it is a function.
   set +e
-  (set -e && "$@") </dev/null >"$log" 2>&1
+  (set -e && "${@:5}") </dev/null >"$log" 2>&1
   status=$?
   set -e
   [ $status = 0 ] || echo "the step exited with status $status" >>"$log"
   scripts/no-skips "$setup" cat "$log" >"$log.checked" 2>&1 || status=1
   mv "$log.checked" "$log"
-  if [ "$(checked_out)" != "$commit" ]; then
-    echo "the checkout changed during this run" >>"$log"
+  if [ "$(fingerprint "$@")" != "$hash" ]; then
+    echo "the inputs changed while the step was running" >>"$log"
     status=1
   fi
 
   local result=passed
   [ $status = 0 ] || result=failed
-  rm -f "$records/$name.failed"
-  echo $((SECONDS - began)) >"$records/$name.$result"
+  rm -f "$records/$name.$hash.failed"
+  echo $((SECONDS - began)) >"$records/$name.$hash.$result"
   printf '\n== %s: %s (%ss)\n%s\n' "$name" $result "$SECONDS" "$(grep -av '^test .* ok$' "$log")"
 }
 
@@ -106,13 +146,13 @@ yield_to_other_steps() {
 
 # Prints the state and duration of every step. Fails unless all selected steps have passed.
 summarize() {
-  local name title state seconds total=0 status=0
-  while read -r name title; do
+  local name hash title state seconds total=0 status=0
+  while read -r name hash title; do
     state='not run' seconds=''
-    if [ -e "$records/$name.passed" ]; then
-      state=passed seconds=$(<"$records/$name.passed")
-    elif [ -e "$records/$name.failed" ]; then
-      state=FAILED seconds=$(<"$records/$name.failed")
+    if [ -e "$records/$name.$hash.passed" ]; then
+      state=passed seconds=$(<"$records/$name.$hash.passed")
+    elif [ -e "$records/$name.$hash.failed" ]; then
+      state=FAILED seconds=$(<"$records/$name.$hash.failed")
     fi
     if is_selected "$name" && [ "$state" != passed ]; then status=1; fi
     total=$((total + ${seconds:-0}))
@@ -136,10 +176,6 @@ run_steps() {
   for word in "${selected[@]}"; do
     grep -qxF -- "$word" <<<"$names" || { echo "no step is named \`$word\`; see --list" >&2 && exit 2; }
   done
-  if [ "$commit" = uncommitted ]; then
-    echo "The checkout has uncommitted changes or untracked files, so no earlier result applies."
-    records=$records-$$
-  fi
   if [ $only_list = yes ]; then
     summarize || true
     return
@@ -147,13 +183,13 @@ run_steps() {
 
   mkdir -p "$records"
   for word in $names; do
-    if [ $again = yes ] && is_selected "$word"; then rm -f "$records/$word.passed"; fi
+    if [ $again = yes ] && is_selected "$word"; then rm -f "$records/$word".*.passed; fi
   done
 
   trap 'for group in "${running[@]}"; do kill -- "-$group" 2>/dev/null || true; done' EXIT
   prepare
   all_steps
-  # This is not a step, because it concerns this run and not the commit.
+  # This is not a step, because it concerns this run and not the source.
   local status=0
   scripts/left-behind || status=1
   printf '\n== done (%ss)\n' "$SECONDS"

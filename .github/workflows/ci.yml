@@ -22,10 +22,18 @@ jobs:
   linux:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [run, deep]
     steps:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - name: Cache the compiled dependencies
+        uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.script }}
       - name: Install micromamba, for Redis 8, cargo-deny and lychee
         uses: mamba-org/setup-micromamba@v2
         with:
@@ -34,8 +42,14 @@ jobs:
       - name: Put micromamba on PATH
         run: echo "$RUNNER_TEMP/bin" >>"$GITHUB_PATH"
       # Some tests create namespaces, and skipping them would fail the run.
-      - name: Run .ci/run as root
-        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+      - name: Run .ci/${{ matrix.script }} as root
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/${{ matrix.script }}
+      # The cache is saved without root. It must not include installed tools, which it would prune
+      # like build output, or the records that let steps be skipped.
+      - name: Prepare the cache
+        run: |
+          sudo rm -rf target/checks target/servers target/tools
+          sudo chown -R "$USER" target "$HOME/.cargo"
 
   macos:
     runs-on: macos-latest
@@ -44,6 +58,7 @@ jobs:
       - uses: actions/checkout@v4
       - name: Install Rust
         run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - uses: Swatinem/rust-cache@v2
       - name: Install Redis
         run: brew install redis
       - run: cargo test --workspace --locked --no-fail-fast

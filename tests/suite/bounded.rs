@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{scaled, skip};
 
 /// The number of bytes that buffers may retain from the largest burst while the client is idle.
 const BUFFER_BYTES: f64 = 1.2e6;
@@ -63,6 +63,7 @@ impl Figures {
 const MAX_ALLOCATIONS: f64 = 17.0;
 
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn g7_a_held_lock_uses_no_task_and_at_most_one_kilobyte_until_released() {
     let options = ["--locks", "10000", "--ttl", "900", "--hold", "0"];
     let figures = Figures::measure("held", &options);
@@ -94,6 +95,7 @@ fn g7_a_waiter_uses_only_its_own_task_and_less_than_four_kilobytes() {
 /// By default, the node stays frozen only until the cycles are done. Set
 /// `QUORLOCK_FROZEN_SECONDS=60` to freeze it for a minute.
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn g7_memory_for_a_frozen_node_is_bounded_and_freed_when_it_resumes() {
     let seconds = std::env::var("QUORLOCK_FROZEN_SECONDS").unwrap_or_else(|_| "0".to_owned());
     let figures = Figures::measure("frozen", &["--cycles", "5000", "--frozen", &seconds]);
@@ -114,7 +116,7 @@ fn g7_memory_for_a_frozen_node_is_bounded_and_freed_when_it_resumes() {
 
 #[test]
 fn g7_released_locks_leak_no_memory() {
-    let figures = Figures::measure("slope", &["--slope", "0", "--batches", "40"]);
+    let figures = Figures::measure("slope", &["--slope", "0", "--batches", scaled("12", "40")]);
     figures.assert_at_most("cycles_failed", 0.0);
     figures.assert_at_most("bytes_most", BUFFER_BYTES);
     // The limit is smaller than a lock value, a request or a task, so leaking any of those fails

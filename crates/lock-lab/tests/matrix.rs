@@ -6,8 +6,6 @@ use lock_lab::matrix::{self, Cell};
 use lock_lab::recipe::RECIPES;
 use quorlock_testkit::Backend;
 
-const README: &str = include_str!("../README.md");
-
 /// The expected verdicts for each hazard, with one character per recipe: `s` is safe, `f` fenced,
 /// `U` unsafe, `B` blocked, `L` a busy loop, `#` a count and `-` not applicable.
 const EXPECTED: [(&str, &str); 17] = [
@@ -130,8 +128,10 @@ fn the_expected_verdicts_cover_every_hazard_and_recipe() {
 
 #[test]
 fn the_readme_shows_the_expected_verdicts() {
+    let readme =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
     for (hazard, letters) in EXPECTED {
-        let row = README.lines().rfind(|line| line.starts_with(&format!("| `{hazard}` |")));
+        let row = readme.lines().rfind(|line| line.starts_with(&format!("| `{hazard}` |")));
         let row = row.unwrap_or_else(|| panic!("README.md has no row for {hazard}"));
         let shown: String = row.split('|').skip(2).take(RECIPES.len()).map(parse_cell).collect();
         assert_eq!(shown, letters, "{hazard}");
@@ -143,20 +143,6 @@ fn the_readme_shows_the_expected_verdicts() {
                 "{hazard}: README.md shows {cell}, expected {count:?}"
             );
         }
-    }
-}
-
-#[test]
-fn the_readme_lists_every_recipe_and_hazard() {
-    let page = README.replace('`', "");
-    for info in &RECIPES {
-        let row = page.lines().find(|line| line.starts_with(&format!("| {} |", info.number)));
-        let row = row.unwrap_or_else(|| panic!("README.md has no recipe {}", info.number));
-        assert!(row.contains(info.title) && row.contains(info.lesson), "{row}");
-    }
-    for hazard in &HAZARDS {
-        let row = format!("| {} | {} |", hazard.name, hazard.title);
-        assert!(page.contains(&row), "README.md has no row `{row}`");
     }
 }
 

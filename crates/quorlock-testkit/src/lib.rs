@@ -174,6 +174,7 @@ pub mod fuzz;
 pub mod group;
 pub mod history;
 mod host_clock;
+mod manual;
 mod node;
 mod open_files;
 pub mod picture;
@@ -185,6 +186,7 @@ mod pool;
 mod process;
 pub mod proxy;
 mod reaper;
+mod scale;
 mod seed;
 mod selection;
 pub mod simulation;
@@ -197,8 +199,11 @@ pub use self::{
     error::Error,
     fault::Fault,
     host_clock::HostClock,
+    manual::manual_page,
     node::Node,
     reaper::scratch_folder,
+    scale::scaled,
+    seed::seed,
     skip::skip,
 };
 

@@ -29,6 +29,12 @@ pub(crate) fn for_handle(earlier_handles: &[(String, u64)]) -> Option<u64> {
     Some(hasher.finish())
 }
 
+/// Returns the seed of this test run.
+#[doc(hidden)]
+pub fn seed() -> u64 {
+    *SEED
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -171,6 +171,7 @@ async fn nodes_in_quarantine_report_holders() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn g7_a_lookup_on_frozen_nodes_times_out_and_its_queue_is_bounded() {
     let (nodes, net, builder) = pipes(3);
     let redlock = builder.time_limit(50 * MS).build().unwrap();

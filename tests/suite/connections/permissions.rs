@@ -8,14 +8,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorlock::{Error, Event, NodeErrorKind, Redlock};
-use quorlock_testkit::{Backend, Cluster, USER, rights, skip};
+use quorlock_testkit::{Backend, Cluster, USER, manual_page, rights, skip};
 
 use crate::support::{
     BOUND, Events, MINUTE, TTL, cluster, delete, eventually, node_name, occupy, owners, patient,
     plaintext_cluster, proxied,
 };
 
-const EFFECTS: &str = include_str!("../../../docs/internals/permissions.md");
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// For each permission, the features checked by [`broken_features`] that fail without it.
@@ -111,11 +110,14 @@ async fn a_restarted_node_keeps_the_permissions_of_the_restricted_user() {
 }
 
 #[test]
-fn every_permission_is_tested_and_documented() {
+fn the_manual_grants_the_permissions_that_the_tests_use() {
+    assert!(manual_page("servers.md").contains(&format!("\nrights='{}'", rights())));
+}
+
+#[test]
+fn every_permission_is_tested() {
     let rights = rights().split(' ').filter(|word| word.starts_with('+'));
     for permission in rights {
-        let row = format!("\n| `{}` |", permission.replace('|', "\\|"));
-        assert!(EFFECTS.contains(&row), "{permission} has no row in docs/internals/permissions.md");
         let tried = BROKEN_WITHOUT.iter().any(|(tried, _)| *tried == permission);
         // This permission makes no difference on a server without a native compare-and-delete
         // command.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use quorlock::{Error, Event, NodeErrorKind};
 use quorlock_testkit::embedded::EmbeddedNode;
+use quorlock_testkit::scaled;
 use tokio::time::Instant;
 
 use crate::faults::processes::OtherProcess;
@@ -93,7 +94,7 @@ async fn g7_no_commands_accumulate_for_a_frozen_node_that_is_marked_as_down() {
 
     let proxy = cluster.proxy(0);
     let before = (tasks(), proxy.requests(), proxy.accepted());
-    for _ in 0..2_000 {
+    for _ in 0..scaled(400, 2_000) {
         drop(redlock.lock("a").await.unwrap());
     }
     // The only traffic to the node is connection attempts. They are made one at a time, and each
@@ -113,6 +114,7 @@ async fn g7_no_commands_accumulate_for_a_frozen_node_that_is_marked_as_down() {
 
 /// The request timeout is longer than the test, so the node is never marked as down.
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn g7_the_backlog_of_commands_for_a_frozen_node_is_bounded() {
     let (nodes, net, builder) = pipes(3);
     let (redlock, _) = connected(builder.ttl(60 * MINUTE).time_limit(10 * MINUTE), 3).await;
@@ -283,16 +285,16 @@ async fn a_rejected_release_is_retried_only_on_the_current_connection() {
 /// not woken when other releases are confirmed.
 #[tokio::test(start_paused = true)]
 async fn g7_rejected_releases_do_not_each_spawn_a_task() {
-    const MANY: usize = 1_000;
+    let many: usize = scaled(200, 1_000);
     let (nodes, _net, builder) = pipes(3);
     let (redlock, _) = connected(builder.ttl(MINUTE), 3).await;
     let mut guards = Vec::new();
-    for number in 0..MANY {
+    for number in 0..many {
         let guard = redlock.lock(format!("held {number}")).without_auto_renew().await;
         guards.push(guard.expect("the lock should be granted"));
     }
     eventually("every node has every key", async || {
-        nodes.iter().all(|node| node.keys().len() == MANY)
+        nodes.iter().all(|node| node.keys().len() == many)
     })
     .await;
     let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
@@ -301,7 +303,7 @@ async fn g7_rejected_releases_do_not_each_spawn_a_task() {
     drop(guards);
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert!(tasks() < before + 10, "the task count grew from {before} to {}", tasks());
-    assert_eq!(nodes[0].keys().len(), MANY);
+    assert_eq!(nodes[0].keys().len(), many);
     nodes[0].fail_with(None);
     redlock.close(BOUND).await.expect("every release should be confirmed");
     assert_eq!(nodes[0].keys(), Vec::<String>::new());

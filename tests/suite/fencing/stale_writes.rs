@@ -3,7 +3,7 @@
 //! No lock can prevent such a write, but a store that checks fencing tokens rejects it (guarantee
 //! G2).
 
-use quorlock_testkit::{Cluster, Node};
+use quorlock_testkit::{Cluster, Node, manual_page};
 
 use crate::faults::processes::OtherProcess;
 use crate::support::{cluster, eventually, holders};
@@ -121,7 +121,7 @@ async fn without_a_token_a_paused_holder_overwrites_a_later_write() {
 
 #[tokio::test]
 async fn the_script_in_the_manual_rejects_an_older_token() {
-    let doc = include_str!("../../../docs/library.md");
+    let doc = manual_page("library.md");
     let script = doc.split("```lua\n").nth(1).expect("the page has a Lua block");
     let script = script.split("```").next().expect("the block is closed");
     let cluster = cluster(1).await;

@@ -55,6 +55,7 @@ async fn a_witness_that_knows_no_others_is_not_a_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 async fn a_group_needs_3_to_64_witnesses() {
     for count in [1, 2, 65] {
         let (redlock, started) = (World::new(count).builder().build().unwrap(), Instant::now());

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
-use quorlock_testkit::Cluster;
+use quorlock_testkit::{Cluster, scaled};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Value};
 use tokio::time::sleep;
@@ -49,7 +49,7 @@ async fn writes_and_flushes_in_other_databases_do_not_affect_locks() {
             }
         };
         let locks = async {
-            for round in 0..300 {
+            for round in 0..scaled(75, 300) {
                 let taken = redlock.try_lock("a").await;
                 let taken = taken.unwrap_or_else(|error| panic!("{round}: {error}"));
                 taken.expect("the lock should be free").release().await.unwrap();

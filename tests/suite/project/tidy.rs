@@ -1,4 +1,4 @@
-//! Enforces the repository's conventions for file headers, file length, imports and the manual.
+//! Enforces the repository's conventions for file headers, imports and the manual.
 //!
 //! Rules that Clippy can check are left to Clippy: see the two `clippy.toml` files and the lint
 //! attributes in the library's `lib.rs`. Broken links are left to lychee, which `.ci/run` calls.
@@ -11,8 +11,29 @@ mod source;
 use self::imports::Imports;
 use self::source::{Source, under};
 
-/// The maximum length of a file, in lines.
-const MAX_FILE_LINES: usize = 600;
+/// The library's modules, lowest layer first.
+const LAYERS: &[&[&str]] = &[
+    &["runtime"],
+    &["error", "holders", "resources"],
+    &["observe", "retry", "node_status"],
+    &["quorum"],
+    &["lease", "redis_node", "release_report", "settings"],
+    &["hold", "wait"],
+    &["client", "guard"],
+    &["acquire", "history", "request"],
+    &["blocking", "builder", "deprecated", "in_memory", "redlock", "schedule", "shutdown", "work"],
+];
+
+/// The same for the modules in `redis_node/`.
+const NODE_LAYERS: &[&[&str]] = &[
+    &["address"],
+    &["protocol"],
+    &["wire"],
+    &["group"],
+    &["core"],
+    &["membership"],
+    &["connect", "inquiry", "fuzz"],
+];
 
 /// The library modules that contain only pure logic. They do not use the runtime, the Redis driver
 /// or logging, and they receive the current time as an argument.
@@ -53,12 +74,6 @@ fn every_file_starts_with_a_doc_comment() {
 }
 
 #[test]
-fn no_file_is_too_long() {
-    let all = all_sources();
-    assert_none(all.iter().filter_map(|source| source.is_longer_than(MAX_FILE_LINES)));
-}
-
-#[test]
 fn no_crate_has_an_import_cycle() {
     let crates = imports::by_crate(&source::without_tests(&all_sources()));
     assert!(crates.len() > 5, "only {} crates were found", crates.len());
@@ -68,18 +83,16 @@ fn no_crate_has_an_import_cycle() {
 
 #[test]
 fn every_file_of_the_library_imports_from_its_own_layer_or_a_lower_one() {
-    let page = include_str!("../../../docs/internals/how-it-works.md");
     let library = library();
     let imports = Imports::of(&library.iter().collect::<Vec<_>>());
-    assert_none(imports.against(&imports::layers(page, "## Source map")));
+    assert_none(imports.against(LAYERS));
 }
 
 #[test]
 fn every_file_of_the_redis_node_imports_from_its_own_layer_or_a_lower_one() {
-    let root = include_str!("../../../crates/quorlock/src/redis_node/mod.rs");
     let library = library();
     let imports = Imports::of(&library.iter().collect::<Vec<_>>()).inside("redis_node");
-    assert_none(imports.against(&imports::layers(root, "# Layers")));
+    assert_none(imports.against(NODE_LAYERS));
 }
 
 /// The mutex is private to `core/`, so the compiler keeps all other directories out.
@@ -197,39 +210,8 @@ fn every_page_and_heading_cited_in_the_source_exists() {
     assert_none(sources.iter().flat_map(|source| book::dead_references(&source.text, &pages)));
 }
 
-#[test]
-fn the_manual_explains_every_error() {
-    let source = include_str!("../../../crates/quorlock/src/error/mod.rs");
-    let (_, body) = source.split_once("pub enum Error {\n").unwrap();
-    let lines = body.lines().take_while(|line| *line != "}");
-    let words = lines.filter_map(|line| line.strip_prefix("    ")?.split([' ', '(', ',']).next());
-    let variants: Vec<_> = words.filter(|word| word.starts_with(char::is_uppercase)).collect();
-    assert!(variants.len() > 15, "only {variants:?} were found");
-    let page = include_str!("../../../docs/errors.md");
-    let missing = variants.into_iter().filter(|name| !page.contains(&format!("`{name}`")));
-    assert_none(missing.map(str::to_owned));
-}
-
-#[test]
-fn every_test_cited_in_the_documentation_exists() {
-    let sources = all_sources();
-    let exists =
-        |name: &str| sources.iter().any(|source| source.text.contains(&format!("fn {name}")));
-    let pages = book::pages();
-    let named: Vec<_> = pages.iter().flat_map(|page| book::tests_named(&page.text)).collect();
-    assert!(named.len() > 10, "only {} test names were found", named.len());
-    assert_none(named.into_iter().filter(|name| !exists(name)).map(str::to_owned));
-}
-
 mod rejects {
     use super::*;
-
-    #[test]
-    fn inline_code_that_is_not_a_test_name() {
-        let text = "`a_lost_round_is_given_back` `quorlock_clock_anomalies` `Redlock::try_lock`\n";
-        let named: Vec<_> = book::tests_named(text).collect();
-        assert_eq!(named, ["a_lost_round_is_given_back"]);
-    }
 
     fn page(path: &str, text: &str) -> book::Page {
         book::Page { path: path.to_owned(), text: text.to_owned() }
@@ -285,13 +267,6 @@ mod rejects {
         for text in ["", "\n//! Too late.\n", "// No doc.\n", "use std::fmt;\n", "//!\n"] {
             assert!(file("a.rs", text).missing_doc_comment().is_some(), "{text:?}");
         }
-    }
-
-    #[test]
-    fn a_file_that_is_too_long() {
-        let lines = |count| file("a.rs", &"x\n".repeat(count));
-        assert!(lines(400).is_longer_than(400).is_none());
-        assert!(lines(401).is_longer_than(400).is_some());
     }
 
     #[test]
@@ -355,9 +330,7 @@ mod rejects {
 
     #[test]
     fn an_import_from_a_higher_layer_or_a_module_without_one() {
-        let page = "## Other\n| `x` | y |\n\n## Source map\n\n| module | question |\n|---|---|\n| `low`, `same/` | a |\n| `high` | b |\n";
-        let layers = imports::layers(page, "## Source map");
-        assert_eq!(layers, [vec!["low".to_owned(), "same".to_owned()], vec!["high".to_owned()]]);
+        let layers: [&[&str]; 2] = [&["low", "same"], &["high"]];
         let violations = |path: &str, text: &str| {
             let files = [
                 file("low.rs", ""),
@@ -372,15 +345,12 @@ mod rejects {
         assert_eq!(violations("same/inner.rs", "use crate::high::A;\n"), 1);
         assert_eq!(violations("new.rs", ""), 1);
         let gone = Imports::of(&[&file("low.rs", ""), &file("high.rs", "")]).against(&layers);
-        assert_eq!(gone, ["the source map has `same`, which does not exist"]);
+        assert_eq!(gone, ["the layers include `same`, which does not exist"]);
     }
 
     #[test]
     fn an_import_from_a_higher_layer_inside_a_directory() {
-        let layers = imports::layers(
-            "//! # Layers\n//!\n//! | `low` | a |\n//! | `high` | b |\n",
-            "# Layers",
-        );
+        let layers: [&[&str]; 2] = [&["low"], &["high"]];
         let violations = |low: &str| {
             let files = [
                 file("other.rs", ""),

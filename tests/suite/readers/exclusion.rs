@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use futures::future::join_all;
 use quorlock::{Error, LostReason, ReadGuard, Redlock};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::scaled;
 use quorlock_testkit::simulation::Dice;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -88,7 +89,8 @@ async fn read_and_write(redlock: Redlock, seed: u64, state: Arc<AtomicIsize>) ->
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_never_overlaps_with_another_holder() {
-    for (seed, has_tracking) in [(0, true), (100, true), (200, false)] {
+    let cases = [(0, true), (100, true), (200, false)];
+    for (seed, has_tracking) in cases.into_iter().take(scaled(1, 3)) {
         let (nodes, net, _) = pipes(5);
         if !has_tracking {
             nodes.iter().for_each(EmbeddedNode::refuse_tracking);

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use quorlock::seam::text;
 use quorlock_testkit::simulation::Dice;
-use quorlock_testkit::{Backend, Cluster, Node, skip};
+use quorlock_testkit::{Backend, Cluster, Node, scaled, skip};
 use redis::aio::MultiplexedConnection;
 
 use crate::support::{BOUND, open_cluster};
@@ -248,7 +248,7 @@ impl Lock {
             self.read(scripts, value, "acquire", TTL_MS).await;
             self.read(scripts, value, "extend", 2 * TTL_MS).await;
         }
-        for _ in 0..200 {
+        for _ in 0..scaled(30, 200) {
             let (scripts, value) = &readers[dice.below(readers.len())];
             self.random_operation(scripts, value, dice).await;
         }
@@ -269,7 +269,7 @@ async fn connect(url: &str) -> MultiplexedConnection {
 async fn compare_with_a_map(node: &Node) {
     let mut server = connect(&node.url()).await;
     let current = Scripts::load(&server, Version::Current, "").await;
-    let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 40, 200];
+    let sizes = [1, 2, 3, 8, 9, 10, 16, 24, 24, 40, scaled(48, 200)];
     let cases = sizes.into_iter().flat_map(|it| [(it, Values::Random), (it, Values::Colliding)]);
     for (seed, (count, values)) in (0..).zip(cases) {
         let mut dice = Dice::new(seed, "suite");

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{join_all, try_join_all};
 use quorlock::{Error, LostReason, ReadGuard, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
-use quorlock_testkit::{Backend, skip};
+use quorlock_testkit::{Backend, scaled, skip};
 use tokio::sync::Barrier;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, advance, sleep, timeout};
@@ -160,7 +160,7 @@ fn spawn_impatient_writer(redlock: Redlock) -> JoinHandle<()> {
 
 #[tokio::test(start_paused = true)]
 async fn a_writer_waits_for_at_most_two_reads_even_if_other_writers_give_up() {
-    for span in [50 * MS, 400 * MS, 3 * TTL / 2, 3 * TTL] {
+    for span in [50 * MS, 400 * MS, 3 * TTL / 2, 3 * TTL].into_iter().take(scaled(2, 4)) {
         for others in [0, 1, 3] {
             let (nodes, net, _) = pipes(3);
             let mut tasks: Vec<_> =

@@ -8,8 +8,8 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
 use quorlock::{Builder, Error, Event, Guard, Redlock};
-use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, Reply};
+use quorlock_testkit::{Cluster, scaled};
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
@@ -173,7 +173,7 @@ async fn g4_a_future_dropped_at_any_await_leaves_no_key_under_any_node_condition
         let endless = operation == Operation::Run
             || condition == Condition::MajorityHeldByAnother && !operation.needs_guard();
         let mut polls = 0;
-        while polls < 20 || !endless {
+        while polls < scaled(6, 20) || !endless {
             if run_case(operation, condition, polls).await {
                 break;
             }

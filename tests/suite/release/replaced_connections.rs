@@ -26,6 +26,9 @@ use crate::support::{
 
 const HOUR: Duration = Duration::from_secs(3600);
 const LIMIT: Duration = Duration::from_millis(100);
+/// The request timeout in tests with many handles, which share one thread with their proxies. With a
+/// shorter one, a busy machine makes them abandon healthy connections, and reconnecting adds load.
+const CROWD_LIMIT: Duration = Duration::from_secs(1);
 /// The number of handles in a test. Each one repeats the scenario with its own connections and
 /// timing.
 const HANDLES: usize = 10;
@@ -45,7 +48,7 @@ struct Client {
 
 impl Client {
     async fn new(builder: quorlock::Builder) -> Self {
-        let (redlock, events) = connected(builder.ttl(HOUR).time_limit(LIMIT), 5).await;
+        let (redlock, events) = connected(builder.ttl(HOUR), 5).await;
         Self { redlock, events, first_fault_event: 0, before: None, during: None }
     }
 
@@ -93,7 +96,11 @@ impl Client {
 
 async fn clients(builder: impl Fn() -> quorlock::Builder) -> Vec<Client> {
     let handles = if Cluster::concurrency_limit() > 1 { HANDLES } else { HANDLES_WITH_FEW_FILES };
-    let mut clients = join_all((0..handles).map(|_| Client::new(builder()))).await;
+    let mut clients = Vec::new();
+    // Connect one at a time, because all handles warm up with the same lock.
+    for _ in 0..handles {
+        clients.push(Client::new(builder().time_limit(CROWD_LIMIT)).await);
+    }
     for (number, client) in clients.iter_mut().enumerate() {
         client.prepare(number).await;
     }
@@ -372,11 +379,11 @@ async fn work(redlock: &Redlock, number: usize, dice: &Mutex<Dice>) {
 #[tokio::test]
 async fn g4_a_random_series_of_network_faults_leaves_no_key() {
     let cluster = proxied(5).await;
-    let seed = u64::from(std::process::id());
+    let seed = quorlock_testkit::seed();
     eprintln!("seed {seed}");
     let dice = Mutex::new(Dice::new(seed, "suite"));
     let draw = |end| dice.lock().unwrap_or_else(PoisonError::into_inner).below(end);
-    let client = Client::new(on(cluster.urls())).await;
+    let client = Client::new(on(cluster.urls()).time_limit(LIMIT)).await;
     let inject_faults = async {
         for _ in 0..12 {
             let targets = [draw(5), draw(5)];

@@ -8,10 +8,10 @@ use crate::support::{
 use futures::FutureExt;
 use futures::future::join_all;
 use quorlock::{Error, Event, Guard, LostReason, Redlock};
-use quorlock_testkit::Cluster;
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::proxy::Direction;
 use quorlock_testkit::simulation::Dice;
+use quorlock_testkit::{Cluster, scaled};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time;
@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const WAIT_LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test(start_paused = true)]
-async fn g5_loss_is_reported_exactly_at_the_notice_time_for_100_random_fault_schedules() {
-    for seed in 0..100 {
+async fn g5_loss_is_reported_exactly_at_the_notice_time_for_random_fault_schedules() {
+    for seed in 0..scaled(10, 100) {
         let mut dice = Dice::new(seed, "suite");
         let (fixture, guard) = Fixture::new(&mut dice).await;
         let until = dice.duration_below(3 * TTL);

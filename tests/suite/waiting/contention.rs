@@ -9,7 +9,7 @@ use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
 use quorlock_testkit::history::{Event, History, Recorder};
 use quorlock_testkit::proxy::Direction;
 use quorlock_testkit::simulation::Dice;
-use quorlock_testkit::{Cluster, Fault};
+use quorlock_testkit::{Cluster, Fault, scaled};
 use redis::aio::MultiplexedConnection;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -314,7 +314,9 @@ impl Client {
 const WORK: Duration = Duration::from_millis(400);
 
 /// How many times the clients are started in each case.
-const TRIALS: usize = 60;
+fn trials() -> usize {
+    scaled(15, 60)
+}
 
 /// Creates a handle with the given round-trip time to each node.
 async fn client(nodes: &[EmbeddedNode], round_trips: &[Duration]) -> Redlock {
@@ -342,14 +344,14 @@ async fn regions(
     join_all((0..clients).map(async |own| client(nodes, &round_trips(own)).await)).await
 }
 
-/// Starts all clients up to 100 ms apart, [`TRIALS`] times. Returns how many of them ran the job in
+/// Starts all clients up to 100 ms apart, [`trials`] times. Returns how many of them ran the job in
 /// each trial.
 async fn run_trials(
     clients: &[Redlock],
     start: impl AsyncFn(&Redlock, String) -> bool,
 ) -> Vec<usize> {
     let (mut dice, mut ran) = (Dice::new(7, "suite"), Vec::new());
-    for trial in 0..TRIALS {
+    for trial in 0..trials() {
         let spread = [MS, 10 * MS, 50 * MS, 101 * MS][trial % 4];
         let starts = clients.iter().map(|client| (client, dice.duration_below(spread)));
         let runs = starts.map(async |(client, delay)| {
@@ -388,7 +390,8 @@ async fn exactly_one_simultaneous_try_lock_succeeds_at_any_latency() {
         let clients = regions(count, &nodes, near * MS, far * MS).await;
         let ran = run_trials(&clients, run_with_try_lock).await;
         assert_eq!(
-            ran, [1; TRIALS],
+            ran,
+            vec![1; trials()],
             "{count} clients, {size} nodes, round trips of {near} and {far} ms"
         );
     }
@@ -398,7 +401,7 @@ async fn exactly_one_simultaneous_try_lock_succeeds_at_any_latency() {
 async fn exactly_one_simultaneous_lock_with_a_short_wait_timeout_succeeds() {
     let (nodes, ..) = pipes(3);
     let clients = regions(3, &nodes, MS, 80 * MS).await;
-    assert_eq!(run_trials(&clients, run_with_short_wait).await, [1; TRIALS]);
+    assert_eq!(run_trials(&clients, run_with_short_wait).await, vec![1; trials()]);
 }
 
 /// Sets the key on each node for a different client, with an expiry of `millis` milliseconds.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorlock::{Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
+use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::support::{MS, pipes};
@@ -68,7 +69,9 @@ async fn g10_any_number_of_dead_clients_cause_the_same_delay_under_any_traffic()
     use Traffic::{ImpatientWaiters, OverlappingReaders, Resets, TryLock};
     let busy = [ImpatientWaiters, OverlappingReaders, TryLock, Resets].map(|traffic| (8, traffic));
     // One request removes at most 100 expired entries.
-    for (dead, traffic) in [(1, Traffic::None), (210, Traffic::None)].into_iter().chain(busy) {
+    for (dead, traffic) in
+        [(1, Traffic::None), (scaled(20, 210), Traffic::None)].into_iter().chain(busy)
+    {
         let (nodes, net, _) = pipes(3);
         let guard = handle(&nodes, &net).lock("r").await.unwrap();
         let _dead = abandon_calls((0..dead).map(|_| handle(&nodes, &net))).await;

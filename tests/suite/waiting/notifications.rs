@@ -8,6 +8,7 @@ use crate::support::{BOUND, Events, MAX_TTL, MS, TTL, builder, cluster, eventual
 use futures::future::join_all;
 use quorlock::{Builder, Error, Event, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::scaled;
 use quorlock_testkit::simulation::Dice;
 use std::sync::Arc;
 use std::time::Duration;
@@ -292,7 +293,7 @@ const LONGEST: Duration = Duration::from_millis(100);
 
 #[tokio::test(start_paused = true)]
 async fn without_notifications_the_retry_policy_determines_the_number_of_commands() {
-    const WAIT: Duration = Duration::from_secs(10);
+    let wait = Duration::from_secs(scaled(3, 10));
     // Each case gives the number of handles and of waiters per handle. The first waiter of each
     // handle retries, and the others poll only occasionally.
     for (handles, waiters) in [(1, 1), (3, 1), (1, 3)] {
@@ -308,13 +309,13 @@ async fn without_notifications_the_retry_policy_determines_the_number_of_command
         occupy_all(&nodes, 60_000);
         let before: Vec<_> = nodes.iter().map(EmbeddedNode::commands).collect();
         let waits = all.iter().flat_map(|redlock| {
-            (0..waiters).map(|_| redlock.lock("r").wait_for(WAIT).into_future())
+            (0..waiters).map(|_| redlock.lock("r").wait_for(wait).into_future())
         });
         assert!(join_all(waits).await.iter().all(Result::is_err));
         // An attempt costs up to two commands: the request and its rollback. The request is a
         // script, because these nodes cannot report changes to the membership record either.
         let attempts =
-            |delay: Duration| u64::try_from(WAIT.as_millis() / delay.as_millis()).unwrap();
+            |delay: Duration| u64::try_from(wait.as_millis() / delay.as_millis()).unwrap();
         let others = handles * (waiters - 1) * (attempts(FALLBACK_POLL[0]) + 2);
         let most = 2 * (handles * (attempts(SHORTEST) + 2) + others);
         let fewest = handles * attempts(LONGEST);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::{InMemory, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::scaled;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -248,7 +249,7 @@ async fn g10_the_holder_of_any_slot_goes_to_the_back_when_it_asks_again() {
 
 #[tokio::test(start_paused = true)]
 async fn handles_that_cannot_use_the_queue_all_get_turns() {
-    for count in [2, 16] {
+    for count in [2, 16].into_iter().take(scaled(1, 2)) {
         let (nodes, net, _) = pipes(5);
         for node in &nodes {
             node.override_reply("subscribe", Reply::Error("NOPERM no channels".to_owned()));

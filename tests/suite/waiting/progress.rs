@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::{Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::scaled;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MS, TTL, pipes};
@@ -101,7 +102,7 @@ async fn g10_one_slow_node_does_not_slow_down_handovers() {
             net.relay(&nodes[node].name()).slow(50 * MS);
         }
         let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
-        counts.push(take_turns(&handles, 5 * MS, 2 * SECOND).await.len());
+        counts.push(take_turns(&handles, 5 * MS, scaled(1, 2) * SECOND).await.len());
     }
     assert!(counts.iter().all(|count| 10 * count >= 9 * counts[0]), "{counts:?}");
 }
@@ -130,7 +131,7 @@ async fn g10_no_handover_waits_for_a_slow_home_node_if_the_other_nodes_differ_in
 async fn g7_the_commands_of_a_handover_do_not_scale_with_the_number_of_waiting_clients() {
     for is_spread in [false, true] {
         let mut costs = Vec::new();
-        for count in [5, 50] {
+        for count in [5, scaled(25, 50)] {
             let (nodes, ..) = pipes(5);
             let home = home(&nodes).await;
             let all = join_all((0..count).map(|_| client(&nodes, 2 * MS))).await;
@@ -139,7 +140,7 @@ async fn g7_the_commands_of_a_handover_do_not_scale_with_the_number_of_waiting_c
             }
             let handles: Vec<_> = all.into_iter().map(|(redlock, _)| redlock).collect();
             let before = commands(&nodes);
-            let turns = take_turns(&handles, 5 * MS, 2 * SECOND).await.len();
+            let turns = take_turns(&handles, 5 * MS, scaled(400 * MS, 2 * SECOND)).await.len();
             costs.push((commands(&nodes) - before) / turns as u64);
         }
         assert!(costs[1] <= 2 * costs[0], "is_spread: {is_spread}, commands: {costs:?}");
@@ -494,7 +495,7 @@ async fn g10_a_reader_that_arrives_later_is_admitted_when_the_writer_lifts_its_b
 /// behind the second writer.
 #[tokio::test(start_paused = true)]
 async fn g10_several_writers_without_a_queue_do_not_block_a_reader_for_longer_than_one() {
-    for command in ["subscribe", "publish", "zadd", "tracking"] {
+    for command in ["subscribe", "publish", "zadd", "tracking"].into_iter().take(scaled(2, 4)) {
         for reader in [2, 3] {
             let (nodes, ..) = pipes(1);
             forbid(&nodes, command);

@@ -7,7 +7,7 @@ use crate::waiting::notifications::{
 use futures::future::join_all;
 use quorlock::{Error, Redlock, Retry};
 use quorlock_testkit::embedded::{EmbeddedNode, PipeNet};
-use quorlock_testkit::{Backend, USER, skip};
+use quorlock_testkit::{Backend, USER, scaled, skip};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -265,7 +265,7 @@ impl Crowd {
 #[tokio::test(start_paused = true)]
 async fn the_cost_of_a_handover_does_not_grow_with_the_number_of_waiting_handles() {
     let mut costs = Vec::new();
-    for size in [5, 50, 200] {
+    for size in [5, 50, 200].into_iter().take(scaled(2, 3)) {
         let (nodes, net, _) = pipes(5);
         let guard = handle(&nodes, &net).lock("r").await.unwrap();
         let mut crowd = Crowd::wait(size, &nodes, &net).await;

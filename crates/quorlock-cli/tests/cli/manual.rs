@@ -7,15 +7,12 @@ use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{manual_page, skip};
 
 /// The pages with `console` blocks, in the order in which they build on each other.
-const TUTORIAL: &str = concat!(
-    include_str!("../../../../docs/getting-started.md"),
-    include_str!("../../../../docs/cron-jobs.md"),
-    include_str!("../../../../docs/deployment.md"),
-);
-const CONFIGURATION: &str = include_str!("../../../../docs/command.md");
+fn tutorial() -> String {
+    ["getting-started.md", "cron-jobs.md", "deployment.md"].map(manual_page).concat()
+}
 
 /// The ports of the tutorial's servers.
 const PORTS: [&str; 3] = ["7001", "7002", "7003"];
@@ -83,10 +80,8 @@ fn the_tutorial_commands_print_the_documented_output() {
     // Bind all three ports before releasing any, so that they are distinct.
     let free = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     let free = free.map(|listener| listener.local_addr().unwrap().port().to_string());
-    let page = PORTS
-        .iter()
-        .zip(&free)
-        .fold(TUTORIAL.to_owned(), |text, (port, free)| text.replace(port, free));
+    let page =
+        PORTS.iter().zip(&free).fold(tutorial(), |text, (port, free)| text.replace(port, free));
     // Move the example's time to this hour, because a start just before it would sleep.
     let page = page.replace("\"0 2 ", &jiff::Timestamp::now().strftime("\"0 %H ").to_string());
     let steps = steps(&page);
@@ -126,7 +121,7 @@ fn the_tutorial_commands_print_the_documented_output() {
 
 #[test]
 fn each_line_of_the_tutorials_crontab_passes_on_its_own_schedule() {
-    let (_, crontab) = TUTORIAL.split_once("# /etc/cron.d/jobs\n").unwrap();
+    let (_, crontab) = manual_page("cron-jobs.md").split_once("# /etc/cron.d/jobs\n").unwrap();
     let lines = crontab.lines().map_while(|line| line.split_once(" root "));
     let jobs: Vec<_> = lines.filter(|(_, command)| command.contains("quorlock run")).collect();
     assert_eq!(jobs.len(), 3);
@@ -138,7 +133,8 @@ fn each_line_of_the_tutorials_crontab_passes_on_its_own_schedule() {
 /// Returns the name and the TOML line of each setting in the example configuration file, including
 /// the settings that are commented out.
 fn example_settings() -> Vec<(&'static str, &'static str)> {
-    let (_, rest) = CONFIGURATION.split_once("```toml\n").expect("expected a TOML example");
+    let (_, rest) =
+        manual_page("command.md").split_once("```toml\n").expect("expected a TOML example");
     let lines = rest.lines().take_while(|line| *line != "```");
     // An explanation has a space after its `#`, and a setting that is commented out does not.
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("# "));

@@ -1,6 +1,6 @@
-//! Checks the small variants of the group model, and that the README matches it.
+//! Checks the small variants of the group model.
 
-use quorlock_model::group::variants::{self, Variant};
+use quorlock_model::group::variants;
 use quorlock_model::variants::{Expected, Size};
 
 fn check(which: impl Fn(Expected) -> bool) {
@@ -14,20 +14,13 @@ fn check(which: impl Fn(Expected) -> bool) {
 }
 
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn exclusion_holds_through_failovers() {
     check(|expected| expected == Expected::Holds);
 }
 
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn exclusion_breaks_without_each_rule() {
     check(|expected| expected != Expected::Holds);
-}
-
-#[test]
-fn the_readme_lists_every_variant_once() {
-    let readme = include_str!("../../README.md");
-    for Variant { name, description, .. } in variants::all() {
-        assert!(readme.contains(&format!("| `{name}` | {description} |")), "{name}");
-        assert_eq!(readme.matches(&format!("\n| `{name}` |")).count(), 1, "{name}");
-    }
 }

@@ -5,7 +5,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use quorlock_testkit::history::History;
+use quorlock_testkit::scaled;
 use quorlock_testkit::simulation::{self, Assumptions, Exemption, Plan};
+
+/// The options for a run that only has to produce a report.
+const SMALL_RUN: &str = "--seeds 20..23 --nodes 3 --clients 2 --workers 1 --deals 3";
 
 fn simulate(arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_simulate"));
@@ -31,7 +35,7 @@ fn report(output: &Output) -> Vec<String> {
 
 #[test]
 fn the_report_does_not_depend_on_the_number_of_jobs() {
-    let run = |jobs| simulate(&format!("--seeds 0..12 --jobs {jobs}"));
+    let run = |jobs| simulate(&format!("{} --jobs {jobs}", scaled(SMALL_RUN, "--seeds 0..12")));
     let (one, three) = (run(1), run(3));
     assert_eq!(code(&one), Some(0), "{}{}", stdout(&one), stderr(&one));
     assert_eq!(report(&one), report(&three));
@@ -65,7 +69,7 @@ fn seeds_that_once_raised_a_false_alarm_pass() {
 #[test]
 fn the_depth_option_is_accepted_and_ignored() {
     let digest = |depth| {
-        let output = simulate(&format!("--seeds 0..2 {depth}"));
+        let output = simulate(&format!("{} {depth}", scaled(SMALL_RUN, "--seeds 0..2")));
         stdout(&output).lines().find(|line| line.starts_with("digest")).map(str::to_owned)
     };
     assert_eq!(digest("--depth wire"), digest(""));
@@ -74,11 +78,12 @@ fn the_depth_option_is_accepted_and_ignored() {
 
 #[test]
 fn running_a_seed_twice_gives_the_same_result() {
-    let twice = simulate("--seeds 20..26 --twice");
+    let seeds = scaled(SMALL_RUN, "--seeds 20..26");
+    let twice = simulate(&format!("{seeds} --twice"));
     assert_eq!(code(&twice), Some(0), "{}", stdout(&twice));
     let digest =
         |output: &Output| report(output).into_iter().find(|line| line.starts_with("digest"));
-    assert_eq!(digest(&twice), digest(&simulate("--seeds 20..26")));
+    assert_eq!(digest(&twice), digest(&simulate(seeds)));
 }
 
 #[test]
@@ -138,7 +143,7 @@ fn a_stuck_simulation_is_reported_with_its_seed() {
     assert!(stderr(&output).contains("simulate -- --seed "));
 }
 
-/// A quick check, because this build is not optimized. `.ci/run` continues to seed 500. On failure,
+/// A quick check, because this build is not optimized. `.ci/deep` continues to seed 500. On failure,
 /// the test prints the plan of each failing seed.
 #[test]
 fn the_first_seeds_violate_no_guarantee() {
@@ -147,7 +152,7 @@ fn the_first_seeds_violate_no_guarantee() {
         let mut failed = Vec::new();
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= 25 {
+            if seed >= scaled(3, 25) {
                 return failed;
             }
             let plan = Plan::draw(seed, Assumptions::Kept);

@@ -105,16 +105,8 @@ fn internal_keys_use_the_reserved_prefix() {
 }
 
 #[test]
-fn the_manual_lists_the_same_keys() {
-    let manual = include_str!("../../docs/servers.md");
+fn the_manual_grants_the_same_key_patterns() {
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/servers.md")).unwrap();
     assert!(manual.contains(&format!("`{}`", key_patterns("lock:").join(" "))));
-
-    let reference = include_str!("../../docs/reference.md");
-    for pattern in key_patterns("lock:") {
-        let (start, _) = pattern.rsplit_once("lock:").unwrap();
-        let row = format!("\n| `{}", start.trim_start_matches('~'));
-        let has_row =
-            ["KEY", "PREFIX"].iter().any(|rest| reference.contains(&format!("{row}{rest}")));
-        assert!(has_row, "the table of keys has no row for {pattern}");
-    }
 }

@@ -5,3 +5,5 @@ mod deprecated;
 mod manual;
 #[cfg(feature = "schedule")]
 mod schedule;
+// This is a link to a file of the test kit, on which the library cannot depend.
+pub mod scale;

@@ -3,16 +3,16 @@
 
 use rusqlite::{Connection, params};
 
-const GUIDE: &str = include_str!("../../docs/library.md");
-
-/// Returns the contents of the code blocks in `page` that start with `fence`.
-fn blocks(page: &'static str, fence: &str) -> Vec<&'static str> {
+/// Returns the contents of the guide's code blocks that start with `fence`.
+fn blocks(fence: &str) -> Vec<&'static str> {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/library.md"));
+    let page: &str = page.expect("the guide should be readable").leak();
     let blocks = page.split(fence).skip(1);
     blocks.map(|rest| rest.split("```").next().unwrap_or_default().trim()).collect()
 }
 
 fn statements() -> Vec<&'static str> {
-    blocks(GUIDE, "```sql\n")
+    blocks("```sql\n")
 }
 
 #[test]
@@ -22,7 +22,7 @@ fn programs_that_need_servers_match_the_examples_that_ci_runs() {
         ("start", include_str!("../../examples/nightly.rs")),
         ("serve", include_str!("../../examples/payment.rs")),
     ];
-    let programs = blocks(GUIDE, "```rust,no_run\n");
+    let programs = blocks("```rust,no_run\n");
     assert_eq!(programs.len(), examples.len(), "each `no_run` listing needs an example");
     for (program, (main, example)) in programs.into_iter().zip(examples) {
         let program = program.replace("async fn main()", &format!("async fn {main}()"));

@@ -1,4 +1,4 @@
-//! Reads the repository's Markdown pages and extracts their links and the test names they cite.
+//! Reads the repository's Markdown pages and extracts their links.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -161,16 +161,4 @@ fn quoted_heading<'a>(before: &'a str, after: &'a str) -> Option<&'a str> {
         None => after.strip_prefix(", \\\"")?.split_once('"')?.0,
     };
     Some(heading.trim_end_matches('\\'))
-}
-
-/// Returns the inline code spans that look like test names: long snake_case identifiers other than
-/// metric names.
-pub(super) fn tests_named(text: &str) -> impl Iterator<Item = &str> {
-    let is_name = |word: &&str| {
-        word.len() >= 20
-            && !word.starts_with("quorlock_")
-            && word.matches('_').count() >= 3
-            && word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
-    };
-    prose(text).flat_map(|line| line.split('`')).filter(is_name)
 }

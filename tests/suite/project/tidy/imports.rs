@@ -90,13 +90,13 @@ impl Imports {
     /// Reports imports from a higher layer, modules that are missing from `layers`, and entries in
     /// `layers` that have no module. A submodule belongs to the layer of its top-level module, and
     /// a module without a layer counts as higher than all others.
-    pub(super) fn against(&self, layers: &[Vec<String>]) -> Vec<String> {
+    pub(super) fn against(&self, layers: &[&[&str]]) -> Vec<String> {
         let top = |module: &str| module.split('/').next().unwrap_or_default().to_owned();
-        let layer = |name: &str| layers.iter().position(|names| names.iter().any(|it| it == name));
+        let layer = |name: &str| layers.iter().position(|names| names.contains(&name));
         let mut violations = Vec::new();
         for (module, used) in &self.all {
             let Some(own) = layer(&top(module)) else {
-                violations.push(format!("`{module}` is missing from the source map"));
+                violations.push(format!("`{module}` belongs to no layer"));
                 continue;
             };
             let higher = used.iter().filter(|used| layer(&top(used)).is_none_or(|it| it > own));
@@ -105,9 +105,9 @@ impl Imports {
             );
         }
         let known: BTreeSet<_> = self.all.keys().map(|module| top(module)).collect();
-        let gone = layers.iter().flatten().filter(|name| !known.contains(*name));
+        let gone = layers.iter().copied().flatten().filter(|name| !known.contains(**name));
         violations
-            .extend(gone.map(|name| format!("the source map has `{name}`, which does not exist")));
+            .extend(gone.map(|name| format!("the layers include `{name}`, which does not exist")));
         violations
     }
 }
@@ -128,21 +128,6 @@ fn find_cycle(mut left: Graph) -> Option<Vec<String>> {
         }
         chain.push(next);
     }
-}
-
-/// Returns the layers in the table that follows `heading`, lowest first. Each row of the table is
-/// one layer, and its first column lists the modules. The text is Markdown or a module comment.
-pub(super) fn layers(text: &str, heading: &str) -> Vec<Vec<String>> {
-    let lines = text.lines().map(|line| line.trim_start_matches("//! "));
-    let section = lines.skip_while(|line| *line != heading).skip(1);
-    let section = section.take_while(|line| !line.starts_with('#'));
-    let rows = section.filter_map(|line| line.strip_prefix("| `"));
-    let cells = rows.filter_map(|row| row.split(" | ").next());
-    let names = |cell: &str| {
-        let names = cell.split('`').map(|name| name.trim_end_matches('/').to_owned());
-        names.filter(|name| name.chars().any(char::is_alphabetic)).collect()
-    };
-    cells.map(names).collect()
 }
 
 /// Returns the paths within the crate that a file imports or mentions, with `/` as the separator.

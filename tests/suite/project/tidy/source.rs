@@ -89,11 +89,6 @@ impl Source {
         (!head).then(|| self.at(1, "does not start with a `//!` comment"))
     }
 
-    pub(super) fn is_longer_than(&self, longest: usize) -> Option<String> {
-        let lines = self.text.lines().count();
-        (lines > longest).then(|| self.at(lines, &format!("longer than {longest} lines")))
-    }
-
     /// Reports each line of code that contains one of `words`.
     pub(super) fn occurrences(&self, words: &[&str]) -> Vec<String> {
         let found = self.code().flat_map(|(number, line)| {

@@ -8,6 +8,7 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 use quorlock::seam::history::{Attempts, Ending};
 use quorlock::seam::schedule::{Expression, MAX_EARLY, Run, Schedule, Start, named_zone};
+use quorlock_testkit::scaled;
 
 use super::tests::attempt;
 use super::{Evidence, State};
@@ -89,7 +90,9 @@ fn simulate_year(zone_name: &str) {
     let changes = zone.following(utc("2027-01-01T00:00")).take(2);
     let changes: Vec<_> = changes.map(|change| change.timestamp()).collect();
     let cases = FIXED.map(|case| (case, true)).into_iter();
-    for (case, is_fixed) in cases.chain(INTERVALS.map(|case| (case, false))) {
+    // Intervals have most of the runs.
+    let intervals = INTERVALS.into_iter().rev().take(scaled(1, INTERVALS.len()));
+    for (case, is_fixed) in cases.chain(intervals.map(|case| (case, false))) {
         let (schedule, mut ids) = (schedule(case.0, zone_name), BTreeSet::new());
         let (starts, mut runs) = (cron_starts(case, is_fixed, &zone), Vec::new());
         for (index, pair) in starts.windows(2).enumerate() {

@@ -4,18 +4,19 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{manual_page, skip};
 
 use super::server::{APP_KEYS, Server, finding, installed, query, quorlock, report, text};
 
-const MANUAL: &str = include_str!("../../../../../docs/servers.md");
 const TLS_NODES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tls-nodes");
 
 /// Applies the first code block after `heading` to `server`. A shell script is run, and any other
 /// block is appended to the configuration file. Returns `None` if the script cannot be run because
 /// no command-line client is installed.
 fn follow(heading: &str, server: &Server) -> Option<()> {
-    let (_, section) = MANUAL.split_once(&format!("\n{heading}\n")).expect("the heading exists");
+    let (_, section) = manual_page("servers.md")
+        .split_once(&format!("\n{heading}\n"))
+        .expect("the heading exists");
     let (language, block) = section.split("```").nth(1).unwrap().split_once('\n').unwrap();
     if language != "sh" {
         let file = server.path().join("redis.conf");

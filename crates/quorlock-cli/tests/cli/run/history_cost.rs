@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use quorlock_testkit::skip;
+use quorlock_testkit::{scaled, skip};
 
 use crate::support::{Nodes, text};
 
@@ -96,7 +96,8 @@ fn ten_times_as_many_jobs_with_full_histories_take_at_most_ten_times_the_traffic
         assert_eq!(text(&output).matches(" succeeded ").count(), added.end, "{}", text(&output));
         bytes.each_ref().map(|count| count.load(Ordering::SeqCst))
     };
-    let (few, many) = (traffic(0..100), traffic(100..1_000));
+    let jobs = scaled(20, 100);
+    let (few, many) = (traffic(0..jobs), traffic(jobs..10 * jobs));
     assert!(many[0] <= 10 * few[0] && many[1] <= 10 * few[1], "{few:?} {many:?}");
-    assert!(many[0] < 1_000 * entries.concat().len() / 2, "only the latest attempts are read");
+    assert!(many[0] < 10 * jobs * entries.concat().len() / 2, "only the latest attempts are read");
 }

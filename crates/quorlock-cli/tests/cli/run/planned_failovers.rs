@@ -12,12 +12,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorlock::Redlock;
 use quorlock_testkit::group::{Group, GroupBuilder, Member, NAME, PREFIX, Topology};
+use quorlock_testkit::manual_page;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::support::Started;
 
-const MANUAL: &str = include_str!("../../../../../docs/maintenance.md");
 /// The default TTL, which is also the shortest `max_ttl` that allows it.
 const TTL: Duration = Duration::from_secs(10);
 /// The interval at which a sentinel polls the servers.
@@ -37,7 +37,10 @@ fn quorlock(group: &Group, args: &[&str]) -> Command {
 
 /// Sends a command that must appear on a line of the manual.
 async fn follow(member: &Member, command: &str) {
-    assert!(MANUAL.contains(&format!("\n{command}\n")), "the manual lacks `{command}`");
+    assert!(
+        manual_page("maintenance.md").contains(&format!("\n{command}\n")),
+        "the manual lacks `{command}`"
+    );
     let command = command.replace("mymaster", NAME);
     member.command(&command.split(' ').collect::<Vec<_>>()).await.unwrap();
 }

@@ -1,10 +1,9 @@
 //! Runs the cron, systemd and Kubernetes examples in `docs/cron-jobs.md`.
 
 use jiff::Timestamp;
+use quorlock_testkit::manual_page;
 
 use crate::support::{Nodes, text};
-
-const MANUAL: &str = include_str!("../../../../../docs/cron-jobs.md");
 
 /// Returns the command that a scheduler would run for this line of the page, if the line is a
 /// crontab entry, a systemd `ExecStart=` or a Kubernetes `command`.
@@ -27,13 +26,15 @@ fn command(line: &str) -> Option<String> {
 fn each_documented_job_runs_once_when_two_hosts_start_it() {
     let nodes = Nodes::shared();
     let mut count = 0;
-    for (index, command) in MANUAL.lines().filter_map(command).enumerate() {
+    for (index, command) in manual_page("cron-jobs.md").lines().filter_map(command).enumerate() {
         let Some((_, run)) = command.split_once("quorlock run ") else { continue };
         let (options, _program) = run.split_once(" -- ").unwrap();
         // Move the examples' time to this hour, because a start just before it would sleep.
         let hour = Timestamp::now().strftime("%H").to_string();
         let options = options
             .replace("\"0 2 ", &format!("\"0 {hour} "))
+            .replace("\"*/15 * ", &format!("\"0 {hour} "))
+            .replace("\"30 6,18 ", &format!("\"0 {hour} "))
             .replace("\"*/5 * ", &format!("\"0 {hour} "))
             .replace("02:00", &format!("{hour}:00"));
         let script = format!("TZ=XXX0 \"$QUORLOCK\" run {options}-{index} -- echo ran");

@@ -12,6 +12,7 @@ use proptest::sample::subsequence;
 use quorlock::seam;
 use quorlock::seam::{Access, Fence, Name, Verb, text};
 use quorlock_testkit::embedded::{ClockJump, EmbeddedNode, Reply};
+use quorlock_testkit::scaled;
 use tokio::runtime::{Builder, Runtime};
 
 use self::keyspace::{Keyspace, Readers, Request};
@@ -365,7 +366,7 @@ fn interpret_reply(request: &Request<'_>, reply: &Reply) -> seam::Reply {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: scaled(200, 400), ..ProptestConfig::default() })]
 
     #[test]
     fn the_model_agrees_with_the_scripts_on_random_steps(steps in steps()) {

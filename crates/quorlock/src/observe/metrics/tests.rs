@@ -13,9 +13,6 @@ use crate::resources::Resources;
 
 use super::*;
 
-/// The manual page that lists the metrics.
-const DOCUMENT: &str = include_str!("../../../docs/reference.md");
-
 /// Returns all metrics after `events`. Counters and gauges are formatted as a number, and
 /// histograms as the list of their samples.
 fn recorded(events: &[Event]) -> BTreeMap<String, String> {
@@ -232,8 +229,10 @@ fn the_manual_lists_exactly_the_recorded_metrics_and_their_kinds() {
         let observer = MetricsObserver::new();
         one_of_each().iter().for_each(|event| observer.observe(event));
     });
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference.md")).unwrap();
     // An earlier section lists the metrics that the CLI exports.
-    let (_, section) = DOCUMENT.split_once("\n## Metrics\n").unwrap();
+    let (_, section) = page.split_once("\n## Metrics\n").unwrap();
     let rows: Vec<_> = section.lines().filter(|line| line.starts_with("| `quorlock_")).collect();
     let mut names = BTreeMap::new();
     for (key, ..) in recorder.snapshotter().snapshot().into_vec() {

@@ -15,6 +15,8 @@ use quorlock::seam::Clock;
 use quorlock::{Error, InMemory, InvalidInput, JobOutcome, MissCause, Redlock, ScheduledJob};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::scale::scaled;
+
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
@@ -151,7 +153,7 @@ async fn a_standby_takes_over_hours_later_and_skips_a_completed_run() {
     let (mut first, mut second) = (job(&memory, "02:00"), request.schedule("02:00").unwrap());
     let attempt = first.next().await.unwrap();
     let fail_slowly = attempt.run(async {
-        sleep(5 * HOUR).await;
+        sleep(scaled(2, 5) * HOUR).await;
         Err::<(), _>("failed")
     });
     let (failed, id) = tokio::join!(fail_slowly, succeed(&mut second));

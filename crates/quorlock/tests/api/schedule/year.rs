@@ -3,8 +3,8 @@
 //! The replicas are replaced in rolling deployments, and their clocks step. The nodes fail at due
 //! times, and the work fails or is slow.
 //!
-//! A year takes minutes, so the test covers only a month unless `QUORLOCK_DAYS` is set, as it is by
-//! `.ci/release`. `QUORLOCK_SEED` selects other faults.
+//! A year takes minutes, so the test covers four days, or a month at full scale. `.ci/release` sets
+//! `QUORLOCK_DAYS` to a year. `QUORLOCK_SEED` selects other faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::{HOUR, HostClock, MINUTE, SECOND, memory_at, utc};
+use crate::scale::scaled;
 
 /// The most by which a clock can be ahead without the nodes noticing.
 const TOLERANCE: Duration = Duration::from_secs(5 * 60);
@@ -189,7 +190,9 @@ async fn disturb(world: &Arc<World>, replicas: &mut Vec<Replica>) {
 #[tokio::test(start_paused = true)]
 async fn every_run_succeeds_once_or_is_reported() {
     let seed = std::env::var("QUORLOCK_SEED").map_or(0, |seed| seed.parse().unwrap());
-    let hours: u32 = 24 * std::env::var("QUORLOCK_DAYS").map_or(30, |days| days.parse().unwrap());
+    let hours: u32 = 24
+        * std::env::var("QUORLOCK_DAYS")
+            .map_or_else(|_| scaled(4, 30), |days| days.parse().unwrap());
     let start = utc("01-01T00:00");
     let log = Log {
         random: StdRng::seed_from_u64(seed),
@@ -228,6 +231,6 @@ async fn every_run_succeeds_once_or_is_reported() {
     println!("{:?}", log.seen);
     assert!(missed.len() < hours as usize / 20, "{} runs were missed", missed.len());
     // The rarest outcomes need more than a month.
-    let expected = if hours >= 365 * 24 { 11 } else { 8 };
+    let expected = if hours >= 365 * 24 { 11 } else { scaled(4, 8) };
     assert!(log.seen.len() >= expected, "too few outcomes have occurred: {:?}", log.seen);
 }

@@ -128,7 +128,8 @@ fn an_unexpected_response_is_a_failure_and_never_a_grant() {
 
 #[test]
 fn every_server_error_in_the_manual_has_its_documented_kind() {
-    let page = include_str!("../../../../docs/errors.md");
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/errors.md")).unwrap();
     let (_, table) = page.split_once("| Server reply |").unwrap();
     for row in table.lines().skip(2).take_while(|line| line.starts_with('|')) {
         let (replies, kinds) = row.split_once(" | ").unwrap();

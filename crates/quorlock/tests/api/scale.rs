@@ -1,0 +1,1 @@
+../../../quorlock-testkit/src/scale.rs
