@@ -3,6 +3,7 @@
 
 mod bootstrap;
 mod max_ttl;
+mod node_lists;
 mod node_status;
 mod other_databases;
 mod quarantine;

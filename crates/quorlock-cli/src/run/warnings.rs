@@ -1,4 +1,4 @@
-//! Warns about servers that can give a job's lock to a second client.
+//! Warns about servers that can give a job's lock to a second client, and about a change of `max_ttl`.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -20,11 +20,24 @@ impl Observer for Warnings {
             Event::OldClusterMember { node, version, .. } => {
                 format!("{node} has members that run {version}, which can undo a failover")
             }
+            Event::RaisingMaxTtl { from, to, .. } => {
+                return self.say_once(format!(
+                    "raising `max_ttl` from {from:?} to {to:?} for all clients of these nodes, which \
+                     can stop all locks for {to:?}. Long jobs do not need that. If it is a mistake, \
+                     stop this command and see \"Undo an accidental change\" in docs/maintenance.md"
+                ));
+            }
             _ => return,
         };
-        let is_new = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(problem.clone());
+        self.say_once(format!("{problem}, so the command could run twice; see `quorlock doctor`"));
+    }
+}
+
+impl Warnings {
+    fn say_once(&self, warning: String) {
+        let is_new = self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.clone());
         if is_new {
-            say(format_args!("{problem}, so the command could run twice; see `quorlock doctor`"));
+            say(format_args!("{warning}"));
         }
     }
 }

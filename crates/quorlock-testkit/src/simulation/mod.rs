@@ -22,6 +22,7 @@
 //! | The order in which waiters acquire a lock | `fairness`, `episode` |
 //! | How soon waiters acquire a lock under faults | `progress`, `episode` |
 //! | Failovers and restarts of nodes that include a Sentinel group | `groups` |
+//! | Changes of a server's address and of the list of nodes | `addresses` |
 //! | Simulated nodes and connections | `world`, `route` |
 //! | Checks that produce a [`Finding`] | `record`, `ground_truth`, `results`, `residue` |
 //! | The exceptions that the checks allow | `exemption` |
@@ -29,6 +30,7 @@
 //! | Rendering a run | `timeline` |
 //! | Minimizing a failing plan | `shrink` |
 
+mod addresses;
 mod burst;
 mod episode;
 mod exemption;

@@ -19,6 +19,7 @@ use quorlock::Redlock;
 use tokio::runtime;
 use tokio::time::{sleep, timeout};
 
+use super::addresses;
 use super::exemption::Exemption;
 use super::fairness;
 use super::fault::{Assumptions, Kind};
@@ -61,12 +62,13 @@ pub fn run(plan: &Plan) -> Outcome {
         in_virtual_time(fairness::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run(&plan, false, &mut outcome));
         in_virtual_time(progress::run_light_use(&plan, false, &mut outcome));
+        in_virtual_time(addresses::run(&plan, false, &mut outcome));
         in_virtual_time(groups::run(&plan, false, &mut outcome));
     }
     outcome
 }
 
-/// Runs only the episodes that check fairness, progress and groups, even if [`run`] would skip them
+/// Runs only the episodes that check fairness, progress, addresses and groups, even if [`run`] would skip them
 /// for this plan.
 #[must_use]
 pub fn run_episodes(plan: &Plan) -> Outcome {
@@ -74,6 +76,7 @@ pub fn run_episodes(plan: &Plan) -> Outcome {
     in_virtual_time(fairness::run(plan, true, &mut outcome));
     in_virtual_time(progress::run(plan, true, &mut outcome));
     in_virtual_time(progress::run_light_use(plan, true, &mut outcome));
+    in_virtual_time(addresses::run(plan, true, &mut outcome));
     in_virtual_time(groups::run(plan, true, &mut outcome));
     outcome
 }

@@ -14,7 +14,7 @@ use crate::quorum::lock_value::Label;
 use crate::quorum::membership::ExpectedMembership;
 use crate::quorum::node::Node;
 use crate::redis_node::{
-    Address, Checker, GroupSurvey, Parts, RedisNode, Servers, Sockets, hash_tag,
+    Address, Checker, GroupSurvey, OtherRecords, Parts, RedisNode, Servers, Sockets, hash_tag,
 };
 use crate::redlock::Redlock;
 use crate::runtime::Entropy;
@@ -116,12 +116,16 @@ impl Builder {
             None => settings.expected_membership(names.iter().cloned())?,
         };
         let servers = Arc::new(Servers::default());
+        let other_records = Arc::new(OtherRecords::new(names.clone()));
+        let time_limit = settings.time_limit_for(settings.validity(settings.ttl)?);
         let coalescer = WriteCoalescer::default();
         let services = Arc::new(EventLoop::new(Arc::clone(&spawner), coalescer.clone()));
         let connected = |(index, (address, name)): (usize, (Address, String))| -> Box<dyn Node> {
             let checker = expected.clone().map(|expected| Checker {
                 expected: ExpectedMembership { is_group: address.is_group(), ..expected },
                 servers: Arc::clone(&servers),
+                other_records: Arc::clone(&other_records),
+                time_limit,
                 index,
                 address: address.clone(),
                 other_max_ttl,

@@ -202,7 +202,7 @@ impl Observer for MetricsObserver {
             Event::NodeKeepsLocks { node } => node_keeps_locks(node),
             Event::NodeMayEvict { node, .. } => node_may_evict(node),
             // No later event would reset a metric after the upgrade.
-            Event::OldClusterMember { .. } => {}
+            Event::OldClusterMember { .. } | Event::RaisingMaxTtl { .. } => {}
             Event::OldConnectionLeft { node } => count_for_node(OLD_CONNECTIONS_LEFT, node),
             Event::OwedReleaseDropped { node } => count_for_node(FORGOTTEN_RELEASES, node),
         }

@@ -313,6 +313,19 @@ pub enum Event {
         /// The name of the node.
         node: Arc<str>,
     },
+    /// This handle has begun to raise the `max_ttl` that a node records for all of its clients.
+    ///
+    /// The node can then stay in quarantine for up to the new value, and refuses clients that have
+    /// the old one. If the change is a mistake, stop this client.
+    #[non_exhaustive]
+    RaisingMaxTtl {
+        /// The name of the node.
+        node: Arc<str>,
+        /// The value that the node has recorded.
+        from: Duration,
+        /// This handle's value.
+        to: Duration,
+    },
     /// A member of a cluster runs a version in which the members can return to an earlier owner of
     /// a slot. Two failovers during a partition can then give a lock to two clients.
     ///

@@ -15,7 +15,7 @@ use crate::runtime::lock;
 ///
 /// | Level | Events |
 /// |---|---|
-/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
+/// | `WARN` | `Lost`, the first `ExtendFailed` of a lock, `ClockAnomaly`, `NodeDown`, `NodeFailedOver`, `NodeQuarantined`, `NodeRefused`, `NodeMayEvict`, `OldClusterMember`, `RaisingMaxTtl`, `JobFailed`, `SuccessPending`, `HeldAfterClose`, `OldConnectionLeft`, `OwedReleaseDropped` |
 /// | `INFO` | `NodeConnected`, `NodeVotes`, `NodeKeepsLocks`, `Repaired`, `JobSucceeded` |
 /// | `DEBUG` | All other events |
 ///
@@ -91,6 +91,9 @@ impl Observer for TracingObserver {
             }
             Event::NodeKeepsLocks { node } => {
                 info!(target: "quorlock", %node, "node can no longer evict locks");
+            }
+            Event::RaisingMaxTtl { node, from, to } => {
+                warn!(target: "quorlock", %node, ?from, ?to, "raising max_ttl for all clients");
             }
             Event::OldClusterMember { node, member, version } => {
                 warn!(target: "quorlock", %node, member, version, "cluster member is too old to be safe");

@@ -40,6 +40,10 @@ impl Membership {
             None => Ok(Self(names)),
         }
     }
+
+    pub(crate) fn is_single(&self) -> bool {
+        self.0.len() == 1
+    }
 }
 
 fn is_valid_name(name: &str) -> bool {
@@ -91,6 +95,46 @@ pub(crate) struct ExpectedMembership {
 }
 
 impl ExpectedMembership {
+    /// Returns whether the only node is a server, and not a group.
+    pub(crate) fn is_single_server(&self) -> bool {
+        self.nodes.is_single() && !self.is_group
+    }
+
+    /// Returns whether a record lists this client's nodes, or `None` if it cannot be parsed.
+    pub(crate) fn has_same_nodes(&self, record: &str) -> Option<bool> {
+        recorded_nodes(record).map(|nodes| self.accepts_names(nodes))
+    }
+
+    /// Returns whether a record's list of `nodes` is this client's. A single server may have any name.
+    fn accepts_names(&self, nodes: &str) -> bool {
+        nodes == self.nodes.to_string() || self.is_single_server() && !nodes.contains(',')
+    }
+
+    /// Returns the failure for a node that gets no record, because the node `other` has a `record` with
+    /// a different list of nodes.
+    pub(crate) fn conflict(&self, other: &str, record: &str) -> Failure {
+        let difference = self.list_difference(recorded_nodes(record).unwrap_or_default()).what;
+        let message = format!(
+            "it is empty, and {other} records a different list: if no client uses that list any \
+             more, wait for its locks to expire and run `DEL '{}'` there",
+            self.record_key
+        );
+        let detail = Cause::Mismatch { difference }.described_as(message);
+        Failure::with_source(NodeErrorKind::ConfigMismatch, detail)
+    }
+
+    /// Compares a record's list of `nodes` with this client's.
+    fn list_difference(&self, nodes: &str) -> Difference {
+        let own_nodes = self.nodes.to_string();
+        let own: Vec<&str> = own_nodes.split(',').collect();
+        let recorded: Vec<&str> = nodes.split(',').collect();
+        let mut fix = "the same URLs or `node_names`".to_owned();
+        if own.len() == recorded.len() {
+            fix += &format!(" (if these are the same servers, set `node_names` to `{nodes}`)");
+        }
+        Difference { what: list_difference(&own, &recorded), fix }
+    }
+
     /// Returns the record's `max_ttl`, in milliseconds, if that is the only setting in which the
     /// record differs from this client's configuration.
     pub(crate) fn other_max_ttl<'a>(&self, record: &'a str) -> Option<&'a str> {
@@ -101,7 +145,7 @@ impl ExpectedMembership {
             return None;
         };
         let is_other = max_ttl != self.max_ttl.as_millis().to_string();
-        (is_other && nodes == self.nodes.to_string()).then_some(max_ttl)
+        (is_other && self.accepts_names(nodes)).then_some(max_ttl)
     }
 
     /// Returns the failure for a record that differs from this client's configuration.
@@ -142,28 +186,37 @@ impl ExpectedMembership {
         if max_ttl != own_ttl {
             let what =
                 format!("`max_ttl` is {own_ttl} ms here and {max_ttl} ms in its membership record");
-            differences.push(Difference { what, fix: "the same value" });
+            differences.push(Difference { what, fix: "the same value".to_owned() });
         }
-        let own_nodes = self.nodes.to_string();
         if self.is_group && version == "1" {
-            differences.push(Difference { what: USED_DIRECTLY.to_owned(), fix: "the same URLs" });
+            differences.push(Difference {
+                what: USED_DIRECTLY.to_owned(),
+                fix: "the same URLs".to_owned(),
+            });
         } else if !self.is_group && version == "2" {
-            differences.push(Difference { what: USED_AS_GROUP.to_owned(), fix: "the group's URL" });
-        } else if nodes != own_nodes {
-            let own: Vec<&str> = own_nodes.split(',').collect();
-            let recorded: Vec<&str> = nodes.split(',').collect();
-            let what = list_difference(&own, &recorded);
-            differences.push(Difference { what, fix: "the same URLs or `node_names`" });
+            differences.push(Difference {
+                what: USED_AS_GROUP.to_owned(),
+                fix: "the group's URL".to_owned(),
+            });
+        } else if !self.accepts_names(nodes) {
+            differences.push(self.list_difference(nodes));
         }
         Some(differences)
     }
+}
+
+/// Returns the list of nodes in a record of any known version.
+fn recorded_nodes(record: &str) -> Option<&str> {
+    let fields: Vec<&str> = record.split(' ').collect();
+    let ["1" | "2", _, _, _, nodes, ..] = fields[..] else { return None };
+    Some(nodes)
 }
 
 /// One setting in which a membership record differs from this client's configuration.
 struct Difference {
     what: String,
     /// What all clients must be given.
-    fix: &'static str,
+    fix: String,
 }
 
 /// Describes how this client's node list differs from the list in a membership record.

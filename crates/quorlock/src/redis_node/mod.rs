@@ -100,6 +100,7 @@ use self::group::witnesses::with_roll_calls;
 use self::inquiry::Inquirer;
 use self::inquiry::listen::listen;
 use self::membership::monitor::Monitor;
+pub(crate) use self::membership::other_records::OtherRecords;
 pub(crate) use self::membership::quarantine::Checker;
 pub(crate) use self::membership::servers::Servers;
 use self::protocol::values::words;

@@ -4,5 +4,6 @@
 mod doctor;
 mod groups;
 mod manual;
+mod moves;
 mod proxies;
 mod server;

@@ -21,10 +21,12 @@ const SEEDS_FOR_RARE: u64 = 10_000;
 const MAX_LISTED: usize = 20;
 
 /// The outcomes that occur within a few hundred seeds.
-const COMMON: [&str; 64] = [
+const COMMON: [&str; 66] = [
     "9 concurrent readers",
     "acquire canceled",
     "acquire denied",
+    "change of address",
+    "change of nodes",
     "acquire granted",
     "acquire held",
     "acquire no quorum",

@@ -18,6 +18,8 @@ pub(crate) struct LatestCheck {
     pub(crate) eligibility: Eligibility,
     /// Whether the server may evict locks to free memory.
     pub(crate) may_evict: bool,
+    /// Whether it may also evict the membership record, which has no expiry.
+    pub(crate) may_evict_record: bool,
     /// When a group's pause should be over, if the connection is waiting for that.
     pub(crate) pause_end: Option<Instant>,
 }
@@ -30,6 +32,11 @@ impl NodeCore {
         Some(LatestCheck {
             eligibility: session.check.eligibility.clone(),
             may_evict: session.check.eviction_policy.is_some(),
+            may_evict_record: session
+                .check
+                .eviction_policy
+                .as_ref()
+                .is_some_and(|it| it.starts_with("allkeys")),
             pause_end: if session.is_paused { session.check.pause.end() } else { None },
         })
     }

@@ -60,7 +60,7 @@ pub(crate) enum Eligibility {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiver {
     None,
-    /// The node is local, so the error mentions the parameter.
+    /// The node is local and holds no data, so the error mentions the parameter.
     Suggested,
     Given,
 }

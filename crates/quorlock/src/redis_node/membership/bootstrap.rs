@@ -120,6 +120,7 @@ impl Checker {
             Some("new") => Ok(ChangeOutcome::Done),
             Some("known") => Ok(ChangeOutcome::Unchanged),
             Some("forgot") => Err(in_use(USED_BEFORE)),
+            Some("renamed") => Err(in_use("earlier clients used another address for this server")),
             Some("used") => Err(in_use(match parts.get(1) {
                 Some(Value::Int(keys)) => format!("{keys} keys with an expiry, which may be locks"),
                 _ => String::new(),

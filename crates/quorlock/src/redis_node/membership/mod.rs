@@ -33,6 +33,8 @@ mod bootstrap;
 mod join_reply;
 pub(crate) mod monitor;
 mod other_clients;
+pub(crate) mod other_records;
 pub(crate) mod quarantine;
 pub(crate) mod servers;
+mod small_cluster;
 mod takeover;

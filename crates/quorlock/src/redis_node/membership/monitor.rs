@@ -14,11 +14,14 @@ use crate::redis_node::core::eligibility::{NodeCheck, RECHECK};
 use crate::redis_node::core::session::OwnRecord;
 use crate::redis_node::group::Group;
 use crate::redis_node::membership::quarantine::{CheckReason, Checker};
+use crate::redis_node::protocol::values::words;
 use crate::runtime::clock::saturating_add;
 
 /// The interval between checks of a node that may evict locks. Polling is necessary because servers
 /// do not report changes to their eviction policy.
 const EVICTION_RECHECK: Duration = Duration::from_secs(30);
+/// The interval at which a membership record that may be evicted is read.
+const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many times to wait for outstanding replies before closing the connection to a replica.
 const REPLICA_WAITS: usize = 10;
@@ -60,6 +63,7 @@ impl Monitor {
     pub(crate) fn forget_server(&self) {
         if let Some(checker) = &self.checker {
             checker.servers.forget(checker.index);
+            checker.other_records.set_connection(checker.index, None);
         }
     }
 
@@ -86,6 +90,7 @@ impl Monitor {
                 () = connection.invalidations.check_needed() => {}
                 () = node.sleep_until(due) => {}
                 never = self.watch_quarantined_group() => match never {},
+                never = self.keep_record_in_use(connection), if latest.may_evict_record => match never {},
             }
             tokio::select! {
                 biased;
@@ -105,6 +110,17 @@ impl Monitor {
                 return;
             }
             self.node.sleep(REPLICA_WAIT).await;
+        }
+    }
+
+    /// Keeps reading the membership record. A full cache would otherwise evict it as unused, which
+    /// starts a quarantine.
+    async fn keep_record_in_use(&self, connection: &Connection) -> Infallible {
+        let checker = self.checker.as_ref().filter(|checker| !checker.address.waives_quarantine);
+        let Some(checker) = checker else { return pending().await };
+        loop {
+            self.node.sleep(TOUCH_INTERVAL).await;
+            drop(connection.pipeline.ask(words(&["GET", &checker.expected.record_key])).await);
         }
     }
 

@@ -3,7 +3,8 @@
 //! [`Checker::check`] runs on every new connection, and again whenever its result may have changed:
 //!
 //! 1. It runs `join.lua`, which compares the record with the server and rewrites it if necessary.
-//!    The script is atomic, so two clients cannot start two different quarantines.
+//!    The script is atomic, so two clients cannot start two different quarantines. A missing record is
+//!    written only if the other nodes' records do not contradict it (`other_records.rs`).
 //! 2. It *tracks* the record (`CLIENT TRACKING`), so that the server reports the next change, such
 //!    as a flush. From then on, a grant counts only if it arrives before any such report. Without
 //!    support for tracking, every acquire compares the record instead (`same_process.lua`).
@@ -38,20 +39,23 @@ use std::time::{Duration, Instant};
 use redis::{RedisResult, Value};
 
 use crate::error::{Failure, NodeErrorKind};
+use crate::observe::Event;
 use crate::quorum::membership::{Eviction, ExpectedMembership};
 use crate::redis_node::address::Address;
 use crate::redis_node::core::NodeCore;
 use crate::redis_node::core::connection::Connection;
-use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, Waiver};
+use crate::redis_node::core::eligibility::{Eligibility, NodeCheck, RECHECK, Waiver};
 use crate::redis_node::core::last_server::LastServer;
 use crate::redis_node::core::peers::Takeover;
 use crate::redis_node::group::tenure::PAUSE;
 use crate::redis_node::group::wrong_url::cluster_member;
 use crate::redis_node::membership::join_reply::{JoinReply, RecordState, Start};
 use crate::redis_node::membership::other_clients::OtherClients;
+use crate::redis_node::membership::other_records::OtherRecords;
 use crate::redis_node::membership::servers::Servers;
+use crate::redis_node::membership::small_cluster;
 use crate::redis_node::membership::takeover::{is_expiring, users_of_record};
-use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form};
+use crate::redis_node::protocol::command::{self, Claim, ExpectedRecord, Form, Permits};
 use crate::redis_node::protocol::reply::{check_failure, is_forbidden_in_scripts, matches_process};
 use crate::redis_node::protocol::values::{read, text, words};
 use crate::redis_node::wire::in_flight::{NodePipeline, RecordView};
@@ -62,6 +66,9 @@ use crate::settings::OtherMaxTtl;
 /// The maximum number of tries in one check. If the record is still changing after that, the last
 /// result is used, and each acquire compares the record until the next check.
 const MAX_TRIES: usize = 3;
+/// The bounds on the wait for the other nodes' records, which otherwise lasts for one request timeout.
+/// Those nodes may still be connecting, and this node's own connection attempt must not time out.
+const OTHER_RECORDS_TIMEOUT: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
 
 /// Checks one node against this client's settings.
 #[derive(Clone)]
@@ -69,6 +76,9 @@ pub(crate) struct Checker {
     /// The settings that the node must match, including the node list and `max_ttl`.
     pub(crate) expected: ExpectedMembership,
     pub(crate) servers: Arc<Servers>,
+    pub(crate) other_records: Arc<OtherRecords>,
+    /// The request timeout for the default TTL.
+    pub(crate) time_limit: Duration,
     /// The node's position in the node list.
     pub(crate) index: usize,
     pub(crate) address: Address,
@@ -105,6 +115,7 @@ enum Tracking {
 struct Findings {
     /// The claim to pass to the next run.
     claim: Option<Claim>,
+    permits: Permits,
     /// Whether other clients still use the record's `max_ttl`, if it differs from this client's.
     /// This is `None` until the other clients have been looked up.
     users: Option<OtherClients>,
@@ -138,6 +149,7 @@ impl Checker {
         node: &NodeCore,
         reason: CheckReason<'_>,
     ) -> NodeCheck {
+        self.other_records.set_connection(self.index, Some(&connection.pipeline));
         if self.other_max_ttl != OtherMaxTtl::Adopt {
             return self.check_as_configured(connection, node, reason).await;
         }
@@ -152,7 +164,11 @@ impl Checker {
             return checker.check_as_configured(connection, node, reason).await;
         }
         // A check with the old `max_ttl` would cancel the replacement of the record.
-        let until = saturating_add(node.clock.now(), checker.expected.max_ttl);
+        let reply = connection.pipeline.ask(words(&["PTTL", &self.expected.record_key])).await;
+        let expires_in = Duration::from_millis(read(&reply).unwrap_or_default());
+        // The record can be replaced during the last `max_ttl` before it expires.
+        let left = expires_in.saturating_sub(checker.expected.max_ttl).max(RECHECK);
+        let until = saturating_add(node.clock.now(), left);
         let reason = "its clients are changing their `max_ttl`".into();
         let eligibility = Eligibility::Quarantined { until, reason, waiver: Waiver::None };
         let view = RecordView { changes, ..RecordView::default() };
@@ -175,7 +191,12 @@ impl Checker {
         let is_confirmed = matches!(reason, CheckReason::Connected);
         // A record is never replaced while it is unknown whether other clients use it.
         let users = (self.other_max_ttl != OtherMaxTtl::Replace).then_some(OtherClients::Unknown);
-        let mut findings = Findings { claim, users, is_confirmed, ..Findings::default() };
+        let permits = Permits {
+            new_record: self.expected.nodes.is_single(),
+            anonymous_server: self.is_plain_lock(),
+            cluster_member: false,
+        };
+        let mut findings = Findings { claim, permits, users, is_confirmed, ..Findings::default() };
         for _ in 1..MAX_TRIES {
             let (check, is_late) = self.check_once(connection, node, &mut findings).await;
             if !is_late && connection.invalidations.changes() == check.view.changes {
@@ -188,7 +209,7 @@ impl Checker {
     /// Runs the script, and runs it again if the reply gives this client a [`Claim`] to make.
     /// Returns the result of the check and whether it is already stale ([`Tracking::Late`]).
     ///
-    /// The loop terminates because other clients are looked up only once, and because the
+    /// The loop terminates because other clients and records are looked up only once, and because the
     /// `Outdated` claim replaces the outdated record.
     async fn check_once(
         &self,
@@ -206,6 +227,13 @@ impl Checker {
                 Ok(reply) => reply,
                 Err(failure) => return (NodeCheck::failed(failure, changes), false),
             };
+            if joined.state == RecordState::Missing && !findings.permits.new_record {
+                if let Some(conflict) = self.conflict_with_other_records(node).await {
+                    return (NodeCheck::failed(conflict, changes), false);
+                }
+                findings.permits.new_record = true;
+                continue;
+            }
             if findings.users.is_none() && self.expected.other_max_ttl(&joined.record).is_some() {
                 // The record has a different `max_ttl`. It can be replaced if no client uses it.
                 let users = users_of_record(connection, node, &self.expected, &joined.record);
@@ -226,7 +254,7 @@ impl Checker {
             if joined.is_accepted() {
                 node.update_takeover(connection, |_| Takeover::NotNeeded);
             } else if joined.replaced_in.is_some() {
-                node.update_takeover(connection, |_| Takeover::Started);
+                self.note_takeover(connection, node, &joined.record);
             }
             let is_late = tracking == Tracking::Late && joined.is_accepted();
             let server = || Box::new(LastServer { record: joined.record.clone(), active_at });
@@ -240,6 +268,36 @@ impl Checker {
                 view: self.view(joined, tracking, changes),
             };
             return (check, is_late);
+        }
+    }
+
+    /// Returns whether the client asks for no more than a plain `SET NX` lock guarantees.
+    fn is_plain_lock(&self) -> bool {
+        self.address.waives_quarantine && self.expected.is_single_server()
+    }
+
+    async fn conflict_with_other_records(&self, node: &NodeCore) -> Option<Failure> {
+        let [shortest, longest] = OTHER_RECORDS_TIMEOUT;
+        let timeout = if self.address.waives_quarantine {
+            shortest
+        } else {
+            self.time_limit.clamp(shortest, longest)
+        };
+        self.other_records.conflict(self.index, &self.expected, node.sleep(timeout)).await
+    }
+
+    /// Records that `record` is being replaced, and warns once if that raises the node's `max_ttl`.
+    fn note_takeover(&self, connection: &Connection, node: &NodeCore, record: &str) {
+        let mut is_new = false;
+        node.update_takeover(connection, |before| {
+            is_new = before != Takeover::Started;
+            Takeover::Started
+        });
+        let recorded = self.expected.other_max_ttl(record).and_then(|millis| millis.parse().ok());
+        let Some(from) = recorded.map(Duration::from_millis) else { return };
+        let to = self.expected.max_ttl;
+        if is_new && to > from {
+            node.events.emit(|| Event::RaisingMaxTtl { node: Arc::clone(&node.name), from, to });
         }
     }
 
@@ -270,22 +328,37 @@ impl Checker {
     ) -> Result<(JoinReply, Tracking), Failure> {
         let claim = findings.claim.as_ref();
         let Some(gate) = &connection.gate else {
-            return match self.run_script(connection, claim).await {
-                Ok((joined, _)) if joined.state == RecordState::ClusterMember => {
-                    Err(cluster_member(&self.address))
-                }
-                Err(why) if why.is_redirection() => Err(cluster_member(&self.address)),
-                result => result,
-            };
+            return self.run_script_on_server(connection, claim, findings.permits).await;
         };
         if !std::mem::take(&mut findings.is_confirmed) {
             gate.confirm().await?;
         }
-        match self.run_script(connection, claim).await {
+        match self.run_script(connection, claim, findings.permits).await {
             Ok((joined, _)) if joined.state == RecordState::Replica => Err(gate.step_down()),
             Err(failure) if failure.kind() == NodeErrorKind::Replica => Err(gate.step_down()),
             result => result.map_err(|failure| gate.reinterpret(failure)),
         }
+    }
+
+    /// Runs the script on a node that is not a group, and refuses most members of a cluster.
+    async fn run_script_on_server(
+        &self,
+        connection: &Connection,
+        claim: Option<&Claim>,
+        permits: Permits,
+    ) -> Result<(JoinReply, Tracking), Failure> {
+        let is_primary = match self.run_script(connection, claim, permits).await {
+            Ok((joined, _)) if joined.state == RecordState::ClusterMember => true,
+            Err(why) if why.is_redirection() => false,
+            result => return result,
+        };
+        if !self.expected.is_single_server() || !small_cluster::is_small(connection).await {
+            return Err(cluster_member(&self.address));
+        }
+        if !is_primary || !self.is_plain_lock() {
+            return Err(small_cluster::refusal());
+        }
+        self.run_script(connection, claim, Permits { cluster_member: true, ..permits }).await
     }
 
     /// Runs `join.lua`, and then tracks the record if it is accepted or about to be replaced.
@@ -297,18 +370,20 @@ impl Checker {
         &self,
         connection: &Connection,
         claim: Option<&Claim>,
+        permits: Permits,
     ) -> Result<(JoinReply, Tracking), Failure> {
         let pipeline = &connection.pipeline;
         let tenure =
             connection.gate.as_ref().map(|gate| [gate.primary.tenure.epoch, millis(PAUSE)]);
-        let join = |form| pipeline.ask(command::join(form, &self.expected, claim, None, tenure));
+        let join =
+            |form| pipeline.ask(command::join(form, &self.expected, claim, permits, None, tenure));
         let mut reply = join(Form::SetOrEvalsha).await;
         if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
             reply = join(Form::Eval).await;
         }
         if reply.as_ref().is_err_and(is_forbidden_in_scripts) {
             let claim = claim.filter(|claim| !matches!(claim, Claim::NewTracker));
-            let reply = self.run_script_without_info(pipeline, claim, tenure).await;
+            let reply = self.run_script_without_info(pipeline, claim, permits, tenure).await;
             let joined = JoinReply::read(&reply.map_err(check_failure)?)?;
             return Ok((joined, Tracking::UnsupportedWithoutInfo));
         }
@@ -330,10 +405,11 @@ impl Checker {
         &self,
         pipeline: &NodePipeline,
         claim: Option<&Claim>,
+        permits: Permits,
         tenure: Option<[u64; 2]>,
     ) -> RedisResult<Value> {
         let info: String = read(&pipeline.ask(words(&["INFO"])).await).unwrap_or_default();
-        let join = command::join(Form::Eval, &self.expected, claim, Some(&info), tenure);
+        let join = command::join(Form::Eval, &self.expected, claim, permits, Some(&info), tenure);
         let commands = [join, words(&["INFO", "server"]), words(&["INFO", "replication"])];
         let mut replies = pipeline.ask_all(&commands).await.into_iter();
         let reply = replies.next().transpose()?.unwrap_or(Value::Nil);
@@ -365,8 +441,13 @@ impl Checker {
         match joined.state {
             RecordState::Accepted => {}
             RecordState::Replica => return refused(NodeErrorKind::Replica),
-            RecordState::ClusterMember | RecordState::Expiring | RecordState::Mismatch => {
-                let remedy = users.and_then(OtherClients::remedy);
+            RecordState::ClusterMember
+            | RecordState::Expiring
+            | RecordState::Mismatch
+            | RecordState::Missing => {
+                // Only a client that tries to change `max_ttl` looks for other clients.
+                let has_looked = self.other_max_ttl == OtherMaxTtl::Replace;
+                let remedy = users.filter(|_| has_looked).and_then(OtherClients::remedy);
                 return Eligibility::Refused(self.expected.mismatch(&joined.record, remedy));
             }
         }
@@ -384,13 +465,14 @@ impl Checker {
         } else {
             joined.quarantine_reason(self.expected.max_ttl).into()
         };
-        Eligibility::Quarantined { until, reason, waiver: self.waiver() }
+        Eligibility::Quarantined { until, reason, waiver: self.waiver(joined) }
     }
 
-    fn waiver(&self) -> Waiver {
+    fn waiver(&self, joined: &JoinReply) -> Waiver {
         if self.address.waives_quarantine {
             Waiver::Given
-        } else if self.address.is_local() {
+        } else if self.address.is_local() && joined.is_unused {
+            // A local address alone could be a tunnel to a server in production.
             Waiver::Suggested
         } else {
             Waiver::None

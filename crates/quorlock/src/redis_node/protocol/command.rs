@@ -153,6 +153,17 @@ pub(crate) enum Claim {
     Unused(String),
 }
 
+/// What `join.lua` may accept or write.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Permits {
+    /// A record on a node that has none.
+    pub(crate) new_record: bool,
+    /// A server that does not report its `run_id` or `role`.
+    pub(crate) anonymous_server: bool,
+    /// A member of a cluster, as a single server.
+    pub(crate) cluster_member: bool,
+}
+
 /// Builds a call to `join.lua`, which checks a node before it may grant locks.
 ///
 /// If the server forbids `INFO` in scripts, `info` must be the `INFO` output that the client has
@@ -161,23 +172,33 @@ pub(crate) fn join(
     form: Form,
     expected: &ExpectedMembership,
     claim: Option<&Claim>,
+    permits: Permits,
     info: Option<&str>,
     tenure: Option<[u64; 2]>,
 ) -> Cmd {
     let mut eval = Cmd::new();
     begin_script_call(&mut eval, &loaded::JOIN, form);
-    let durable = match expected.durability {
-        Durability::MayForget => "",
-        Durability::AllOrNothing => "durable",
+    let record = match claim {
+        None => "",
+        Some(Claim::NewTracker) => "track",
+        // The script distinguishes `Own` from `Unused` by the `max_ttl` in the record.
+        Some(Claim::Own(record) | Claim::Unused(record) | Claim::Outdated(record)) => record,
     };
-    let (mode, record) = match claim {
-        None => (durable, ""),
-        Some(Claim::NewTracker) => (durable, "track"),
-        // The script distinguishes these two claims by the `max_ttl` in the record.
-        Some(Claim::Own(record) | Claim::Unused(record)) => (durable, &**record),
-        Some(Claim::Outdated(record)) => ("outdated", &**record),
-    };
-    with_record(&mut eval, expected).arg(mode).arg(record).arg(info).arg(tenure.as_ref());
+    let is_outdated = matches!(claim, Some(Claim::Outdated(_)));
+    let words = [
+        ("durable", expected.durability == Durability::AllOrNothing && !is_outdated),
+        ("outdated", is_outdated),
+        ("cautious", !permits.new_record),
+        ("anonymous", permits.anonymous_server),
+        ("clustered", permits.cluster_member),
+    ];
+    let words: Vec<&str> =
+        words.iter().filter_map(|(word, applies)| applies.then_some(*word)).collect();
+    with_record(&mut eval, expected)
+        .arg(words.join(" "))
+        .arg(record)
+        .arg(info)
+        .arg(tenure.as_ref());
     eval
 }
 

@@ -292,9 +292,10 @@ pub(crate) fn verify_with_info(
 pub(crate) fn matches_process(record: &str, infos: &[Value]) -> bool {
     let texts = infos.iter().map(|info| String::from_redis_value_ref(info).unwrap_or_default());
     let info = texts.collect::<Vec<_>>().join("\n");
-    let Some(run) = info_field(&info, "run_id") else { return false };
+    // A record lacks the ID only if its client accepts a server that reports none.
+    let run = info_field(&info, "run_id").unwrap_or_default();
     let data = info_field(&info, "master_replid").unwrap_or_default();
-    !run.is_empty() && record.contains(&format!(" {run}:{data} "))
+    record.contains(&format!(" {run}:{data} "))
 }
 
 /// Error codes that mean that the command had no effect and may succeed if it is retried.

@@ -13,6 +13,7 @@
 --   { 'forgot', 0 }         The server is not new. It was a node before it restarted or lost its
 --                           data.
 --   { 'known', 0 }          The node already grants locks.
+--   { 'renamed', 0 }        The server has been used under another name, so it may be a copy.
 --   { 'used', keys }        The database has `keys` keys with an expiry.
 --   { 'mismatch', record }  The existing record has different nodes or a different `max_ttl`.
 --   an `UNFIT` error        `INFO` does not report a `run_id`.
@@ -29,10 +30,14 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 
 local old = redis.call('GET', KEYS[1])
 local old_process, since, old_max_ttl, nodes = string.match(old or '', '^1 (%S+) (%d+) (%d+) (%S+)$')
-if old and (old_max_ttl ~= ARGV[2] or nodes ~= ARGV[1]) then
+-- A single server may have several names, as in `join.lua`.
+local is_renamed = nodes and nodes ~= ARGV[1] and not string.find(nodes .. ARGV[1], ',', 1, true)
+if old and (old_max_ttl ~= ARGV[2] or nodes ~= ARGV[1] and not is_renamed) then
   return { 'mismatch', old }
 elseif old and old_process == process and since + ARGV[2] <= now then
   return { 'known', 0 }
+elseif is_renamed then
+  return { 'renamed', 0 }
 end
 -- `join.lua` sets this key when it finds that a node may have lost its locks.
 if redis.pcall('EXISTS', string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' ') == 1 then

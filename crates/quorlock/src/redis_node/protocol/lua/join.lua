@@ -12,18 +12,26 @@
 -- process. Clients accept only their own version, because those that connect to the primary
 -- directly would not notice a failover.
 --
+-- If the client and the record each list one server, both quorums are this server, so their names for
+-- it may differ. The record keeps its name, which earlier releases compare. A client with another name
+-- never shortens a quarantine, because the server may be a copy of the one that granted the locks.
+--
 -- KEYS[1]  the key of the membership record
 -- ARGV[1]  the names of all nodes in the client's configuration
 -- ARGV[2]  the client's `max_ttl` (the longest TTL of any lock) in milliseconds
--- ARGV[3]  `durable` if the server is known to keep all of its data across restarts, `outdated`
---          (see ARGV[4]), or empty
+-- ARGV[3]  any of these words, separated by spaces:
+--          - `durable`: the server is known to keep all of its data across restarts
+--          - `outdated`: see ARGV[4]
+--          - `cautious`: do not write a missing record, because other nodes may contradict it
+--          - `anonymous`: accept a server that does not report its `run_id` or `role`
+--          - `clustered`: accept a member of a cluster as a single server
 -- ARGV[4]  empty, `track`, or a record that the client has read earlier. `track` marks a new
 --          connection that is about to watch the record with `CLIENT TRACKING` (see
 --          `should_sweep`). A record has an effect only if it equals the stored record:
 --          - If the record's `max_ttl` differs from ARGV[2], the client has found no connected
 --            client that might use that value. The record is replaced once all locks of its former
 --            users have expired.
---          - If ARGV[3] is `outdated`, a different server has acted as this node since the record
+--          - If ARGV[3] has `outdated`, a different server has acted as this node since the record
 --            was written. The quarantine starts again now.
 --          - Otherwise this client wrote the record and wants to shorten the quarantine. If the
 --            server can prove that it has lost no data, the quarantine is counted from the start of
@@ -33,11 +41,11 @@
 -- For a group, two more arguments follow: the epoch, and the time in milliseconds for which the
 -- previous primary may still grant locks.
 --
--- Reply: { state, run_id, maxmemory_policy, maxmemory, record, span, uptime, from }, or an `UNFIT`
--- error if `INFO` does not report `run_id` or `role`.
+-- Reply: { state, run_id, maxmemory_policy, maxmemory, record, span, uptime, from, unused }, or an
+-- `UNFIT` error if `INFO` does not report `run_id` or `role`.
 --   state   `joined`, or the reason why the node cannot be used: `replica`, `cluster`, `mismatch`
---           (the record has different nodes or a different `max_ttl`) or `expiring` (the record is
---           about to be replaced)
+--           (the record has different nodes or a different `max_ttl`), `expiring` (the record is
+--           about to be replaced) or `missing` (see `cautious`)
 --   span    for `joined`, the milliseconds since `SINCE`. The quarantine lasts until this reaches
 --           `max_ttl`. For `expiring`, the milliseconds until the record can be replaced.
 --   uptime  the uptime of the server process in seconds
@@ -47,6 +55,7 @@
 --           - any other text: the reason why the start of the server process cannot be used
 --           `start` or the reason has the prefix `forgot ` if the record named a different process
 --           or was outdated.
+--   unused  optional: 1 if the node is in quarantine, and has neither data nor an append-only file
 
 local clients_info = #ARGV ~= 6 and ARGV[5]
 local is_group = #ARGV >= 6
@@ -59,17 +68,25 @@ local info = clients_info or redis.call('INFO')
 local function field(name)
   return string.match(info, '\n' .. name .. ':([^\r\n]*)') or ''
 end
-local function result(state, record, span, from)
+local function has_option(word)
+  return string.find(ARGV[3], word, 1, true) ~= nil
+end
+local function is_alone(names)
+  return not is_group and not string.find(names, ',', 1, true)
+end
+local function result(state, record, span, from, unused)
   local uptime = tonumber(field('uptime_in_seconds')) or 0
-  return { state, field('run_id'), field('maxmemory_policy'), field('maxmemory'), record, span, math.max(0, uptime), from }
+  return { state, field('run_id'), field('maxmemory_policy'), field('maxmemory'), record, span, math.max(0, uptime), from, unused }
 end
 
-if field('run_id') == '' or field('role') == '' then
+if (field('run_id') == '' or field('role') == '') and not has_option('anonymous') then
   local missing = field('run_id') == '' and 'run_id, so restarts cannot be detected' or 'role, so the server may be a replica'
-  return redis.error_reply('UNFIT INFO reports no ' .. missing)
-elseif field('role') ~= 'master' then
+  local remedy = is_alone(ARGV[1]) and 'add `?quarantine=off` to the URL if a lock may have two holders after a restart or failover'
+    or 'use Redis or Valkey servers instead'
+  return redis.error_reply('UNFIT INFO reports no ' .. missing .. '; ' .. remedy)
+elseif field('role') ~= 'master' and field('role') ~= '' then
   return result('replica', '', 0, '')
-elseif field('cluster_enabled') == '1' and not is_group then
+elseif field('cluster_enabled') == '1' and not is_group and not has_option('clustered') then
   return result('cluster', '', 0, '')
 end
 
@@ -79,8 +96,10 @@ local max_ttl = tonumber(ARGV[2])
 
 -- Returns the start time of the server process if the server can prove that it has lost no data
 -- since then. Otherwise returns nil and the reason.
-local function start()
-  if is_group then
+local function start(is_renamed)
+  if is_renamed then
+    return nil, 'earlier clients used another address for the server'
+  elseif is_group then
     return nil, 'another server may have been the primary'
   elseif clients_info then
     return nil, 'the server forbids INFO in scripts'
@@ -147,14 +166,33 @@ local function should_sweep()
   return shared_entries >= clients + tolerated and time[2] % clients == 0
 end
 
+-- This key tells `bootstrap.lua` that the server is not new. It is named like a job's completion
+-- record, so that the same ACL permissions cover it. The part of the name that identifies the job's run
+-- is empty, so it cannot collide with a real completion record.
+local restart_key = string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' '
+
+-- Returns whether the server looks like one for development. `records` is 1 if it has a record.
+local function is_unused(records)
+  local others = -records
+  for keys in string.gmatch(info, '\ndb%d+:keys=(%d+)') do
+    others = others + keys
+  end
+  return field('aof_enabled') ~= '1' and (others <= 0 or others == 1 and redis.pcall('EXISTS', restart_key) == 1)
+end
+
 local old = redis.call('GET', KEYS[1])
+if not old and has_option('cautious') then
+  return result('missing', '', 0, '')
+end
 -- A replica that loads its master's data keeps its `run_id`, but gets a different replication ID.
 local process = field('run_id') .. ':' .. field('master_replid')
 local format = is_group and '^2 (%S+) (%d+) (%d+) (%S+)( %d+)$' or '^1 (%S+) (%d+) (%d+) (%S+)$'
 local old_process, since, old_max_ttl, nodes, old_epoch = string.match(old or '', format)
 old_epoch = old_epoch or ''
+local is_renamed = nodes and nodes ~= ARGV[1] and is_alone(nodes) and is_alone(ARGV[1])
+local own_nodes = is_renamed and nodes or ARGV[1]
 local from = 'known'
-if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2] then
+if ARGV[4] == old and old_process and nodes == own_nodes and old_max_ttl ~= ARGV[2] then
   -- Replace a record that has a different `max_ttl`. Locks of its former users can last for the old
   -- `max_ttl`, so first mark the record and wait that long. The mark is a leading zero on `SINCE`,
   -- and an expiry of twice the old `max_ttl`. If a former user returns in the meantime, it cancels
@@ -176,7 +214,7 @@ if ARGV[4] == old and old_process and nodes == ARGV[1] and old_max_ttl ~= ARGV[2
   end
   old_max_ttl, old = ARGV[2], nil
 end
-if old and (not old_process or nodes ~= ARGV[1] or old_max_ttl ~= ARGV[2]) then
+if old and (not old_process or nodes ~= own_nodes or old_max_ttl ~= ARGV[2]) then
   return result('mismatch', old, 0, '')
 elseif old_process ~= process or old_epoch ~= epoch then
   -- `durable` waives the quarantine after a restart, but not if the data came from another server.
@@ -184,25 +222,26 @@ elseif old_process ~= process or old_epoch ~= epoch then
   -- `master_replid2`. After a restart from an append-only file, that field is all zeros.
   local promoted = string.find(field('master_replid2'), '[^0]')
   local restarted = old_process and string.match(old_process, '^[^:]*') ~= field('run_id') and not promoted
-  if ARGV[3] ~= 'durable' or not restarted then
+  if not has_option('durable') or not restarted or is_renamed then
     -- The server is new, or was restarted or flushed, so it may have lost locks. The quarantine
     -- starts now even if this process has lost nothing, because a different process may have acted
     -- as this node before. Only the clients can know that.
     since = now
-    local started, reason = start()
+    local started, reason = start(is_renamed)
     from = (old_process and 'forgot ' or '') .. (started and 'start' or reason)
   end
-elseif ARGV[4] == old and ARGV[3] == 'outdated' then
+elseif ARGV[4] == old and has_option('outdated') then
   since, from = now, 'forgot a different server acted as this node in the meantime'
 elseif ARGV[4] == old then
-  local started, reason = start()
+  local started, reason = start(is_renamed)
   since = math.min(tonumber(since), started or now)
   from = reason or 'start'
 end
 -- A clock that was set back must not lengthen the quarantine.
 since = math.min(tonumber(since), now)
+local unused = now - since < max_ttl and is_unused(nodes and 1 or 0) and 1 or 0
 
-local record = string.format('%s %s %.0f %s %s%s', version, process, math.max(since, 0), ARGV[2], ARGV[1], epoch)
+local record = string.format('%s %s %.0f %s %s%s', version, process, math.max(since, 0), ARGV[2], own_nodes, epoch)
 if record ~= old then
   redis.call('SET', KEYS[1], record)
 elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
@@ -214,11 +253,8 @@ elseif should_sweep() and redis.pcall('SET', KEYS[1], record).err then
   redis.pcall('SET', KEYS[1], record)
 end
 if string.find(from, '^forgot ') and not is_group then
-  -- The new record does not reveal that an earlier one existed, so leave a key that tells
-  -- `bootstrap.lua` that this server is not new. The key is named like a job's completion record,
-  -- so that the same ACL permissions cover it. The part of the name that identifies the job's run
-  -- is empty, so it cannot collide with a real completion record. If the write is not permitted,
-  -- only this client knows about the data loss.
-  redis.pcall('SET', string.gsub(KEYS[1], '^quorlock:marker:', 'quorlock:done:') .. ' ', '', 'PX', ARGV[2])
+  -- The new record does not reveal that an earlier one existed. If this write is not permitted, only
+  -- this client knows about the data loss.
+  redis.pcall('SET', restart_key, '', 'PX', ARGV[2])
 end
-return result('joined', record, now - since, from)
+return result('joined', record, now - since, from, unused)

@@ -1,0 +1,177 @@
+//! Tests which names, lists of nodes and kinds of server the membership record admits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorlock::tools::MEMBERSHIP_KEY_PREFIX as RECORD;
+use quorlock::{Builder, Error, Event, Redlock};
+use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply};
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Events, MAX_TTL, MS, all_vote, pipes};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn client(net: &PipeNet, hosts: &[&str]) -> Builder {
+    let urls = hosts.iter().map(|host| format!("redis://{host}"));
+    Redlock::builder(urls).max_ttl(MAX_TTL).connector(Arc::new(net.clone()))
+}
+
+async fn try_lock(builder: Builder) -> Result<bool, Error> {
+    Ok(builder.build()?.try_lock("r").await?.is_some())
+}
+
+/// Adds an empty server whose uptime lets clients skip its quarantine.
+fn add_server(net: &PipeNet, host: &str) -> EmbeddedNode {
+    let node = EmbeddedNode::pipe(host);
+    node.has_run_for(2 * MAX_TTL);
+    net.add(host, node.clone());
+    node
+}
+
+fn record(node: &EmbeddedNode) -> Option<String> {
+    let Reply::Bulk(record) = node.run(&["GET", RECORD]) else { return None };
+    String::from_utf8(record).ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_all_addresses_of_a_single_server_share_its_locks_and_its_recorded_name() {
+    let (nodes, net, builder) = pipes(1);
+    net.add("alias", nodes[0].clone());
+    let guard = builder.build().unwrap().lock("r").await.unwrap();
+    let before = record(&nodes[0]);
+    assert!(!try_lock(client(&net, &["alias"])).await.unwrap());
+    guard.release().await.unwrap();
+    assert!(try_lock(client(&net, &["alias"])).await.unwrap());
+    assert_eq!(record(&nodes[0]), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_backup_under_a_new_address_serves_its_whole_quarantine() {
+    let (nodes, net, _) = pipes(1);
+    let copy = add_server(&net, "copy");
+    copy.run(&["SET", RECORD, &record(&nodes[0]).unwrap()]);
+    let redlock = client(&net, &["copy"]).durable_nodes().build().unwrap();
+    assert!(matches!(redlock.try_lock("r").await, Err(Error::Quarantined { .. })));
+    let refusal = redlock.bootstrap().await.unwrap_err();
+    assert!(refusal.to_string().contains("another address"), "{refusal}");
+    sleep(MAX_TTL).await;
+    assert!(redlock.try_lock("r").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_empty_nodes_are_refused_until_a_conflicting_record_is_deleted() {
+    let (nodes, net, _) = pipes(1);
+    net.relay("node-0").slow(20 * MS);
+    let added = ["b", "c"].map(|host| add_server(&net, host));
+    let redlock = client(&net, &["node-0", "b", "c"]).build().unwrap();
+    let error = redlock.try_lock("r").await.unwrap_err();
+    assert!(error.to_string().contains("`DEL 'quorlock:marker:'`"), "{error}");
+    sleep(5 * SECOND).await;
+    assert_eq!(added.each_ref().map(record), [None, None]);
+    nodes[0].run(&["DEL", RECORD]);
+    sleep(MAX_TTL + 5 * SECOND).await;
+    assert!(redlock.try_lock("r").await.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_set_with_one_correct_one_empty_and_one_wrong_node_recovers() {
+    let (nodes, net, builder) = pipes(3);
+    net.relay("node-0").slow(10 * MS);
+    nodes[1].bounce().unwrap();
+    nodes[2].bounce().unwrap();
+    EmbeddedNode::bootstrap(&nodes[2..], MAX_TTL);
+    builder.build().unwrap().connect().await.unwrap();
+    assert!(record(&nodes[1]).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn g3_a_frozen_node_delays_a_missing_record_only_if_no_other_node_has_one() {
+    for (empty, option, delay) in [(1, "", 0), (2, "", 500), (2, "?quarantine=off", 200)] {
+        let (nodes, net, _) = pipes(3);
+        nodes[..empty].iter().for_each(|node| node.bounce().unwrap());
+        nodes[2].pause();
+        let redlock =
+            client(&net, &[&format!("node-0{option}"), "node-1", "node-2"]).build().unwrap();
+        let begun = Instant::now();
+        tokio::spawn(async move { redlock.connect().await });
+        while record(&nodes[0]).is_none() && begun.elapsed() < SECOND {
+            sleep(MS).await;
+        }
+        assert!(begun.elapsed().abs_diff(delay * MS) <= MS, "{:?}", begun.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_server_without_an_id_or_a_role_is_accepted_only_alone_and_with_a_waiver() {
+    for field in ["run_id", "role"] {
+        let net = PipeNet::new([]);
+        for host in ["a", "b"] {
+            let node = add_server(&net, host);
+            node.override_info(field, None);
+            node.refuse_tracking();
+        }
+        let error = try_lock(client(&net, &["a"])).await.unwrap_err();
+        assert!(error.to_string().contains("add `?quarantine=off`"), "{error}");
+        assert!(try_lock(client(&net, &["a?quarantine=off", "b?quarantine=off"])).await.is_err());
+        assert!(try_lock(client(&net, &["a?quarantine=off"])).await.unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn g1_a_cluster_member_is_accepted_only_in_a_small_cluster_and_with_a_waiver() {
+    let primary = "p a:1@2 master - 0 0 1 connected 0-16383\n";
+    let replica = "r b:1@2 slave p 0 0 1 connected\n";
+    for (primaries, replicas, is_small) in
+        [(1, 0, true), (1, 1, true), (1, 2, false), (2, 0, false)]
+    {
+        let net = PipeNet::new([]);
+        let node = add_server(&net, "a");
+        node.set_mode(Mode::Cluster);
+        let members = primary.repeat(primaries) + &replica.repeat(replicas);
+        node.override_reply("cluster", Reply::Bulk(members.into()));
+        let error = try_lock(client(&net, &["a"])).await.unwrap_err().to_string();
+        assert!(
+            error.contains(if is_small { "quarantine=off" } else { "redis+cluster" }),
+            "{error}"
+        );
+        assert_eq!(try_lock(client(&net, &["a?quarantine=off"])).await.is_ok(), is_small);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_record_that_may_be_evicted_is_read_every_second() {
+    for (policy, reads) in [("allkeys-lru", 10), ("volatile-lru", 0)] {
+        let (nodes, _net, builder) = pipes(1);
+        nodes[0].set_max_memory(1 << 30);
+        nodes[0].set_eviction_policy(policy);
+        let redlock = builder.build().unwrap();
+        redlock.connect().await.unwrap();
+        all_vote(&redlock, 1).await;
+        let before = nodes[0].commands();
+        sleep(10_500 * MS).await;
+        assert_eq!(nodes[0].commands() - before, reads, "{policy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_local_server_with_data_gets_no_advice_to_waive_the_quarantine() {
+    let node = EmbeddedNode::pipe("localhost");
+    let net = PipeNet::new([node.clone()]);
+    let message = async || try_lock(client(&net, &["localhost"])).await.unwrap_err().to_string();
+    assert!(message().await.contains("quarantine=off"));
+    node.run(&["SET", "quorlock:done:job today", "1"]);
+    assert!(!message().await.contains("quarantine=off"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn raising_max_ttl_is_reported_once_and_lowering_it_is_not() {
+    for (max_ttl, warnings) in [(2 * MAX_TTL, 1), (MAX_TTL / 2, 0)] {
+        let (_nodes, _net, builder) = pipes(1);
+        let events = Events::default();
+        let redlock = builder.max_ttl(max_ttl).observer(events.clone()).build().unwrap();
+        redlock.connect().await.unwrap();
+        sleep(2 * MAX_TTL).await;
+        assert_eq!(events.count(|event| matches!(event, Event::RaisingMaxTtl { .. })), warnings);
+    }
+}
