@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use quorlock::tools::MEMBERSHIP_KEY_PREFIX as RECORD;
 use quorlock::{Builder, Error, Event, Redlock};
-use quorlock_testkit::embedded::{EmbeddedNode, Mode, PipeNet, Reply};
+use quorlock_testkit::embedded::{EmbeddedNode, PipeNet, Reply};
+use quorlock_testkit::group::{Group, PREFIX};
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Events, MAX_TTL, MS, all_vote, pipes};
@@ -91,8 +92,8 @@ async fn g3_a_frozen_node_delays_a_missing_record_only_if_no_other_node_has_one(
         let (nodes, net, _) = pipes(3);
         nodes[..empty].iter().for_each(|node| node.bounce().unwrap());
         nodes[2].pause();
-        let redlock =
-            client(&net, &[&format!("node-0{option}"), "node-1", "node-2"]).build().unwrap();
+        let hosts = [0, 1, 2].map(|number| format!("node-{number}{option}"));
+        let redlock = client(&net, &hosts.each_ref().map(String::as_str)).build().unwrap();
         let begun = Instant::now();
         tokio::spawn(async move { redlock.connect().await });
         while record(&nodes[0]).is_none() && begun.elapsed() < SECOND {
@@ -118,24 +119,19 @@ async fn g1_a_server_without_an_id_or_a_role_is_accepted_only_alone_and_with_a_w
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn g1_a_cluster_member_is_accepted_only_in_a_small_cluster_and_with_a_waiver() {
-    let primary = "p a:1@2 master - 0 0 1 connected 0-16383\n";
-    let replica = "r b:1@2 slave p 0 0 1 connected\n";
-    for (primaries, replicas, is_small) in
-        [(1, 0, true), (1, 1, true), (1, 2, false), (2, 0, false)]
-    {
-        let net = PipeNet::new([]);
-        let node = add_server(&net, "a");
-        node.set_mode(Mode::Cluster);
-        let members = primary.repeat(primaries) + &replica.repeat(replicas);
-        node.override_reply("cluster", Reply::Bulk(members.into()));
-        let error = try_lock(client(&net, &["a"])).await.unwrap_err().to_string();
+    for (replicas, is_small) in [(1, true), (2, false)] {
+        let cluster = Group::cluster().shards(1).replicas(replicas);
+        let Some(cluster) = cluster.start_or_skip().await.unwrap() else { return };
+        let url = cluster.url_of(cluster.primary().await.unwrap());
+        let client = |option: &str| Redlock::builder([url.clone() + option]).prefix(PREFIX);
+        let error = try_lock(client("")).await.unwrap_err().to_string();
         assert!(
             error.contains(if is_small { "quarantine=off" } else { "redis+cluster" }),
             "{error}"
         );
-        assert_eq!(try_lock(client(&net, &["a?quarantine=off"])).await.is_ok(), is_small);
+        assert_eq!(try_lock(client("?quarantine=off")).await.is_ok(), is_small);
     }
 }
 
@@ -157,6 +153,7 @@ async fn a_record_that_may_be_evicted_is_read_every_second() {
 #[tokio::test(start_paused = true)]
 async fn a_local_server_with_data_gets_no_advice_to_waive_the_quarantine() {
     let node = EmbeddedNode::pipe("localhost");
+    node.bounce().unwrap();
     let net = PipeNet::new([node.clone()]);
     let message = async || try_lock(client(&net, &["localhost"])).await.unwrap_err().to_string();
     assert!(message().await.contains("quarantine=off"));

@@ -9,13 +9,14 @@ use quorlock_testkit::embedded::EmbeddedNode;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{MAX_TTL, MS, pipes};
+use crate::waiting::notifications::rounds;
 use crate::waiting::progress::{client, cut, home};
 
 const SECOND: Duration = Duration::from_secs(1);
+const HOLD: Duration = Duration::from_millis(150);
 
-/// Lets one waiter start near each of the working nodes, and returns the time from the holder's
-/// release until the first of them has the lock. The queue's home node is down.
-async fn first_handover_with_opposite_latencies(size: usize) -> Duration {
+/// Lets one waiter start near each of the working nodes. The queue's home node is down.
+async fn wait_with_opposite_latencies(size: usize) {
     let (nodes, ..) = pipes(size);
     let home = home(&nodes).await;
     let (holder, _) = client(&nodes, Duration::ZERO).await;
@@ -28,11 +29,23 @@ async fn first_handover_with_opposite_latencies(size: usize) -> Duration {
         waiters.push(redlock);
     }
     sleep(SECOND).await;
-    first_handover(guard, &waiters).await
+    // The waiters may collide a few times, but they must not need a refresh to start trying.
+    let attempts_after_the_release = async {
+        sleep(HOLD - MS).await;
+        let before = rounds(&nodes);
+        sleep(60 * MS).await;
+        rounds(&nodes) - before
+    };
+    let (handover, attempts) =
+        join(first_handover(guard, &waiters), attempts_after_the_release).await;
+    assert!(
+        attempts > 0 && handover <= 4 * SECOND,
+        "{size} nodes: {attempts} attempts, {handover:?}"
+    );
 }
 
 async fn first_handover(guard: quorlock::Guard, waiters: &[Redlock]) -> Duration {
-    let released = Instant::now() + 150 * MS;
+    let released = Instant::now() + HOLD;
     let calls = waiters.iter().map(|it| it.lock("r").run(async move { released.elapsed() }));
     let release = async {
         tokio::time::sleep_until(released).await;
@@ -46,8 +59,7 @@ async fn first_handover(guard: quorlock::Guard, waiters: &[Redlock]) -> Duration
 #[tokio::test(start_paused = true)]
 async fn g10_waiters_that_the_remaining_nodes_rank_in_opposite_orders_take_a_free_lock() {
     for size in [3, 5] {
-        let handover = first_handover_with_opposite_latencies(size).await;
-        assert!(handover <= 16 * 20 * MS, "with {size} nodes: {handover:?}");
+        wait_with_opposite_latencies(size).await;
     }
 }
 

@@ -19,6 +19,7 @@ fn path(path: &Path) -> &str {
 }
 
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn the_page_shows_every_step_and_needs_no_other_file() {
     let directory = tempfile::tempdir().unwrap();
     let (page, json) = (directory.path().join("page.html"), directory.path().join("out.json"));

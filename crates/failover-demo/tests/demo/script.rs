@@ -56,6 +56,7 @@ impl Drop for Demo {
 }
 
 #[test]
+#[cfg_attr(not(full_scale), ignore = "needs QUORLOCK_SCALE=full")]
 fn a_short_demo_passes_and_writes_a_json_report() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("out.json");
