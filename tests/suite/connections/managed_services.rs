@@ -298,6 +298,33 @@ async fn locks_work_through_a_proxy_that_hangs_up_on_unknown_commands() {
     assert!(cluster.node(0).keys().await.unwrap().is_empty());
 }
 
+/// A sharded service rejects a script whose keys are in different slots. twemproxy runs it on the
+/// server of its first key, which lacks the membership record.
+#[tokio::test]
+async fn a_sharded_endpoint_recommends_a_hash_tag() {
+    let cluster = plaintext_cluster(1).await;
+    for reply in [
+        error_reply("CROSSSLOT Keys in request don't hash to the same slot"),
+        error_reply("ERR CROSSSLOT Keys in request don't hash to the same slot"),
+        Action::Sends(b":-2\r\n".to_vec()),
+    ] {
+        let rule = move |words: &[String]| match words {
+            words if is_one_of(words, &["HELLO"]) => error_reply("ERR unknown command"),
+            [eval, _, keys, ..] if eval.starts_with("EVAL") && keys != "1" => reply.clone(),
+            _ => Action::Forward,
+        };
+        let (_services, urls) = intercept_last(&cluster, 1, rule).await;
+        let redlock = handle_via(&cluster, urls);
+        for error in [
+            redlock.try_lock("a").await.unwrap_err(),
+            redlock.try_lock("a").fenced().await.unwrap_err(),
+            redlock.try_read("a").await.unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("a hash tag, such as `{locks}:`"), "{error}");
+        }
+    }
+}
+
 /// Returns whether `words` runs a script that calls `INFO`.
 fn calls_info(words: &[String]) -> bool {
     let [eval, script, keys, first, ..] = words else { return false };

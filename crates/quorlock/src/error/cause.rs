@@ -78,6 +78,8 @@ pub enum Cause {
     SlotMoved,
     /// The key's slot is being migrated, or the cluster is down.
     SlotUnavailable,
+    /// The keys of one command belong to different slots.
+    CrossSlot,
     /// A cluster command was sent to a server that is not in a cluster.
     NotACluster,
     /// A sentinel does not monitor the group.
@@ -100,11 +102,13 @@ pub enum Cause {
 
 /// The beginnings of error replies. They are tried first, because the rest of these replies may
 /// quote a name that the user chose.
-const REPLY_PREFIXES: [(&str, Cause); 7] = [
+const REPLY_PREFIXES: [(&str, Cause); 9] = [
     ("FENCE ", Cause::InvalidFenceCounter),
     ("MOVED ", Cause::SlotMoved),
     ("ASK ", Cause::SlotUnavailable),
     ("CLUSTERDOWN", Cause::SlotUnavailable),
+    ("CROSSSLOT", Cause::CrossSlot),
+    ("ERR CROSSSLOT", Cause::CrossSlot),
     ("MASTERDOWN", Cause::PrimaryDown),
     ("ERR unknown command", Cause::UnknownCommand),
     ("ERR No such master", Cause::UnknownGroup),

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::error::cause::{Cause, Detail, ServerReply};
+use crate::error::invalid_input::EXAMPLE_PREFIX;
 
 const PASSWORD_REQUIRED_HINT: &str =
     "set a username and password in the node's URL or in the client's settings";
@@ -171,6 +172,9 @@ pub enum NodeErrorKind {
     /// The node lost its data after the request was sent, for example because it was flushed. It
     /// may have lost other clients' locks too, so it does not count toward the quorum even if it
     /// granted this lock.
+    ///
+    /// A proxy that sends quorlock's keys to different servers causes this failure too. It needs a
+    /// [`prefix`](crate::Builder::prefix) with a hash tag.
     Forgot,
     /// The node is a replica, which can lose keys when it synchronizes with its primary. Nothing
     /// was sent.
@@ -372,6 +376,10 @@ impl fmt::Display for Failure {
         let hint = match self.cause() {
             Some(Cause::PasswordRequired) => PASSWORD_REQUIRED_HINT,
             Some(Cause::WrongPassword) => WRONG_PASSWORD_HINT,
+            Some(Cause::CrossSlot) => &format!(
+                "give all clients a `prefix` with a hash tag, such as `{EXAMPLE_PREFIX}`, which \
+                 keeps all keys in one slot"
+            ),
             Some(cause) if cause.is_denied_by_acl() => ACL_HINT,
             _ => return Ok(()),
         };

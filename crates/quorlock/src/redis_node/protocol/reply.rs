@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use redis::{ErrorKind, FromRedisValue, RedisError, RedisResult, Value};
 
+use crate::error::invalid_input::EXAMPLE_PREFIX;
 use crate::error::{Cause, Failure, NodeErrorKind};
 use crate::quorum::message::{Access, Fence, NodeRequest, Reply, Verb};
 use crate::quorum::queue::{Claimant, Order, QueueState, Rank};
@@ -88,9 +89,7 @@ fn interpret(
     let reply = match (request.verb, value) {
         (Verb::Acquire | Verb::Record, Value::Okay) if !by_script => Reply::Granted,
         (Verb::Acquire, Value::Nil) if !by_script => Reply::Denied,
-        (Verb::Acquire, Value::Int(-2)) if expected.is_some() => {
-            Reply::Failed(NodeErrorKind::Forgot.into())
-        }
+        (Verb::Acquire, Value::Int(-2)) if expected.is_some() => record_differs(),
         (Verb::Acquire, _) if request.fence.is_some() => {
             return interpret_fenced(request.fence?, value);
         }
@@ -138,6 +137,18 @@ fn interpret(
     Some(reply)
 }
 
+/// Returns the reply to an acquire that did not find the expected membership record.
+///
+/// A sharding proxy routes a script by its first key, so the record may be on another server. One
+/// reply cannot distinguish that from a flush.
+fn record_differs() -> Reply {
+    let hint = format!(
+        "if this keeps happening behind a proxy with several servers, give all clients a `prefix` \
+         with a hash tag, such as `{EXAMPLE_PREFIX}`, and enable hash tags in the proxy"
+    );
+    Reply::Failed(Failure::with_source(NodeErrorKind::Forgot, hint))
+}
+
 /// Interprets the reply of `queue.lua` to [`Verb::Enqueue`].
 fn interpret_enqueue(parts: &[Value]) -> Option<Reply> {
     let [rank, order, rivals, near, valid, spread] = counts(parts)?;
@@ -178,7 +189,7 @@ fn interpret_read_lock(verb: Verb, value: &Value) -> Option<Reply> {
     let parts = match value {
         // This value comes from `verify_with_info`. The script itself returns `{ -2, 0 }`.
         Value::Int(-2) if verb == Verb::Acquire => {
-            return Some(Reply::Failed(NodeErrorKind::Forgot.into()));
+            return Some(record_differs());
         }
         Value::Array(parts) => parts,
         _ => return None,
@@ -192,7 +203,7 @@ fn interpret_read_lock(verb: Verb, value: &Value) -> Option<Reply> {
         (0, Verb::Acquire) => Reply::HeldBack { left: millis()? },
         (-1, Verb::Extend) => Reply::HeldByAnother,
         (-1, _) => Reply::Denied,
-        (-2, Verb::Acquire) => Reply::Failed(NodeErrorKind::Forgot.into()),
+        (-2, Verb::Acquire) => record_differs(),
         _ => return None,
     })
 }
@@ -208,7 +219,7 @@ fn interpret_fenced(fence: Fence, value: &Value) -> Option<Reply> {
                 Some(Reply::Counted(counter.unsigned_abs()))
             }
             [Value::Int(0), Value::Int(_)] => Some(Reply::Denied),
-            [Value::Int(-2), Value::Int(_)] => Some(Reply::Failed(NodeErrorKind::Forgot.into())),
+            [Value::Int(-2), Value::Int(_)] => Some(record_differs()),
             _ => None,
         },
         _ => None,
@@ -328,7 +339,8 @@ const PERMANENT: [&str; 10] = [
 /// Message prefixes of temporary errors that have the generic code `ERR`.
 const TEMPORARY_ERR: [&str; 1] = ["max number of clients"];
 /// Message prefixes of permanent errors that have the generic code `ERR`.
-const PERMANENT_ERR: [&str; 7] = [
+const PERMANENT_ERR: [&str; 8] = [
+    "CROSSSLOT",
     "Protocol error: unauthenticated",
     "unknown command",
     "DB index",
