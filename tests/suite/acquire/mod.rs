@@ -5,6 +5,7 @@ mod basics;
 pub(crate) mod command_counts;
 mod foreign_keys;
 mod invalid_input;
+mod other_servers;
 mod real_replies;
 mod replies;
 mod resources;

@@ -17,19 +17,18 @@ macro_rules! lua {
 }
 
 /// Acquires a lock by setting either all of its keys or none of them.
-pub const ACQUIRE: &str = lua!("same_process" "acquire");
+pub const ACQUIRE: &str = lua!("same_process" "set_all" "acquire");
 /// Acquires a lock like `ACQUIRE`, and also raises the fence counters of its keys.
 ///
 /// The fast path comes before the helper functions, which it does not need. Not having to define
 /// them saves the server 5% of the script's run time.
-pub const ACQUIRE_FENCED: &str =
-    lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "acquire_fenced");
+pub const ACQUIRE_FENCED: &str = lua!("acquire_fenced_fast_path" "same_process" "value_of" "fence_counters" "set_all" "acquire_fenced");
 /// Confirms a fencing token.
 pub const CERTIFY: &str = lua!("value_of" "fence_counters" "certify");
 /// Renews a held lock.
 pub const EXTEND: &str = lua!("value_of" "fence_counters" "extend");
 /// Restores the missing keys of a held lock.
-pub const REPAIR: &str = lua!("value_of" "fence_counters" "repair");
+pub const REPAIR: &str = lua!("value_of" "fence_counters" "set_all" "repair");
 /// Deletes the keys of one lock.
 pub const RELEASE: &str = lua!("value_of" "release");
 /// Releases a lock after a delay, by shortening the TTL of its keys.

@@ -21,7 +21,4 @@ end
 if redis.call('EXISTS', unpack(KEYS, 1, locks)) > 0 then
   return 0
 end
-for i = 1, locks do
-  redis.call('SET', KEYS[i], ARGV[1], 'PX', ARGV[2])
-end
-return 1
+return set_all(KEYS, locks) and 1 or 0

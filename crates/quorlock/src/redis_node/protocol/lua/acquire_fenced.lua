@@ -60,7 +60,7 @@ counter = math.max(counter + 1, is_plausible and proposal or 0)
 for i = locks + 1, 2 * locks do
   set_counter(KEYS[i], string.format('%.0f', counter), ARGV[4])
 end
-for i = 1, locks do
-  redis.call('SET', KEYS[i], ARGV[1], 'PX', ARGV[2])
+if not set_all(KEYS, locks) then
+  return { 0, 0 }
 end
 return { 1, counter }

@@ -48,6 +48,14 @@ elseif blocked_for > 0 then
 end
 
 for i = 1, locks do
-  write_readers(KEYS[i], all[i], ARGV[1], math.max(all[i].own or 0, now + ARGV[2]), is_new)
+  if not write_readers(KEYS[i], all[i], ARGV[1], math.max(all[i].own or 0, now + ARGV[2]), is_new) then
+    for written = 1, i - 1 do
+      local readers = readers_of(KEYS[written], ARGV[1])
+      if readers then
+        write_readers(KEYS[written], readers, ARGV[1], all[written].own or 0)
+      end
+    end
+    return { -1, -2 }
+  end
 end
 return { 1, least }

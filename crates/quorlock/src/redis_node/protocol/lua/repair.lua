@@ -13,22 +13,25 @@
 --   0  Denied, because at least one key holds a different value. Nothing was changed.
 
 local locks = ARGV[3] and #KEYS / 2 or #KEYS
-local missing = {}
+local missing, held = {}, {}
 for i = 1, locks do
   local value = value_of(KEYS[i])
   if value == false then
-    missing[i] = true
+    missing[#missing + 1] = KEYS[i]
   elseif value ~= ARGV[1] then
     return 0
+  else
+    held[#held + 1] = KEYS[i]
   end
+end
+if not set_all(missing, #missing) then
+  return 0
 end
 
 local ttl = tonumber(ARGV[2])
-for i = 1, locks do
-  if missing[i] then
-    redis.call('SET', KEYS[i], ARGV[1], 'PX', ARGV[2])
-  elseif redis.call('PTTL', KEYS[i]) < ttl then
-    redis.call('PEXPIRE', KEYS[i], ARGV[2])
+for _, key in ipairs(held) do
+  if redis.call('PTTL', key) < ttl then
+    redis.call('PEXPIRE', key, ARGV[2])
   end
 end
 raise_counters(locks, ARGV[3], ARGV[4])
