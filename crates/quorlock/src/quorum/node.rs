@@ -149,6 +149,12 @@ pub(crate) trait Node: fmt::Debug + Send + Sync {
         Box::pin(std::future::ready(Err(NodeErrorKind::Unclear.into())))
     }
 
+    /// Returns the server's reply to `TIME`. A proxy that cannot route that command is asked for the
+    /// time of the server that has `key`.
+    fn time(&self, _key: &str) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+        self.raw_command(&["TIME"])
+    }
+
     /// Returns the node's copy of the history of jobs, or the reason why it must not be used.
     fn history(&self) -> Result<Arc<dyn HistoryStore>, Failure> {
         Err(NodeErrorKind::Unclear.into())

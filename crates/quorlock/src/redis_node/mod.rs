@@ -317,6 +317,12 @@ impl Node for RedisNode {
         Box::pin(async move { inquirer.raw_command(command).await })
     }
 
+    fn time(&self, key: &str) -> BoxFuture<'static, Result<Vec<String>, Failure>> {
+        let inquirer = Arc::clone(&self.inquirer);
+        let key = key.to_owned();
+        Box::pin(async move { inquirer.time(&key).await })
+    }
+
     fn history(&self) -> Result<Arc<dyn HistoryStore>, Failure> {
         // A refused node may belong to other clients, or be the same server as another node.
         if let NodeStatus::Refused(error) = self.status() {

@@ -7,6 +7,7 @@ use futures::stream::FuturesUnordered;
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::quorum::membership::membership_key;
 use crate::redlock::Redlock;
 use crate::runtime::clock::saturating_add;
 
@@ -28,9 +29,10 @@ pub async fn check_clock(redlock: &Redlock) -> Result<(), Error> {
 pub(super) async fn check(client: &Client) -> Result<(), Error> {
     let nodes = &client.nodes;
     let end = saturating_add(nodes.clock.now(), REPLY_TIMEOUT);
+    let key = membership_key(&client.settings.prefix);
     let mut replies = FuturesUnordered::new();
     for node in &nodes.list {
-        replies.push(node.raw_command(&["TIME"]));
+        replies.push(node.time(&key));
     }
     let mut wrong = 0;
     // Stop as soon as the outcome is certain, so that a frozen node causes no delay.

@@ -1,5 +1,5 @@
-//! Runs `status`, `bootstrap` and `doctor` behind a mock proxy that blocks some commands, either by
-//! rejecting them or by closing the connection.
+//! Runs the CLI behind a mock proxy that blocks some commands, either by rejecting them or by
+//! closing the connection.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -20,6 +20,7 @@ type Blocked = fn(&[String]) -> bool;
 #[derive(Clone, Copy, Debug)]
 enum Reaction {
     Reject,
+    /// Closes the connection without replying to the pipeline's earlier commands, as twemproxy does.
     HangUp,
 }
 
@@ -35,7 +36,7 @@ fn proxy(server: SocketAddr, blocked: Blocked, reaction: Reaction) -> SocketAddr
     address
 }
 
-/// Serves one connection, one command at a time. The proxy speaks only RESP2.
+/// Serves one connection, one pipeline at a time. The proxy speaks only RESP2.
 fn forward(
     mut client: TcpStream,
     server: SocketAddr,
@@ -46,15 +47,20 @@ fn forward(
     let mut server = TcpStream::connect(server)?;
     let mut requests = BufReader::new(client.try_clone()?);
     let mut replies = BufReader::new(server.try_clone()?);
+    let mut unsent = Vec::new();
     loop {
         let (request, words) = read_value(&mut requests)?;
         match (blocked(&words), reaction) {
             (true, Reaction::HangUp) => return Ok(()),
             (false, _) if words[0] != "HELLO" => {
                 server.write_all(&request)?;
-                client.write_all(&read_value(&mut replies)?.0)?;
+                unsent.extend(read_value(&mut replies)?.0);
             }
-            _ => client.write_all(b"-ERR unknown command\r\n")?,
+            _ => unsent.extend(b"-ERR unknown command\r\n"),
+        }
+        if requests.buffer().is_empty() {
+            client.write_all(&unsent)?;
+            unsent.clear();
         }
     }
 }
@@ -141,6 +147,41 @@ fn check(blocked: Blocked) {
 #[test]
 fn a_proxy_that_routes_only_by_key() {
     check(has_no_key);
+}
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn scheduled_jobs_run_and_check_the_clock_behind_a_proxy_that_routes_only_by_key() {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    static HAS_READ_CLOCK: AtomicBool = AtomicBool::new(false);
+    let blocked: Blocked = |words| {
+        if words[0] == "EVAL" && words[1].ends_with("return redis.call('TIME')\n") {
+            HAS_READ_CLOCK.store(true, Ordering::SeqCst);
+        }
+        has_no_key(words)
+    };
+    // The latest run was due within the last hour, so no other run becomes due during the test.
+    let schedule = jiff::Timestamp::now().strftime("CRON_TZ=UTC 0 %H * * *").to_string();
+    for reaction in [Reaction::Reject, Reaction::HangUp] {
+        let cluster = Cluster::builder(1).backend(Backend::Embedded).unpooled().start();
+        let cluster = cluster.await.unwrap();
+        cluster.node(0).command(&["FLUSHALL"]).await.unwrap();
+        let address = proxy(cluster.node(0).addr(), blocked, reaction);
+        let url = format!("redis://{address}?quarantine=off");
+        let status = ["status", "--schedule", &schedule, "job"];
+        let run = ["run", "--schedule", &schedule, "job", "--", "/bin/sh", "-c", ":"];
+        for (args, code) in [(&status[..], 1), (&run, 0), (&status, 0), (&["jobs"], 0)] {
+            let output = quorlock(&url, args).env("QUORLOCK_TIME_LIMIT", "3s").output().unwrap();
+            assert_eq!(
+                output.status.code(),
+                Some(code),
+                "{reaction:?} {args:?}: {}",
+                text(&output)
+            );
+            assert!(HAS_READ_CLOCK.swap(false, Ordering::SeqCst), "{reaction:?} {args:?}");
+        }
+    }
 }
 
 #[test]

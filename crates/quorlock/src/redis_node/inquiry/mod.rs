@@ -20,7 +20,9 @@ use crate::redis_node::core::connection::Connection;
 use crate::redis_node::core::outbox::MAX_IN_FLIGHT;
 use crate::redis_node::protocol::holders::{self, holders_in};
 use crate::redis_node::protocol::reply::{failure, unexpected};
-use crate::redis_node::protocol::values::flatten;
+use crate::redis_node::protocol::scripts;
+use crate::redis_node::protocol::values::{flatten, words};
+use crate::redis_node::wire::login::Handshake;
 use crate::resources::Name;
 use crate::runtime::clock::Spawner;
 
@@ -42,6 +44,19 @@ impl Inquirer {
     /// [flattened](flatten) into strings.
     pub(crate) async fn raw_command(&self, command: Cmd) -> Result<Vec<String>, Failure> {
         Ok(flatten(self.ask_any(command).await?))
+    }
+
+    /// Returns the reply to `TIME`. Behind a proxy, the command runs in a script that names `key`.
+    pub(crate) async fn time(&self, key: &str) -> Result<Vec<String>, Failure> {
+        let (connection, _) = self.node.connection()?;
+        // twemproxy would hang up, and drop the replies to all other requests in flight.
+        if connection.handshake != Handshake::Minimal {
+            match self.ask(&connection, words(&["TIME"])).await {
+                Err(failure) if failure.is_server_reply() => {}
+                reply => return reply.map(flatten),
+            }
+        }
+        self.ask(&connection, words(&["EVAL", scripts::TIME, "1", key])).await.map(flatten)
     }
 
     /// Returns the holders of the keys in `keys` that exist on the node.

@@ -57,6 +57,8 @@ pub const JOIN: &str = lua!("join");
 /// Lets a new node grant locks without a quarantine. This script is rarely used, so it is sent with
 /// `EVAL` instead of being preloaded.
 pub const BOOTSTRAP: &str = lua!("bootstrap");
+/// Reads the server's clock through a proxy. This script is sent with `EVAL`.
+pub(crate) const TIME: &str = lua!("time");
 
 // The scripts for the history of jobs are sent with `EVAL`. A write must precede the lock's
 // release, so it cannot be retried after `NOSCRIPT`.
