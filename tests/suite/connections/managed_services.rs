@@ -149,6 +149,25 @@ async fn the_reason_a_server_gives_before_hanging_up_is_reported() {
 }
 
 #[tokio::test]
+async fn a_password_in_place_of_the_username_is_explained_without_revealing_it() {
+    let cluster = plaintext_cluster(1).await;
+    let rule = |words: &[String]| match words {
+        [] => Action::Forward,
+        _ => error_reply("WRONGPASS invalid username-password pair or user is disabled."),
+    };
+    let service = Interceptor::start(cluster.node(0).addr(), rule).await;
+    for (login, has_hint) in [("S3cret", true), (":S3cret", false), ("app:S3cret", false)] {
+        let redlock = handle_via(&cluster, vec![format!("redis://{login}@{}", service.address)]);
+        let message = redlock.try_lock("a").await.unwrap_err().to_string();
+        assert_eq!(message.contains("`:PASSWORD@HOST`"), has_hint, "{message}");
+        assert!(
+            message.starts_with("authentication failed") && !message.contains("S3c"),
+            "{message}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_sentinel_is_identified_in_the_error() {
     let rule = |words: &[String]| match words {
         [info, ..] if info == "INFO" => {

@@ -237,6 +237,14 @@ fn missing_name(address: &Address) -> Reason {
 }
 
 fn read_sentinel(parts: &mut Parts) -> Result<Option<GroupKind>, Reason> {
+    // go-redis expects the sentinels' login before the `@`, and the servers' in the parameters.
+    if parts.has_two_logins() {
+        return Err(
+            "it has two logins; put the servers' login before the `@`, and the sentinels' \
+            login in the parameters `sentinel_username` and `sentinel_password`"
+                .into(),
+        );
+    }
     let GroupParameters { name, user, password, .. } = std::mem::take(&mut parts.parameters.group);
     let name = match name {
         Some(name) => name,

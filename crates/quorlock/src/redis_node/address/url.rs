@@ -312,6 +312,14 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
+    /// Returns whether the parameters contradict the user or password before the host.
+    pub(crate) fn has_two_logins(&self) -> bool {
+        let Parameters { user, password, .. } = &self.parameters;
+        Parameters::with_login(user.clone(), password.clone())
+            .into_login(&self.before_host)
+            .is_err()
+    }
+
     /// Returns the connection settings. The path must be a database number, or empty.
     pub(crate) fn into_login(mut self) -> Result<RedisConnectionInfo, Reason> {
         if !self.path.is_empty() {

@@ -80,7 +80,7 @@ pub(crate) async fn log_in(
             Err(failure) => failure,
         };
         if index < required.len() {
-            return Err(failure);
+            return Err(explain_missing_password(login, failure));
         }
         if failure.kind() == NodeErrorKind::Disconnected {
             return Err(first_refusal.map_or(failure, why_it_hung_up));
@@ -90,6 +90,23 @@ pub(crate) async fn log_in(
         first_refusal = first_refusal.or(Some(failure));
     }
     Ok(protocol)
+}
+
+/// Adds a hint if the server has rejected a user without a password.
+///
+/// `redis-cli` reads `redis://WORD@host` as a password, but redis-rs and quorlock read it as a user.
+/// Trying both would write the password to the server's `ACL LOG` on every connection.
+fn explain_missing_password(login: &RedisConnectionInfo, failure: Failure) -> Failure {
+    let has_only_user = login.username().is_some() && login.password() == Some("");
+    if !has_only_user || !failure.is_caused_by(&Cause::WrongPassword) {
+        return failure;
+    }
+    let details = format!(
+        "{}; a username was given without a password, so if the text before `@` in the URL is the \
+         password, put a colon before it, as in `:PASSWORD@HOST`",
+        failure.reason().trim_end_matches('.')
+    );
+    failure.with_details(details)
 }
 
 /// Returns the failure for a connection that was accepted and then closed without a reply.

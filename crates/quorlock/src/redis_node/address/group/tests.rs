@@ -117,6 +117,8 @@ fn an_invalid_group_url_is_rejected_without_revealing_a_password() {
         ("redis+sentinel://a/g;redis+sentinel://:S3cret@b/g", "a second URL"),
         ("redis-sentinel://a/0?sentinel_password=x#S3cret", "is not a group's name"),
         ("redis-sentinel://a/0?master_name=g#h", "is given twice"),
+        ("redis+sentinel://:S3cret@a?master_name=g&password=Secret", "`sentinel_password`"),
+        ("redis+sentinel://u:S3cret@a/g?username=v", "`sentinel_username`"),
         ("redis+cluster://a#main", "only to Sentinel"),
         ("redis+sentinel:a/g", SENTINEL_FORM),
         ("sentinel://:S3cret@a/g;sentinel://:x@b/g", "is given twice"),
