@@ -85,9 +85,10 @@ impl Redlock {
     /// command from taking effect. These connections use RESP3 if the server supports it, and
     /// ignore the client's TCP settings and library name.
     ///
-    /// [`build`](Builder::build) rejects clients that use `insecure` or carry their own
-    /// certificates. Configure certificates with [`tls_roots`](Builder::tls_roots) and
-    /// [`tls_identity`](Builder::tls_identity) instead.
+    /// [`build`](Builder::build) rejects clients that carry their own certificates. Configure
+    /// certificates with [`tls_roots`](Builder::tls_roots) and
+    /// [`tls_identity`](Builder::tls_identity) instead. A client that uses `insecure` requires the
+    /// `tls-insecure` feature.
     ///
     /// This method takes the `Client` type of redis-rs 1.x. If you use another major version, pass
     /// URLs to [`builder`](Self::builder). Support for a later major version would be added as a

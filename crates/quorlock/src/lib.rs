@@ -195,6 +195,8 @@
 //! - `tls` adds support for `rediss://` URLs. Certificates are verified against the system's roots,
 //!   or against those given to `Builder::tls_roots`. quorlock uses rustls's default
 //!   `CryptoProvider` if the program has installed one, and otherwise uses ring.
+//! - `tls-insecure` enables `tls`, and lets a URL turn off certificate verification with
+//!   `?skip_verify=true`. Anyone on the network can then impersonate that server.
 //! - `tracing` adds `TracingObserver`, which logs events with the `tracing` crate.
 //!
 //! # The manual

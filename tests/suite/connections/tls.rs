@@ -17,7 +17,9 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::faults::processes::OtherProcess;
-use crate::support::{MAX_TTL, by, cluster, eventually, holders, node_names, plaintext_cluster};
+use crate::support::{
+    MAX_TTL, all_vote, by, cluster, eventually, holders, node_names, plaintext_cluster,
+};
 
 /// A certificate authority (CA) for one test, with a server certificate for `localhost` and a
 /// client certificate. The files that the client needs are written to disk.
@@ -164,6 +166,32 @@ async fn mutual_tls_works_only_with_a_client_certificate() {
     let refused = anonymous.try_lock("secret").await.unwrap_err();
     assert!(matches!(refused, Error::NoQuorum { .. }), "{refused}");
     assert!(refused.to_string().to_lowercase().contains("certificate"), "{refused}");
+}
+
+/// The certificate has both an unknown issuer and another name. The nodes still require the
+/// client's certificate.
+#[tokio::test]
+async fn a_url_turns_off_verification_only_for_its_own_node() {
+    let (cluster, ca) =
+        (plaintext_cluster(3).await, TestCa::with_client_auth(ClientAuth::Required));
+    let urls = ca.in_front_of(&cluster).await;
+    let other_ca = TestCa::new();
+    let with_options = |options: [&str; 3]| {
+        let urls = urls.iter().zip(options);
+        by(&cluster, urls.map(|(url, option)| url.replace("localhost", "127.0.0.1") + option))
+            .tls_roots(other_ca.root.path())
+            .tls_identity(ca.client.path(), ca.client_key.path())
+            .build()
+            .unwrap()
+    };
+    let redlock = with_options(["?skip_verify=true", "?ssl_cert_reqs=none", "#insecure"]);
+    redlock.lock("secret").await.unwrap().release().await.unwrap();
+    all_vote(&redlock, 3).await;
+
+    let mixed = with_options(["#insecure", "", ""]);
+    let refused = mixed.try_lock("secret").await.unwrap_err().to_string();
+    let position = |advice| refused.find(advice).unwrap_or_else(|| panic!("{refused}"));
+    assert!(position("`tls_roots`") < position("`skip_verify=true`"), "{refused}");
 }
 
 /// The certificate is for `localhost` but the URL has an IP address, as it would with a tunnel.

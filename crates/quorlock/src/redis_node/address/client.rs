@@ -7,12 +7,11 @@ use redis::{Client, ConnectionAddr};
 
 use crate::error::invalid_input::InvalidInput;
 use crate::redis_node::address::host::host_and_port;
-use crate::redis_node::address::url::Parameters;
+use crate::redis_node::address::url::{NEEDS_INSECURE_FEATURE, Parameters};
 use crate::redis_node::address::{Address, Reason, Server, read_each};
 
-const TLS: &str = "its TLS settings are not supported; quorlock always verifies certificates, so \
-    do not set `insecure`, and pass custom certificates to `tls_roots` and `tls_identity` instead \
-    of to the client";
+const TLS: &str = "its TLS settings are not supported; pass custom certificates to `tls_roots` \
+    and `tls_identity` instead of to the client";
 
 /// Returns the node addresses that these clients are configured with.
 ///
@@ -39,9 +38,12 @@ fn read(client: &Client) -> Result<Address, Reason> {
         ConnectionAddr::TcpTls { .. } if !cfg!(feature = "tls") => {
             return Err("TLS requires quorlock's `tls` feature".into());
         }
-        ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None } => {
+        ConnectionAddr::TcpTls { insecure: true, .. } if !cfg!(feature = "tls-insecure") => {
+            return Err(NEEDS_INSECURE_FEATURE.into());
+        }
+        ConnectionAddr::TcpTls { host, port, insecure, tls_params: None } => {
             let (host, port) = host_and_port(&format_host_and_port(host, *port))?;
-            Server::Tls { name: host.clone(), host, port }
+            Server::Tls { name: host.clone(), host, port, skips_verification: *insecure }
         }
         ConnectionAddr::TcpTls { .. } => return Err(TLS.into()),
         ConnectionAddr::Unix(path) if cfg!(unix) => Server::Unix { path: path.clone() },
@@ -108,15 +110,24 @@ mod tests {
     }
 
     #[test]
-    fn an_unsupported_client_is_rejected_with_the_reason() {
+    fn an_insecure_client_requires_the_feature() {
         let (host, port) = ("b".to_owned(), 6379);
         let insecure = ConnectionAddr::TcpTls { host, port, insecure: true, tls_params: None };
+        if cfg!(feature = "tls-insecure") {
+            let addresses = addresses_from_clients([Client::open(insecure).unwrap()]).unwrap();
+            assert!(addresses[0].skips_verification());
+            return;
+        }
         let message = refused(insecure.into_connection_info().unwrap());
         assert!(message.starts_with("unsupported redis-rs client for node 1: "), "{message}");
         assert!(
-            message.contains(if cfg!(feature = "tls") { "`insecure`" } else { "`tls`" }),
+            message.contains(if cfg!(feature = "tls") { "`tls-insecure`" } else { "`tls`" }),
             "{message}"
         );
+    }
+
+    #[test]
+    fn an_unsupported_client_is_rejected_with_the_reason() {
         assert!(refused(("0.0.0.0", 1).into_connection_info().unwrap()).contains("for listening"));
         let twice = refused("redis://:S3cret@A".into_connection_info().unwrap());
         assert!(twice.contains("given twice") && !twice.contains("S3c"), "{twice}");

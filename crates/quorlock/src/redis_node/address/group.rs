@@ -10,8 +10,8 @@ use crate::redis_node::address::host::{
     DEFAULT_PORT, host_and_port, host_and_port_or, is_same_host,
 };
 use crate::redis_node::address::url::{
-    CLUSTER_FORM, GroupParameters, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
-    check_single, read_parts, set, split_parts,
+    CLUSTER_FORM, GroupParameters, INSECURE, NEEDS_TLS_FEATURE, Parameters, Parts, SENTINEL_FORM,
+    check_single, database, read_parts, set, split_parts,
 };
 use crate::redis_node::address::{Address, Reason, Server};
 
@@ -111,6 +111,7 @@ pub(crate) struct GroupAddress {
     pub(crate) seeds: Vec<Endpoint>,
     is_tls: bool,
     tls_server_name: Option<String>,
+    skips_verification: bool,
     /// Whether the group is the only node.
     pub(crate) is_alone: bool,
 }
@@ -128,7 +129,7 @@ impl GroupAddress {
             return Server::Tcp { host, port };
         }
         let name = self.tls_server_name.clone().unwrap_or_else(|| name.to_owned());
-        Server::Tls { host, port, name }
+        Server::Tls { host, port, name, skips_verification: self.skips_verification }
     }
 
     /// Returns the node's name.
@@ -203,7 +204,9 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     let (login, hosts, tail) = split_parts(text)?;
     let (tail, fragment) = tail.split_once('#').unwrap_or((tail, ""));
     let mut parts = read_parts(login, tail, is_tls)?;
-    if !fragment.is_empty() {
+    if fragment == INSECURE && !may_be_group_name(fragment, &parts, syntax) {
+        parts.parameters.set_skips_verification(true, is_tls)?;
+    } else if !fragment.is_empty() {
         // A password in a parameter may have been cut off at the `#`.
         if tail.to_ascii_lowercase().contains("pass") || !is_plain_group_name(fragment) {
             return Err(expected("the text after `#` is not a group's name; encode `#` as `%23`"));
@@ -216,13 +219,25 @@ fn read_group(text: &str, is_tls: bool, syntax: &Syntax) -> Result<Address, Reas
     let kind = (syntax.read_kind)(&mut parts).map_err(|why| expected(&why.text))?;
     let tls_server_name = parts.parameters.tls_server_name.take();
     let waives_quarantine = parts.parameters.waives_quarantine();
+    let skips_verification = parts.parameters.skips_verification();
     let has_name = kind.is_some();
     let kind = kind.unwrap_or(GroupKind::Sentinel { name: String::new(), login: None });
-    let group = GroupAddress { kind, seeds, is_tls, tls_server_name, is_alone: false };
+    let group =
+        GroupAddress { kind, seeds, is_tls, tls_server_name, skips_verification, is_alone: false };
     let server = group.server(&first, &first.host);
     let login = parts.into_login()?;
     let address = Address { server, login, group: Some(Arc::new(group)), waives_quarantine };
     if has_name { Ok(address) } else { Err(missing_name(&address)) }
+}
+
+/// Returns whether a URL is for Sentinel, and names no other group than `fragment`. A group that is
+/// called `insecure` must keep verifying certificates.
+fn may_be_group_name(fragment: &str, parts: &Parts, syntax: &Syntax) -> bool {
+    match &parts.parameters.group.name {
+        _ if syntax.form == CLUSTER_FORM => false,
+        Some(name) => name == fragment,
+        None => parts.path.is_empty() || database(&parts.path).is_ok(),
+    }
 }
 
 /// Shows the URL to use instead of that of `address`, which lacks the name of the group.

@@ -77,6 +77,8 @@ pub enum Server {
         /// The name that the server's certificate must match. This is the host, unless the URL sets
         /// `tls_server_name`.
         name: String,
+        /// Whether any certificate is accepted.
+        skips_verification: bool,
     },
     /// A Unix socket.
     Unix {
@@ -166,6 +168,12 @@ impl Address {
     /// Returns whether connections to this node use TLS.
     pub fn has_tls(&self) -> bool {
         matches!(self.server, Server::Tls { .. })
+    }
+
+    /// Returns whether connections to this node use TLS without verifying the server's certificate,
+    /// because the URL has `skip_verify=true`, `ssl_cert_reqs=none` or `#insecure`.
+    pub fn skips_verification(&self) -> bool {
+        matches!(self.server, Server::Tls { skips_verification: true, .. })
     }
 
     /// Returns the user name to authenticate with, or `None` for the default user.
@@ -341,8 +349,8 @@ pub fn connections(
     let connection = |Address { server, login, .. }| {
         let server = match server {
             Server::Tcp { host, port } => ConnectionAddr::Tcp(host, port),
-            Server::Tls { host, port, .. } => {
-                ConnectionAddr::TcpTls { host, port, insecure: false, tls_params: None }
+            Server::Tls { host, port, skips_verification: insecure, .. } => {
+                ConnectionAddr::TcpTls { host, port, insecure, tls_params: None }
             }
             Server::Unix { path } => ConnectionAddr::Unix(path),
         };

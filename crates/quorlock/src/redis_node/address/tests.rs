@@ -363,6 +363,41 @@ fn the_certificate_name_is_the_host_unless_tls_server_name_is_set() {
 }
 
 #[test]
+#[cfg(feature = "tls")]
+fn only_an_explicit_option_turns_off_certificate_verification() {
+    for url in ["rediss://a", "rediss://a/2", "rediss+cluster://a,b", "rediss+sentinel://a/g/2"] {
+        for option in
+            ["?skip_verify=true", "?ssl_cert_reqs=none", "?ssl_cert_reqs=CERT_NONE", "#insecure"]
+        {
+            let insecure = format!("{url}{option}");
+            if cfg!(feature = "tls-insecure") {
+                assert!(read_url(&insecure).unwrap().skips_verification(), "{insecure}");
+                assert_eq!(names(&[&insecure]), names(&[url]));
+            } else {
+                assert!(refused(&insecure).contains("`tls-insecure`"), "{insecure}");
+            }
+            assert!(refused(&insecure.replace("rediss", "redis")).contains("requires TLS"));
+        }
+        for option in ["", "?skip_verify=false", "?ssl_cert_reqs=required"] {
+            assert!(!read_url(&format!("{url}{option}")).unwrap().skips_verification());
+        }
+        for option in ["?skip_verify", "?ssl_cert_reqs=optional", "?skip_verify=0#insecure"] {
+            refused(&format!("{url}{option}"));
+        }
+    }
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn a_sentinel_group_that_is_called_insecure_verifies_certificates() {
+    for rest in ["", "/2", "?master_name=insecure"] {
+        let address = read_url(&format!("rediss+sentinel://a{rest}#insecure")).unwrap();
+        assert_eq!(address.sentinel_group(), Some("insecure"));
+        assert!(!address.skips_verification());
+    }
+}
+
+#[test]
 fn debug_output_has_no_password() {
     let address = url::read("redis://user:S3cret@node").unwrap();
     assert_eq!(format!("{address:?}"), r#"Address("node:6379/0")"#);

@@ -16,6 +16,10 @@ const INVALID_UTF8: &str = "the user name or password is not valid UTF-8 after p
     encode a literal `%` as `%25`, or use `credentials`";
 
 pub(crate) const NEEDS_TLS_FEATURE: &str = "TLS requires quorlock's `tls` feature";
+pub(crate) const NEEDS_INSECURE_FEATURE: &str = "turning off certificate verification requires \
+    quorlock's `tls-insecure` feature; if you have the CA certificate, set `tls_roots` instead";
+/// The fragment with which a redis-rs URL turns off certificate verification.
+pub(crate) const INSECURE: &str = "insecure";
 pub(crate) const SENTINEL_FORM: &str =
     "redis+sentinel://[USER:PASSWORD@]HOST[:PORT][,HOST...]/GROUP[/DB]";
 pub(crate) const CLUSTER_FORM: &str = "redis+cluster://[USER:PASSWORD@]HOST[:PORT][,HOST...]";
@@ -65,8 +69,7 @@ pub(crate) fn read_socket(text: &str) -> Result<Address, Reason> {
 }
 
 pub(crate) const FRAGMENT: &str = "a fragment (after `#`) is not supported; select a database \
-    with `/2`, and encode `#` in a password or path as `%23` (certificate verification cannot be \
-    disabled)";
+    with `/2`, and encode `#` in a password or path as `%23`";
 
 /// The query parameters of a URL.
 #[derive(Default)]
@@ -76,6 +79,7 @@ pub(crate) struct Parameters {
     user: Option<String>,
     password: Option<String>,
     pub(crate) tls_server_name: Option<String>,
+    skips_verification: Option<bool>,
     has_quarantine: Option<bool>,
     pub(crate) group: GroupParameters,
 }
@@ -232,7 +236,8 @@ fn server(text: &str, is_tls: bool) -> Result<Address, Reason> {
     parts.parameters.group.refuse()?;
     let name = parts.parameters.tls_server_name.take();
     let server = if is_tls {
-        Server::Tls { name: name.unwrap_or_else(|| host.clone()), host, port }
+        let skips_verification = parts.parameters.skips_verification();
+        Server::Tls { name: name.unwrap_or_else(|| host.clone()), host, port, skips_verification }
     } else {
         Server::Tcp { host, port }
     };
@@ -338,10 +343,13 @@ pub(crate) fn read_parts(login: &str, tail: &str, is_tls: bool) -> Result<Parts,
     check_login(login, tail)?;
     let url = redis::parse_redis_url(&format!("redis://{login}@host{tail}"));
     let mut url = url.ok_or_else(|| BuilderMethod::Credentials.suggested_by(INVALID_UTF8))?;
-    if url.fragment().is_some_and(|fragment| !fragment.is_empty()) {
+    if !matches!(url.fragment(), None | Some("" | INSECURE)) {
         return Err(FRAGMENT.into());
     }
-    let parameters = read_parameters(url.query_pairs(), is_tls)?;
+    let mut parameters = read_parameters(url.query_pairs(), is_tls)?;
+    if url.fragment() == Some(INSECURE) {
+        parameters.set_skips_verification(true, is_tls)?;
+    }
     let path = url.path().trim_matches('/').to_owned();
     url.set_path("");
     url.set_query(None);
@@ -421,6 +429,27 @@ impl Parameters {
         self.has_quarantine == Some(false)
     }
 
+    pub(crate) fn skips_verification(&self) -> bool {
+        self.skips_verification == Some(true)
+    }
+
+    /// Records whether the URL turns off certificate verification. Contradictions are rejected.
+    pub(crate) fn set_skips_verification(
+        &mut self,
+        skips: bool,
+        is_tls: bool,
+    ) -> Result<(), Reason> {
+        if !is_tls {
+            return Err(
+                "an option for certificate verification requires TLS; use `rediss://`".into()
+            );
+        }
+        if skips && !cfg!(feature = "tls-insecure") {
+            return Err(NEEDS_INSECURE_FEATURE.into());
+        }
+        set(&mut self.skips_verification, skips, "option for certificate verification")
+    }
+
     /// Combines these parameters with the user name and password that precede the host, and returns
     /// the connection settings.
     pub(crate) fn into_login(
@@ -458,6 +487,10 @@ pub(crate) fn read_parameters<'a>(
     let mut all = Parameters::default();
     for (name, value) in pairs {
         let normalized = name.to_ascii_lowercase().replace(['_', '-'], "");
+        if let Some(skips) = skips_verification(&normalized, &value) {
+            all.set_skips_verification(skips, is_tls)?;
+            continue;
+        }
         match &*normalized {
             "db" | "database" | "dbindex" | "virtualhost" => {
                 set(&mut all.db, database(&value)?, "database")?
@@ -534,13 +567,24 @@ fn server_name(text: &str, is_tls: bool) -> Result<String, Reason> {
     read_certificate_name(text).map_err(|why| format!("invalid `tls_server_name`: {why}").into())
 }
 
+/// Returns whether a parameter of go-redis or redis-py turns certificate verification off or on, or
+/// `None` if it does neither.
+fn skips_verification(normalized: &str, value: &str) -> Option<bool> {
+    match (normalized, &*value.to_ascii_lowercase()) {
+        ("skipverify", "true" | "1" | "yes") | ("sslcertreqs", "none" | "cert_none") => Some(true),
+        ("skipverify", "false" | "0" | "no")
+        | ("sslcertreqs", "required" | "cert_required")
+        | ("sslcheckhostname", "true" | "1" | "yes") => Some(false),
+        _ => None,
+    }
+}
+
 /// Returns whether a TLS parameter only restates what the scheme already implies.
 fn agrees_with_scheme(normalized: &str, value: &str, is_tls: bool) -> bool {
     let value = value.to_ascii_lowercase();
     match normalized {
         "ssl" | "tls" if !is_tls => matches!(&*value, "false" | "0" | "no"),
-        "ssl" | "tls" | "sslcheckhostname" => is_tls && matches!(&*value, "true" | "1" | "yes"),
-        "sslcertreqs" => is_tls && matches!(&*value, "required" | "cert_required"),
+        "ssl" | "tls" => is_tls && matches!(&*value, "true" | "1" | "yes"),
         _ => false,
     }
 }
@@ -558,9 +602,9 @@ fn unsupported_parameter(normalized: &str, name: &str) -> Reason {
     let mentions = |words: &[&str]| words.iter().any(|word| normalized.contains(word));
     if mentions(&["ssl", "tls", "sni", "verify", "insecure"]) {
         return BuilderMethod::TlsIdentity.suggested_by(format!(
-            "{what} is not supported; use `rediss://` for TLS, which always verifies certificates; \
-             set the certificates with `tls_roots` and `tls_identity`, and the expected host name \
-             with the parameter `tls_server_name`"
+            "{what} is not supported; remove it, and use `rediss://` for TLS; set the certificates \
+             with `tls_roots` and `tls_identity`, and the expected host name with the parameter \
+             `tls_server_name`, or turn off verification with `skip_verify=true`"
         ));
     }
     let hint = if mentions(&["sentinel", "master", "cluster"]) {

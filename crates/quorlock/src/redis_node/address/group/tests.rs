@@ -92,7 +92,7 @@ fn certificates_must_match_the_announced_host_or_tls_server_name() {
         let group = parse(url).unwrap().remove(0).group.unwrap();
         let (host, name) = ("b".to_owned(), expected.to_owned());
         let server = group.server(&Endpoint::announced("B", "1").unwrap(), "b");
-        assert_eq!(server, Server::Tls { host, port: 1, name });
+        assert_eq!(server, Server::Tls { host, port: 1, name, skips_verification: false });
     }
 }
 

@@ -10,6 +10,8 @@
 
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
+#[cfg(feature = "tls-insecure")]
+mod unverified;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -163,9 +165,10 @@ impl Connector for Sockets {
                     Box::new(TcpWire::open(&names, &host, port, abort).await?)
                 }
                 #[cfg(feature = "tls")]
-                Server::Tls { host, port, name } => {
+                Server::Tls { host, port, name, skips_verification } => {
                     let tcp = TcpWire::open(&names, &host, port, abort.clone()).await?;
-                    Box::new(abort.during(Step::Tls, tls::wrap(name, tcp, certificates)).await?)
+                    let handshake = tls::wrap(name, tcp, certificates, skips_verification);
+                    Box::new(abort.during(Step::Tls, handshake).await?)
                 }
                 #[cfg(unix)]
                 Server::Unix { path } => Box::new(tokio::net::UnixStream::connect(path).await?),

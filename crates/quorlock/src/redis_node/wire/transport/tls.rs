@@ -17,6 +17,8 @@ use tokio_rustls::rustls::{ClientConfig, Error as TlsError, RootCertStore};
 
 use crate::error::Cause;
 use crate::redis_node::wire::transport::DOWN_BEHIND_PROXY;
+#[cfg(feature = "tls-insecure")]
+use crate::redis_node::wire::transport::unverified::AcceptAny;
 use crate::redis_node::wire::transport::{LastGood, TcpWire};
 
 /// The paths of the certificate files. The files are read again for every connection, because
@@ -29,7 +31,9 @@ pub(crate) struct Certificates {
     /// authentication.
     pub(crate) identity: Option<(PathBuf, PathBuf)>,
     pub(crate) preloaded: Preloaded,
-    read: Arc<LastGood<Arc<ClientConfig>>>,
+    verified: Arc<LastGood<Arc<ClientConfig>>>,
+    /// The configuration for nodes whose URL turns off verification, which no other node may use.
+    unverified: Arc<LastGood<Arc<ClientConfig>>>,
 }
 
 /// The contents of files that cannot be read a second time, such as pipes.
@@ -56,11 +60,14 @@ pub(crate) async fn wrap(
     name: String,
     tcp: TcpWire,
     certificates: Certificates,
+    skips_verification: bool,
 ) -> io::Result<TlsStream<TcpWire>> {
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
-    let read = Arc::clone(&certificates.read);
+    let read = if skips_verification { &certificates.unverified } else { &certificates.verified };
+    let read = Arc::clone(read);
     let config = read.get(|| {
-        let reading = async { spawn_blocking(move || config(&certificates)).await? };
+        let reading =
+            async move { spawn_blocking(move || config(&certificates, skips_verification)).await? };
         reading.boxed()
     });
     let config = config.await?;
@@ -89,16 +96,28 @@ fn with_hint(error: io::Error) -> io::Error {
                     certificate to its URL";
         return explained(Cause::CertificateForOtherName, hint);
     }
+    if Cause::of_error(&error) == Some(Cause::CertificateUntrusted) {
+        let hint = "set `tls_roots` to the CA certificate that signed it; if your provider \
+                    publishes none, the URL parameter `skip_verify=true` turns off verification, \
+                    which lets anyone on the network impersonate the server";
+        return explained(Cause::CertificateUntrusted, hint);
+    }
     error
 }
 
 /// Builds the TLS configuration from the certificate files. This blocks while it reads them.
-fn config(certificates: &Certificates) -> io::Result<Arc<ClientConfig>> {
+fn config(certificates: &Certificates, skips_verification: bool) -> io::Result<Arc<ClientConfig>> {
     let files = &certificates.preloaded;
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_root_certificates(roots(files, certificates.roots.as_deref())?);
+        .map_err(io::Error::other)?;
+    let config = match skips_verification {
+        #[cfg(feature = "tls-insecure")]
+        true => {
+            config.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny(provider())))
+        }
+        _ => config.with_root_certificates(roots(files, certificates.roots.as_deref())?),
+    };
     let config = match &certificates.identity {
         None => config.with_no_client_auth(),
         Some((chain, key)) => {
@@ -129,7 +148,8 @@ fn roots(files: &Preloaded, file: Option<&Path>) -> io::Result<RootCertStore> {
         let found = rustls_native_certs::load_native_certs();
         let (added, _) = roots.add_parsable_certificates(found.certs);
         if added == 0 {
-            let why = "the system trusts no certificates: its trust store is empty or unreadable";
+            let why = "the system trusts no certificates: its trust store is empty or unreadable; \
+                       set `tls_roots`, or install the system's root certificates";
             return Err(io::Error::other(Cause::NoTrustedRoots.described_as(why)));
         }
         return Ok(roots);
