@@ -173,6 +173,7 @@ impl<'a> Witnesses<'a> {
         };
         let failure = roll_call.failure(addresses, group.kind.witnesses(), silence);
         if failure.kind() == NodeErrorKind::Misconfigured {
+            let failure = self.with_small_cluster_advice(failure);
             return self.unless_temporary(failure, roll_call);
         }
         self.misconfigured_since = None;
@@ -202,6 +203,22 @@ impl<'a> Witnesses<'a> {
             _ => false,
         };
         if is_temporary { failure.restated_as(NodeErrorKind::Unconfirmed) } else { failure }
+    }
+
+    /// Adds the URL to use instead, if the only node is a cluster with too few members.
+    fn with_small_cluster_advice(&self, failure: Failure) -> Failure {
+        let address = &self.group.address;
+        let is_only_cluster = matches!(address.kind, GroupKind::Cluster) && address.is_alone;
+        if !is_only_cluster || !failure.is_caused_by(&Cause::TooFewWitnesses) {
+            return failure;
+        }
+        let scheme = if address.has_tls() { "rediss" } else { "redis" };
+        let details = format!(
+            "{}; add replicas, or use `{scheme}://PRIMARY?quarantine=off` if the cluster has one \
+             shard and a lock may have two holders after a restart or failover",
+            failure.reason()
+        );
+        failure.with_details(details)
     }
 
     /// Publishes whether a sentinel in `roster` objects to the primary. `confirmed` is the primary
