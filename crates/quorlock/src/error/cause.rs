@@ -88,6 +88,8 @@ pub enum Cause {
     TooFewWitnesses,
     /// The node is in quarantine, and runs on this host.
     LocalQuarantine,
+    /// The node is in quarantine until its membership record has a new `max_ttl`.
+    MaxTtlChanging,
     /// The URL of a single server leads to a sentinel.
     Sentinel {
         /// Says which URL to use instead.

@@ -63,6 +63,8 @@ pub(crate) enum Waiver {
     /// The node is local and holds no data, so the error mentions the parameter.
     Suggested,
     Given,
+    /// The parameter has no effect, because the record's `max_ttl` is being replaced.
+    MaxTtlChanging,
 }
 
 impl Eligibility {
@@ -80,7 +82,11 @@ impl Eligibility {
             }
             Self::Quarantined { waiver: Waiver::Given, .. } => None,
             Self::Quarantined { reason, waiver, .. } if verb == Verb::Acquire => {
-                let cause = (*waiver == Waiver::Suggested).then_some(Cause::LocalQuarantine);
+                let cause = match waiver {
+                    Waiver::Suggested => Some(Cause::LocalQuarantine),
+                    Waiver::MaxTtlChanging => Some(Cause::MaxTtlChanging),
+                    Waiver::None | Waiver::Given => None,
+                };
                 Some(in_quarantine(reason, cause))
             }
             Self::Quarantined { .. } | Self::Refused(_) => None,

@@ -436,7 +436,7 @@ impl Checker {
             let reason = format!("its previous clients used a `max_ttl` of {other} ms").into();
             // The record does not cover this client's locks yet, so no waiver applies.
             let until = saturating_add(now, replaced_in);
-            return Eligibility::Quarantined { until, reason, waiver: Waiver::None };
+            return Eligibility::Quarantined { until, reason, waiver: Waiver::MaxTtlChanging };
         }
         match joined.state {
             RecordState::Accepted => {}
