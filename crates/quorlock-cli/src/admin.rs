@@ -113,6 +113,8 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) fn force(cluster: &Cluster, name: &str, confirm: &ConfirmArgs) -> Result<(), Failure> {
     let key = cluster.key(name);
     with_handle(cluster, async |redlock| {
+        // Unlike a query, this also shortens any quarantine that the new connections have started.
+        redlock.connect().await?;
         let holders = redlock.holders(name).await?;
         let found: Vec<&Holder> = holders.by_quorum.iter().chain(&holders.by_fewer).collect();
         if found.iter().any(|holder| holder.left.is_none()) {

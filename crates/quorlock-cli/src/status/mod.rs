@@ -237,6 +237,8 @@ fn is_stdout_closed() -> bool {
 
 /// Returns each distinct name with its holders, in the order of the names' bytes.
 async fn holders(redlock: &Redlock, names: &[String]) -> Result<Vec<(String, Holders)>, Error> {
+    // Unlike a query, this also shortens any quarantine that the new connections have started.
+    redlock.connect().await?;
     let of = async |name: &str| Ok((name.to_owned(), report::holders(redlock, name, names).await?));
     try_join_all(Resources::from(names).names().map(of)).await
 }

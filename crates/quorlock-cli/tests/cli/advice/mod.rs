@@ -3,6 +3,7 @@
 
 mod doctor;
 mod groups;
+mod inspection;
 mod manual;
 mod moves;
 mod proxies;
